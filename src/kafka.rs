@@ -31,7 +31,7 @@ pub mod witness;
 
 pub use client::{admin, check_properties, client_config, property_error};
 pub use inquiry::Inquiry;
-pub use make::{make_dead_letters, make_topic, try_dead_letters, try_new_topics, try_topic};
+pub use make::{become_known, make_dead_letters, make_topic, try_dead_letters, try_new_topics, try_topic};
 pub use producer::{Answer, Producer, SendError, Watched, max_message_bytes, window};
 pub use reader::{Reader, consumer};
 pub use topics::{Preflight, TopicFacts, check_placement, exists, found, preflight, preflight_within};

@@ -1,16 +1,21 @@
 //! Makes topics, where the configuration asks for it.
 
+use std::time::Duration;
+
 use rdkafka::admin::{AdminOptions, NewTopic, TopicReplication};
 use rdkafka::error::RDKafkaErrorCode;
 
 use super::client::admin;
-use super::topics::{ASK_TIMEOUT, exists};
+use super::topics::{ASK_TIMEOUT, exists, preflight};
 use crate::config::Kafka;
 use crate::core::Why;
-use crate::error::{Error, Result};
+use crate::error::{Error, Kind, Result};
+use crate::terminal::Waiting;
 
 /// Ten times the usual: some events are there because they are too large.
 const LETTER_BYTES: &str = "10485760";
+/// Until brokers know of a topic that their controller has made.
+const KNOWN_WITHIN: Duration = Duration::from_secs(30);
 
 /// Makes a topic for dead letters, which keeps them for ever, where there is none. Gives whether it was made.
 ///
@@ -20,10 +25,30 @@ pub async fn make_dead_letters(kafka: &Kafka, name: &str) -> Result<bool> {
     if exists(kafka, name).await? {
         return Ok(false);
     }
-    match create(kafka, &dead_letters(name), Create::Really).await? {
-        Ok(()) => Ok(true),
-        Err(RDKafkaErrorCode::TopicAlreadyExists) => Ok(false),
-        Err(code) => Err(no_dead_letters(name, code)),
+    let is_made = match create(kafka, &dead_letters(name), Create::Really).await? {
+        Ok(()) => true,
+        Err(RDKafkaErrorCode::TopicAlreadyExists) => false,
+        Err(code) => return Err(no_dead_letters(name, code)),
+    };
+    become_known(kafka, name).await?;
+    Ok(is_made)
+}
+
+/// The controller answers that a topic is made, and brokers fetch that from its log afterwards (KIP-631). A command
+/// that followed at once would be told that there is no such topic.
+///
+/// # Errors
+/// A wait when it takes too long.
+pub async fn become_known(kafka: &Kafka, name: &str) -> Result<()> {
+    let waiting = Waiting::new(KNOWN_WITHIN);
+    loop {
+        match preflight(kafka, vec![name.to_owned()]).await {
+            Err(e) if e.kind == Kind::Wait => {
+                let late = || format!("topic {name} was made, and cannot be used yet: {}", e.line());
+                waiting.pause(Duration::from_millis(100), late).await?;
+            }
+            known => return known.map(drop),
+        }
     }
 }
 

@@ -111,6 +111,7 @@ impl Init<'_> {
                 tell!("-- Kafka topic {topic}, by kafka.new_topics, where it is missing");
             } else if !kafka::exists(kafka, topic).await? {
                 kafka::make_topic(kafka, topic).await?;
+                kafka::become_known(kafka, topic).await?;
                 tell!("made topic {topic}, by kafka.new_topics");
             }
         }

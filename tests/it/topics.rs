@@ -1,11 +1,16 @@
 //! Topics that the rows choose.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use serde_json::Value;
 
 use crate::check::{findings, names};
 use crate::support::bed::{Bed, EVENTS, unique};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
+use crate::support::proxy::Proxy;
+use crate::support::servers::{self, Kafka};
 
 const TABLE: &str = "CREATE TABLE outbox (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, aggregatetype text, aggregateid text, payload text)";
 
@@ -257,4 +262,40 @@ fn rows_that_are_deleted_at_once_are_published_and_check_says_what_that_costs() 
     });
     worker.stop();
     orders.delete();
+}
+
+#[apply(test)]
+#[before_release]
+fn init_ends_only_once_the_broker_knows_the_topics_that_it_has_made() {
+    let controller = Kafka::start_in_cluster(&[
+        "process.roles=controller",
+        "node.id=2",
+        "controller.quorum.voters=2@127.0.0.1:{port}",
+        "listeners=CONTROLLER://127.0.0.1:{port}",
+        "broker.session.timeout.ms=60000",
+    ]);
+    let wire = Proxy::start(controller.port);
+    let broker = Kafka::start_in_cluster(&[
+        "process.roles=broker",
+        &format!("controller.quorum.voters=2@127.0.0.1:{}", wire.port),
+        "controller.quorum.fetch.timeout.ms=60000",
+        "controller.quorum.request.timeout.ms=60000",
+        "broker.session.timeout.ms=60000",
+    ]);
+    let mut bed = Bed::on(servers::shared_postgres(), Arc::new(broker));
+    bed.exempt(EVENTS, "none is written");
+    bed.settings.kafka = "new_topics = {}".to_owned();
+    bed.settings.outbox =
+        "[[outbox]]\ntable = 'public.outbox_event'\ntopic = 'events'\non_poison = 'dead_letter'\ndead_letter_topic = 'dead'\n".to_owned();
+    bed.write_config();
+    bed.init();
+    for name in ["events", "dead"] {
+        let topic = Topic::at(&bed.topic.brokers, name, 1);
+        topic.delete();
+        eventually("it is gone", || (!topic.exists()).then_some(()));
+        wire.delay(Duration::from_millis(700));
+        bed.does(&["init"]);
+        assert!(topic.exists(), "{name}");
+        wire.delay(Duration::ZERO);
+    }
 }

@@ -1,17 +1,14 @@
 //! The witness's topic, as `init` makes it.
 
-use std::time::Duration;
-
 use rdkafka::admin::{AdminOptions, NewTopic, TopicReplication, TopicResult};
 use rdkafka::error::RDKafkaErrorCode;
 
 use super::file::beside;
 use super::record::unavailable;
-use crate::config::{Config, Kafka, Witness as Settings};
+use crate::config::{Config, Witness as Settings};
 use crate::error::{Error, Result};
 use crate::kafka;
-
-const ASK_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::kafka::topics::ASK_TIMEOUT;
 
 /// Makes sure that the witness can be written; for `init`. Gives what was made.
 ///
@@ -35,11 +32,11 @@ pub async fn prepare(config: &Config) -> Result<Option<String>> {
     needs_no_token(config, topic)?;
     match create(config, topic, &options()).await? {
         Ok(()) => {
-            become_known(&config.kafka, topic).await?;
+            kafka::become_known(&config.kafka, topic).await?;
             Ok(Some(format!("made topic {topic}, the witness")))
         }
         Err(RDKafkaErrorCode::TopicAlreadyExists) => {
-            become_known(&config.kafka, topic).await?; // another `init` has made it just now
+            kafka::become_known(&config.kafka, topic).await?; // another `init` has made it just now
             Ok(None)
         }
         Err(code) => Err(by_hand(topic, &code)),
@@ -121,17 +118,4 @@ fn wants_less(code: RDKafkaErrorCode) -> bool {
 /// What no broker refuses.
 fn least_topic(name: &str) -> NewTopic<'_> {
     NewTopic::new(name, 1, TopicReplication::Fixed(-1)).set("cleanup.policy", "compact")
-}
-
-/// A topic is made before every broker knows it.
-async fn become_known(kafka: &Kafka, topic: &str) -> Result<()> {
-    let mut tries = 0;
-    while let Err(e) = kafka::preflight(kafka, vec![topic.to_owned()]).await {
-        tries += 1;
-        if tries == 50 {
-            return Err(e);
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    Ok(())
 }

@@ -263,9 +263,16 @@ const SHARED: (&str, &str) = (
     "-Xms512m -Xmx1500m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -XX:+ExitOnOutOfMemoryError",
 );
 
+const CLUSTER_ID: (&str, &str) = ("KAFKA_CLUSTER_ID", "AAAAAAAAAAAAAAAAAAAAAA");
+
 impl Kafka {
     pub fn start(properties: &[&str]) -> Self {
         Self::start_in(vec![SHORT_LIVED], properties)
+    }
+
+    /// A node that takes others for its own cluster's that were started so.
+    pub fn start_in_cluster(properties: &[&str]) -> Self {
+        Self::start_in(vec![SHORT_LIVED, CLUSTER_ID], properties)
     }
 
     /// One that is worth being compiled well.
@@ -310,7 +317,7 @@ impl Kafka {
                 port: nodes[n].0,
                 cluster: cluster.clone(),
                 properties: all,
-                environment: vec![SHORT_LIVED, ("KAFKA_CLUSTER_ID", "AAAAAAAAAAAAAAAAAAAAAA")],
+                environment: vec![SHORT_LIVED, CLUSTER_ID],
             })
         };
         let brokers: Vec<Arc<Self>> = (0..nodes.len()).map(broker).collect();
