@@ -60,13 +60,13 @@ pub async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
         aside::read(&sql.client, &config.postgres.slot, config.worker.set_aside, row.confirmed).await?,
     );
     let (mut stream, end) = copy(&sql, config, encoding.is_some()).await?;
-    let mut reader = Reader { relay, encoding, args, shown: 0 };
-    let read = reader.read(&mut stream, end, config.postgres.silence_timeout.max(SILENCE_MIN)).await;
+    let mut preview = Preview { relay, encoding, args, shown: 0 };
+    let read = preview.read(&mut stream, end, config.postgres.silence_timeout.max(SILENCE_MIN)).await;
     stream.finish().await;
     let more = read?;
     if !args.json {
         let of_key = args.key.as_ref().map_or(String::new(), |key| format!(" of key {}", visible(key)));
-        let last = match reader.shown {
+        let last = match preview.shown {
             0 if more => return Ok(()), // nobody reads
             0 => format!("nothing to come{of_key} up to {end}, the end of the log\n"),
             shown if more => format!("{shown} shown, there may be more (--limit)\n"),
@@ -178,7 +178,7 @@ async fn copy(sql: &postgres::Sql, config: &Config, as_stored: bool) -> Result<(
     Ok((replication.start(&copy, &config.postgres.publication, from).await?, end))
 }
 
-struct Reader<'a> {
+struct Preview<'a> {
     relay: Relay,
     /// Where texts come as they are stored.
     encoding: Option<Encoding>,
@@ -186,7 +186,7 @@ struct Reader<'a> {
     shown: u64,
 }
 
-impl Reader<'_> {
+impl Preview<'_> {
     /// Prints until all that was committed before `end` is through. Gives whether it stopped earlier.
     async fn read(&mut self, stream: &mut Stream, end: Lsn, silence_max: Duration) -> Result<bool> {
         // Nothing is ever confirmed, not even to the copy; so this is no synchronous standby, either.

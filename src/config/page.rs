@@ -8,7 +8,7 @@ use super::layers::{COMMAND_LINE, ENV_PREFIX, FLAGS, env_name, variables};
 use super::{Raw, tests::with};
 
 /// A row of the page's tables.
-struct Row {
+struct Entry {
     section: &'static str,
     keys: Vec<String>,
     default: String,
@@ -25,7 +25,7 @@ fn code(cell: &str) -> Vec<String> {
     cell.split('`').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
-fn rows() -> Vec<Row> {
+fn rows() -> Vec<Entry> {
     let page = page();
     let mut rows = Vec::new();
     for section in SECTIONS {
@@ -35,7 +35,7 @@ fn rows() -> Vec<Row> {
         for line in text.lines().filter(|line| line.starts_with("| `")) {
             let cells: Vec<&str> = line.trim_matches('|').split(" | ").map(str::trim).collect();
             let variable = if section == "outbox" { String::new() } else { code(cells[2]).remove(0) };
-            rows.push(Row { section, keys: code(cells[0]), default: cells[1].to_owned(), variable });
+            rows.push(Entry { section, keys: code(cells[0]), default: cells[1].to_owned(), variable });
         }
     }
     rows
@@ -99,7 +99,7 @@ fn a_key_that_is_set_to_its_default_changes_nothing() {
     };
     let unset = base("", "");
     let mut compared = 0;
-    for Row { section, keys, default, .. } in rows() {
+    for Entry { section, keys, default, .. } in rows() {
         let Some(value) = default.strip_prefix('`').and_then(|rest| rest.strip_suffix('`')) else { continue };
         assert_eq!(
             base(section, &format!("{} = {value}", keys[0])),

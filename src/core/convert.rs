@@ -5,18 +5,18 @@
 //! - `headers`: headers out of a JSON object or of Java properties. `time`: the record's time out of a column.
 //! - `column`, `value`, `schema`, `default`: what Debezium makes of a column by its type.
 //! - `document`, `expand`: JSON as Jackson reads it, and what becomes of it with `table.expand.json.payload`.
-//! - `text`, `number`, `array`: how Java writes strings and numbers, and PostgreSQL arrays.
+//! - `text`, `digits`, `array`: how Java writes strings and numbers, and PostgreSQL arrays.
 //!
 //! `tests/golden/connect*` holds what the real Debezium published for every type and form.
 
 mod array;
 mod column;
 mod default;
+mod digits;
 mod document;
 mod expand;
 mod form;
 mod headers;
-mod number;
 mod schema;
 mod text;
 mod time;

@@ -24,7 +24,7 @@ pub(super) struct Letter<'a> {
 }
 
 /// What it says of its event.
-pub(super) struct Told<'a> {
+pub(super) struct Contents<'a> {
     pub aside: &'a Aside,
     /// Where the event would have gone, if that is known.
     pub topic: Option<&'a str>,
@@ -38,7 +38,7 @@ pub(super) fn letter<'a>(
     bound: &Bound,
     topic: &'a TopicName,
     event: &OutboxEvent<'a>,
-    Told { aside, topic: meant, payload: may_be_whole }: &Told<'_>,
+    Contents { aside, topic: meant, payload: may_be_whole }: &Contents<'_>,
     made: &'a mut Vec<u8>,
 ) -> Option<Letter<'a>> {
     made.clear();

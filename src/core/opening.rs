@@ -95,7 +95,7 @@ struct Found {
     /// Steps taken.
     steps: usize,
     slot: Option<Slot>,
-    row: Option<Row>,
+    row: Option<PositionRow>,
     server: Server,
     /// What we remember and what the witness knows.
     held: Vec<Held>,
@@ -106,7 +106,7 @@ struct Found {
 
 /// The position row, as [`Persisted`].
 #[derive(Debug)]
-struct Row {
+struct PositionRow {
     system_identifier: String,
     timeline: u32,
     position: Lsn,
@@ -181,7 +181,7 @@ impl<C> Opening<C> {
 
     fn judge(&mut self) -> Result<(), NoStart> {
         let found = &self.found;
-        let row = found.row.as_ref().map(Row::persisted);
+        let row = found.row.as_ref().map(PositionRow::persisted);
         let judged = found.server.judge(&self.slot_name, found.slot.as_ref(), row, &found.held);
         let asks_witness = self.has_witness && !WAY[..found.steps].contains(&Step::Witness);
         match judged {
@@ -241,7 +241,7 @@ impl<C> Opening<C> {
         {
             self.changed = None; // another worker has looked since
         }
-        self.found.row = now.map(Row::from);
+        self.found.row = now.map(PositionRow::from);
         Ok(())
     }
 
@@ -330,16 +330,16 @@ fn not_yet(why: &str) -> Result<(), NoStart> {
     Err(NoStart::NotYet(why.to_owned()))
 }
 
-impl Row {
+impl PositionRow {
     fn persisted(&self) -> Persisted<'_> {
-        let Row { system_identifier, timeline, position, epoch, instance } = self;
+        let PositionRow { system_identifier, timeline, position, epoch, instance } = self;
         Persisted { system_identifier, timeline: *timeline, position: *position, epoch: *epoch, instance }
     }
 }
 
-impl From<Persisted<'_>> for Row {
+impl From<Persisted<'_>> for PositionRow {
     fn from(row: Persisted<'_>) -> Self {
-        Row {
+        PositionRow {
             system_identifier: row.system_identifier.to_owned(),
             timeline: row.timeline,
             position: row.position,

@@ -109,7 +109,7 @@ pub enum DecodeError {
 /// # Errors
 /// [`DecodeError`] for anything that protocol version 1 in text format does not allow.
 pub fn decode(bytes: &[u8]) -> Result<Message<'_>, DecodeError> {
-    let mut r = Reader(bytes);
+    let mut r = Cursor(bytes);
     let message = match r.u8()? {
         b'B' => Message::Begin(Begin { commit_lsn: r.lsn()?, commit_time_micros: r.i64()?, xid: r.u32()? }),
         b'C' => {
@@ -172,7 +172,7 @@ pub fn decode(bytes: &[u8]) -> Result<Message<'_>, DecodeError> {
     }
 }
 
-fn relation(r: &mut Reader<'_>) -> Result<Relation, DecodeError> {
+fn relation(r: &mut Cursor<'_>) -> Result<Relation, DecodeError> {
     let oid = r.u32()?;
     let schema = match r.string()? {
         "" => "pg_catalog", // the protocol's short form
@@ -192,7 +192,7 @@ fn relation(r: &mut Reader<'_>) -> Result<Relation, DecodeError> {
     Ok(Relation { oid, schema: schema.to_owned(), name, columns })
 }
 
-fn expect_tuple(r: &mut Reader<'_>, allowed: &[u8]) -> Result<u8, DecodeError> {
+fn expect_tuple(r: &mut Cursor<'_>, allowed: &[u8]) -> Result<u8, DecodeError> {
     let marker = r.u8()?;
     if allowed.contains(&marker) { Ok(marker) } else { Err(DecodeError::UnknownTuple(marker)) }
 }
@@ -206,7 +206,7 @@ enum Unchanged {
 }
 
 /// Takes a tuple off the reader, checking that every column is well formed.
-fn tuple<'a>(r: &mut Reader<'a>, unchanged: Unchanged) -> Result<Tuple<'a>, DecodeError> {
+fn tuple<'a>(r: &mut Cursor<'a>, unchanged: Unchanged) -> Result<Tuple<'a>, DecodeError> {
     let columns = r.u16()?;
     let start = r.0;
     for _ in 0..columns {
@@ -237,13 +237,13 @@ impl<'a> Tuple<'a> {
 
     /// The values in column order.
     pub fn values(&self) -> impl Iterator<Item = Value<'a>> + use<'a> {
-        let mut r = Reader(self.bytes);
+        let mut r = Cursor(self.bytes);
         (0..self.columns).map(move |_| value(&mut r).expect("checked when the tuple was decoded"))
     }
 }
 
 /// A value of an insert.
-fn value<'a>(r: &mut Reader<'a>) -> Result<Value<'a>, DecodeError> {
+fn value<'a>(r: &mut Cursor<'a>) -> Result<Value<'a>, DecodeError> {
     match r.u8()? {
         b'n' => Ok(Value::Null),
         _ => {
@@ -253,9 +253,9 @@ fn value<'a>(r: &mut Reader<'a>) -> Result<Value<'a>, DecodeError> {
     }
 }
 
-struct Reader<'a>(&'a [u8]);
+struct Cursor<'a>(&'a [u8]);
 
-impl<'a> Reader<'a> {
+impl<'a> Cursor<'a> {
     fn take(&mut self, len: usize) -> Result<&'a [u8], DecodeError> {
         match self.0.split_at_checked(len) {
             Some((taken, rest)) => {

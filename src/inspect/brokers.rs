@@ -55,7 +55,7 @@ impl ProducerContext for Watched {
 }
 
 /// What the brokers have told.
-pub struct Told {
+pub struct Metadata {
     pub cluster: String,
     /// How many there are.
     pub brokers: usize,
@@ -92,7 +92,7 @@ pub fn producer_with(kafka: &Kafka, settings: &[(&str, &str)]) -> Result<Threade
 }
 
 /// Blocks.
-pub fn ask(producer: &ThreadedProducer<Watched>, names: &[String]) -> Result<Told, Cause> {
+pub fn ask(producer: &ThreadedProducer<Watched>, names: &[String]) -> Result<Metadata, Cause> {
     let (client, heard) = (producer.client(), &producer.context().ears.heard);
     let mut leaders = BTreeSet::new();
     let (mut topics, mut brokers) = (BTreeMap::new(), 0);
@@ -134,5 +134,5 @@ pub fn ask(producer: &ThreadedProducer<Watched>, names: &[String]) -> Result<Tol
         }
         std::thread::sleep(Duration::from_millis(20));
     };
-    Ok(Told { cluster, brokers, topics, barred })
+    Ok(Metadata { cluster, brokers, topics, barred })
 }

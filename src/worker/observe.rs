@@ -177,7 +177,7 @@ pub struct Partitions {
 
 /// What the worker has last said of itself.
 #[derive(Debug, Clone)]
-pub struct Told {
+pub struct Snapshot {
     pub state: State,
     /// Why, where the state needs a reason.
     pub reason: String,
@@ -196,7 +196,7 @@ pub struct Told {
     pub last_events: VecDeque<Shown>,
 }
 
-impl Told {
+impl Snapshot {
     pub fn counts(&self) -> Counts {
         self.before + self.flow.counts
     }
@@ -213,7 +213,7 @@ impl Told {
 #[derive(Debug)]
 pub struct Board {
     pub began: Instant,
-    told: Mutex<Told>,
+    snapshot: Mutex<Snapshot>,
     /// When the worker's thread last had a turn.
     turn: Mutex<Instant>,
 }
@@ -221,7 +221,7 @@ pub struct Board {
 impl Board {
     pub fn new() -> Arc<Self> {
         let now = Instant::now();
-        let told = Told {
+        let snapshot = Snapshot {
             state: State::Starting,
             reason: String::new(),
             since: now,
@@ -235,44 +235,45 @@ impl Board {
             kafka: KafkaFigures::default(),
             last_events: VecDeque::new(),
         };
-        Arc::new(Board { began: now, told: Mutex::new(told), turn: Mutex::new(now) })
+        Arc::new(Board { began: now, snapshot: Mutex::new(snapshot), turn: Mutex::new(now) })
     }
 
-    pub fn told(&self) -> Told {
+    pub fn snapshot(&self) -> Snapshot {
         self.lock().clone()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Told> {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Snapshot> {
+        self.snapshot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Says what the worker is doing from now on.
     pub fn enter(&self, state: State, reason: &str) {
-        let mut told = self.lock();
-        if told.state != state {
-            told.since = Instant::now();
+        let mut snapshot = self.lock();
+        if snapshot.state != state {
+            snapshot.since = Instant::now();
         }
-        told.state = state;
-        if told.reason != reason {
-            reason.clone_into(&mut told.reason);
+        snapshot.state = state;
+        if snapshot.reason != reason {
+            reason.clone_into(&mut snapshot.reason);
         }
         if state != State::Refused {
-            told.refusal = None;
+            snapshot.refusal = None;
         }
     }
 
     /// Why there is no stream.
     pub fn failed(&self, error: &Error) {
-        let mut told = self.lock();
+        let mut snapshot = self.lock();
         // What was in flight ended with the session.
-        told.flow = Flow { in_flight_events: 0, in_flight_bytes: 0, oldest_commit_micros: None, ..told.flow };
-        drop(told);
+        snapshot.flow =
+            Flow { in_flight_events: 0, in_flight_bytes: 0, oldest_commit_micros: None, ..snapshot.flow };
+        drop(snapshot);
         match error.kind {
             Kind::Refusal(refusal) => {
                 self.enter(State::Refused, &error.line());
-                let mut told = self.lock();
-                told.refusal = Some(refusal);
-                *told.refusals.entry(refusal.name()).or_default() += 1;
+                let mut snapshot = self.lock();
+                snapshot.refusal = Some(refusal);
+                *snapshot.refusals.entry(refusal.name()).or_default() += 1;
             }
             Kind::Standby => {
                 self.enter(State::Standby, &error.line());
@@ -284,23 +285,23 @@ impl Board {
 
     /// A stream begins.
     pub fn session(&self, topics: BTreeMap<String, Partitions>) {
-        let mut told = self.lock();
-        told.before = told.counts();
-        told.flow.counts = Counts::default();
-        told.sessions += 1;
-        told.topics = topics;
+        let mut snapshot = self.lock();
+        snapshot.before = snapshot.counts();
+        snapshot.flow.counts = Counts::default();
+        snapshot.sessions += 1;
+        snapshot.topics = topics;
     }
 
     pub fn flow(&self, flow: Flow) {
-        let mut told = self.lock();
-        let session = told.sessions;
-        for shown in told.last_events.iter_mut().filter(|shown| !shown.acknowledged) {
+        let mut snapshot = self.lock();
+        let session = snapshot.sessions;
+        for shown in snapshot.last_events.iter_mut().filter(|shown| !shown.acknowledged) {
             let until = *shown.until.get_or_insert(flow.published);
             // What an earlier stream had in flight comes again.
             let nothing_left = shown.session == session && flow.in_flight_events == 0;
             shown.acknowledged = nothing_left || flow.acknowledged > until;
         }
-        told.flow = flow;
+        snapshot.flow = flow;
     }
 
     /// It was not published after all.
@@ -330,10 +331,10 @@ impl Board {
     }
 
     pub fn published(&self, event: LastEvent) {
-        let mut told = self.lock();
-        told.last_events.truncate(LAST_EVENTS - 1);
-        let session = told.sessions;
-        told.last_events.push_front(Shown { event, acknowledged: false, session, until: None });
+        let mut snapshot = self.lock();
+        snapshot.last_events.truncate(LAST_EVENTS - 1);
+        let session = snapshot.sessions;
+        snapshot.last_events.push_front(Shown { event, acknowledged: false, session, until: None });
     }
 
     /// The worker's thread has a turn.
@@ -402,7 +403,7 @@ mod tests {
     }
 
     fn acknowledged(board: &Board) -> Vec<(String, bool)> {
-        board.told().last_events.into_iter().map(|shown| (shown.event.id, shown.acknowledged)).collect()
+        board.snapshot().last_events.into_iter().map(|shown| (shown.event.id, shown.acknowledged)).collect()
     }
 
     #[test]

@@ -38,7 +38,7 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
     // From then on a mistake is waited out: nobody is there to read it.
     let mut settled = false;
     let mut backoff = BACKOFF_MIN;
-    let mut told = Told::default();
+    let mut wait_log = WaitLog::default();
     while !*stop.borrow() {
         let error = match attempt(config, &board, &mut memory, &mut stop).await {
             Ok(Attempt::Stopped) => return Ok(()),
@@ -49,7 +49,7 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
                     backoff = BACKOFF_MIN;
                 }
                 if outcome.advanced {
-                    told = Told::default(); // what ends it now is not what ended the last one
+                    wait_log = WaitLog::default(); // what ends it now is not what ended the last one
                 }
                 match outcome.result {
                     // The next start tells whether the change has left rows out.
@@ -81,11 +81,11 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
                 wait_for_decision(config, refusal, &error, memory.opening.decision(), &mut stop).await;
                 // While the operator's command is at work, slot and row may be missing.
                 settled = true;
-                told = Told::default();
+                wait_log = WaitLog::default();
                 backoff = BACKOFF_MIN;
             }
             Kind::Mistake | Kind::Wait | Kind::Standby | Kind::Bug => {
-                told.waiting(&error.line(), backoff);
+                wait_log.waiting(&error.line(), backoff);
                 // Jitter, so that two workers do not knock in step.
                 let pause = backoff.mul_f64(0.5 + fastrand::f64() / 2.0);
                 backoff = (backoff * 2).min(config.worker.reconnect_max);
@@ -158,12 +158,12 @@ async fn attempt(
 
 /// Logs why the worker waits: at once when the reason changes, else once a minute.
 #[derive(Default)]
-struct Told {
+struct WaitLog {
     reason: String,
     at: Option<std::time::Instant>,
 }
 
-impl Told {
+impl WaitLog {
     fn waiting(&mut self, reason: &str, retry_in: Duration) {
         let repeated = self.reason == reason && self.at.is_some_and(|at| at.elapsed() < REPEAT_REASON);
         if !repeated {

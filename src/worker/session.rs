@@ -11,8 +11,8 @@
 //! flight ends with it, and the next one starts from the persisted position. What is decided is
 //! decided in [`crate::core::line`]; here is the I/O.
 
+mod health;
 mod publish;
-mod told;
 pub mod transactions;
 
 use crate::worker::new_topic::Meeting;
@@ -31,7 +31,7 @@ use crate::kafka::{Answer, Producer};
 use crate::postgres::encoding::Encoding;
 use crate::postgres::replication::{Received, Stream};
 use crate::state::keeper::{Keeper, Moved, Request};
-use crate::worker::observe::{Board, Counts, State as Doing};
+use crate::worker::observe::{Board, Counts, State};
 use transactions::Transactions;
 
 /// An unchanged reason why the position does not move, or notice of the server, is told again after this.
@@ -95,7 +95,8 @@ struct Rest {
     until: Option<Instant>,
 }
 
-struct State {
+/// How the session has gone so far.
+struct Course {
     began: Instant,
     counts: Counts,
     published: Option<Place>,
@@ -126,7 +127,7 @@ struct State {
     waiting: Option<Received>,
 }
 
-impl State {
+impl Course {
     /// The line's time.
     fn now(&self) -> Duration {
         self.began.elapsed()
@@ -146,7 +147,7 @@ impl Session {
     pub async fn run(mut self, stop: &mut watch::Receiver<bool>) -> Outcome {
         let now = Instant::now();
         let before = self.line.flush.position();
-        let mut state = State {
+        let mut course = Course {
             began: now,
             counts: Counts::default(),
             published: self.published_before,
@@ -166,7 +167,7 @@ impl Session {
             why: Ok(()),
             waiting: None,
         };
-        let result = self.serve(&mut state, stop).await;
+        let result = self.serve(&mut course, stop).await;
         let undelivered = self.line.relay.in_flight_events();
         let in_transactions = self.transactions.is_some();
         let reads = self.stream.reads();
@@ -179,9 +180,9 @@ impl Session {
         let set_aside = self.line.relay.asides().counts();
         let some = |count: u64| (count > 0).then_some(count);
         tracing::info!(
-            published = state.counts.published,
-            acknowledged = state.counts.acknowledged,
-            repeated = state.counts.repeated,
+            published = course.counts.published,
+            acknowledged = course.counts.acknowledged,
+            repeated = course.counts.repeated,
             undelivered,
             position = %self.line.flush.position(),
             ignored_updates = some(ignored.updates),
@@ -206,56 +207,56 @@ impl Session {
             advanced: self.line.flush.position() > before,
             undelivered,
             untaken: self.line.untaken,
-            published: if in_transactions { state.committed } else { state.published },
-            server_silent: state.server_silent,
-            unwitnessed: state.unwitnessed,
-            refused: state.refused,
-            begins_anew: state.begins_anew && !*stop.borrow(),
+            published: if in_transactions { course.committed } else { course.published },
+            server_silent: course.server_silent,
+            unwitnessed: course.unwitnessed,
+            refused: course.refused,
+            begins_anew: course.begins_anew && !*stop.borrow(),
         }
     }
 
-    async fn serve(&mut self, state: &mut State, stop: &mut watch::Receiver<bool>) -> Result<()> {
+    async fn serve(&mut self, course: &mut Course, stop: &mut watch::Receiver<bool>) -> Result<()> {
         let mut ticks = interval(self.tick_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut reports = Vec::new();
         loop {
-            self.take_reports(state, &mut reports);
-            let more = self.publish(state).await?;
+            self.take_reports(course, &mut reports);
+            let more = self.publish(course).await?;
             let behind =
                 u64::from(self.server_end).saturating_sub(self.line.received().into()) > BEHIND_BYTES;
-            self.line.caught_up(!more && !behind && state.waiting.is_none());
-            let Some(Rest { mut reads, until }) = self.act(state).await? else {
-                return std::mem::replace(&mut state.why, Ok(()));
+            self.line.caught_up(!more && !behind && course.waiting.is_none());
+            let Some(Rest { mut reads, until }) = self.act(course).await? else {
+                return std::mem::replace(&mut course.why, Ok(()));
             };
             if self.meeting.is_asking() {
                 reads = false;
-                self.heard(state); // silence of our own making
+                self.heard(course); // silence of our own making
             }
             // A reader that is behind is awake anyway: to be woken for each report costs more than to look.
-            let looks = behind && !state.stuck && !self.line.is_committing();
+            let looks = behind && !course.stuck && !self.line.is_committing();
             self.producer.look_often(looks);
-            self.tell(state, behind);
+            self.tell(course, behind);
             tokio::select! {
                 biased;
-                _ = stop.changed(), if !self.line.is_ending() => self.stop(state),
-                moved = self.keeper.results.recv(), if self.line.moves_position() => self.moved(state, moved)?,
-                met = self.meeting.met() => self.met(state, met)?,
+                _ = stop.changed(), if !self.line.is_ending() => self.stop(course),
+                moved = self.keeper.results.recv(), if self.line.moves_position() => self.moved(course, moved)?,
+                met = self.meeting.met() => self.met(course, met)?,
                 written = written(&mut self.notary) => {
-                    state.unwitnessed = written.is_err();
+                    course.unwitnessed = written.is_err();
                     self.line.witnessed(written?);
                 }
-                done = transactions::done(&mut self.transactions) => self.committed(state, done)?,
+                done = transactions::done(&mut self.transactions) => self.committed(course, done)?,
                 () = self.producer.reported(), if !looks => {}
                 () = sleep(LOOK_INTERVAL), if looks && !reads => {}
-                Ok(()) = self.kafka.changed() => self.kafka_answered(state),
-                _ = ticks.tick() => self.tick(state).await?,
+                Ok(()) = self.kafka.changed() => self.kafka_answered(course),
+                _ = ticks.tick() => self.tick(course).await?,
                 () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {}
                 () = yield_now(), if more => {}
                 filled = self.stream.fill(behind), if reads && !more => match filled {
-                    Err(_) if self.line.is_ending() => self.line.end(state.now(), true),
+                    Err(_) if self.line.is_ending() => self.line.end(course.now(), true),
                     filled => {
                         filled?;
-                        self.heard(state);
+                        self.heard(course);
                     }
                 }
             }
@@ -263,9 +264,9 @@ impl Session {
     }
 
     /// Does what the line says, one act after the other; `None` once the session is over.
-    async fn act(&mut self, state: &State) -> Result<Option<Rest>> {
+    async fn act(&mut self, course: &Course) -> Result<Option<Rest>> {
         loop {
-            match self.line.next_act(state.now()) {
+            match self.line.next_act(course.now()) {
                 // Keeper and notary are idle then, so this does not wait; if one has ended, its result says why.
                 Act::Persist(advance) => {
                     let asides = self.line.relay.asides().passed(advance.position.lsn);
@@ -279,70 +280,70 @@ impl Session {
                 Act::Commit(record) => self.commit(*record)?,
                 Act::Tell(status) => self.status(status).await?,
                 Act::Wait { reads, until } => {
-                    return Ok(Some(Rest { reads, until: until.map(|until| state.began + until) }));
+                    return Ok(Some(Rest { reads, until: until.map(|until| course.began + until) }));
                 }
                 Act::End => return Ok(None),
             }
         }
     }
 
-    fn stop(&mut self, state: &State) {
+    fn stop(&mut self, course: &Course) {
         let in_flight = self.line.relay.in_flight_events();
         tracing::info!(in_flight, "stopping: waiting for what is in flight");
-        self.line.stop(state.now());
-        self.board.enter(Doing::Stopping, "");
+        self.line.stop(course.now());
+        self.board.enter(State::Stopping, "");
     }
 
     /// Takes what the keeper says; `None`: it is gone.
-    fn moved(&mut self, state: &mut State, moved: Option<Result<Moved>>) -> Result<()> {
+    fn moved(&mut self, course: &mut Course, moved: Option<Result<Moved>>) -> Result<()> {
         match moved.unwrap_or_else(|| Err(Error::bug("the position task ended without a word"))) {
             Ok(Moved::To { lsn, wal_end }) => {
-                self.line.persisted(lsn, state.now());
+                self.line.persisted(lsn, course.now());
                 self.server_end = wal_end;
-                state.busy_told = None;
+                course.busy_told = None;
             }
             Ok(Moved::Busy(why)) => {
-                self.line.not_persisted(state.now());
-                if state.busy_told.as_ref().is_none_or(|(at, _)| at.elapsed() > REPEAT_BUSY) {
+                self.line.not_persisted(course.now());
+                if course.busy_told.as_ref().is_none_or(|(at, _)| at.elapsed() > REPEAT_BUSY) {
                     tracing::warn!(position = %self.line.flush.position(), "the position does not move: {why}");
-                    state.busy_told = Some((Instant::now(), why));
+                    course.busy_told = Some((Instant::now(), why));
                 }
             }
             Ok(Moved::Asked) if self.line.is_ending() => {}
             Ok(Moved::Asked) => {
                 tracing::info!("an operator asks for what is parked: beginning anew with that");
-                state.begins_anew = true;
-                self.line.stop(state.now());
+                course.begins_anew = true;
+                self.line.stop(course.now());
             }
             Err(error) if matches!(error.kind, Kind::Refusal(_)) => {
-                self.line.end_without_position(state.now());
-                self.refuse(state, error);
+                self.line.end_without_position(course.now());
+                self.refuse(course, error);
             }
             Err(error) => return Err(error),
         }
         Ok(())
     }
 
-    fn kafka_answered(&mut self, state: &mut State) {
+    fn kafka_answered(&mut self, course: &mut Course) {
         match &self.kafka.borrow_and_update().fault {
             None => {
-                state.answers_since = state.now();
-                tracing::info!(ready = !state.stuck, "Kafka answers again");
+                course.answers_since = course.now();
+                tracing::info!(ready = !course.stuck, "Kafka answers again");
             }
             Some(fault) => tracing::warn!(ready = false, "{fault}"),
         }
     }
 
-    fn heard(&mut self, state: &State) {
-        self.line.heard(state.now());
+    fn heard(&mut self, course: &Course) {
+        self.line.heard(course.now());
         self.board.heard();
     }
 
     /// The first reason is the one that is told, once what is in flight has come to its end.
-    fn refuse(&self, state: &mut State, error: Error) {
-        if state.why.is_ok() {
-            self.board.enter(Doing::Blocked, &error.line());
-            state.why = Err(error);
+    fn refuse(&self, course: &mut Course, error: Error) {
+        if course.why.is_ok() {
+            self.board.enter(State::Blocked, &error.line());
+            course.why = Err(error);
         }
     }
 

@@ -2,8 +2,8 @@
 
 use regex::Regex;
 
+use super::ledger::{Ledger, listed};
 use super::outbox::{From, Outbox};
-use super::reader::{Reader, listed};
 
 /// A setting that consumers notice only where a column has one of these types.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,36 +36,36 @@ const BY_TYPE: &[(&str, &str, &str, &str)] = &[
     ("value.converter.decimal.format", "BASE64", "numeric", "Debezium writes numeric as a number"),
 ];
 
-pub fn read(reader: &mut Reader, tables: &[String], outbox: &mut Outbox) {
-    hidden(reader, tables, outbox);
-    changed(reader, tables, outbox);
+pub fn read(ledger: &mut Ledger, tables: &[String], outbox: &mut Outbox) {
+    hidden(ledger, tables, outbox);
+    changed(ledger, tables, outbox);
 }
 
 /// Before the converters take their own.
-pub fn options(reader: &mut Reader) -> Vec<ByType> {
+pub fn options(ledger: &mut Ledger) -> Vec<ByType> {
     let mut by_type = Vec::new();
     for (name, default, kind, why) in BY_TYPE {
-        if !reader.left.contains_key(*name) {
+        if !ledger.left.contains_key(*name) {
             continue;
         }
-        if reader.is(name, default) {
-            reader.note(name, "not needed");
+        if ledger.is(name, default) {
+            ledger.note(name, "not needed");
             continue;
         }
-        reader.note(name, &format!("matters only if a column of the messages is {kind}: {why}"));
+        ledger.note(name, &format!("matters only if a column of the messages is {kind}: {why}"));
         by_type.push(ByType { setting: (*name).to_owned(), kind, why });
     }
     by_type
 }
 
 /// How `numeric` is written, and `money`, for which there is no such choice here.
-pub fn decimals(reader: &mut Reader, by_type: &mut Vec<ByType>) -> Option<String> {
+pub fn decimals(ledger: &mut Ledger, by_type: &mut Vec<ByType>) -> Option<String> {
     const MODE: &str = "decimal.handling.mode";
-    if reader.is(MODE, "precise") {
-        reader.note(MODE, "not needed");
+    if ledger.is(MODE, "precise") {
+        ledger.note(MODE, "not needed");
         return None;
     }
-    let mode = reader.becomes(MODE, "outbox.decimals")?;
+    let mode = ledger.becomes(MODE, "outbox.decimals")?;
     let why = "Debezium writes money in another way";
     by_type.push(ByType { setting: MODE.to_owned(), kind: "money", why });
     Some(mode.trim().to_lowercase())
@@ -81,33 +81,33 @@ fn matches(list: &str, tables: &[String], column: &str) -> bool {
     })
 }
 
-fn hidden(reader: &mut Reader, tables: &[String], outbox: &mut Outbox) {
+fn hidden(ledger: &mut Ledger, tables: &[String], outbox: &mut Outbox) {
     for (name, shows) in [("column.include.list", true), ("column.exclude.list", false)] {
-        let Some(list) = reader.left.get(name).cloned() else { continue };
+        let Some(list) = ledger.left.get(name).cloned() else { continue };
         let hides = |column: &str| matches(&list, tables, column) != shows;
         if !outbox.shown().any(hides) {
-            reader.note(name, "not needed: the events keep all their columns");
+            ledger.note(name, "not needed: the events keep all their columns");
         } else if outbox.missing_ignored && !hides(&outbox.payload) && !hides(&outbox.id) {
             outbox.headers.retain(|header| !matches!(&header.from, From::Column(column) if hides(column)));
             outbox.envelope.retain(|(_, column)| !hides(column));
-            reader.note(name, "what it hides is left out here, too");
+            ledger.note(name, "what it hides is left out here, too");
         } else {
-            reader.differs(name, "it hides a column that the messages need: here they have it");
+            ledger.differs(name, "it hides a column that the messages need: here they have it");
         }
     }
 }
 
 /// `column.mask.with.12.chars` and its kind.
-fn changed(reader: &mut Reader, tables: &[String], outbox: &Outbox) {
+fn changed(ledger: &mut Ledger, tables: &[String], outbox: &Outbox) {
     let kinds = ["column.mask.", "column.truncate."];
     let names: Vec<String> =
-        reader.left.keys().filter(|name| kinds.iter().any(|kind| name.starts_with(kind))).cloned().collect();
+        ledger.left.keys().filter(|name| kinds.iter().any(|kind| name.starts_with(kind))).cloned().collect();
     for name in names {
-        let list = reader.left.get(&name).cloned().unwrap_or_default();
+        let list = ledger.left.get(&name).cloned().unwrap_or_default();
         if outbox.shown().chain([outbox.key.as_str()]).any(|column| matches(&list, tables, column)) {
-            reader.differs(&name, "no counterpart: values are published as they are stored");
+            ledger.differs(&name, "no counterpart: values are published as they are stored");
         } else {
-            reader.note(&name, "not needed: no column of the messages is meant");
+            ledger.note(&name, "not needed: no column of the messages is meant");
         }
     }
 }

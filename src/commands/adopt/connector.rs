@@ -7,12 +7,12 @@ use super::columns;
 use super::converters;
 use super::database::Database;
 use super::file::{self, Connector, Settings, Way};
+use super::ledger::Ledger;
 use super::outbox::{Outbox, text};
 use super::plan::{Part, Plan};
-use super::reader::Reader;
 use super::server::{server, set};
 use super::tables::{self, Tables};
-use super::{new_topics, router, routers, transforms};
+use super::{event_router, new_topics, predicates, transforms};
 use crate::cli::AdoptArgs;
 use crate::config::Postgres;
 use crate::error::{Error, Result};
@@ -155,7 +155,7 @@ fn check(settings: &Settings) -> Result<(), String> {
     if is("slot.drop.on.stop", "true") {
         return Err("slot.drop.on.stop is true: the slot would go with Debezium; set it to false and restart the connector first".to_owned());
     }
-    transforms::find(&mut Reader::new(settings.clone())).map(drop)
+    transforms::find(&mut Ledger::new(settings.clone())).map(drop)
 }
 
 fn plan(connector: Connector, mut tables: Tables, brokers: Option<&str>) -> Result<Plan, String> {
@@ -163,25 +163,25 @@ fn plan(connector: Connector, mut tables: Tables, brokers: Option<&str>) -> Resu
     let brokers = brokers.or(known.as_deref());
     let source = |settings: &Settings, table: &str| sources(settings, &[table.to_owned()]).remove(0);
     let own = tables::take_own(&settings, &mut tables);
-    let (shares, left) = routers::share(settings.clone(), tables, source)?;
+    let (shares, left) = predicates::share(settings.clone(), tables, source)?;
     let plans =
         shares.into_iter().map(|(settings, tables)| of_router(settings, &worker, way, tables, brokers));
     let plans = plans.collect::<Result<Vec<_>, _>>()?.into_iter().reduce(Plan::and);
     let mut plan = plans.ok_or("no outbox event router gets the events of its tables")?;
-    let mut reader = Reader::new(settings);
+    let mut ledger = Ledger::new(settings);
     for table in own {
-        reader
+        ledger
             .lines
             .push(format!("  {table}: not needed: Debezium's own heartbeats or signals are written into it"));
     }
     for table in left {
-        reader.differs("transforms", &format!("Debezium also publishes the changes of {table}, which is no outbox of its router: those records will stop"));
+        ledger.differs("transforms", &format!("Debezium also publishes the changes of {table}, which is no outbox of its router: those records will stop"));
     }
-    tables::later(&mut reader);
+    tables::later(&mut ledger);
     let topics: Vec<&str> = plan.parts.iter().map(|part| part.outbox.led_to()).collect();
-    plan.file.push_str(&new_topics::read(&mut reader, &topics));
-    plan.lines.extend(reader.lines);
-    plan.differences.extend(reader.differences);
+    plan.file.push_str(&new_topics::read(&mut ledger, &topics));
+    plan.lines.extend(ledger.lines);
+    plan.differences.extend(ledger.differences);
     let sections = plan.parts.iter().map(|part| part.outbox.sections(&part.tables));
     plan.file = sections.fold(plan.file.clone(), |file, section| file + &section);
     Ok(plan)
@@ -195,41 +195,41 @@ fn of_router(
     tables: Tables,
     brokers: Option<&str>,
 ) -> Result<Plan, String> {
-    let mut reader = Reader::new(settings);
-    reader.take(new_topics::BEFORE); // they are the same for all
-    let chain = transforms::find(&mut reader)?;
-    let connector = reader.left.get("name").cloned().unwrap_or_else(|| "?".to_owned());
-    let database = reader.left.get("database.dbname").cloned();
+    let mut ledger = Ledger::new(settings);
+    ledger.take(new_topics::BEFORE); // they are the same for all
+    let chain = transforms::find(&mut ledger)?;
+    let connector = ledger.left.get("name").cloned().unwrap_or_else(|| "?".to_owned());
+    let database = ledger.left.get("database.dbname").cloned();
     let mut file = String::from("[postgres]\n");
-    let plugin = reader.get("plugin.name").unwrap_or("decoderbufs").to_owned();
+    let plugin = ledger.get("plugin.name").unwrap_or("decoderbufs").to_owned();
     let other_plugin = Some(plugin).filter(|plugin| plugin != "pgoutput");
-    let slot = server(&mut reader, &mut file, other_plugin.as_deref());
+    let slot = server(&mut ledger, &mut file, other_plugin.as_deref());
     let publication =
-        reader.becomes("publication.name", "stays as it is, for the way back; ours is postgres.publication");
-    kafka(&mut reader, &mut file, brokers);
-    reader.becomes("table.include.list", "outbox.table");
+        ledger.becomes("publication.name", "stays as it is, for the way back; ours is postgres.publication");
+    kafka(&mut ledger, &mut file, brokers);
+    ledger.becomes("table.include.list", "outbox.table");
     let Tables { names: tables, captured } = tables;
-    let sources = sources(&reader.left, &captured);
-    let mut by_type = columns::options(&mut reader);
-    let decimals = columns::decimals(&mut reader, &mut by_type);
-    let set: Vec<String> = reader.left.keys().chain(worker.keys()).cloned().collect();
+    let sources = sources(&ledger.left, &captured);
+    let mut by_type = columns::options(&mut ledger);
+    let decimals = columns::decimals(&mut ledger, &mut by_type);
+    let set: Vec<String> = ledger.left.keys().chain(worker.keys()).cloned().collect();
     let is_set = |name: &String| set.contains(name);
-    let forms = converters::read(&mut reader, worker);
-    let unsure = reader.differences.iter().filter(|name| !is_set(name)).cloned().collect();
-    let mut outbox = router::read(&mut reader, &chain.router, forms, way);
-    outbox.prefix = reader.get("topic.prefix").unwrap_or_default().to_owned();
-    transforms::read(&mut reader, &chain, &sources, forms, &mut outbox);
-    columns::read(&mut reader, &tables, &mut outbox);
+    let forms = converters::read(&mut ledger, worker);
+    let unsure = ledger.differences.iter().filter(|name| !is_set(name)).cloned().collect();
+    let mut outbox = event_router::read(&mut ledger, &chain.router, forms, way);
+    outbox.prefix = ledger.get("topic.prefix").unwrap_or_default().to_owned();
+    transforms::read(&mut ledger, &chain, &sources, forms, &mut outbox);
+    columns::read(&mut ledger, &tables, &mut outbox);
     outbox.decimals = decimals;
     outbox.name_schema();
-    if reader.left.contains_key("time.precision.mode") {
-        let mode = reader.becomes("time.precision.mode", "outbox.time_precision");
+    if ledger.left.contains_key("time.precision.mode") {
+        let mode = ledger.becomes("time.precision.mode", "outbox.time_precision");
         outbox.time_precision = mode.filter(|mode| mode != "adaptive");
     }
-    besides(&mut reader);
-    dropped(&mut reader);
-    rest(&mut reader, &chain.router, &outbox);
-    let Reader { lines, differences, .. } = reader;
+    besides(&mut ledger);
+    dropped(&mut ledger);
+    rest(&mut ledger, &chain.router, &outbox);
+    let Ledger { lines, differences, .. } = ledger;
     Ok(Plan {
         lines,
         differences,
@@ -245,7 +245,7 @@ fn of_router(
     })
 }
 
-fn kafka(reader: &mut Reader, file: &mut String, brokers: Option<&str>) {
+fn kafka(ledger: &mut Ledger, file: &mut String, brokers: Option<&str>) {
     file.push_str("\n[kafka]\n");
     match brokers {
         Some(brokers) => set(file, "brokers", brokers),
@@ -254,7 +254,7 @@ fn kafka(reader: &mut Reader, file: &mut String, brokers: Option<&str>) {
     let mut properties = String::new();
     for name in PRODUCER {
         let theirs = format!("producer.override.{name}");
-        if let Some(value) = reader.becomes(&theirs, "kafka.properties") {
+        if let Some(value) = ledger.becomes(&theirs, "kafka.properties") {
             let _ = writeln!(properties, "\"{name}\" = {}", text(&value));
         }
     }
@@ -262,15 +262,15 @@ fn kafka(reader: &mut Reader, file: &mut String, brokers: Option<&str>) {
         let _ = write!(file, "\n[kafka.properties]\n{properties}");
     }
     let others: Vec<String> =
-        reader.left.keys().filter(|name| name.starts_with("producer.override.")).cloned().collect();
+        ledger.left.keys().filter(|name| name.starts_with("producer.override.")).cloned().collect();
     for name in others {
         if name.starts_with("producer.override.partitioner.") {
-            reader.differs(
+            ledger.differs(
                 &name,
                 "keys may be in other partitions: here they are where Kafka's default puts them",
             );
         } else {
-            reader.note(&name, "not copied: kafka.properties takes librdkafka's names");
+            ledger.note(&name, "not copied: kafka.properties takes librdkafka's names");
         }
     }
 }
@@ -286,18 +286,18 @@ fn sources(settings: &Settings, tables: &[String]) -> Vec<String> {
 }
 
 /// What Connect leaves out where it is told to go on.
-fn dropped(reader: &mut Reader) {
-    if reader.is("errors.tolerance", "all") {
-        reader.note("errors.tolerance", "what cannot be converted is left out there; here the worker stops at such an event and names it, until `outbox-tailer skip` goes past it");
+fn dropped(ledger: &mut Ledger) {
+    if ledger.is("errors.tolerance", "all") {
+        ledger.note("errors.tolerance", "what cannot be converted is left out there; here the worker stops at such an event and names it, until `outbox-tailer skip` goes past it");
     }
 }
 
 /// What Debezium publishes besides events.
-fn besides(reader: &mut Reader) {
-    let prefix = reader.get("topic.prefix").unwrap_or_default().to_owned();
-    if reader.get("heartbeat.interval.ms").is_some_and(|interval| interval != "0") {
-        let before = reader.get("topic.heartbeat.prefix").unwrap_or("__debezium-heartbeat").to_owned();
-        reader.note(
+fn besides(ledger: &mut Ledger) {
+    let prefix = ledger.get("topic.prefix").unwrap_or_default().to_owned();
+    if ledger.get("heartbeat.interval.ms").is_some_and(|interval| interval != "0") {
+        let before = ledger.get("topic.heartbeat.prefix").unwrap_or("__debezium-heartbeat").to_owned();
+        ledger.note(
             "heartbeat.interval.ms",
             &format!(
                 "not needed: there are no more heartbeats in topic {}",
@@ -305,24 +305,24 @@ fn besides(reader: &mut Reader) {
             ),
         );
     }
-    if reader.left.contains_key("heartbeat.action.query") {
-        reader.note("heartbeat.action.query", "not needed: the statement is not run any more");
+    if ledger.left.contains_key("heartbeat.action.query") {
+        ledger.note("heartbeat.action.query", "not needed: the statement is not run any more");
     }
-    if reader.is("provide.transaction.metadata", "true") {
-        let topic = reader.get("topic.transaction").unwrap_or("transaction").to_owned();
-        reader.note(
+    if ledger.is("provide.transaction.metadata", "true") {
+        let topic = ledger.get("topic.transaction").unwrap_or("transaction").to_owned();
+        ledger.note(
             "provide.transaction.metadata",
             &format!("there are no more transactions in topic {}", visible(&format!("{prefix}.{topic}"))),
         );
     }
-    if reader.left.contains_key("message.key.columns") {
+    if ledger.left.contains_key("message.key.columns") {
         let why = "not needed: it is the key of changes; an event whose row gets another one by UPDATE is not published again here";
-        reader.note("message.key.columns", why);
+        ledger.note("message.key.columns", why);
     }
-    if reader.is("extended.headers.enabled", "false") {
-        reader.note("extended.headers.enabled", "not needed");
+    if ledger.is("extended.headers.enabled", "false") {
+        ledger.note("extended.headers.enabled", "not needed");
     } else {
-        reader.note(
+        ledger.note(
             "extended.headers.enabled",
             "the headers __debezium.context.* of newer versions are left out",
         );
@@ -330,7 +330,7 @@ fn besides(reader: &mut Reader) {
 }
 
 /// What is not needed, and what nobody here knows.
-fn rest(reader: &mut Reader, router: &str, outbox: &Outbox) {
+fn rest(ledger: &mut Ledger, router: &str, outbox: &Outbox) {
     let known = |name: &str| {
         let matches = |list: &[&str], name: &str| {
             list.iter().any(|known| name == *known || (known.ends_with('.') && name.starts_with(known)))
@@ -342,24 +342,24 @@ fn rest(reader: &mut Reader, router: &str, outbox: &Outbox) {
         .iter()
         .any(|form| form.ends_with("-schema"));
     let has_members = outbox.payload_format.starts_with("expanded");
-    let names: BTreeSet<String> = reader.left.keys().cloned().collect();
+    let names: BTreeSet<String> = ledger.left.keys().cloned().collect();
     for name in names {
         let own = name.strip_prefix(router).unwrap_or(&name);
-        let is_off = reader.is(&name, "none") || reader.is(&name, "false");
+        let is_off = ledger.is(&name, "none") || ledger.is(&name, "false");
         if known(&name) || (NAMING.contains(&own) && (is_off || !(has_schemas || has_members))) {
-            reader.note(&name, "not needed");
+            ledger.note(&name, "not needed");
         } else if own.starts_with("tracing.") {
-            reader.note(&name, "only where OpenTelemetry is installed does Debezium write a trace: add { column = \"tracingspancontext\", span_context = true } to outbox.headers if consumers get traceparent");
+            ledger.note(&name, "only where OpenTelemetry is installed does Debezium write a trace: add { column = \"tracingspancontext\", span_context = true } to outbox.headers if consumers get traceparent");
         } else if NAMING.contains(&own) {
-            reader.differs(&name, "names are not adjusted here");
+            ledger.differs(&name, "names are not adjusted here");
         } else if own.ends_with(".propagate.source.type") {
             if has_schemas {
-                reader.differs(&name, "schemas do not tell the columns' types here");
+                ledger.differs(&name, "schemas do not tell the columns' types here");
             } else {
-                reader.note(&name, "not needed");
+                ledger.note(&name, "not needed");
             }
         } else {
-            reader.differs(&name, "not known here: see whether it changes messages");
+            ledger.differs(&name, "not known here: see whether it changes messages");
         }
     }
 }

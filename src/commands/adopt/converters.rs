@@ -1,7 +1,7 @@
 //! What the converters of Kafka Connect make of keys, values and headers.
 
 use super::file::Settings;
-use super::reader::Reader;
+use super::ledger::Ledger;
 use crate::terminal::visible;
 
 /// What a converter writes.
@@ -39,22 +39,22 @@ impl Form {
 }
 
 /// `worker`: the Connect worker's settings, where they are known.
-pub fn read(reader: &mut Reader, worker: &Settings) -> Forms {
+pub fn read(ledger: &mut Ledger, worker: &Settings) -> Forms {
     Forms {
-        key: converter(reader, worker, "key.converter"),
-        value: converter(reader, worker, "value.converter"),
-        header: converter(reader, worker, "header.converter"),
+        key: converter(ledger, worker, "key.converter"),
+        value: converter(ledger, worker, "value.converter"),
+        header: converter(ledger, worker, "header.converter"),
     }
 }
 
-fn converter(reader: &mut Reader, worker: &Settings, name: &str) -> Form {
-    let mut options = reader.take(&format!("{name}."));
-    let (class, place) = match (reader.left.remove(name), worker.get(name)) {
+fn converter(ledger: &mut Ledger, worker: &Settings, name: &str) -> Form {
+    let mut options = ledger.take(&format!("{name}."));
+    let (class, place) = match (ledger.left.remove(name), worker.get(name)) {
         (Some(class), _) => (class, ""),
         (None, theirs) => {
             // Connect reads them only where the converter itself is set (`Plugins.newConverter`).
             for option in options.keys() {
-                reader.note(&format!("{name}.{option}"), &format!("has no effect without {name}"));
+                ledger.note(&format!("{name}.{option}"), &format!("has no effect without {name}"));
             }
             let before = format!("{name}.");
             let own = |(option, value): (&String, &String)| {
@@ -63,7 +63,7 @@ fn converter(reader: &mut Reader, worker: &Settings, name: &str) -> Form {
             options = worker.iter().filter_map(own).collect();
             match theirs {
                 Some(class) => (class.clone(), " of the Connect worker"),
-                None => return not_set(reader, name),
+                None => return not_set(ledger, name),
             }
         }
     };
@@ -73,7 +73,7 @@ fn converter(reader: &mut Reader, worker: &Settings, name: &str) -> Form {
     if class.ends_with("StringConverter")
         && options.get("converter.encoding").is_some_and(|name| !is_utf_8(name))
     {
-        reader.differs(&format!("{name}.converter.encoding"), "here all text is UTF-8");
+        ledger.differs(&format!("{name}.converter.encoding"), "here all text is UTF-8");
     }
     let form = match class.trim().rsplit('.').next().unwrap_or_default() {
         "StringConverter" => Form::Text,
@@ -82,7 +82,7 @@ fn converter(reader: &mut Reader, worker: &Settings, name: &str) -> Form {
         "ShortConverter" | "IntegerConverter" | "LongConverter" => Form::Integer,
         "ByteArrayConverter" | "ByteBufferConverter" | "BinaryDataConverter" => Form::Bytes,
         _ => {
-            reader.differs(name, &format!("{} has no counterpart: ours is the text", visible(&class)));
+            ledger.differs(name, &format!("{} has no counterpart: ours is the text", visible(&class)));
             return Form::Text;
         }
     };
@@ -93,20 +93,20 @@ fn converter(reader: &mut Reader, worker: &Settings, name: &str) -> Form {
         Form::Json { schema: false } => "JSON without schemas",
         Form::Json { schema: true } => "JSON with schemas",
     };
-    reader.lines.push(format!("  {name} = {}{place}: {what}", visible(&class)));
+    ledger.lines.push(format!("  {name} = {}{place}: {what}", visible(&class)));
     form
 }
 
 /// Kafka's own `connect-distributed.properties`, and Debezium's image, have `JsonConverter` with schemas for both; for
 /// headers Connect has a default (`WorkerConfig`).
-fn not_set(reader: &mut Reader, name: &str) -> Form {
+fn not_set(ledger: &mut Ledger, name: &str) -> Form {
     if name == "header.converter" {
-        reader.note(name, "not set here: taken is Connect's default, SimpleHeaderConverter");
+        ledger.note(name, "not set here: taken is Connect's default, SimpleHeaderConverter");
         return Form::Header;
     }
     let what =
         if name == "key.converter" { "the key's bytes and its partition" } else { "the value's bytes" };
-    reader.differs(
+    ledger.differs(
         name,
         &format!(
             "not set here, so the Connect worker's decides on {what}; taken is JsonConverter with schemas, as in Kafka's connect-distributed.properties: name the worker's own file with --worker if it is another"

@@ -6,62 +6,62 @@ use std::fmt::Write as _;
 
 use regex::Regex;
 
+use super::ledger::{Ledger, listed};
 use super::outbox::text;
-use super::reader::{Reader, listed};
 
 pub const BEFORE: &str = "topic.creation.";
 const DEFAULT: &str = "topic.creation.default.";
 
 /// The section of the configuration file. `topics`: where the events go, with columns in braces.
-pub fn read(reader: &mut Reader, topics: &[&str]) -> String {
-    let group = group(reader, topics);
+pub fn read(ledger: &mut Ledger, topics: &[&str]) -> String {
+    let group = group(ledger, topics);
     let mut section = String::from("\n[kafka.new_topics]\n");
-    if !reader.left.keys().any(|name| name.starts_with(DEFAULT)) {
+    if !ledger.left.keys().any(|name| name.starts_with(DEFAULT)) {
         section.clear(); // Connect makes none
     }
     for (theirs, ours) in [("partitions", "partitions"), ("replication.factor", "replication_factor")] {
         let own = format!("{group}{theirs}");
-        let name = if reader.left.contains_key(&own) { own } else { format!("{DEFAULT}{theirs}") };
-        let Some(value) = reader.becomes(&name, &format!("kafka.new_topics.{ours}")) else { continue };
+        let name = if ledger.left.contains_key(&own) { own } else { format!("{DEFAULT}{theirs}") };
+        let Some(value) = ledger.becomes(&name, &format!("kafka.new_topics.{ours}")) else { continue };
         match value.trim().parse::<i32>() {
             Ok(-1) => {} // the brokers' default is ours
             Ok(count) => drop(writeln!(section, "{ours} = {count}")),
             Err(_) => {
-                reader.lines.push(format!("  {name} is filled in elsewhere: write its value into the file"))
+                ledger.lines.push(format!("  {name} is filled in elsewhere: write its value into the file"))
             }
         }
     }
-    let mut settings = reader.take(&group);
+    let mut settings = ledger.take(&group);
     settings.retain(|name, _| !["include", "exclude", "partitions", "replication.factor"].contains(&&**name));
     if !settings.is_empty() {
         let settings: Vec<String> =
             settings.iter().map(|(name, value)| format!("{} = {}", text(name), text(value))).collect();
-        reader.lines.push(format!("  {group}*: kafka.new_topics.settings"));
+        ledger.lines.push(format!("  {group}*: kafka.new_topics.settings"));
         let _ = writeln!(section, "settings = {{ {} }}", settings.join(", "));
     }
-    reader.take(BEFORE);
+    ledger.take(BEFORE);
     section
 }
 
 /// The beginning of the settings that all the topics are made with. Connect takes the first group that a topic is in.
-fn group(reader: &mut Reader, topics: &[&str]) -> String {
-    let groups = reader.left.remove(&format!("{BEFORE}groups")).unwrap_or_default();
+fn group(ledger: &mut Ledger, topics: &[&str]) -> String {
+    let groups = ledger.left.remove(&format!("{BEFORE}groups")).unwrap_or_default();
     let mut chosen = None;
     for group in listed(&groups).filter(|group| *group != "default") {
         let before = format!("{BEFORE}{group}.");
-        let list = |name: &str| reader.get(&format!("{before}{name}")).unwrap_or_default();
+        let list = |name: &str| ledger.get(&format!("{before}{name}")).unwrap_or_default();
         let means =
             if chosen.is_some() { Some(false) } else { meant(list("include"), list("exclude"), topics) };
         if means == Some(true) {
             chosen = Some(before);
             continue;
         }
-        reader.take(&before);
+        ledger.take(&before);
         let name = format!("{before}*");
         if means == Some(false) {
-            reader.note(&name, "not needed: no topic of the events is made by it");
+            ledger.note(&name, "not needed: no topic of the events is made by it");
         } else {
-            reader.differs(
+            ledger.differs(
                 &name,
                 "it may mean some topics of the events, and the worker makes all alike: make those by hand",
             );
@@ -136,10 +136,10 @@ mod tests {
     fn read(settings: &str, topics: &[&str]) -> (String, Vec<String>) {
         let settings = settings.split_whitespace().map(|line| line.split_once('=').unwrap());
         let settings = settings.map(|(name, value)| (format!("{BEFORE}{name}"), value.to_owned()));
-        let mut reader = Reader::new(settings.collect());
-        let section = super::read(&mut reader, topics);
-        assert!(reader.left.is_empty(), "{:?}", reader.left);
-        (section.trim_start().replace('\n', ";"), reader.differences)
+        let mut ledger = Ledger::new(settings.collect());
+        let section = super::read(&mut ledger, topics);
+        assert!(ledger.left.is_empty(), "{:?}", ledger.left);
+        (section.trim_start().replace('\n', ";"), ledger.differences)
     }
 
     #[test]

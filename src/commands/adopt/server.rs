@@ -3,8 +3,8 @@
 use std::fmt::Write as _;
 
 use super::file::Settings;
+use super::ledger::Ledger;
 use super::outbox::text;
-use super::reader::Reader;
 
 /// The section of a configuration file with which the connector's database can be asked.
 pub fn login(settings: &Settings) -> String {
@@ -13,10 +13,10 @@ pub fn login(settings: &Settings) -> String {
     if let Some(password) = settings.get("database.password").filter(|password| !password.contains("${")) {
         set(&mut section, "password", password);
     }
-    let mut reader = Reader::new(settings.clone());
-    reader.left.remove("slot.name");
-    reader.left.remove("slot.failover");
-    server(&mut reader, &mut section, Some("any"));
+    let mut ledger = Ledger::new(settings.clone());
+    ledger.left.remove("slot.name");
+    ledger.left.remove("slot.failover");
+    server(&mut ledger, &mut section, Some("any"));
     section
 }
 
@@ -34,17 +34,17 @@ fn url(settings: &Settings) -> String {
 }
 
 /// Gives the slot's name.
-pub fn server(reader: &mut Reader, file: &mut String, other_plugin: Option<&str>) -> String {
-    set(file, "url", &url(&reader.left));
+pub fn server(ledger: &mut Ledger, file: &mut String, other_plugin: Option<&str>) -> String {
+    set(file, "url", &url(&ledger.left));
     for (theirs, _) in URL {
-        if let Some(value) = reader.becomes(theirs, "postgres.url")
+        if let Some(value) = ledger.becomes(theirs, "postgres.url")
             && value.contains("${")
         {
-            reader.lines.push(format!("  {theirs} is filled in elsewhere: write its value into the file"));
+            ledger.lines.push(format!("  {theirs} is filled in elsewhere: write its value into the file"));
         }
     }
-    if reader.left.contains_key("database.password") {
-        reader
+    if ledger.left.contains_key("database.password") {
+        ledger
             .note("database.password", "not copied: put it into the file that postgres.password_file names");
         file.push_str("# password_file = \"/run/secrets/postgres\"\n");
     }
@@ -55,19 +55,19 @@ pub fn server(reader: &mut Reader, file: &mut String, other_plugin: Option<&str>
         ("database.sslkey", "tls_key_file"),
     ];
     for (theirs, ours) in tls {
-        if let Some(value) = reader.becomes(theirs, &format!("postgres.{ours}")) {
+        if let Some(value) = ledger.becomes(theirs, &format!("postgres.{ours}")) {
             set(file, ours, &value);
         }
     }
     let slot = match other_plugin {
-        Some(_) => reader.becomes("slot.name", "stays Debezium's: the worker has one of its own"),
-        None => reader.becomes("slot.name", "postgres.slot"),
+        Some(_) => ledger.becomes("slot.name", "stays Debezium's: the worker has one of its own"),
+        None => ledger.becomes("slot.name", "postgres.slot"),
     };
     let slot = slot.unwrap_or_else(|| "debezium".to_owned());
     if other_plugin.is_none() {
         set(file, "slot", &slot);
     }
-    if let Some(failover) = reader.becomes("slot.failover", "postgres.failover") {
+    if let Some(failover) = ledger.becomes("slot.failover", "postgres.failover") {
         let _ = writeln!(file, "failover = {}", failover.trim() == "true");
     }
     slot

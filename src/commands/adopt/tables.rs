@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use regex::Regex;
 
 use super::file::Settings;
-use super::reader::{Reader, listed};
+use super::ledger::{Ledger, listed};
 
 /// A table of which the server publishes rows.
 #[derive(Debug, Clone)]
@@ -105,15 +105,15 @@ pub fn find(settings: &Settings, all: &[Captured]) -> Result<Tables, String> {
 }
 
 /// An expression also means tables that are still to come; the worker publishes those that it names.
-pub fn later(reader: &mut Reader) {
+pub fn later(ledger: &mut Ledger) {
     const LIST: &str = "table.include.list";
-    let Some(list) = reader.left.get(LIST).filter(|_| named(&reader.left).is_none()).cloned() else { return };
+    let Some(list) = ledger.left.get(LIST).filter(|_| named(&ledger.left).is_none()).cloned() else { return };
     if listed(&list).all(names_schema) {
         let why = "an expression: here are the tables that it means today; name later ones and run `init`";
-        reader.note(LIST, why);
+        ledger.note(LIST, why);
     } else {
         let why = "the outboxes of schemas that are still to come are not published: name each in the configuration and run `init` before its first event";
-        reader.differs(LIST, why);
+        ledger.differs(LIST, why);
     }
 }
 
@@ -201,9 +201,9 @@ mod tests {
             (r"tenant_\d+\.outbox", true),
             (r"public.outbox, (a|b.*)\.outbox", true),
         ] {
-            let mut reader = Reader::new(settings(&[("table.include.list", list)]));
-            later(&mut reader);
-            assert_eq!(!reader.differences.is_empty(), named, "{list}: {:?}", reader.lines);
+            let mut ledger = Ledger::new(settings(&[("table.include.list", list)]));
+            later(&mut ledger);
+            assert_eq!(!ledger.differences.is_empty(), named, "{list}: {:?}", ledger.lines);
         }
     }
 

@@ -3,10 +3,10 @@
 use regex::Regex;
 
 use super::converters::{Form, Forms};
+use super::event_router;
 use super::file::Settings;
+use super::ledger::{Ledger, listed};
 use super::outbox::{From, Header, Outbox};
-use super::reader::{Reader, listed};
-use super::router;
 use crate::terminal::visible;
 
 pub const ROUTER: &str = "io.debezium.transforms.outbox.EventRouter";
@@ -29,62 +29,62 @@ enum Gets {
 
 /// # Errors
 /// When there is no outbox event router among them.
-pub fn find(reader: &mut Reader) -> Result<Chain, String> {
-    let names = reader.left.remove("transforms").unwrap_or_default();
+pub fn find(ledger: &mut Ledger) -> Result<Chain, String> {
+    let names = ledger.left.remove("transforms").unwrap_or_default();
     let mut transforms: Vec<String> = listed(&names).map(|name| format!("transforms.{name}.")).collect();
-    let is_router = |prefix: &String| reader.is(&format!("{prefix}type"), ROUTER);
+    let is_router = |prefix: &String| ledger.is(&format!("{prefix}type"), ROUTER);
     let at = transforms.iter().position(is_router).ok_or_else(|| {
         format!("no transform is {ROUTER}: it publishes changes of rows, not events of an outbox")
     })?;
     let after = transforms.split_off(at + 1);
     let router = transforms.pop().unwrap_or_default();
-    reader.left.remove(&format!("{router}type"));
+    ledger.left.remove(&format!("{router}type"));
     Ok(Chain { before: transforms, router, after })
 }
 
 /// Says what becomes of the others, and whether the router gets all events. `sources`: the topics that Debezium
 /// would publish the tables' changes to.
-pub fn read(reader: &mut Reader, chain: &Chain, sources: &[String], forms: Forms, outbox: &mut Outbox) {
-    let predicates = reader.take("predicates");
-    let gets = |reader: &mut Reader, prefix: &str, topics: Option<&[String]>| {
-        gets(reader, &predicates, prefix, topics)
+pub fn read(ledger: &mut Ledger, chain: &Chain, sources: &[String], forms: Forms, outbox: &mut Outbox) {
+    let predicates = ledger.take("predicates");
+    let gets = |ledger: &mut Ledger, prefix: &str, topics: Option<&[String]>| {
+        gets(ledger, &predicates, prefix, topics)
     };
     let name = format!("{}predicate", chain.router);
-    let is_there = reader.left.contains_key(&name);
-    match gets(reader, &chain.router, Some(sources)) {
-        Gets::All if is_there => reader.note(&name, "it picks all events of the outbox"),
+    let is_there = ledger.left.contains_key(&name);
+    match gets(ledger, &chain.router, Some(sources)) {
+        Gets::All if is_there => ledger.note(&name, "it picks all events of the outbox"),
         Gets::All => {}
-        _ => reader.differs(
+        _ => ledger.differs(
             &name,
             "it leaves events of the outbox to Debezium's own topics: here all of them are published as events",
         ),
     }
     for prefix in &chain.before {
-        let gets = gets(reader, prefix, Some(sources));
-        transform(reader, prefix, gets, true, forms, outbox);
+        let gets = gets(ledger, prefix, Some(sources));
+        transform(ledger, prefix, gets, true, forms, outbox);
     }
     for prefix in &chain.after {
         let fixed = (!outbox.topic.contains('{')).then(|| vec![outbox.topic.clone()]);
-        let gets = gets(reader, prefix, fixed.as_deref());
-        transform(reader, prefix, gets, false, forms, outbox);
+        let gets = gets(ledger, prefix, fixed.as_deref());
+        transform(ledger, prefix, gets, false, forms, outbox);
     }
 }
 
 /// Whether a transform gets the changes that Debezium would publish to this topic; `None`: nobody knows.
 pub fn gets_all(settings: &Settings, name: &str, topic: &str) -> Option<bool> {
-    let mut reader = Reader::new(settings.clone());
-    let predicates = reader.take("predicates");
-    match gets(&mut reader, &predicates, &format!("transforms.{name}."), Some(&[topic.to_owned()])) {
+    let mut ledger = Ledger::new(settings.clone());
+    let predicates = ledger.take("predicates");
+    match gets(&mut ledger, &predicates, &format!("transforms.{name}."), Some(&[topic.to_owned()])) {
         Gets::All => Some(true),
         Gets::None => Some(false),
         Gets::Some => None,
     }
 }
 
-fn gets(reader: &mut Reader, predicates: &Settings, prefix: &str, topics: Option<&[String]>) -> Gets {
+fn gets(ledger: &mut Ledger, predicates: &Settings, prefix: &str, topics: Option<&[String]>) -> Gets {
     let of = |option: &str| predicates.get(option).map(|value| value.trim());
-    let predicate = reader.left.remove(&format!("{prefix}predicate"));
-    let negated = reader.left.remove(&format!("{prefix}negate")).is_some_and(|value| value.trim() == "true");
+    let predicate = ledger.left.remove(&format!("{prefix}predicate"));
+    let negated = ledger.left.remove(&format!("{prefix}negate")).is_some_and(|value| value.trim() == "true");
     let Some(predicate) = predicate else { return Gets::All };
     let predicate = predicate.trim();
     let kind = of(&format!(".{predicate}.type")).unwrap_or_default();
@@ -111,56 +111,56 @@ fn picked(kind: &str, pattern: Option<&str>, topics: Option<&[String]>, negated:
     }
 }
 
-fn transform(reader: &mut Reader, prefix: &str, gets: Gets, before: bool, forms: Forms, outbox: &mut Outbox) {
-    let settings = reader.take(prefix);
+fn transform(ledger: &mut Ledger, prefix: &str, gets: Gets, before: bool, forms: Forms, outbox: &mut Outbox) {
+    let settings = ledger.take(prefix);
     let of = |name: &str| settings.get(name).map(String::as_str).unwrap_or_default();
     let setting = prefix.trim_end_matches('.');
     let class = of("type").trim();
     let kind = class.rsplit('.').next().unwrap_or_default().trim_end_matches("$Value").to_owned();
     match (kind.as_str(), gets) {
-        (_, Gets::None) => reader.note(setting, "not needed: it gets no events of the outbox"),
+        (_, Gets::None) => ledger.note(setting, "not needed: it gets no events of the outbox"),
         ("InsertHeader", Gets::All) => {
             // Connect trims every setting (`ConfigDef.parseType`).
             let (name, literal) = (of("header").trim().to_owned(), of("value.literal").trim());
-            reader.note(setting, "outbox.headers");
+            ledger.note(setting, "outbox.headers");
             let value = constant(literal, forms.header).unwrap_or_else(|| {
-                reader.differs(setting, &format!("Connect may print {} in another way", visible(literal)));
+                ledger.differs(setting, &format!("Connect may print {} in another way", visible(literal)));
                 literal.to_owned()
             });
-            router::header(reader, setting, Header { name, from: From::Constant(value) }, outbox);
+            event_router::header(ledger, setting, Header { name, from: From::Constant(value) }, outbox);
             if before {
-                reader.differs(setting, "its header comes before the id there, behind it here");
+                ledger.differs(setting, "its header comes before the id there, behind it here");
             }
         }
-        ("DropHeaders", Gets::All) if before => reader.note(setting, "not needed: there are none yet"),
+        ("DropHeaders", Gets::All) if before => ledger.note(setting, "not needed: there are none yet"),
         ("DropHeaders", Gets::All) => {
             let dropped: Vec<&str> = listed(of("headers")).collect();
             outbox.headers.retain(|header| !dropped.contains(&header.name.as_str()));
             if dropped.contains(&"id") {
-                reader.differs(setting, "the header with the id stays: recover knows events by it");
+                ledger.differs(setting, "the header with the id stays: recover knows events by it");
             } else {
-                reader.note(setting, "outbox.headers");
+                ledger.note(setting, "outbox.headers");
             }
         }
         ("RegexRouter", Gets::All) if !before && outbox.rewrite.is_none() => {
-            reader.note(setting, "outbox.topic_regex");
+            ledger.note(setting, "outbox.topic_regex");
             let (regex, replacement) = (of("regex").to_owned(), of("replacement").to_owned());
-            router::rewrite(reader, setting, regex, replacement, outbox);
+            event_router::rewrite(ledger, setting, regex, replacement, outbox);
         }
         ("RegexRouter" | "TimestampRouter" | "ByLogicalTableRouter", _) if before => {
-            reader.note(setting, "not needed: the outbox event router chooses the topic");
+            ledger.note(setting, "not needed: the outbox event router chooses the topic");
         }
         // They know changes of rows, and leave events as they are.
         ("ExtractNewRecordState", _) if !before => {
-            reader.note(setting, "not needed: it does not change events")
+            ledger.note(setting, "not needed: it does not change events")
         }
         ("SetSchemaMetadata" | "SetSchemaMetadata$Key", _) if !has_schema(class, forms) => {
-            reader.note(setting, "not needed: the messages have no schemas")
+            ledger.note(setting, "not needed: the messages have no schemas")
         }
         _ if class.is_empty() => {
-            reader.differs(setting, "the file does not say what it is: its type is missing")
+            ledger.differs(setting, "the file does not say what it is: its type is missing")
         }
-        _ => reader.differs(setting, &format!("{} has no counterpart", visible(class))),
+        _ => ledger.differs(setting, &format!("{} has no counterpart", visible(class))),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::document::{Children, DEPTH, Document, Kind, Span};
 use super::form::{ConvertError, EmptyArrays, Nulls};
-use super::{number, schema, text};
+use super::{digits, schema, text};
 use std::borrow::Cow;
 use std::collections::HashMap;
 
@@ -483,7 +483,7 @@ impl Writer<'_> {
         let value = std::str::from_utf8(raw).ok().and_then(|text| text.parse().ok()).unwrap_or(f64::NAN);
         let quote: &[u8] = if self.json && !value.is_finite() { b"\"" } else { b"" };
         self.out.extend_from_slice(quote);
-        number::double(value, self.out);
+        digits::double(value, self.out);
         self.out.extend_from_slice(quote);
     }
 }

@@ -1,8 +1,8 @@
 //! A column's value as Java has it, in the text of a converter.
 
 use super::column::{Kind, Measure, Shape};
+use super::digits::{self, Decimal};
 use super::form::{ConvertError, Precision, shown};
-use super::number::{self, Decimal};
 use super::{array, text, time};
 use std::borrow::Cow;
 use std::io::Write;
@@ -90,11 +90,11 @@ fn one(
         }
         Kind::Float32 => {
             let value = parse::<f32>(value)?;
-            in_quotes(style == Style::Json && !value.is_finite(), out, |out| number::float(value, out));
+            in_quotes(style == Style::Json && !value.is_finite(), out, |out| digits::float(value, out));
         }
         Kind::Float64 => {
             let value = parse::<f64>(value)?;
-            in_quotes(style == Style::Json && !value.is_finite(), out, |out| number::double(value, out));
+            in_quotes(style == Style::Json && !value.is_finite(), out, |out| digits::double(value, out));
         }
         Kind::Bytes => {
             let mut bytes = Vec::with_capacity(value.len() / 2);
@@ -129,7 +129,7 @@ fn one(
             let micros = time::timestamp(value)?;
             in_quotes(style.quotes(), out, |out| time::iso_timestamp(micros, Some(digits), out));
         }
-        Kind::Interval => number::integer(time::interval(value)?, out),
+        Kind::Interval => digits::integer(time::interval(value)?, out),
         Kind::Bits(_) if style == Style::Java => return Err(lost("a bit string")),
         Kind::Bits(_) => in_quotes(style.quotes(), out, |out| text::base64(&bits(value), out)),
     }
@@ -268,7 +268,7 @@ fn date(measure: Measure, style: Style, days: i64, out: &mut Vec<u8>) {
         }),
         (Measure::Java, Style::Header { .. }) => time::connect_date(days.saturating_mul(86_400_000), out),
         (Measure::Java, Style::Java) => time::java_date(days.saturating_mul(86_400_000), out),
-        _ => number::integer(days, out),
+        _ => digits::integer(days, out),
     }
 }
 
@@ -284,11 +284,11 @@ fn time_or_timestamp(
         (Measure::Iso, _) => in_quotes(style.quotes(), out, iso),
         (Measure::Java, Style::Header { .. }) => time::connect_date(milliseconds, out),
         (Measure::Java, Style::Java) => time::java_date(milliseconds, out),
-        (Measure::Milliseconds | Measure::Java, _) => number::integer(milliseconds, out),
-        (Measure::Microseconds, _) => number::integer(micros, out),
+        (Measure::Milliseconds | Measure::Java, _) => digits::integer(milliseconds, out),
+        (Measure::Microseconds, _) => digits::integer(micros, out),
         (Measure::Nanoseconds, _) => {
             let beyond = || ConvertError::new("holds a time that 64 bits of nanoseconds cannot tell");
-            number::integer(time::nanoseconds(micros).ok_or_else(beyond)?, out);
+            digits::integer(time::nanoseconds(micros).ok_or_else(beyond)?, out);
         }
     }
     Ok(())

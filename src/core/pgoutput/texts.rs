@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::core::pgoutput::{DecodeError, Reader};
+use crate::core::pgoutput::{Cursor, DecodeError};
 
 /// A text that is not plain ASCII, by its bytes in the message.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,7 +25,7 @@ impl Text {
 /// # Errors
 /// When a message ends too early. What else is wrong with it shows when it is decoded.
 pub fn texts(message: &[u8]) -> Result<Vec<Text>, DecodeError> {
-    let mut found = Finder { message, reader: Reader(message), texts: Vec::new() };
+    let mut found = Finder { message, reader: Cursor(message), texts: Vec::new() };
     match found.reader.u8()? {
         b'R' => {
             found.reader.u32()?;
@@ -86,7 +86,7 @@ pub fn replace(message: &[u8], with: &[(Text, Vec<u8>)]) -> Vec<u8> {
 
 struct Finder<'a> {
     message: &'a [u8],
-    reader: Reader<'a>,
+    reader: Cursor<'a>,
     texts: Vec<Text>,
 }
 

@@ -6,7 +6,7 @@
 use super::{Known, Output, Poison, Relay, RelayError, Wait, event_id, lossy, name, protocol};
 use crate::core::aside::{Aside, Asides, Way};
 use crate::core::event::OnPoison;
-use crate::core::letter::{Letter, Told, letter};
+use crate::core::letter::{Contents, Letter, letter};
 use crate::core::outbox::Owner;
 use crate::core::pgoutput::Tuple;
 use crate::core::place::{Lsn, Place, RowAt};
@@ -149,12 +149,12 @@ impl Relay {
         let meant = plan.topic(table, &event, &mut self.topics, &mut self.text).ok();
         let meant = meant.map(|met| met.name(&self.topics).to_owned());
         let refused = self.asides.refused(place, &aside.event_id);
-        let told = Told {
+        let contents = Contents {
             aside: &aside,
             topic: meant.as_deref(),
             payload: refused.is_none_or(|refused| !refused.as_letter),
         };
-        let letter = letter(plan, bound, self.topics.get(at), &event, &told, &mut self.made);
+        let letter = letter(plan, bound, self.topics.get(at), &event, &contents, &mut self.made);
         let Some(Letter { record, bytes, is_whole }) = letter else {
             let why = format!("{}; nor can its dead letter", aside.why.as_deref().unwrap_or_default());
             return Err(no_room(&aside, why));

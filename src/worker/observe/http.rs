@@ -17,7 +17,7 @@ use tokio::sync::Semaphore;
 
 use crate::config::Config;
 use crate::worker::observe::sampler::Sampler;
-use crate::worker::observe::{Board, Shown, State, Told};
+use crate::worker::observe::{Board, Shown, Snapshot, State};
 
 /// The worker's thread waits for nothing but what comes next: without a turn for so long it hangs.
 const HANGS_AFTER: Duration = Duration::from_secs(60);
@@ -94,9 +94,9 @@ async fn page() -> impl IntoResponse {
 }
 
 async fn metrics(Shared(observer): Shared<Arc<Observer>>) -> impl IntoResponse {
-    let told = observer.told();
+    let snapshot = observer.snapshot();
     let text = crate::worker::observe::metrics::text(
-        told,
+        snapshot,
         &observer.sampler.seen(),
         observer.config.observe.wal_budget_bytes,
     );
@@ -113,13 +113,16 @@ async fn healthz(Shared(observer): Shared<Arc<Observer>>) -> (StatusCode, String
 }
 
 async fn readyz(Shared(observer): Shared<Arc<Observer>>, RawQuery(query): RawQuery) -> (StatusCode, String) {
-    let told = observer.told();
+    let snapshot = observer.snapshot();
     let standby_is_ready = query.is_some_and(|query| query.split('&').any(|part| part == "standby=ok"));
-    let ready = told.state.is_ready() || (standby_is_ready && told.state == State::Standby);
+    let ready = snapshot.state.is_ready() || (standby_is_ready && snapshot.state == State::Standby);
     let status = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    let state = told.state.name();
-    let text =
-        if told.reason.is_empty() { format!("{state}\n") } else { format!("{state}: {}\n", told.reason) };
+    let state = snapshot.state.name();
+    let text = if snapshot.reason.is_empty() {
+        format!("{state}\n")
+    } else {
+        format!("{state}: {}\n", snapshot.reason)
+    };
     (status, text)
 }
 
@@ -130,22 +133,22 @@ async fn status(Shared(observer): Shared<Arc<Observer>>) -> impl IntoResponse {
 
 impl Observer {
     /// What the worker says, unless PostgreSQL is silent towards the sampler, too.
-    fn told(&self) -> Told {
-        let mut told = self.board.told();
-        if let Some(silence) = self.sampler.seen().silence(&told) {
-            told.state = State::Disconnected;
-            told.reason = silence;
+    fn snapshot(&self) -> Snapshot {
+        let mut snapshot = self.board.snapshot();
+        if let Some(silence) = self.sampler.seen().silence(&snapshot) {
+            snapshot.state = State::Disconnected;
+            snapshot.reason = silence;
         }
-        told
+        snapshot
     }
 
     fn document(&self) -> Value {
-        let (told, config) = (self.told(), &self.config);
-        let (flow, counts) = (&told.flow, told.counts());
+        let (snapshot, config) = (self.snapshot(), &self.config);
+        let (flow, counts) = (&snapshot.flow, snapshot.counts());
         let seen = self.sampler.seen();
         let seconds = |d: Duration| d.as_secs_f64();
         let budget = config.observe.wal_budget_bytes;
-        let (recent, recent_time) = seen.recent_latency(&told);
+        let (recent, recent_time) = seen.recent_latency(&snapshot);
         let sample = seen.sample.as_ref().map(|sample| {
             json!({
                 "age_seconds": SystemTime::now().duration_since(sample.at).unwrap_or_default().as_secs_f64(),
@@ -153,7 +156,7 @@ impl Observer {
                 "active": sample.is_active(),
                 "unconfirmed_bytes": sample.unconfirmed_bytes(),
                 "retained_bytes": sample.retained_bytes(),
-                "lag_seconds": seen.lag(&told).map(seconds),
+                "lag_seconds": seen.lag(&snapshot).map(seconds),
                 "headroom_bytes": sample.headroom_bytes(budget),
                 "seconds_until_lost": seen.until_lost(budget).map(seconds),
                 "seconds_until_idle_timeout": sample.until_idle_timeout().map(seconds),
@@ -164,11 +167,11 @@ impl Observer {
             "instance": config.worker.instance,
             "slot": config.postgres.slot,
             "publication": config.postgres.publication,
-            "state": told.state,
-            "reason": told.reason,
-            "ready": told.state.is_ready(),
-            "refusal": told.refusal.map(crate::error::Refusal::name),
-            "since_seconds": seconds(told.since.elapsed()),
+            "state": snapshot.state,
+            "reason": snapshot.reason,
+            "ready": snapshot.state.is_ready(),
+            "refusal": snapshot.refusal.map(crate::error::Refusal::name),
+            "since_seconds": seconds(snapshot.since.elapsed()),
             "uptime_seconds": seconds(self.board.began.elapsed()),
             "positions": {
                 "received": flow.received.to_string(),
@@ -178,13 +181,13 @@ impl Observer {
             },
             "in_flight_events": flow.in_flight_events,
             "in_flight_bytes": flow.in_flight_bytes,
-            "oldest_unacknowledged_seconds": told.oldest_seconds(),
+            "oldest_unacknowledged_seconds": snapshot.oldest_seconds(),
             "parked_events": flow.parked_events,
             "dead_letters": counts.set_aside.dead_letters,
             "published": counts.published,
             "acknowledged": counts.acknowledged,
             "repeated": counts.repeated,
-            "reconnects": told.sessions.saturating_sub(1),
+            "reconnects": snapshot.sessions.saturating_sub(1),
             "latency_ms": { "p50": counts.latency.quantile_ms(0.5), "p99": counts.latency.quantile_ms(0.99) },
             "recent_latency_ms": {
                 "p50": recent.quantile_ms(0.5),
@@ -194,7 +197,7 @@ impl Observer {
             "slot_sample": sample,
             "slot_sample_failure": seen.failure,
             "history": seen.history,
-            "last_events": told.last_events.iter().map(last_event).collect::<Vec<_>>(),
+            "last_events": snapshot.last_events.iter().map(last_event).collect::<Vec<_>>(),
             "findings": seen.findings,
         })
     }

@@ -13,14 +13,14 @@ use prometheus_client::registry::Registry;
 use crate::error::Refusal;
 use crate::worker::observe::latency::BOUNDS_S;
 use crate::worker::observe::sampler::Seen;
-use crate::worker::observe::{State, Told};
+use crate::worker::observe::{Snapshot, State};
 
 const WAL_STATUS: [&str; 5] = ["reserved", "extended", "unreserved", "lost", "missing"];
 
 /// What one scrape tells.
 #[derive(Debug)]
 struct Scrape {
-    told: Told,
+    snapshot: Snapshot,
     sampled_at: f64,
     failures: u64,
     wal_status: Option<String>,
@@ -35,7 +35,7 @@ struct Scrape {
 }
 
 /// The whole text.
-pub fn text(told: Told, seen: &Seen, budget_bytes: Option<u64>) -> String {
+pub fn text(snapshot: Snapshot, seen: &Seen, budget_bytes: Option<u64>) -> String {
     let sample = seen.sample.as_ref();
     let known = |n: Option<u64>| n.map_or(f64::NAN, |n| n as f64);
     let slot = sample.and_then(|sample| sample.slot.as_ref());
@@ -49,12 +49,12 @@ pub fn text(told: Told, seen: &Seen, budget_bytes: Option<u64>) -> String {
         active: sample.is_some_and(|s| s.is_active()),
         unconfirmed_bytes: known(sample.and_then(|s| s.unconfirmed_bytes())),
         retained_bytes: known(sample.and_then(|s| s.retained_bytes())),
-        lag_seconds: seen.lag(&told).map_or(f64::NAN, seconds),
+        lag_seconds: seen.lag(&snapshot).map_or(f64::NAN, seconds),
         safe_wal_bytes: slot.and_then(|s| s.safe_wal_bytes).map_or(f64::NAN, |n| n.max(0) as f64),
         headroom_bytes: limit(sample.and_then(|s| s.headroom_bytes(budget_bytes)).map(|n| n as f64)),
         seconds_until_lost: limit(seen.until_lost(budget_bytes).map(seconds)),
         seconds_until_idle_timeout: limit(sample.and_then(|s| s.until_idle_timeout()).map(seconds)),
-        told,
+        snapshot,
     };
     let mut registry = Registry::with_prefix("outbox_tailer");
     registry.register_collector(Box::new(scrape));
@@ -125,18 +125,19 @@ impl Collector for Scrape {
 
 impl Scrape {
     fn state(&self, to: &mut DescriptorEncoder<'_>) -> Encoded {
-        let told = &self.told;
+        let snapshot = &self.snapshot;
         gauges(to, ("build_info", "version"), "Which program this is.", [(env!("CARGO_PKG_VERSION"), 1.0)])?;
-        let ready = f64::from(u8::from(told.state.is_ready()));
+        let ready = f64::from(u8::from(snapshot.state.is_ready()));
         gauge(to, "ready", "Whether events get through.", ready)?;
         let all = State::ALL.map(State::name);
-        states(to, ("state", "state"), "What the worker is doing.", all, Some(told.state.name()))?;
-        let refusal = told.refusal.map(Refusal::name);
+        states(to, ("state", "state"), "What the worker is doing.", all, Some(snapshot.state.name()))?;
+        let refusal = snapshot.refusal.map(Refusal::name);
         let all = Refusal::ALL.map(Refusal::name);
         states(to, ("refusal", "refusal"), "Why it refuses to go on; an operator decides.", all, refusal)?;
-        let refusals = Refusal::ALL.map(|r| (r.name(), told.refusals.get(r.name()).copied().unwrap_or(0)));
+        let refusals =
+            Refusal::ALL.map(|r| (r.name(), snapshot.refusals.get(r.name()).copied().unwrap_or(0)));
         counters(to, ("refusals", "refusal"), "How often it has refused.", refusals)?;
-        let reconnects = told.sessions.saturating_sub(1);
+        let reconnects = snapshot.sessions.saturating_sub(1);
         counter(to, "reconnects", "Streams begun after the first.", reconnects)
     }
 
@@ -186,7 +187,7 @@ impl Scrape {
     }
 
     fn stream(&self, to: &mut DescriptorEncoder<'_>) -> Encoded {
-        let (flow, counts) = (&self.told.flow, self.told.counts());
+        let (flow, counts) = (&self.snapshot.flow, self.snapshot.counts());
         let place = |lsn| u64::from(lsn) as f64;
         let positions = [
             ("received", place(flow.received)),
@@ -202,7 +203,7 @@ impl Scrape {
             to,
             "oldest_unacknowledged_seconds",
             "Since the commit of the oldest event in flight.",
-            self.told.oldest_seconds(),
+            self.snapshot.oldest_seconds(),
         )?;
         counter(to, "events_published", "Handed to the producer, repeats included.", counts.published)?;
         counter(to, "events_acknowledged", "Stored on all in-sync replicas.", counts.acknowledged)?;
@@ -235,7 +236,7 @@ impl Scrape {
     }
 
     fn kafka(&self, to: &mut DescriptorEncoder<'_>) -> Encoded {
-        let (topics, kafka) = (&self.told.topics, self.told.kafka);
+        let (topics, kafka) = (&self.snapshot.topics, self.snapshot.kafka);
         let there = topics.iter().map(|(topic, p)| (topic.as_str(), f64::from(p.there)));
         gauges(to, ("topic_partitions", "topic"), "Partitions of the topic.", there)?;
         let placed = topics.iter().map(|(topic, p)| (topic.as_str(), f64::from(p.placed)));
@@ -256,7 +257,7 @@ mod tests {
 
     #[test]
     fn every_figure_is_there_before_anything_is_known_and_none_is_negative() {
-        let text = text(Board::new().told(), &Seen::default(), None);
+        let text = text(Board::new().snapshot(), &Seen::default(), None);
         for line in ["slot_lag_seconds NaN", "slot_sampled_timestamp_seconds 0.0", "events_published_total 0"]
         {
             assert!(text.contains(&format!("\noutbox_tailer_{line}\n")), "{line}: {text}");

@@ -13,7 +13,7 @@ use crate::inspect::{self, Finding};
 use crate::postgres::{self, Sql};
 use crate::worker::observe::latency::Latency;
 use crate::worker::observe::slot::{self, IDLE_BYTES, Sample, Track, until_lost};
-use crate::worker::observe::{Board, State, Told};
+use crate::worker::observe::{Board, Snapshot, State};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Whole, and the part that is for connecting.
@@ -67,32 +67,32 @@ pub struct Point {
 impl Seen {
     /// Why a worker that streams is not ready: PostgreSQL is silent towards it and us. The stream itself has to wait for
     /// longer before it knows.
-    pub fn silence(&self, told: &Told) -> Option<String> {
-        let is_silent = told.state.is_ready()
+    pub fn silence(&self, snapshot: &Snapshot) -> Option<String> {
+        let is_silent = snapshot.state.is_ready()
             && !self.failure.is_empty()
-            && told.heard.elapsed() > SILENT_AFTER
+            && snapshot.heard.elapsed() > SILENT_AFTER
             && self.answered.is_none_or(|at| at.elapsed() > SILENT_AFTER);
         is_silent.then(|| format!("PostgreSQL is silent: {}", self.failure))
     }
 
     /// How long ago the server was where everything is acknowledged.
-    pub fn lag(&self, told: &Told) -> Option<Duration> {
+    pub fn lag(&self, snapshot: &Snapshot) -> Option<Duration> {
         let sample = self.sample.as_ref()?;
         let slot = sample.slot.as_ref()?;
         // What somebody else has taken out of the slot is not published.
         let ours = sample.row.as_ref().filter(|_| sample.is_held_by_others().is_some());
         let confirmed = ours.map_or(slot.confirmed, |row| Some(row.confirmed))?;
-        if told.state == State::Standby && sample.may_be_idle() {
+        if snapshot.state == State::Standby && sample.may_be_idle() {
             return None; // only the worker that streams knows
         }
         // The slot is told later than the worker knows; after a failover it may know of more.
-        let acknowledged = told.flow.acknowledged.min(sample.wal_end);
+        let acknowledged = snapshot.flow.acknowledged.min(sample.wal_end);
         let now = SystemTime::now();
         let lag = self.track.since(confirmed.max(acknowledged), now);
         let lag = lag.or_else(|| now.duration_since(self.track.began()?).ok())?;
         let unseen = now.duration_since(sample.at).unwrap_or_default();
-        let unseen = if told.state.is_ready() || unseen < STALE_AFTER { Duration::ZERO } else { unseen };
-        Some(lag.max(unseen).max(Duration::from_secs_f64(told.oldest_seconds())))
+        let unseen = if snapshot.state.is_ready() || unseen < STALE_AFTER { Duration::ZERO } else { unseen };
+        Some(lag.max(unseen).max(Duration::from_secs_f64(snapshot.oldest_seconds())))
     }
 
     /// See [`until_lost`].
@@ -104,13 +104,13 @@ impl Seen {
     }
 
     /// Of the last minutes, and how long these are.
-    pub fn recent_latency(&self, told: &Told) -> (Latency, Duration) {
+    pub fn recent_latency(&self, snapshot: &Snapshot) -> (Latency, Duration) {
         let (since, before) =
             self.latencies.front().copied().unwrap_or((SystemTime::now(), Latency::default()));
-        (told.counts().latency - before, SystemTime::now().duration_since(since).unwrap_or_default())
+        (snapshot.counts().latency - before, SystemTime::now().duration_since(since).unwrap_or_default())
     }
 
-    fn note(&mut self, sample: Sample, told: &Told) {
+    fn note(&mut self, sample: Sample, snapshot: &Snapshot) {
         if let (true, Some(row)) = (self.track.is_empty(), &sample.row) {
             // What an earlier process left. One that was behind has written the position until its end.
             let idle = sample.unconfirmed_bytes().is_none_or(|bytes| bytes < IDLE_BYTES);
@@ -125,17 +125,17 @@ impl Seen {
             }
         }
         self.sample = Some(sample);
-        self.draw(told);
+        self.draw(snapshot);
     }
 
-    fn draw(&mut self, told: &Told) {
-        let (Some(sample), counts) = (&self.sample, told.counts()) else { return };
+    fn draw(&mut self, snapshot: &Snapshot) {
+        let (Some(sample), counts) = (&self.sample, snapshot.counts()) else { return };
         let latency = counts.latency - self.counted.0;
         let at = sample.at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64();
         let seconds = self.history.back().map_or(INTERVAL.as_secs_f64(), |last| (at - last.at).max(0.1));
         let point = Point {
             at,
-            lag_seconds: self.lag(told).map(|lag| lag.as_secs_f64()),
+            lag_seconds: self.lag(snapshot).map(|lag| lag.as_secs_f64()),
             unconfirmed_bytes: sample.unconfirmed_bytes(),
             retained_bytes: sample.retained_bytes(),
             events_per_second: (counts.acknowledged - self.counted.1) as f64 / seconds,
@@ -173,7 +173,7 @@ impl Sampler {
                     let mut seen = self.seen();
                     seen.failure.clear();
                     seen.answered = Some(Instant::now());
-                    seen.note(sample, &board.told());
+                    seen.note(sample, &board.snapshot());
                 }
                 Err(error) => {
                     session = None;
@@ -185,11 +185,11 @@ impl Sampler {
                     }
                 }
             }
-            let told = board.told();
-            let silence = self.seen().silence(&told);
+            let snapshot = board.snapshot();
+            let silence = self.seen().silence(&snapshot);
             match &silence {
                 Some(silence) if !was_silent => tracing::warn!(ready = false, "{silence}"),
-                None if was_silent && told.state.is_ready() => {
+                None if was_silent && snapshot.state.is_ready() => {
                     tracing::info!(ready = true, "PostgreSQL answers again");
                 }
                 _ => {}
@@ -246,7 +246,7 @@ mod tests {
         seen.latencies.push_back((SystemTime::now() - Duration::from_secs(300), latency));
         (0..10).for_each(|_| latency.note(1_500));
         board.flow(Flow { counts: Counts { latency, ..Counts::default() }, ..Flow::default() });
-        let (recent, within) = seen.recent_latency(&board.told());
+        let (recent, within) = seen.recent_latency(&board.snapshot());
         assert_eq!((recent.count(), within.as_secs()), (10, 300));
         assert!(recent.quantile_ms(0.99).unwrap() <= 2.0);
     }

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use tokio::time::Instant;
 
-use super::{Session, State};
+use super::{Course, Session};
 use crate::core::line::{DeliveryError, Fault, Report};
 use crate::core::progress::Seq;
 use crate::core::router::Record;
@@ -29,28 +29,28 @@ const QUEUE_FULL_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Session {
     /// Publishes what is there; gives whether more of it is left for the next turn.
-    pub(super) async fn publish(&mut self, state: &mut State) -> Result<bool> {
-        match self.publish_buffered(state).await {
+    pub(super) async fn publish(&mut self, course: &mut Course) -> Result<bool> {
+        match self.publish_buffered(course).await {
             Ok(more) => {
                 if more {
-                    self.heard(state); // a Unix socket is read while we publish, too
+                    self.heard(course); // a Unix socket is read while we publish, too
                 }
                 return Ok(more);
             }
             // What is in flight before a refused event may still be delivered and confirmed.
             Err(error) if matches!(error.kind, Kind::Refusal(_)) || is_untranslatable(&error) => {
-                self.line.end(state.now(), true);
-                self.refuse(state, error);
+                self.line.end(course.now(), true);
+                self.refuse(course, error);
             }
             // What is in flight may still be acknowledged, and the position follow.
-            Err(_) if self.line.is_ending() => self.line.end(state.now(), true),
+            Err(_) if self.line.is_ending() => self.line.end(course.now(), true),
             Err(error) => return Err(error),
         }
         Ok(false)
     }
 
     /// Takes the topic that an event waits for, and others that may come.
-    pub(super) fn met(&mut self, state: &mut State, met: Result<Vec<NewTopic>>) -> Result<()> {
+    pub(super) fn met(&mut self, course: &mut Course, met: Result<Vec<NewTopic>>) -> Result<()> {
         match met {
             Ok(topics) => {
                 for (topic, there) in topics {
@@ -59,8 +59,8 @@ impl Session {
                 }
             }
             Err(error) if matches!(error.kind, Kind::Refusal(_)) => {
-                self.line.end(state.now(), true);
-                self.refuse(state, error);
+                self.line.end(course.now(), true);
+                self.refuse(course, error);
             }
             Err(error) => return Err(error),
         }
@@ -69,13 +69,13 @@ impl Session {
 
     /// Decodes what is in the buffer and hands it to the producer, as far as the window allows; gives
     /// whether it stopped only to let others have their turn.
-    async fn publish_buffered(&mut self, state: &mut State) -> Result<bool> {
-        let now = state.now();
+    async fn publish_buffered(&mut self, course: &mut Course) -> Result<bool> {
+        let now = course.now();
         for _ in 0..MESSAGES_AT_ONCE {
             if !self.line.has_room(now) || self.meeting.is_asking() {
                 return Ok(false);
             }
-            let waited = state.waiting.take();
+            let waited = course.waiting.take();
             let has_waited = waited.is_some();
             let Some(received) = waited.map_or_else(|| self.stream.take(), |waited| Ok(Some(waited)))? else {
                 return Ok(false);
@@ -90,21 +90,21 @@ impl Session {
                     let output = match self.line.wal(lsn, &data, now) {
                         Err(RelayError::Poison(poison)) => {
                             self.refuse_event(*poison)?;
-                            state.waiting = Some(Received::Wal { lsn, data });
+                            course.waiting = Some(Received::Wal { lsn, data });
                             continue;
                         }
                         output => output.map_err(stopped)?,
                     };
                     match output {
                         Some(Output::Publish { seq, record }) => {
-                            let shown = (state.shown < SHOWN_EVENTS).then(|| {
+                            let shown = (course.shown < SHOWN_EVENTS).then(|| {
                                 let (id, key) = id_and_key(&record);
                                 (shortened(id), shortened(key))
                             });
                             match hand_over(&self.producer, seq, &record).await {
-                                Ok(()) => self.published(state, seq, shown),
+                                Ok(()) => self.published(course, seq, shown),
                                 Err(why) => {
-                                    self.report(state, Report::Failed { seq, why: Box::new(why) }, now);
+                                    self.report(course, Report::Failed { seq, why: Box::new(why) }, now);
                                     return Ok(false);
                                 }
                             }
@@ -117,7 +117,7 @@ impl Session {
                             if let Wait::Topic(topic) = wait {
                                 self.meeting.ask(topic.clone())?;
                             }
-                            state.waiting = Some(Received::Wal { lsn, data });
+                            course.waiting = Some(Received::Wal { lsn, data });
                             return Ok(false);
                         }
                     }
@@ -128,7 +128,7 @@ impl Session {
                 Received::Notice { rows_skipped: true, text } => {
                     return Err(publication_refusal(&format!("the server skips rows: {text}")));
                 }
-                Received::Notice { text, .. } => state.noticed(&text),
+                Received::Notice { text, .. } => course.noticed(&text),
             }
         }
         Ok(true)
@@ -147,24 +147,24 @@ impl Session {
     }
 
     /// Counts an event that was handed over.
-    fn published(&mut self, state: &mut State, seq: Seq, shown: Option<(String, String)>) {
-        state.counts.published += 1;
+    fn published(&mut self, course: &mut Course, seq: Seq, shown: Option<(String, String)>) {
+        course.counts.published += 1;
         let Some(event) = self.line.relay.in_flight(seq) else { return };
-        if state.published.is_some_and(|last| event.place <= last) {
-            state.counts.repeated += 1;
+        if course.published.is_some_and(|last| event.place <= last) {
+            course.counts.repeated += 1;
         } else {
-            state.published = Some(event.place);
+            course.published = Some(event.place);
         }
         if let Some((id, key)) = shown {
-            state.shown += 1;
+            course.shown += 1;
             let table = self.line.relay.table_name(event);
             self.board.published(LastEvent { at: SystemTime::now(), table, id, key });
         }
     }
 
-    pub(super) fn take_reports(&mut self, state: &mut State, reports: &mut Vec<Report>) {
+    pub(super) fn take_reports(&mut self, course: &mut Course, reports: &mut Vec<Report>) {
         self.producer.take_reports(reports);
-        let now = state.now();
+        let now = course.now();
         if !reports.is_empty() && self.transactions.is_none() {
             // Before the relay forgets them.
             let clock = postgres_micros(SystemTime::now());
@@ -173,24 +173,24 @@ impl Session {
                 Report::Failed { .. } => None,
             });
             for event in acked {
-                state.counts.acknowledged += 1;
-                state.counts.latency.note(clock - event.commit_time_micros);
+                course.counts.acknowledged += 1;
+                course.counts.latency.note(clock - event.commit_time_micros);
             }
         }
         for report in reports.drain(..) {
-            self.report(state, report, now);
+            self.report(course, report, now);
         }
     }
 
     /// After a failed delivery nothing else is sent.
-    fn report(&mut self, state: &mut State, report: Report, now: Duration) {
+    fn report(&mut self, course: &mut Course, report: Report, now: Duration) {
         if let Err(fault) = self.line.report(report, now) {
             self.producer.purge();
             if let Fault::ToSetAside(poison) = &fault {
                 self.board.refused(&poison.event_id);
-                state.refused = Some(poison.clone());
+                course.refused = Some(poison.clone());
             }
-            state.why = Err(fault_error(fault));
+            course.why = Err(fault_error(fault));
         }
     }
 }

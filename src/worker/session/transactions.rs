@@ -1,6 +1,6 @@
 //! With `delivery = "exactly_once"`: the events go in Kafka transactions, and the witness's record with them.
 
-use super::{Session, State};
+use super::{Course, Session};
 use crate::core::start_check::Held;
 use crate::error::{Error, Result};
 use crate::kafka::Producer;
@@ -28,20 +28,20 @@ impl Session {
     }
 
     /// Takes the events of the transaction for acknowledged.
-    pub(super) fn committed(&mut self, state: &mut State, done: Result<()>) -> Result<()> {
+    pub(super) fn committed(&mut self, course: &mut Course, done: Result<()>) -> Result<()> {
         if let Some(transactions) = &mut self.transactions {
             transactions.commit = None;
         }
         if done.is_err() {
             // A refused event is told before the transaction that it was in.
-            self.take_reports(state, &mut Vec::new());
-            return if state.why.is_err() { Ok(()) } else { done };
+            self.take_reports(course, &mut Vec::new());
+            return if course.why.is_err() { Ok(()) } else { done };
         }
         let clock = postgres_micros(std::time::SystemTime::now());
         for event in self.line.relay.all_in_flight() {
-            state.counts.acknowledged += 1;
-            state.counts.latency.note(clock - event.commit_time_micros);
-            state.committed = Some(event.place);
+            course.counts.acknowledged += 1;
+            course.counts.latency.note(clock - event.commit_time_micros);
+            course.committed = Some(event.place);
         }
         self.line.committed();
         Ok(())

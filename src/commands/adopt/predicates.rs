@@ -1,7 +1,7 @@
 //! Which outbox event router gets the events of which tables: a connector may have several, or read more than outboxes.
 
 use super::file::Settings;
-use super::reader::{Reader, listed};
+use super::ledger::{Ledger, listed};
 use super::tables::{self, Tables};
 use super::transforms::{ROUTER, gets_all};
 
@@ -58,15 +58,15 @@ pub fn share(
 
 /// The connector without the other routers.
 fn seen(settings: &Settings, transforms: &str, router: &str, is_other: impl Fn(&&str) -> bool) -> Settings {
-    let mut reader = Reader::new(settings.clone());
+    let mut ledger = Ledger::new(settings.clone());
     for name in listed(transforms).filter(&is_other) {
-        reader.take(&format!("transforms.{name}."));
+        ledger.take(&format!("transforms.{name}."));
     }
     // It gets all events of its tables.
     for option in ["predicate", "negate"] {
-        reader.left.remove(&format!("transforms.{router}.{option}"));
+        ledger.left.remove(&format!("transforms.{router}.{option}"));
     }
     let kept: Vec<&str> = listed(transforms).filter(|name| !is_other(name)).collect();
-    reader.left.insert("transforms".to_owned(), kept.join(","));
-    reader.left
+    ledger.left.insert("transforms".to_owned(), kept.join(","));
+    ledger.left
 }

@@ -2,29 +2,29 @@
 
 use super::converters::{Form, Forms};
 use super::file::Way;
+use super::ledger::{Ledger, listed};
 use super::outbox::{From, Header, Outbox};
-use super::reader::{Reader, listed};
 use crate::core::topics::TopicPattern;
 
 /// Name of the header with the id.
 const ID: &str = "id";
 
 /// `router`: the beginning of its settings' names.
-pub fn read(reader: &mut Reader, router: &str, forms: Forms, way: Way) -> Outbox {
+pub fn read(ledger: &mut Ledger, router: &str, forms: Forms, way: Way) -> Outbox {
     let mut outbox = Outbox::default();
-    topic(reader, router, &mut outbox);
+    topic(ledger, router, &mut outbox);
     let mut column = |theirs: &str, default: &str, ours: &str| {
-        let value = reader.becomes(&format!("{router}table.field.event.{theirs}"), &format!("outbox.{ours}"));
+        let value = ledger.becomes(&format!("{router}table.field.event.{theirs}"), &format!("outbox.{ours}"));
         value.map_or(default.to_owned(), |value| value.trim().to_owned())
     };
     outbox.id = column("id", "id", "id");
     outbox.key = column("key", "aggregateid", "key");
     outbox.payload = column("payload", "payload", "payload");
-    reader.left.remove(&format!("{router}table.field.event.type")); // never read
-    placements(reader, router, way, &mut outbox);
-    missing(reader, router, &mut outbox);
-    timestamp(reader, router, way, &mut outbox);
-    if switched(reader, &format!("{router}route.tombstone.on.empty.payload"), "outbox.empty_payload") {
+    ledger.left.remove(&format!("{router}table.field.event.type")); // never read
+    placements(ledger, router, way, &mut outbox);
+    missing(ledger, router, &mut outbox);
+    timestamp(ledger, router, way, &mut outbox);
+    if switched(ledger, &format!("{router}route.tombstone.on.empty.payload"), "outbox.empty_payload") {
         outbox.tombstones = true;
     }
     outbox.key_format = forms.key.name();
@@ -32,27 +32,27 @@ pub fn read(reader: &mut Reader, router: &str, forms: Forms, way: Way) -> Outbox
         outbox.key_format = "text"; // a column of bytes has no other form
     }
     outbox.header_format = forms.header.name();
-    payload(reader, router, forms.value, &mut outbox);
+    payload(ledger, router, forms.value, &mut outbox);
     outbox
 }
 
 /// Whether it is on; off it changes nothing.
-fn switched(reader: &mut Reader, name: &str, ours: &str) -> bool {
-    if reader.is(name, "true") {
-        return reader.becomes(name, ours).is_some();
+fn switched(ledger: &mut Ledger, name: &str, ours: &str) -> bool {
+    if ledger.is(name, "true") {
+        return ledger.becomes(name, ours).is_some();
     }
-    if reader.left.contains_key(name) {
-        reader.note(name, "not needed");
+    if ledger.left.contains_key(name) {
+        ledger.note(name, "not needed");
     }
     false
 }
 
-fn topic(reader: &mut Reader, router: &str, outbox: &mut Outbox) {
+fn topic(ledger: &mut Ledger, router: &str, outbox: &mut Outbox) {
     let regex_name = format!("{router}route.topic.regex");
-    let column = reader.becomes(&format!("{router}route.by.field"), "outbox.topic");
+    let column = ledger.becomes(&format!("{router}route.by.field"), "outbox.topic");
     let column = column.map_or("aggregatetype".to_owned(), |column| column.trim().to_owned());
-    let regex = reader.becomes(&regex_name, "outbox.topic");
-    let replacement = reader.becomes(&format!("{router}route.topic.replacement"), "outbox.topic");
+    let regex = ledger.becomes(&regex_name, "outbox.topic");
+    let replacement = ledger.becomes(&format!("{router}route.topic.replacement"), "outbox.topic");
     let regex = regex.unwrap_or_else(|| "(?<routedByValue>.*)".to_owned());
     let replacement = replacement.unwrap_or_else(|| "outbox.event.${routedByValue}".to_owned());
     outbox.routed_by.clone_from(&column);
@@ -60,13 +60,13 @@ fn topic(reader: &mut Reader, router: &str, outbox: &mut Outbox) {
         Some(topic) => outbox.topic = topic,
         None => {
             outbox.topic = format!("{{{column}}}");
-            rewrite(reader, &regex_name, regex, replacement, outbox);
+            rewrite(ledger, &regex_name, regex, replacement, outbox);
         }
     }
 }
 
 /// Replaces topics that match. An expression that only Java knows stays in the file, which `init` refuses then.
-pub fn rewrite(reader: &mut Reader, name: &str, regex: String, replacement: String, outbox: &mut Outbox) {
+pub fn rewrite(ledger: &mut Ledger, name: &str, regex: String, replacement: String, outbox: &mut Outbox) {
     let tried = TopicPattern::parse(&outbox.topic).and_then(|topic| topic.rewritten(&regex, &replacement));
     match tried {
         Ok(topic) => match topic.fixed() {
@@ -74,7 +74,7 @@ pub fn rewrite(reader: &mut Reader, name: &str, regex: String, replacement: Stri
             None => outbox.rewrite = Some((regex, replacement)),
         },
         Err(why) => {
-            reader
+            ledger
                 .differs(name, &format!("only Debezium can apply it ({why}): write outbox.topic_regex anew"));
             outbox.rewrite = Some((regex, replacement));
         }
@@ -114,9 +114,9 @@ fn replaced(column: &str, regex: &str, replacement: &str) -> Option<String> {
 }
 
 /// `column:header:alias`, separated by commas.
-fn placements(reader: &mut Reader, router: &str, way: Way, outbox: &mut Outbox) {
+fn placements(ledger: &mut Ledger, router: &str, way: Way, outbox: &mut Outbox) {
     let name = format!("{router}table.fields.additional.placement");
-    let placements = reader.left.get(&name).cloned().unwrap_or_default();
+    let placements = ledger.left.get(&name).cloned().unwrap_or_default();
     let lower = placements.to_lowercase();
     let places = [("header", "headers"), ("envelope", "envelope"), ("partition", "partition")];
     let ours: Vec<String> = places
@@ -124,76 +124,76 @@ fn placements(reader: &mut Reader, router: &str, way: Way, outbox: &mut Outbox) 
         .filter(|(place, _)| lower.contains(&format!(":{place}")))
         .map(|(_, ours)| format!("outbox.{ours}"))
         .collect();
-    reader.becomes(&name, &ours.join(", "));
+    ledger.becomes(&name, &ours.join(", "));
     for placement in listed(&placements) {
         let mut parts = placement.split(':').map(str::trim);
         let (column, place) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
         let alias = parts.next().unwrap_or(column).to_owned();
         match place.to_ascii_lowercase().as_str() {
             "header" => {
-                header(reader, &name, Header { name: alias, from: From::Column(column.to_owned()) }, outbox);
+                header(ledger, &name, Header { name: alias, from: From::Column(column.to_owned()) }, outbox);
             }
             "envelope" => outbox.envelope.push((alias, column.to_owned())),
-            "partition" if way == Way::Server => reader
+            "partition" if way == Way::Server => ledger
                 .lines
                 .push(format!("  {column} as the partition: Debezium Server leaves that to the key, too")),
             "partition" => outbox.partition = Some(column.to_owned()),
-            _ => reader.differs(&name, &format!("{placement} names no place that is known here")),
+            _ => ledger.differs(&name, &format!("{placement} names no place that is known here")),
         }
     }
 }
 
 /// Connect adds a header whatever there is; consumers ask for the last one of a name.
-pub fn header(reader: &mut Reader, setting: &str, header: Header, outbox: &mut Outbox) {
+pub fn header(ledger: &mut Ledger, setting: &str, header: Header, outbox: &mut Outbox) {
     let name = &header.name;
     if name == ID {
-        reader.differs(
+        ledger.differs(
             setting,
             "a second header id is left out: outbox.id_header can call the first another name",
         );
         return;
     }
     if outbox.headers.iter().any(|other| other.name == *name) {
-        reader.differs(setting, &format!("of two headers {name} only the last is written"));
+        ledger.differs(setting, &format!("of two headers {name} only the last is written"));
         outbox.headers.retain(|other| other.name != *name);
     }
     outbox.headers.push(header);
 }
 
-fn missing(reader: &mut Reader, router: &str, outbox: &mut Outbox) {
+fn missing(ledger: &mut Ledger, router: &str, outbox: &mut Outbox) {
     let now = format!("{router}table.field.additional.missing");
     let before = format!("{router}table.fields.additional.error.on.missing");
-    outbox.missing_ignored = reader.is(&now, "ignore") || reader.is(&before, "false");
+    outbox.missing_ignored = ledger.is(&now, "ignore") || ledger.is(&before, "false");
     for name in [now, before] {
-        reader.becomes(&name, "outbox.missing_columns");
+        ledger.becomes(&name, "outbox.missing_columns");
     }
 }
 
-fn timestamp(reader: &mut Reader, router: &str, way: Way, outbox: &mut Outbox) {
+fn timestamp(ledger: &mut Ledger, router: &str, way: Way, outbox: &mut Outbox) {
     let name = format!("{router}table.field.event.timestamp");
     if way == Way::Server {
-        if reader.left.contains_key(&name) {
-            reader.note(&name, "not needed: Debezium Server does not pass it on");
+        if ledger.left.contains_key(&name) {
+            ledger.note(&name, "not needed: Debezium Server does not pass it on");
         }
         return;
     }
     outbox.timestamp_column =
-        reader.becomes(&name, "outbox.timestamp_column").map(|column| column.trim().to_owned());
+        ledger.becomes(&name, "outbox.timestamp_column").map(|column| column.trim().to_owned());
 }
 
-fn payload(reader: &mut Reader, router: &str, form: Form, outbox: &mut Outbox) {
+fn payload(ledger: &mut Ledger, router: &str, form: Form, outbox: &mut Outbox) {
     let name = format!("{router}table.expand.json.payload");
     let expanded = switched(
-        reader,
+        ledger,
         &name,
         "outbox.payload_format, as Debezium writes it: without members that are null, without empty arrays, numbers as Java prints them, and in an array of unlike objects the members in any order; \"text\" is the payload as it was stored",
     );
     let enveloped = !outbox.envelope.is_empty();
     if form == Form::Text && (expanded || enveloped) {
-        reader.lines.push("  value.converter writes Struct{...} for an object, which is no JSON, and so does the worker; outbox.payload_format = \"expanded\" is JSON".to_owned());
+        ledger.lines.push("  value.converter writes Struct{...} for an object, which is no JSON, and so does the worker; outbox.payload_format = \"expanded\" is JSON".to_owned());
     }
     if form == Form::Bytes && enveloped {
-        reader.differs("value.converter", "it has no bytes for an envelope: here it is JSON");
+        ledger.differs("value.converter", "it has no bytes for an envelope: here it is JSON");
     }
     let schema = form == Form::Json { schema: true };
     outbox.payload_format = match form {
@@ -209,16 +209,16 @@ fn payload(reader: &mut Reader, router: &str, form: Form, outbox: &mut Outbox) {
         ("table.json.payload.empty.array.behavior", "optional_string", "empty_arrays"),
     ] {
         let name = format!("{router}{option}");
-        if expanded && reader.is(&name, value) {
-            reader.becomes(&name, "outbox.expanded_keeps");
+        if expanded && ledger.is(&name, value) {
+            ledger.becomes(&name, "outbox.expanded_keeps");
             outbox.expanded_keeps.push(kept);
         }
     }
     if enveloped && schema {
-        reader.lines.push(format!("  the schema in the value is named after each event's own {}; Debezium keeps the name that the first event since its start gave it", outbox.routed_by));
+        ledger.lines.push(format!("  the schema in the value is named after each event's own {}; Debezium keeps the name that the first event since its start gave it", outbox.routed_by));
     }
     let version = format!("{router}table.field.event.schema.version");
-    if reader.left.contains_key(&version) && enveloped && schema {
-        reader.differs(&version, "the schema in the value has no \"version\" here; all else is the same");
+    if ledger.left.contains_key(&version) && enveloped && schema {
+        ledger.differs(&version, "the schema in the value has no \"version\" here; all else is the same");
     }
 }

@@ -5,16 +5,16 @@
 use super::file::Settings;
 use crate::terminal::visible;
 
-pub struct Reader {
+pub struct Ledger {
     pub left: Settings,
     pub lines: Vec<String>,
     /// Settings of which consumers notice something.
     pub differences: Vec<String>,
 }
 
-impl Reader {
+impl Ledger {
     pub fn new(left: Settings) -> Self {
-        Reader { left, lines: Vec::new(), differences: Vec::new() }
+        Ledger { left, lines: Vec::new(), differences: Vec::new() }
     }
 
     /// A setting that becomes `ours`.

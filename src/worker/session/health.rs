@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Session, State};
+use super::{Course, Session};
 use crate::core::line::Lost;
 use crate::error::{Error, Result};
 use crate::kafka::Answer;
 use crate::kafka::heard::quota;
-use crate::worker::observe::{Counts, Flow, State as Doing};
+use crate::worker::observe::{Counts, Flow, State};
 
 /// Without an acknowledgement, a position or a witness for so long the worker is not ready.
 const STUCK_AFTER: Duration = Duration::from_secs(8);
@@ -18,7 +18,7 @@ const UNWITNESSED: &str = "the witness does not take the position: `outbox-taile
 
 impl Session {
     /// Leaves the figures on the board.
-    pub(super) fn tell(&self, state: &State, behind: bool) {
+    pub(super) fn tell(&self, course: &Course, behind: bool) {
         let relay = &self.line.relay;
         self.board.flow(Flow {
             received: self.line.received(),
@@ -29,24 +29,24 @@ impl Session {
             in_flight_bytes: relay.in_flight_bytes(),
             oldest_commit_micros: relay.front().map(|event| event.commit_time_micros),
             parked_events: relay.asides().waiting(),
-            counts: Counts { ignored: relay.ignored(), set_aside: relay.asides().counts(), ..state.counts },
+            counts: Counts { ignored: relay.ignored(), set_aside: relay.asides().counts(), ..course.counts },
         });
         if self.line.is_ending() {
             return;
         }
         let kafka = self.kafka.borrow();
         if let Some(why) = self.meeting.why() {
-            self.board.enter(Doing::Blocked, &why);
+            self.board.enter(State::Blocked, &why);
         } else if let Some(why) = kafka.fault.as_ref().or(self.untaken.as_ref()) {
-            self.board.enter(Doing::Blocked, why);
-        } else if state.stuck {
+            self.board.enter(State::Blocked, why);
+        } else if course.stuck {
             let text = format!("Kafka does not acknowledge the oldest event{}", why(&kafka));
-            self.board.enter(Doing::Blocked, &text);
-        } else if state.held_up.is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER) {
-            let busy = state.busy_told.as_ref().map(|(_, why)| format!("the position does not move: {why}"));
-            self.board.enter(Doing::Blocked, busy.as_deref().unwrap_or(UNWITNESSED));
+            self.board.enter(State::Blocked, &text);
+        } else if course.held_up.is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER) {
+            let busy = course.busy_told.as_ref().map(|(_, why)| format!("the position does not move: {why}"));
+            self.board.enter(State::Blocked, busy.as_deref().unwrap_or(UNWITNESSED));
         } else {
-            self.board.enter(if behind { Doing::CatchingUp } else { Doing::Streaming }, "");
+            self.board.enter(if behind { State::CatchingUp } else { State::Streaming }, "");
         }
     }
 
@@ -54,12 +54,12 @@ impl Session {
     ///
     /// # Errors
     /// When the server or Kafka has been silent for too long.
-    pub(super) async fn tick(&mut self, state: &mut State) -> Result<()> {
+    pub(super) async fn tick(&mut self, course: &mut Course) -> Result<()> {
         self.producer.check()?;
         self.meeting.tick();
-        let status = self.line.tick(state.now()).map_err(|lost| match lost {
+        let status = self.line.tick(course.now()).map_err(|lost| match lost {
             Lost::Silent(silent) => {
-                state.server_silent = true;
+                course.server_silent = true;
                 let silent = silent.as_secs();
                 Error::wait(format!("PostgreSQL has said nothing for {silent} s, although asked"))
             }
@@ -70,69 +70,69 @@ impl Session {
         })?;
         if let Some(status) = status {
             self.status(status).await?;
-            if !self.line.is_ending() && (self.meeting.is_asking() || !self.line.has_room(state.now())) {
+            if !self.line.is_ending() && (self.meeting.is_asking() || !self.line.has_room(course.now())) {
                 self.stream.breathe().await?;
             }
         }
-        state.shown = 0;
+        course.shown = 0;
         self.board.kafka(self.producer.figures());
         for (topic, partitions) in &self.kafka.borrow().partitions {
             self.board.partitions(topic, *partitions);
         }
-        self.watch_rights(state);
-        self.watch_position(state);
-        self.watch_kafka(state);
+        self.watch_rights(course);
+        self.watch_position(course);
+        self.watch_kafka(course);
         Ok(())
     }
 
     /// Tells when the witness does not take the position. Why the row does not move is told where it does not.
-    fn watch_position(&self, state: &mut State) {
+    fn watch_position(&self, course: &mut Course) {
         let (flush, acknowledged) = (&self.line.flush, self.line.relay.confirmable());
         let (told, persisted) = (flush.tellable(), flush.position());
         let waits = told < persisted || acknowledged.is_some_and(|p| p.events_end > persisted);
-        let moved = state.held_up.is_none_or(|(was, _)| was != told);
-        state.held_up = match state.held_up {
+        let moved = course.held_up.is_none_or(|(was, _)| was != told);
+        course.held_up = match course.held_up {
             _ if !waits => None,
             Some(since) if !moved => Some(since),
             _ => Some((told, Instant::now())),
         };
-        let is_held_up = state.busy_told.is_none()
+        let is_held_up = course.busy_told.is_none()
             && told < persisted
-            && state.held_up.is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER);
-        if is_held_up && !state.held_up_told {
+            && course.held_up.is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER);
+        if is_held_up && !course.held_up_told {
             tracing::warn!(
                 ready = false,
                 position = %persisted,
                 "{UNWITNESSED}; nothing is confirmed, WAL is kept"
             );
         }
-        if state.held_up_told && !is_held_up {
+        if course.held_up_told && !is_held_up {
             tracing::info!(ready = true, "the witness takes the position again");
         }
-        state.held_up_told = is_held_up;
+        course.held_up_told = is_held_up;
     }
 
     /// Tells when the broker takes events again, which it did not in the last session; or nothing is left to be taken.
-    fn watch_rights(&mut self, state: &State) {
-        let is_idle = self.line.relay.in_flight_events() == 0 && state.now() >= STUCK_AFTER;
-        if self.untaken.is_some() && (state.counts.acknowledged > 0 || is_idle) {
+    fn watch_rights(&mut self, course: &Course) {
+        let is_idle = self.line.relay.in_flight_events() == 0 && course.now() >= STUCK_AFTER;
+        if self.untaken.is_some() && (course.counts.acknowledged > 0 || is_idle) {
             self.untaken = None;
             tracing::info!(ready = true, "streaming: Kafka takes events again");
         }
     }
 
     /// Tells when events are not acknowledged, unless Kafka does not answer at all, which was told, or only just does.
-    fn watch_kafka(&self, state: &mut State) {
-        let now = state.now();
+    fn watch_kafka(&self, course: &mut Course) {
+        let now = course.now();
         let is_stuck = self.line.stuck(now) >= STUCK_AFTER;
-        let was_stuck = std::mem::replace(&mut state.stuck, is_stuck);
+        let was_stuck = std::mem::replace(&mut course.stuck, is_stuck);
         let answers = self.kafka.borrow().fault.is_none();
         if was_stuck && !is_stuck {
-            state.stuck_told = false;
+            course.stuck_told = false;
             tracing::info!(ready = answers, "Kafka acknowledges again");
         }
-        if is_stuck && !state.stuck_told && answers && now - state.answers_since >= STUCK_AFTER {
-            state.stuck_told = true;
+        if is_stuck && !course.stuck_told && answers && now - course.answers_since >= STUCK_AFTER {
+            course.stuck_told = true;
             tracing::warn!(
                 ready = false,
                 in_flight = self.line.relay.in_flight_events(),
