@@ -235,7 +235,7 @@ fn a_live_worker_has_the_metrics_of_the_manual() {
     let probes: Vec<&str> = manifest.split("httpGet: { path: ").skip(1).collect();
     for probe in &probes {
         let path = probe.split(", port").next().unwrap().trim_matches('"');
-        assert_eq!(worker.get(path).0, 200, "{path}");
+        eventually(path, || (worker.get(path).0 == 200).then_some(())); // not while Kafka is late
     }
     assert_eq!(probes.len(), 2);
     worker.stop();

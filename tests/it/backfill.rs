@@ -315,7 +315,7 @@ fn nothing_that_is_still_to_be_published_is_pruned() {
     let mut bed = bed();
     bed.init();
     let mut worker = bed.streaming();
-    bed.insert(1, 100);
+    bed.insert(1, 4000); // for longer than anything here is waited for
     bed.arrived();
     let other = Topic::create(&bed.brokers, &format!("{}.other", bed.topic.name), 3, &[]);
     let mut backfill = worker::spawn(&bed.config, &["backfill", "--topic", &other.name, "--rate", "20"]);

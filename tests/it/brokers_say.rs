@@ -76,6 +76,7 @@ fn an_event_whose_own_time_is_far_ahead_is_refused_by_its_id() {
         assert!(said.contains(text), "{said}");
     }
     bed.given_up.insert(id.clone());
+    bed.refusal_is_recorded();
     bed.does(&["skip", &id]);
     bed.others_arrived();
     worker.stop();

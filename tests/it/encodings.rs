@@ -56,6 +56,7 @@ fn an_event_without_a_form_in_utf8_is_refused_by_name_and_skipped_alone() {
         for part in [&*refused, "\"payload\"", "UTF-8", &format!("outbox-tailer skip {refused}")] {
             assert!(said.contains(part), "{encoding}: {said}");
         }
+        bed.refusal_is_recorded();
         let skipped = bed.run(&["skip", &refused]);
         assert_eq!(skipped.code, Some(0), "{encoding}: {}", skipped.stderr);
         let messages = bed.topic.wait_for_count(2);

@@ -214,6 +214,7 @@ fn a_gap_whose_acceptance_is_killed_can_be_accepted_again() {
     bed.exempt(&[Rule::SlotBehindPosition], "the slot is moved by hand");
     let mut worker = delivered(&mut bed);
     worker.stop();
+    bed.released();
     let seed = number("OUTBOX_SEED", fastrand::u64(..));
     eprintln!("OUTBOX_SEED={seed}");
     let mut random = fastrand::Rng::with_seed(seed);

@@ -113,6 +113,7 @@ fn what_is_published_does_not_depend_on_settings() {
     // What is read from the table is the same text.
     bed.does(&["backfill", "--table", "outbox_event"]);
     worker.stop();
+    bed.released();
     write(&mut bed, 2);
     let drop = format!("SELECT pg_drop_replication_slot('{}')", bed.slot);
     bed.sql(&drop);

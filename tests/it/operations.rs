@@ -242,6 +242,7 @@ fn a_dropped_key_column_goes_on_as_the_message_says() {
     let said = worker.refuses("columns");
     bed.sql("ALTER TABLE outbox_event RENAME body TO payload");
     insert(&mut bed, "payload", 9);
+    bed.refusal_is_recorded();
     follow(&mut bed, &said);
     worker.streams_again(2);
     insert(&mut bed, "payload", 10);

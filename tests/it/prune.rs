@@ -452,7 +452,7 @@ fn it_prunes_by_itself_while_the_worker_runs() {
         });
     }
     bed.arrived();
-    assert!(!worker.logged("pruned").is_empty());
+    worker.says("pruned");
     assert_eq!(bed.value::<i64>("SELECT count(*) FROM outbox_tailer.audit WHERE action = 'prune'"), 0);
     worker.stop();
 }

@@ -58,19 +58,12 @@ fn stays_refused(bed: &mut Bed, mut worker: Worker, reason: &str) -> (Worker, St
     restarted.refuses(reason);
     restarted.stop();
     if reason == "poison" {
-        is_recorded(bed);
+        bed.refusal_is_recorded(); // the worker that still runs renews what the other one has cleared
     }
     assert_eq!(worker.get("/readyz").0, 503);
     assert!(worker.logged("checking again").is_empty(), "nothing but an operator's command clears it");
     assert_eq!((bed.topic.count(), slot_row(bed)), before);
     (worker, said)
-}
-
-/// The worker that still runs renews the record that the other one has cleared.
-fn is_recorded(bed: &mut Bed) {
-    eventually("the refusal is in the row", || {
-        bed.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position").then_some(())
-    });
 }
 
 /// What the topic holds was committed and is in order, and all that was persisted is there.
@@ -629,6 +622,7 @@ fn poison(bed: &mut Bed, worker: Worker, id: &str, says: &[&str]) {
 
 /// An operator skips event `id`, after trying another one; everything else arrives.
 fn skips(bed: &mut Bed, mut worker: Worker, id: &str, another: &str) {
+    bed.refusal_is_recorded();
     let other = bed.run(&["skip", another]);
     assert_eq!(other.code, Some(2), "{}", other.stderr);
     assert!(other.line().contains(id), "{}", other.stderr);
@@ -701,9 +695,9 @@ fn a_payload_that_only_the_broker_can_refuse_is_refused_and_skipped() {
     restarted.refuses("poison");
     restarted.stop();
     let skip = format!("`outbox-tailer skip {id}`");
+    bed.refusal_is_recorded();
     let found = findings(&bed, &[]);
     assert!(found.iter().any(|found| found["fix"].as_str().unwrap().contains(&skip)), "{found:#?}");
-    is_recorded(&mut bed);
     holds(&mut bed);
     assert_eq!(bed.topic.read().len(), published, "the restart repeated something");
     let committed = bed.committed();

@@ -209,6 +209,7 @@ fn with_parked() -> Bed {
     bed.insert(2, 1);
     eventually("they are parked", || (listed(&bed).len() == 2).then_some(()));
     worker.stop();
+    bed.released();
     bed.log_in_as("postgres");
     bed
 }
@@ -244,6 +245,7 @@ fn recover_parks_a_new_event_that_cannot_be_published() {
     let (mut bed, mut worker) = bed("park_key", "");
     bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");
     worker.stop();
+    bed.released();
     bed.log_in_as("postgres");
     bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot));
     let id = insert_large(&mut bed);

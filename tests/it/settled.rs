@@ -28,10 +28,12 @@ fn a_publication_that_is_set_to_what_it_is_stops_nobody() {
     for (change, n) in changes.iter().zip(1i64..) {
         bed.insert(n, 3);
         bed.insert_many(n, 500);
+        worker.signal("STOP"); // or it may look in between
         bed.sql(change);
         if change.contains("DROP") {
             bed.sql(&format!("ALTER PUBLICATION {publication} ADD TABLE outbox_event"));
         }
+        worker.signal("CONT");
         bed.insert(n, 3);
         noise(&mut bed);
         eventually("it has looked into the log", || {
@@ -55,9 +57,11 @@ fn a_row_that_was_missed_while_the_publication_was_changed_and_changed_back_is_t
     let mut worker = bed.streaming();
     bed.insert(1, 3);
     let publication = bed.publication.clone();
+    worker.signal("STOP"); // or it may look in between
     bed.sql(&format!("ALTER PUBLICATION {publication} DROP TABLE outbox_event"));
     bed.insert(2, 1);
     bed.sql(&format!("ALTER PUBLICATION {publication} ADD TABLE outbox_event"));
+    worker.signal("CONT");
     bed.insert(1, 3);
     noise(&mut bed);
     worker.refuses("publication");
@@ -76,12 +80,14 @@ fn what_a_transaction_wrote_meanwhile_and_commits_later_is_missed_too() {
     let mut worker = bed.streaming();
     let publication = bed.publication.clone();
     let mut late = bed.connect();
+    worker.signal("STOP"); // or it may look in between
     bed.sql(&format!("ALTER PUBLICATION {publication} SET (publish = 'update')"));
     late.batch_execute(
         "BEGIN; INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (7, 1, 'Late', '{}')",
     )
     .unwrap();
     bed.sql(&format!("ALTER PUBLICATION {publication} SET (publish = 'insert')"));
+    worker.signal("CONT");
     // Without another row before it: the server remembers for that one how the table is published.
     noise(&mut bed);
     worker.says("a transaction that has written to the outbox before that is still open");

@@ -22,10 +22,14 @@ fn status(bed: &Bed, arguments: &[&str], code: i32) -> (String, Value) {
             (code == 4 || ended.code != Some(4)).then_some(ended)
         })
     };
-    let ended = ask(&["status"]);
-    assert_eq!((ended.code, ended.stderr.as_str()), (Some(code), ""), "{}", ended.stdout);
-    let first = ended.stdout.lines().next().unwrap().to_owned();
-    let json = document(&ask(&["status", "--json"]));
+    // Whether events wait is a guess where the slot takes more than a second to read, with the log of all neighbours.
+    let (first, json) = eventually("both looks find that events wait, or neither", || {
+        let ended = ask(&["status"]);
+        assert_eq!((ended.code, ended.stderr.as_str()), (Some(code), ""), "{}", ended.stdout);
+        let first = ended.stdout.lines().next().unwrap().to_owned();
+        let json = document(&ask(&["status", "--json"]));
+        (first.starts_with("WAITING") == (json["status"] == "waiting")).then_some((first, json))
+    });
     assert_eq!(first.split(':').next().unwrap().to_lowercase(), json["status"].as_str().unwrap(), "{json:#}");
     (first, json)
 }
@@ -84,7 +88,9 @@ fn without_a_worker_it_lags_as_time_goes_by() {
     assert!(first.contains("no worker has had the slot"), "{first}");
     assert!(json["worker"].is_null() && json["errors"]["worker"].as_str().unwrap().contains("none answers"));
     bed.insert_many(1, 2000);
-    let (first, _) = status(&bed, &["--lag-seconds", "600"], 0);
+    let (first, _) = eventually("the slot is read in time", || {
+        Some(status(&bed, &["--lag-seconds", "600"], 0)).filter(|(_, json)| json["status"] != "fine")
+    });
     assert!(first.starts_with("WAITING: events wait, no worker has had the slot"), "{first}");
     let json = eventually("a second has passed", || {
         let ended = bed.run(&["status", "--json", "--lag-seconds", "1"]);
@@ -221,7 +227,10 @@ fn kafka_that_is_down_or_silent_is_named() {
     for port in [free_port(), proxy.port] {
         bed.brokers = format!("127.0.0.1:{port}");
         bed.write_config();
-        let (first, json) = status(&bed, &[], 4);
+        let (first, json) = eventually("PostgreSQL answers in time", || {
+            let (first, json) = status(&bed, &[], 4);
+            (!first.contains("PostgreSQL") && json["errors"]["postgres"].is_null()).then_some((first, json))
+        });
         assert!(
             first.starts_with("UNREACHABLE: ") && first.contains(&format!("Kafka at {}", bed.brokers)),
             "{first}"

@@ -243,9 +243,12 @@ fn an_unlogged_partition_is_refused() {
     let mut worker = bed.streaming();
     insert_day(&mut bed, "outbox_event", 1, 10);
     bed.arrived();
+    bed.confirmed();
+    bed.sql("BEGIN"); // or it may refuse before the last event is there
     bed.sql("CREATE UNLOGGED TABLE outbox_3 PARTITION OF outbox_event FOR VALUES FROM (3) TO (4)");
     insert_day(&mut bed, "outbox_event", 3, 5); // not in the WAL
     insert_day(&mut bed, "outbox_event", 1, 1);
+    bed.sql("COMMIT");
     let said = worker.refuses("publication");
     assert!(said.contains("not logged"), "{said}");
     worker.stop();
@@ -604,6 +607,7 @@ fn tables_of_others_in_the_publication_are_ignored() {
         bed.insert(key, 1);
         bed.sql("COMMIT; INSERT INTO orders SELECT n, repeat('x', 100) FROM generate_series(1, 2000) n");
     }
+    bed.insert(10, 1); // once it is there, all the others were counted
     let ids: Vec<String> = bed
         .client
         .query("SELECT event_id::text FROM outbox_event ORDER BY order_id", &[])

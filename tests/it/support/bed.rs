@@ -537,6 +537,12 @@ impl Bed {
         super::eventually("nobody holds the slot", || (self.value::<i64>(&active) == 0).then_some(()));
     }
 
+    /// Waits until commands find the worker's refusal: its log waits for that for a second only.
+    pub fn refusal_is_recorded(&mut self) {
+        let recorded = "SELECT refusal IS NOT NULL FROM outbox_tailer.position";
+        super::eventually("the refusal is in the row", || self.value::<bool>(recorded).then_some(()));
+    }
+
     /// Waits until the standby keeps the worker's slot, too.
     pub fn slot_is_on(&mut self, standby: &Postgres) {
         let mut there = standby.connect(&self.database);
