@@ -47,34 +47,13 @@ pub async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
         return Err(Error::mistake(format!("there is neither slot {name} nor a position row of it")));
     }
     refuse_beside_pollers(&sql.client, name, row.is_some()).await?;
-    let given_up = match &args.give_up_undelivered {
-        Some(named) if named != name => {
-            return Err(Error::mistake(format!(
-                "--give-up-undelivered {named}: the configured slot is {name}"
-            )));
-        }
-        named => named.is_some(),
-    };
-    let parked = aside::waiting(&sql.client, name).await?;
-    if parked > 0 && !given_up {
-        return Err(Error::refusal(
-            Refusal::Poison,
-            format!(
-                "{parked} events are parked: deliver them with `outbox-tailer parked --retry`, or give them up with --give-up-undelivered {name}"
-            ),
-        ));
+    let given_up = is_given_up(args, name)?;
+    if !given_up {
+        refuse_parked(&sql.client, name).await?;
     }
     let publication = unneeded_publication(&sql.client, config, &now).await?;
     if args.keep_slot {
-        let Some(slot) = slot else {
-            return Err(Error::mistake(format!("--keep-slot: there is no slot {name}")));
-        };
-        let to_debezium = check_way_back(&sql.client, name, &now).await?;
-        leave_slot(&sql.client, config, args, &slot, publication.as_deref()).await?;
-        if to_debezium && !args.dry_run {
-            tell_debezium(slot.confirmed.unwrap_or(Lsn::from(0)));
-        }
-        return Ok(());
+        return leave_slot(&sql.client, name, args, slot, &now, publication.as_deref()).await;
     }
     let mut reader = postgres::connect(&config.postgres).await?;
     // By an earlier run that was ended behind the slot.
@@ -121,6 +100,27 @@ pub async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     Ok(())
 }
 
+fn is_given_up(args: &DropArgs, name: &str) -> Result<bool> {
+    match &args.give_up_undelivered {
+        Some(named) if named != name => {
+            Err(Error::mistake(format!("--give-up-undelivered {named}: the configured slot is {name}")))
+        }
+        named => Ok(named.is_some()),
+    }
+}
+
+async fn refuse_parked(client: &Client, name: &str) -> Result<()> {
+    match aside::waiting(client, name).await? {
+        0 => Ok(()),
+        parked => Err(Error::refusal(
+            Refusal::Poison,
+            format!(
+                "{parked} events are parked: deliver them with `outbox-tailer parked --retry`, or give them up with --give-up-undelivered {name}"
+            ),
+        )),
+    }
+}
+
 async fn refuse_others_slot(client: &Client, name: &str, slot: &Slot) -> Result<()> {
     if let Some(what) = slot.wrong_kind(name, &database(client).await?) {
         return Err(Error::mistake(format!("{what}; it is left alone")));
@@ -152,12 +152,14 @@ async fn refuse_beside_pollers(client: &Client, name: &str, has_row: bool) -> Re
 /// The slot goes back to whoever had it before, who goes on where it is confirmed; nothing is lost by that.
 async fn leave_slot(
     client: &Client,
-    config: &Config,
+    name: &str,
     args: &DropArgs,
-    slot: &Slot,
+    slot: Option<Slot>,
+    now: &Descriptor,
     publication: Option<&str>,
 ) -> Result<()> {
-    let name = &config.postgres.slot;
+    let slot = slot.ok_or_else(|| Error::mistake(format!("--keep-slot: there is no slot {name}")))?;
+    let to_debezium = check_way_back(client, name, now).await?;
     let forget = forget_statements(client, name, publication).await?;
     if args.dry_run {
         tell!("BEGIN;\n{forget};\nCOMMIT;");
@@ -169,6 +171,9 @@ async fn leave_slot(
     let forgotten = client.batch_execute(&format!("BEGIN; {forget}; COMMIT")).await;
     forgotten.map_err(|e| sql_error("cannot forget the position", e))?;
     tell!("dropped the position; slot {name} stays, confirmed up to {confirmed}");
+    if to_debezium {
+        tell_debezium(slot.confirmed.unwrap_or(Lsn::from(0)));
+    }
     Ok(())
 }
 

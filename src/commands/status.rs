@@ -220,21 +220,28 @@ impl<'a> Look<'a> {
         if server.phase == Some(Phase::Returned) && sample.slot.is_none() {
             return (Level::Fine, "pollers deliver the outbox, since `outbox-tailer handback`".to_owned());
         }
+        match self.obstacle(server) {
+            Some(obstacle) => (Level::Unreachable, format!("{obstacle}; events wait{lost}")),
+            None => self.pace(server, &lost),
+        }
+    }
+
+    /// Why nothing gets through, although both servers answer.
+    fn obstacle(&self, server: &Server) -> Option<String> {
+        let sample = &server.sample;
         if let Ok(worker) = &self.worker
             && (worker["state"] == "blocked"
                 || (worker["state"] == "disconnected"
                     && (!sample.is_active() || server.was_taken_by(worker))))
         {
-            let reason = visible(worker["reason"].as_str().unwrap_or_default());
-            return (Level::Unreachable, format!("{reason}; events wait{lost}"));
+            return Some(visible(worker["reason"].as_str().unwrap_or_default()).to_string());
         }
-        if let Some(other) = sample.is_held_by_others() {
-            let other = visible(other);
-            return (
-                Level::Unreachable,
-                format!("{other} has the slot, which is no worker; events wait{lost}"),
-            );
-        }
+        sample.is_held_by_others().map(|other| format!("{} has the slot, which is no worker", visible(other)))
+    }
+
+    /// Whether the stream keeps up. `lost`: what is said of the slot's end.
+    fn pace(&self, server: &Server, lost: &str) -> (Level, String) {
+        let sample = &server.sample;
         let away = server.away();
         let holder = match away {
             None => "streaming".to_owned(),
@@ -281,7 +288,12 @@ impl<'a> Look<'a> {
         if server.events_wait == Some(true) {
             return (Level::Waiting, format!("events wait, {holder}"));
         }
-        let mut line = format!("{holder}, {behind}");
+        (Level::Fine, format!("{holder}, {behind}{}", self.remarks(server)))
+    }
+
+    /// What is worth knowing of a stream that is fine.
+    fn remarks(&self, server: &Server) -> String {
+        let mut line = String::new();
         if server.parked > 0 {
             line.push_str(&format!("; {} events are parked: `outbox-tailer parked` says why", server.parked));
         }
@@ -292,7 +304,7 @@ impl<'a> Look<'a> {
             let host = &danger.host;
             line.push_str(&format!("; a failover to {host} may lose the slot: run `outbox-tailer check`"));
         }
-        (Level::Fine, line)
+        line
     }
 }
 

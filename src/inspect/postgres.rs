@@ -1,4 +1,4 @@
-//! The server: who answers, whether it lets us replicate, its settings, and who holds its log.
+//! PostgreSQL's half of a check: what is looked at, and in which order.
 
 use std::time::Duration;
 
@@ -6,27 +6,24 @@ use tokio::time::timeout;
 
 use crate::cli::{OLD_TRANSACTION_SECONDS, Purpose};
 use crate::config::{Config, Witness};
-use crate::core::start_check::{Held, Slot};
-use crate::error::{Error, Kind, Result};
-use crate::inspect::login::{connect, is_pooler, pooler};
+use crate::core::start_check::Held;
+use crate::error::{Kind, Result};
+use crate::inspect::login::connect;
 use crate::inspect::server::Server;
 use crate::inspect::{
     Finding, Severity, grants, publication, rows, set_aside, setup, slot, standbys, transactions,
 };
 use crate::kafka::witness;
-use crate::postgres::{Sql, replication, sql_error};
+use crate::postgres::{Sql, replication};
 use crate::setup::fresh::open_transactions;
+use crate::state::descriptor::Descriptor;
 use crate::state::position::{self, Row};
 use crate::state::slot::read_slot;
-use crate::state::synchronous_standby::counts_us;
 
 pub use crate::inspect::login::{UNREACHABLE, silent};
 
 /// For all questions to one server; each has a shorter limit of its own.
 pub const TIME_LIMIT: Duration = Duration::from_secs(30);
-/// A worker may be down over a weekend.
-const IDLE_TIMEOUT_MIN_SECONDS: i64 = 3 * 24 * 3600;
-const ROLE_REPLICATION: &str = "role_replication";
 
 /// What is looked at.
 pub struct Scope {
@@ -68,24 +65,11 @@ async fn look(
         None => Purpose::Init,
     };
     let purpose = scope.purpose.unwrap_or(next);
-    findings.extend(server.settings());
-    findings.extend(server.wal_limit().await?);
-    findings.extend(server.synchronized_standbys().await?);
+    findings.extend(server.settings().await?);
     findings.extend(standbys::look(&server, standbys).await?);
     findings.extend(server.open_transactions(scope.open_for, purpose).await?);
     findings.extend(server.free_slots(slot.is_some()).await?);
-    let no_sender = server.free_senders(slot.as_ref()).await?;
-    let mut replication = None;
-    if no_sender.is_none() {
-        match server.replicate().await {
-            Ok(session) => replication = Some(session),
-            // A pooler shows twice.
-            Err(finding) if findings.iter().any(|other| other.name == finding.name) => {}
-            Err(finding) if finding.name == ROLE_REPLICATION && !grants::replicates(purpose) => {}
-            Err(finding) => findings.push(finding),
-        }
-    }
-    findings.extend(no_sender);
+    let mut replication = server.replication(slot.as_ref(), purpose, findings).await?;
 
     let now = position::describe(client, config).await?;
     findings.extend(setup::columns(&server, &now).await?);
@@ -115,44 +99,51 @@ async fn look(
         let system = session.identify_system().await?;
         findings.extend(transactions::look(config, &system.identifier).await);
     }
-    let slot = read_slot(client, &config.postgres.slot).await?;
-    let of_slot = slot::slot(&server, slot.as_ref()).await?;
+    slot_and_position(&server, purpose, &now, replication.as_mut(), held, denied, findings).await
+}
+
+/// Whether they fit each other, the publication and the witness. `denied`: missing privileges are among the findings.
+async fn slot_and_position(
+    server: &Server<'_>,
+    purpose: Purpose,
+    now: &Descriptor,
+    replication: Option<&mut replication::Session>,
+    held: Option<Vec<Held>>,
+    denied: bool,
+    findings: &mut Vec<Finding>,
+) -> Result<Option<Row>> {
+    let config = server.config;
+    let slot = read_slot(&server.sql.client, &config.postgres.slot).await?;
+    let of_slot = slot::slot(server, slot.as_ref()).await?;
     let usable = of_slot.iter().all(|finding| finding.severity == Severity::Warning);
     findings.extend(of_slot);
-    let row = match setup::read_row(&server).await {
+    let row = match setup::read_row(server).await {
         Err(e) if matches!(e.kind, Kind::Mistake | Kind::Refusal(_)) => {
-            findings.extend(publication::publication(config, &now, slot.is_some(), None));
+            findings.extend(publication::publication(config, now, slot.is_some(), None));
             // Without privileges it was told already.
             findings.extend((!denied).then(|| setup::unreadable_row(&e)));
             return Ok(None);
         }
         read => read?,
     };
-    findings.extend(publication::publication(config, &now, slot.is_some(), row.as_ref()));
-    let torn =
-        slot::history(&server, purpose, replication.as_mut(), slot.as_ref(), row.as_ref(), held).await?;
+    findings.extend(publication::publication(config, now, slot.is_some(), row.as_ref()));
+    let torn = slot::history(server, purpose, replication, slot.as_ref(), row.as_ref(), held).await?;
     match &row {
         Some(row) => {
-            findings.extend(publication::changes(config, row, &now));
+            findings.extend(publication::changes(config, row, now));
             if !denied {
-                findings.extend(set_aside::look(&server).await?);
-            }
-            if !denied {
-                findings.extend(setup::left_out(&server, &now).await?);
+                findings.extend(set_aside::look(server).await?);
+                findings.extend(setup::left_out(server, now).await?);
             }
             if torn.is_none() && usable && !denied {
-                findings.extend(slot::last_word(&server, slot.as_ref(), row).await?);
+                findings.extend(slot::last_word(server, slot.as_ref(), row).await?);
             }
         }
-        None => findings.extend(setup::before_init(&server, &now, slot.as_ref(), purpose).await?),
+        None => findings.extend(setup::before_init(server, now, slot.as_ref(), purpose).await?),
     }
     // What has torn the stream comes before what is lacking to mend it.
     findings.splice(0..0, torn);
     Ok(row)
-}
-
-fn raise(setting: &str, least: i64) -> String {
-    format!("ALTER SYSTEM SET {setting} = {}; -- then restart the server", least.max(10))
 }
 
 /// What the role lacks for a command that would find it out half-way.
@@ -189,121 +180,6 @@ pub async fn check_in_time(
 }
 
 impl Server<'_> {
-    /// What can be judged without another question.
-    fn settings(&self) -> impl Iterator<Item = Finding> {
-        let all = [
-            self.lost_options(),
-            self.wal_level(),
-            self.idle_timeout(),
-            self.synchronous_standby(),
-            self.failover_slots(),
-        ];
-        all.into_iter().flatten()
-    }
-
-    /// Every session of ours asks for this path when it starts.
-    fn lost_options(&self) -> Option<Finding> {
-        let path = self.text("search_path");
-        (path != "pg_catalog").then(|| {
-            pooler(format!("the session's settings were dropped on the way (search_path is {path})"))
-        })
-    }
-
-    fn wal_level(&self) -> Option<Finding> {
-        let level = self.text("wal_level");
-        (level != "logical").then(|| {
-            Finding::fault(
-                "wal_level",
-                format!("wal_level is {level}"),
-                "logical",
-                "ALTER SYSTEM SET wal_level = 'logical'; -- then restart the server; managed services have a switch of their own, such as rds.logical_replication",
-            )
-        })
-    }
-
-    async fn wal_limit(&self) -> Result<Option<Finding>> {
-        let limits = (self.number("max_slot_wal_keep_size"), self.number("max_wal_size"));
-        let (Some(limit), Some(checkpoint)) = limits else { return Ok(None) };
-        let (name, found, needed) = if limit < 0 && self.config.observe.wal_budget_bytes.is_none() {
-            let found =
-                "max_slot_wal_keep_size is -1: while no worker runs, the log grows until the disk is full";
-            ("wal_unlimited", found.to_owned(), "a limit, or observe.wal_budget_bytes to be warned by")
-        } else if (0..checkpoint).contains(&limit) {
-            let found = format!(
-                "max_slot_wal_keep_size is {limit} MB, max_wal_size is {checkpoint} MB: a worker that is away for one checkpoint may lose its slot"
-            );
-            ("wal_limit", found, "more than what is written between two checkpoints")
-        } else {
-            return Ok(None);
-        };
-        // A limit below what a slot retains now would cost it its log.
-        let sql = "SELECT coalesce(max(pg_current_wal_lsn() - restart_lsn), 0)::bigint / 1048576 FROM pg_replication_slots";
-        let retained = self.sql.client.query_one(sql, &[]).await;
-        let retained: i64 = retained.map_err(|e| sql_error("cannot read what the slots retain", e))?.get(0);
-        let limit = 51_200.max(checkpoint.saturating_mul(2)).max(retained.saturating_mul(2));
-        let fix = format!(
-            "ALTER SYSTEM SET max_slot_wal_keep_size = '{limit}MB'; SELECT pg_reload_conf(); -- or what the disk can spare; {retained} MB are retained now"
-        );
-        Ok(Some(Finding::warning(name, found, needed, fix)))
-    }
-
-    fn idle_timeout(&self) -> Option<Finding> {
-        let seconds = self.number("idle_replication_slot_timeout")?;
-        (1..IDLE_TIMEOUT_MIN_SECONDS).contains(&seconds).then(|| {
-            Finding::warning(
-                "idle_timeout",
-                format!("idle_replication_slot_timeout is {seconds} s: a worker that is away for longer loses its slot"),
-                "0, or at least 3 days",
-                "ALTER SYSTEM SET idle_replication_slot_timeout = 0; SELECT pg_reload_conf();",
-            )
-        })
-    }
-
-    fn synchronous_standby(&self) -> Option<Finding> {
-        let names = self.text("synchronous_standby_names");
-        counts_us(names).then(|| {
-            Finding::warning(
-                "synchronous_standby",
-                format!("synchronous_standby_names is {names}, which counts a worker as a standby: commits may wait until Kafka has what was committed before, or count as replicated because of it"),
-                "the names of the standbys that are meant",
-                "ALTER SYSTEM SET synchronous_standby_names = <the names of your standbys, or ''>; SELECT pg_reload_conf();",
-            )
-        })
-    }
-
-    fn failover_slots(&self) -> Option<Finding> {
-        let version = self.sql.version;
-        (self.config.postgres.failover == Some(true) && version < 170_000).then(|| {
-            let found = format!("postgres.failover is true, and this is PostgreSQL {}", version / 10_000);
-            Finding::fault("failover_unsupported", found, "PostgreSQL 17", "remove postgres.failover")
-        })
-    }
-
-    /// With one of them away the server sends nothing of a slot that is kept on standbys.
-    async fn synchronized_standbys(&self) -> Result<Option<Finding>> {
-        let listed: Vec<&str> = self.text("synchronized_standby_slots").split(',').map(str::trim).collect();
-        if listed == [""] || self.config.postgres.failover == Some(false) {
-            return Ok(None);
-        }
-        let sql =
-            "SELECT slot_name::text FROM pg_replication_slots WHERE active AND slot_name = ANY($1::text[])";
-        let active = self.sql.client.query(sql, &[&listed]).await;
-        let active = active.map_err(|e| sql_error("cannot read the standbys' slots", e))?;
-        let active: Vec<String> = active.iter().map(|row| row.get(0)).collect();
-        let away: Vec<&str> = listed.into_iter().filter(|name| !active.iter().any(|a| a == name)).collect();
-        Ok((!away.is_empty()).then(|| {
-            Finding::fault(
-                "synchronized_standby",
-                format!("synchronized_standby_slots lists {}, which no standby uses: the server sends no event until it does", away.join(", ")),
-                "every listed standby at work",
-                format!(
-                    "ALTER SYSTEM SET synchronized_standby_slots = '{}'; SELECT pg_reload_conf(); -- or start the standby",
-                    active.join(", ") // slot names: a-z, 0-9 and _
-                ),
-            )
-        }))
-    }
-
     async fn open_transactions(&self, open_for: Duration, purpose: Purpose) -> Result<Vec<Finding>> {
         let open = open_transactions(&self.sql.client, open_for).await?;
         let (hidden, open): (Vec<_>, Vec<_>) = open.into_iter().partition(|open| open.hidden);
@@ -332,89 +208,6 @@ impl Server<'_> {
             ));
         }
         Ok(findings)
-    }
-
-    async fn free_slots(&self, has_slot: bool) -> Result<Option<Finding>> {
-        let row = self.sql.client.query_one("SELECT count(*) FROM pg_replication_slots", &[]).await;
-        let taken: i64 = row.map_err(|e| sql_error("cannot count the slots", e))?.get(0);
-        let Some(max) = self.number("max_replication_slots") else { return Ok(None) };
-        let (severity, needed, what) = if has_slot {
-            (Severity::Warning, 1, "a free one, for `peek` and for starting over")
-        } else {
-            (Severity::Fault, 2, "two free ones, for the slot and while it is made")
-        };
-        Ok((taken + needed > max).then(|| {
-            let found = format!("max_replication_slots is {max}, and {taken} are taken");
-            Finding::new(
-                severity,
-                "replication_slots",
-                found,
-                what,
-                raise("max_replication_slots", taken + needed),
-            )
-        }))
-    }
-
-    async fn free_senders(&self, slot: Option<&Slot>) -> Result<Option<Finding>> {
-        let row = self.sql.client.query_one("SELECT count(*) FROM pg_stat_replication", &[]).await;
-        let taken: i64 = row.map_err(|e| sql_error("cannot count the walsenders", e))?.get(0);
-        let Some(max) = self.number("max_wal_senders") else { return Ok(None) };
-        // A worker at work has one.
-        let works = slot.is_some_and(|slot| slot.active_pid.is_some());
-        let severity = if works { Severity::Warning } else { Severity::Fault };
-        Ok((taken >= max).then(|| {
-            let found = format!("max_wal_senders is {max}, and {taken} are taken");
-            let needed = "a free one, for a worker that starts or takes over";
-            // A hot standby with less than the primary stops to replay.
-            let fix = format!(
-                "ALTER SYSTEM SET max_wal_senders = {}; -- then restart the server; first all that on every standby",
-                (taken + 2).max(10)
-            );
-            Finding::new(severity, "wal_senders", found, needed, fix)
-        }))
-    }
-
-    /// A real replication connection: the only sure way to know whether this role may have one.
-    async fn replicate(&self) -> Result<replication::Session, Finding> {
-        let unusable = |e: Error| {
-            let fix = "let the role in by the server's pg_hba.conf, without a pooler between";
-            Finding::fault("replication_connection", e.line(), "a replication connection", fix)
-        };
-        let connected = replication::Session::connect(&self.config.postgres, &self.sql.endpoint).await;
-        let mut session = match connected {
-            Ok(session) => session,
-            Err(e) if is_pooler(&e) => return Err(pooler(e.line())),
-            Err(e) if self.may_replicate().await.map_err(unusable)? => return Err(unusable(e)),
-            Err(e) => {
-                // Neither can be granted like a privilege.
-                let fix = format!(
-                    "ALTER ROLE {} REPLICATION; -- by a superuser, or the service's admin; on RDS and Aurora: GRANT rds_replication TO the role",
-                    self.role
-                );
-                return Err(Finding::fault(ROLE_REPLICATION, e.line(), "a role with REPLICATION", fix));
-            }
-        };
-        let who = "SELECT pg_backend_pid(), pg_postmaster_start_time()";
-        let rows = session.query("does not tell who it is", who).await.map_err(unusable)?;
-        let field = |i: usize| rows.first()?.get(i)?.as_deref();
-        if field(0) != Some(session.backend_pid.to_string().as_str()) {
-            return Err(pooler("another process answers than the one that was logged in to"));
-        }
-        if field(1) != Some(&self.started) {
-            return Err(Finding::fault(
-                "different_servers",
-                format!("two connections to {} lead to two servers", self.sql.endpoint),
-                "an address that always leads to the primary",
-                "put the hosts themselves into postgres.url: the primary is found among them",
-            ));
-        }
-        Ok(session)
-    }
-
-    async fn may_replicate(&self) -> Result<bool> {
-        let sql = "SELECT rolreplication OR rolsuper FROM pg_roles WHERE rolname = current_user";
-        let row = self.sql.client.query_one(sql, &[]).await;
-        Ok(row.map_err(|e| sql_error("cannot read the role", e))?.get(0))
     }
 
     /// What the witness knows of the slot.

@@ -172,16 +172,7 @@ pub fn quota(pause: Duration) -> String {
 /// As librdkafka names them (`rdkafka_txnmgr.c`, `rdkafka_cgrp.c`).
 const COORDINATORS: [&str; 2] = ["TxnCoordinator", "GroupCoordinator"];
 
-/// Of one connection. The texts are those of librdkafka's `rdkafka_broker.c`, `rdkafka_transport.c` and
-/// `rdkafka_ssl.c`.
-fn judge(given: &str, broker: &str, said: &str) -> Cause {
-    let (reason, state) = said.rsplit_once(" (after ").unwrap_or((said, ""));
-    let is_late = reason.contains("imed out");
-    let says = |texts: &[&str]| texts.iter().any(|text| reason.contains(text));
-    let (address, id) = broker.rsplit_once('/').unwrap_or((broker, ""));
-    let is_given = given.split(',').any(|given| given.trim().ends_with(address));
-    let is_advertised = !is_given && !id.is_empty() && id.bytes().all(|b| b.is_ascii_digit());
-    let cause = |kind, found: String, remedy| Cause { kind, found, remedy };
+fn expects_another_protocol(reason: &str, state: &str) -> bool {
     let other_protocol = [
         "might require SASL",
         "connecting to a SSL listener",
@@ -200,7 +191,20 @@ fn judge(given: &str, broker: &str, said: &str) -> Cause {
             ms.parse().is_ok_and(|ms: u32| ms < 2000)
                 && ["UP", "APIVERSION_QUERY"].iter().any(|s| state.starts_with(s))
         });
-    if !is_late && (hangs_up || says(&other_protocol)) {
+    hangs_up || other_protocol.iter().any(|text| reason.contains(text))
+}
+
+/// Of one connection. The texts are those of librdkafka's `rdkafka_broker.c`, `rdkafka_transport.c` and
+/// `rdkafka_ssl.c`.
+fn judge(given: &str, broker: &str, said: &str) -> Cause {
+    let (reason, state) = said.rsplit_once(" (after ").unwrap_or((said, ""));
+    let is_late = reason.contains("imed out");
+    let says = |texts: &[&str]| texts.iter().any(|text| reason.contains(text));
+    let (address, id) = broker.rsplit_once('/').unwrap_or((broker, ""));
+    let is_given = given.split(',').any(|given| given.trim().ends_with(address));
+    let is_advertised = !is_given && !id.is_empty() && id.bytes().all(|b| b.is_ascii_digit());
+    let cause = |kind, found: String, remedy| Cause { kind, found, remedy };
+    if !is_late && expects_another_protocol(reason, state) {
         return cause(
             Trouble::Protocol,
             format!("what listens at {address} expects another protocol ({reason})"),

@@ -1,0 +1,77 @@
+//! Whether the role gets a replication connection, and to the same server.
+
+use crate::cli::Purpose;
+use crate::core::start_check::Slot;
+use crate::error::{Error, Result};
+use crate::inspect::login::{is_pooler, pooler};
+use crate::inspect::server::Server;
+use crate::inspect::{Finding, grants};
+use crate::postgres::{replication, sql_error};
+
+const ROLE_REPLICATION: &str = "role_replication";
+
+impl Server<'_> {
+    /// A session, or a finding where the command would miss it.
+    pub async fn replication(
+        &self,
+        slot: Option<&Slot>,
+        purpose: Purpose,
+        findings: &mut Vec<Finding>,
+    ) -> Result<Option<replication::Session>> {
+        if let Some(no_sender) = self.free_senders(slot).await? {
+            findings.push(no_sender);
+            return Ok(None);
+        }
+        match self.replicate().await {
+            Ok(session) => return Ok(Some(session)),
+            // A pooler shows twice.
+            Err(finding) if findings.iter().any(|other| other.name == finding.name) => {}
+            Err(finding) if finding.name == ROLE_REPLICATION && !grants::replicates(purpose) => {}
+            Err(finding) => findings.push(finding),
+        }
+        Ok(None)
+    }
+
+    /// A real replication connection: the only sure way to know whether this role may have one.
+    async fn replicate(&self) -> Result<replication::Session, Finding> {
+        let unusable = |e: Error| {
+            let fix = "let the role in by the server's pg_hba.conf, without a pooler between";
+            Finding::fault("replication_connection", e.line(), "a replication connection", fix)
+        };
+        let connected = replication::Session::connect(&self.config.postgres, &self.sql.endpoint).await;
+        let mut session = match connected {
+            Ok(session) => session,
+            Err(e) if is_pooler(&e) => return Err(pooler(e.line())),
+            Err(e) if self.may_replicate().await.map_err(unusable)? => return Err(unusable(e)),
+            Err(e) => {
+                // Neither can be granted like a privilege.
+                let fix = format!(
+                    "ALTER ROLE {} REPLICATION; -- by a superuser, or the service's admin; on RDS and Aurora: GRANT rds_replication TO the role",
+                    self.role
+                );
+                return Err(Finding::fault(ROLE_REPLICATION, e.line(), "a role with REPLICATION", fix));
+            }
+        };
+        let who = "SELECT pg_backend_pid(), pg_postmaster_start_time()";
+        let rows = session.query("does not tell who it is", who).await.map_err(unusable)?;
+        let field = |i: usize| rows.first()?.get(i)?.as_deref();
+        if field(0) != Some(session.backend_pid.to_string().as_str()) {
+            return Err(pooler("another process answers than the one that was logged in to"));
+        }
+        if field(1) != Some(&self.started) {
+            return Err(Finding::fault(
+                "different_servers",
+                format!("two connections to {} lead to two servers", self.sql.endpoint),
+                "an address that always leads to the primary",
+                "put the hosts themselves into postgres.url: the primary is found among them",
+            ));
+        }
+        Ok(session)
+    }
+
+    async fn may_replicate(&self) -> Result<bool> {
+        let sql = "SELECT rolreplication OR rolsuper FROM pg_roles WHERE rolname = current_user";
+        let row = self.sql.client.query_one(sql, &[]).await;
+        Ok(row.map_err(|e| sql_error("cannot read the role", e))?.get(0))
+    }
+}
