@@ -151,3 +151,36 @@ fn no_two_files_need_each_other() {
         }
     }
 }
+
+/// Of each file of the core, the types that the first release let other programs fill or match whole.
+const RELEASED: [(&str, &str); 8] = [
+    ("line", "Bounds Report DeliveryError Fault Lost Status Write Line"),
+    ("outbox", "Mapping Shared Owner ColumnName OutboxEvent Binding BindError"),
+    ("pgoutput", "Message Begin Commit Relation Column Value DecodeError"),
+    ("place", "Place"),
+    ("progress", "Position InFlight"),
+    ("relay", "Input Output Table Poison RelayError Ignored"),
+    ("router", "Route Topic TopicName Limits Timestamp Record Unpublishable"),
+    ("start_check", "System Held Persisted Slot Facts Start NoStart"),
+];
+
+#[test]
+fn a_new_type_of_the_core_can_grow_without_breaking_a_program() {
+    for (path, text) in files_outside("-") {
+        let module = module(&path);
+        let Some(file) = module.strip_prefix("core::") else { continue };
+        let released = RELEASED.iter().find(|(name, _)| *name == file).map_or("", |(_, types)| types);
+        for (at, kind) in text.match_indices("pub enum ").chain(text.match_indices("pub struct ")) {
+            let rest = &text[at + kind.len()..];
+            let name = rest.split(|c: char| !c.is_alphanumeric()).next().unwrap();
+            let end = if rest[name.len()..].starts_with('(') { ");" } else { " } " };
+            let shows_parts = kind == "pub enum " || rest.split(end).next().unwrap().contains("pub ");
+            if shows_parts && !released.split(' ').any(|old| old == name) {
+                assert!(
+                    text[..at].ends_with("#[non_exhaustive] "),
+                    "{module}::{name} lacks #[non_exhaustive]"
+                );
+            }
+        }
+    }
+}

@@ -95,9 +95,8 @@ fn sets_aside(measure: Measure<'_>, on_poison: OnPoison, parked: Option<&str>) {
     let mut outbox = Outbox::new(&mapping.schema, &mapping.table, TopicPattern::constant(&topic.name));
     (outbox.id, outbox.key, outbox.on_poison) = (mapping.id, mapping.key, on_poison);
     outbox.headers = mapping.headers.into_iter().map(|(name, column)| Header::Column(name, column)).collect();
-    let source = Source { outbox, oid: mapping.oid, shared: None, columns: vec![] };
-    let mut relay =
-        Relay::of(Sources { tables: vec![source], topics: vec![topic] }, [].into(), Checks::default());
+    let source = Source::new(outbox, mapping.oid);
+    let mut relay = Relay::of(Sources::new(vec![source], vec![topic]), [].into(), Checks::default());
     let mut asides = Asides::default();
     if let Some(key) = parked {
         asides.remember(mapping.oid, Some(key.into()), 1);

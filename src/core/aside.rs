@@ -35,6 +35,7 @@ pub struct Aside {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Way {
     /// It waits, and so do the later ones of its key.
     Parked,
@@ -43,9 +44,16 @@ pub enum Way {
 
 /// How much may be set aside: a renamed column must not send everything there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Limit {
     pub events: u64,
     pub bytes: u64,
+}
+
+impl Limit {
+    pub const fn new(events: u64, bytes: u64) -> Self {
+        Limit { events, bytes }
+    }
 }
 
 /// An event for which there is none.
@@ -68,6 +76,7 @@ const LETTERS_COUNT_MICROS: i64 = 24 * 3_600_000_000;
 
 /// How many events were set aside, repeats included.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Counts {
     pub parked: u64,
     pub dead_letters: u64,

@@ -42,6 +42,7 @@ pub struct Outbox {
 
 /// What becomes of an event that can never be published as it is.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum OnPoison {
     /// Nothing after it is published until an operator decides.
     #[default]
@@ -54,6 +55,7 @@ pub enum OnPoison {
 
 /// What becomes of an event whose key is NULL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum NullKey {
     #[default]
     Refuse,

@@ -89,6 +89,7 @@ pub enum Fault {
 
 /// What the next session of this worker has to know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Ended {
     /// The last position that was committed.
     pub persisted: Lsn,
@@ -128,6 +129,7 @@ pub enum Write {
 
 /// What the row is to be moved to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Advance {
     pub position: Position,
     /// Only WAL of others lies before it, and little: the row stays where it is, unless somebody's commit
@@ -137,6 +139,7 @@ pub struct Advance {
 
 /// What is to be done next.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Act {
     /// Move the position row.
     Persist(Advance),

@@ -11,6 +11,7 @@ use crate::core::start_check::{Held, NoStart, Persisted, Server, Slot, Start, Sy
 
 /// What comes next. What was seen is told to the method of the same name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Step {
     /// The newest decision of an operator.
     Decision,
@@ -72,6 +73,7 @@ const WAY: [Step; 19] = [
 
 /// One start after another, and what is remembered from one to the next. `C` tells of a change of the publication.
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct Opening<C> {
     slot_name: String,
     has_witness: bool,
@@ -116,6 +118,7 @@ struct PositionRow {
 
 /// A row that is ours.
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct Taken {
     /// The witness's first record.
     pub record: Held,

@@ -13,6 +13,7 @@ pub struct Place {
 /// A row of the stream, the same in every replay. It counts all rows that its transaction has inserted: a table that comes
 /// into the configuration shifts none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
 pub struct RowAt {
     pub commit_lsn: Lsn,
     /// From 1.

@@ -10,6 +10,7 @@ use crate::core::topics::{TopicIndex, Topics};
 
 /// A table that the relay publishes.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct Source {
     pub outbox: Outbox,
     /// OID of the table that the publication held when it was described.
@@ -21,11 +22,24 @@ pub struct Source {
     pub columns: Vec<Column>,
 }
 
+impl Source {
+    pub fn new(outbox: Outbox, oid: u32) -> Self {
+        Source { outbox, oid, shared: None, columns: Vec::new() }
+    }
+}
+
 /// All tables of a relay, and the topics that are known before the first event.
 #[derive(Debug, Clone, Default)]
+#[non_exhaustive]
 pub struct Sources {
     pub tables: Vec<Source>,
     pub topics: Vec<TopicName>,
+}
+
+impl Sources {
+    pub fn new(tables: Vec<Source>, topics: Vec<TopicName>) -> Self {
+        Sources { tables, topics }
+    }
 }
 
 pub(super) struct Plan {

@@ -9,6 +9,7 @@ use crate::core::place::{Lsn, RowAt};
 
 /// The last event that was published.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Published {
     pub timeline: u32,
     pub at: RowAt,
@@ -33,6 +34,7 @@ impl Published {
 
 /// What a start passes over.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Passing {
     pub published: Published,
     /// The event is gone with the timeline that this server has left there: what was written since is new.

@@ -161,6 +161,7 @@ impl std::ops::Add for Ignored {
 
 /// What a stream of the server's is held to besides. Stored rows come under the names that they are read by.
 #[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
 pub struct Checks {
     /// A row that was written while its table had another name is not for us to publish.
     pub names: bool,

@@ -24,6 +24,7 @@ pub struct System {
 
 /// Where a slot was found.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct Server {
     pub database: String,
     pub system: System,
@@ -32,6 +33,10 @@ pub struct Server {
 }
 
 impl Server {
+    pub fn new(database: String, system: System, history: Vec<(u32, Lsn)>) -> Self {
+        Server { database, system, history }
+    }
+
     /// As [`judge`].
     ///
     /// # Errors

@@ -9,21 +9,21 @@ use outbox_tailer::core::{Checks, Input, Lsn, Outbox, Output, Relay, RelayError,
 
 use crate::wire;
 
-const ROOM: Limit = Limit { events: 3, bytes: 100_000 };
+const ROOM: Limit = Limit::new(3, 100_000);
 
 /// Topics take 200 bytes, but for that of the dead letters.
 fn relay(on_poison: OnPoison, asides: Asides) -> Relay {
     let mut outbox = Outbox::new("public", "outbox", TopicPattern::constant("orders"));
     outbox.key = ColumnName::new("key");
     outbox.on_poison = on_poison;
-    let source = Source { outbox, oid: 7, shared: None, columns: vec![] };
+    let source = Source::new(outbox, 7);
     let topic = |name: &str, topic| TopicName {
         name: name.to_owned(),
         partitions: 1,
         limits: Limits { topic: Some(topic), client: 1_000_000, compressed: false },
     };
     let topics = vec![topic("orders", 200), topic("dead", 1000)];
-    let mut relay = Relay::of(Sources { tables: vec![source], topics }, [].into(), Checks::default());
+    let mut relay = Relay::of(Sources::new(vec![source], topics), [].into(), Checks::default());
     relay.remember(asides);
     let relation = wire::relation(7, "outbox", &["id", "key", "payload"]);
     assert!(relay.handle(Input::Wal(&relation)).unwrap().is_none());
@@ -164,7 +164,7 @@ fn a_dead_letter_that_is_too_large_says_where_its_payload_is() {
 #[test]
 fn what_has_no_room_stops_the_stream() {
     for on_poison in [OnPoison::ParkKey, OnPoison::DeadLetter("dead".to_owned())] {
-        let mut relay = relay(on_poison, Asides::new(Limit { events: 1, ..ROOM }));
+        let mut relay = relay(on_poison, Asides::new(Limit::new(1, ROOM.bytes)));
         let large = "x".repeat(300);
         relay.handle(Input::Wal(&wire::begin(10))).unwrap();
         assert!(!matches!(event(&mut relay, "1", Some("a"), &large), Became::Stopped(_)));

@@ -44,8 +44,8 @@ pub fn tables() -> Vec<Table> {
 fn by_column() -> Relay {
     let mut outbox = Outbox::from(&tables()[0]);
     outbox.topic = TopicPattern::parse("t.{key}").unwrap();
-    let source = Source { outbox, oid: OUTBOX_OID, shared: None, columns: vec![] };
-    Relay::of(Sources { tables: vec![source], topics: vec![] }, BTreeSet::new(), Checks::default())
+    let source = Source::new(outbox, OUTBOX_OID);
+    Relay::of(Sources::new(vec![source], vec![]), BTreeSet::new(), Checks::default())
 }
 
 /// What the server streams, in order.

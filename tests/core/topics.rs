@@ -14,8 +14,8 @@ fn topic(name: &str, partitions: i32) -> TopicName {
 }
 
 fn relay(outbox: Outbox) -> Relay {
-    let source = Source { outbox, oid: 7, shared: None, columns: vec![] };
-    let mut relay = Relay::of(Sources { tables: vec![source], topics: vec![] }, [].into(), Checks::default());
+    let source = Source::new(outbox, 7);
+    let mut relay = Relay::of(Sources::new(vec![source], vec![]), [].into(), Checks::default());
     for message in [wire::begin(10), wire::relation(7, "outbox", &["id", "kind", "key", "payload"])] {
         assert!(relay.handle(Input::Wal(&message)).unwrap().is_none());
     }

@@ -29,15 +29,13 @@ pub fn check(bytes: &[u8]) {
     let (text, default) =
         text.split_once('\0').map_or((text, None), |(text, default)| (text, Some(default.to_owned())));
     let type_oid = TYPES[usize::from(ty) % TYPES.len()];
-    let column = Column {
-        name: "c".to_owned(),
-        type_oid,
-        type_modifier: i32::from(modifier as i8),
-        optional: true,
-        default,
-        labels: Vec::new(),
-        decimals: [Decimals::Precise, Decimals::String, Decimals::Double][usize::from(modifier) % 3],
-    };
+    let mut column = Column::default();
+    column.name = "c".to_owned();
+    column.type_oid = type_oid;
+    column.type_modifier = i32::from(modifier as i8);
+    column.optional = true;
+    column.default = default;
+    column.decimals = [Decimals::Precise, Decimals::String, Decimals::Double][usize::from(modifier) % 3];
     let value = Some(text.as_bytes()).filter(|_| how & 1 == 0);
     let nulls = if how & 2 == 0 { Nulls::Ignore } else { Nulls::OptionalBytes };
     let empty_arrays = if how & 4 == 0 { EmptyArrays::Ignore } else { EmptyArrays::OptionalString };

@@ -133,7 +133,7 @@ impl Server {
 
     /// What a stream is told before its first event.
     pub fn asides(&self) -> Asides {
-        let mut asides = Asides::new(Limit { events: 1_000_000, bytes: u64::MAX });
+        let mut asides = Asides::new(Limit::new(1_000_000, u64::MAX));
         for parked in &self.parked {
             asides.remember(OUTBOX_OID, Some(parked.event.key.to_string().into_bytes()), 1);
         }

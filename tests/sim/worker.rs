@@ -297,11 +297,9 @@ impl Start {
                 return Err(NoStart::Gap("the stream is sealed".into()));
             }
             Step::Allowed => {}
-            Step::Server => opening.server(Server {
-                database: "db".to_owned(),
-                system: server.system(),
-                history: server.history.clone(),
-            }),
+            Step::Server => {
+                opening.server(Server::new("db".to_owned(), server.system(), server.history.clone()))
+            }
             Step::Witness => {
                 self.witnessed = env.witness.as_ref().map_or(self.witnessed, |witness| witness.lsn);
                 opening.witness(env.witness.clone());
@@ -323,6 +321,7 @@ impl Start {
             Step::Parked => self.delivery = server.is_asked().then(|| Delivery::new(&mut env.broker)),
             Step::SetAside => self.asides = Some(server.asides()),
             Step::Begin => return Ok(Some(self.session(env, at, opening))),
+            other => panic!("the models know nothing of {other:?}"),
         }
         Ok(None)
     }
@@ -435,6 +434,7 @@ impl Session {
                 Act::Tell(status) => self.tell(env, status),
                 Act::Wait { reads, .. } => break reads,
                 Act::End => return Some(self.why.take().unwrap_or(End::Stopped)),
+                other => panic!("the models know nothing of {other:?}"),
             }
         };
         let ready = self.ready(env, reading);
@@ -663,9 +663,9 @@ fn relay(env: &Env) -> Relay {
     if let Some(poisoning) = &env.settings.poisoning {
         outbox.on_poison = poisoning.on_poison.clone();
     }
-    let source = Source { outbox, oid: OUTBOX_OID, shared: None, columns: vec![] };
+    let source = Source::new(outbox, OUTBOX_OID);
     let topics = vec![topic("t", most), topic(LETTERS, 100_000)];
-    Relay::of(Sources { tables: vec![source], topics }, BTreeSet::new(), Checks::default())
+    Relay::of(Sources::new(vec![source], topics), BTreeSet::new(), Checks::default())
 }
 
 fn event(record: &Record<'_>) -> Event {

@@ -5,6 +5,7 @@ use postgres_types::{Kind as TypeKind, Type};
 
 /// A column, as the Relation message and the catalogs describe it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub struct Column {
     pub name: String,
     /// Of a domain: its base type, like the modifier.

@@ -2,6 +2,7 @@
 
 /// Debezium's `time.precision.mode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum Precision {
     /// Milliseconds for columns of up to three digits, else microseconds; dates are days.
     #[default]
@@ -17,6 +18,7 @@ pub enum Precision {
 
 /// Debezium's `decimal.handling.mode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum Decimals {
     #[default]
     Precise,
@@ -26,6 +28,7 @@ pub enum Decimals {
 
 /// Debezium's `table.json.payload.null.behavior`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum Nulls {
     /// A member that is null is left out.
     #[default]
@@ -35,6 +38,7 @@ pub enum Nulls {
 
 /// Debezium's `table.json.payload.empty.array.behavior`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum EmptyArrays {
     /// A member that is an empty array is left out.
     #[default]
@@ -75,6 +79,7 @@ pub enum Form {
 
 /// What came of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Written {
     /// There is no value at all.
     Null,
@@ -86,6 +91,7 @@ pub enum Written {
 
 /// What a column with a number counts from 1970 on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum Unit {
     #[default]
     Milliseconds,

@@ -6,6 +6,7 @@ use crate::core::pgoutput::{Cursor, DecodeError};
 
 /// A text that is not plain ASCII, by its bytes in the message.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Text {
     /// Ends with a zero byte.
     Name(Range<usize>),
