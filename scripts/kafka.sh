@@ -4,7 +4,7 @@
 #   kafka.sh fetch                             fetch the jars; the last line printed is their directory
 #   kafka.sh start DIR PORT [property=value..] run a broker, wait until it serves, print 127.0.0.1:PORT
 #   kafka.sh stop DIR [TERM|KILL]              end it and wait until it is gone
-#   kafka.sh tool topics|acls ARGUMENT..       what kafka-topics.sh and kafka-acls.sh do
+#   kafka.sh tool NAME ARGUMENT..              what kafka-NAME.sh does: topics, acls, configs, console-consumer
 #
 # Exit codes: 1 failed, 2 wrong usage, 3 no Kafka to be had here (no Java 17+, no Maven, no registry).
 # Environment: OUTBOX_DEV_DIR; KAFKA_HEAP_OPTS (JVM options); KAFKA_CLUSTER_ID and KAFKA_FORMAT_ARGS
@@ -260,6 +260,8 @@ tool() {
   case ${1:-} in
     topics) class=TopicCommand ;;
     acls) class=AclCommand ;;
+    configs) class=ConfigCommand ;;
+    console-consumer) class=consumer.ConsoleConsumer ;;
     *) usage ;;
   esac
   shift

@@ -12,9 +12,7 @@ use crate::support::servers::{self, Postgres};
 use crate::support::worker::{self, Ended};
 
 fn backfills(bed: &Bed, arguments: &[&str]) -> Ended {
-    let ended = bed.run(&[&["backfill"], arguments].concat());
-    assert_eq!(ended.code, Some(0), "{}{}", ended.stdout, ended.stderr);
-    ended
+    bed.does(&[&["backfill"], arguments].concat())
 }
 
 /// A bed whose idle worker follows soon.

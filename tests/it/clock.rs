@@ -20,10 +20,17 @@ fn library() -> Result<PathBuf, String> {
     places.find(|place| place.exists()).ok_or_else(|| "Debian's libfaketime has no library".to_owned())
 }
 
+/// At once: the worker reads the file whenever it asks for the time.
+fn set(clock: &Path, to: &str) {
+    let next = clock.with_extension("next");
+    std::fs::write(&next, to).unwrap();
+    std::fs::rename(next, clock).unwrap();
+}
+
 /// A worker whose clock goes by a file; only the one on the wall, because the kernel's monotonic one never jumps.
 fn with_clock(bed: &Bed, clock: &Path) -> Worker {
     let library = library().unwrap();
-    std::fs::write(clock, "+0").unwrap();
+    set(clock, "+0");
     let environment = [
         ("LD_PRELOAD", library.to_str().unwrap()),
         ("FAKETIME_TIMESTAMP_FILE", clock.to_str().unwrap()),
@@ -47,10 +54,10 @@ fn a_clock_that_kafka_does_not_believe_is_waited_for() {
     let mut worker = with_clock(&bed, &clock);
     bed.insert(1, 5);
     bed.arrived();
-    std::fs::write(&clock, "+7200").unwrap();
+    set(&clock, "+7200");
     bed.insert(2, 1); // the first of its partition goes alone, so that Kafka means this one
     worker.says("waiting: "); // for a clock that is right
-    std::fs::write(&clock, "+0").unwrap();
+    set(&clock, "+0");
     bed.arrived();
     assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
     worker.stop();
@@ -62,7 +69,7 @@ fn a_clock_that_jumps_by_an_hour_disturbs_nothing() {
     let mut bed = Bed::new();
     bed.init();
     let clock = bed.config.with_file_name("clock");
-    let jump = |to: &str| std::fs::write(&clock, to).unwrap();
+    let jump = |to: &str| set(&clock, to);
     let mut worker = with_clock(&bed, &clock);
     let load = Load::start(&bed, 2, Duration::from_millis(2));
     for time in ["+3600", "-3600", "+0"] {

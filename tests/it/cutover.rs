@@ -22,7 +22,7 @@ use crate::support::bed::{Bed, EVENTS, POSITIONS, Rule};
 use crate::support::oracle::{self, Topic};
 use crate::support::poller::{self, Poller};
 use crate::support::servers::Postgres;
-use crate::support::worker::{self, Ended, Worker};
+use crate::support::worker::{self, Worker};
 use crate::support::{eventually, servers};
 use crate::watched::{is_ready, shows};
 
@@ -110,12 +110,6 @@ fn transaction(client: &mut Client, order: i64, kind: u8, is_slow: bool) {
     transaction.commit().unwrap();
 }
 
-fn succeeds(bed: &Bed, arguments: &[&str]) -> Ended {
-    let ended = bed.run(arguments);
-    assert_eq!(ended.code, Some(0), "{arguments:?}: {}{}", ended.stdout, ended.stderr);
-    ended
-}
-
 /// Runs a command again and again, each time killed at the first step that no run before has come to, until
 /// one has come to its end. `between` is given what the killed one has said last.
 fn killed_after_each_step(bed: &Bed, arguments: &[&str], mut between: impl FnMut(&str)) {
@@ -145,7 +139,7 @@ fn more_arrive(bed: &Bed) {
 
 /// The worker has taken over from the pollers, and delivered three orders.
 fn taken_over(mut bed: Bed) -> (Bed, Worker) {
-    succeeds(&bed, &["cutover"]);
+    bed.does(&["cutover"]);
     let worker = bed.streaming();
     pay_all(&mut bed, 1..4);
     bed.arrived();
@@ -173,7 +167,7 @@ fn an_outbox_goes_there_and_back_and_there_again_under_load_and_kills() {
     assert_eq!(worker.says("waiting: pollers deliver the outbox, since")["ready"], false);
     more_arrive(&bed);
     let streams = worker.logged("streaming").len();
-    succeeds(&bed, &["cutover", "--wait", "60"]);
+    bed.does(&["cutover", "--wait", "60"]);
     worker.streams_again(streams + 1);
     more_arrive(&bed);
     producers.stop();
@@ -201,7 +195,7 @@ fn pollers_that_set_a_status_stay_as_they_are() {
     bed.mistakes(&["cutover", "--flag", "status"], &["constraint", "does not allow", "with status = true"]);
     (0..3).for_each(|_| pay_all(&mut bed, 1..11));
     let (plan, before) = ([&cutover[..], &["--dry-run"]].concat(), bed.inventory());
-    let plan = succeeds(&bed, &plan).stdout;
+    let plan = bed.does(&plan).stdout;
     assert!(plan.contains("NEW.\"status\" := ''SENT''") && plan.contains("now 30 events"), "{plan}");
     let locked = plan.rsplit_once("LOCK TABLE").unwrap().1;
     assert!(
@@ -214,16 +208,16 @@ fn pollers_that_set_a_status_stay_as_they_are() {
     let pollers =
         [2, 2].map(|at_once| Poller::by_status(&bed.settings.url, &bed.brokers, &bed.topic.name, at_once));
     more_arrive(&bed);
-    succeeds(&bed, &cutover);
+    bed.does(&cutover);
     let mut worker = bed.streaming();
     more_arrive(&bed);
     // A framework writes a row back as it has read it.
     bed.sql("UPDATE outbox_event SET status = 'NEW', published_at = NULL");
     assert_eq!(count(&mut bed, "status = 'NEW'"), 0);
-    succeeds(&bed, &["handback", "--wait", "60"]);
+    bed.does(&["handback", "--wait", "60"]);
     more_arrive(&bed);
     let streams = worker.logged("streaming").len();
-    succeeds(&bed, &cutover);
+    bed.does(&cutover);
     worker.streams_again(streams + 1);
     more_arrive(&bed);
     producers.stop();
@@ -255,7 +249,7 @@ fn whatever_a_producer_writes_new_events_are_the_streams() {
     bed.write_config();
     (0..3).for_each(|_| pay_all(&mut bed, 1..11));
     let before = bed.inventory();
-    let plan = succeeds(&bed, &["cutover", "--dry-run"]);
+    let plan = bed.does(&["cutover", "--dry-run"]);
     assert!(
         plan.stdout.contains("CREATE OR REPLACE TRIGGER") && plan.stdout.contains("now 30 events"),
         "{}",
@@ -265,10 +259,10 @@ fn whatever_a_producer_writes_new_events_are_the_streams() {
     assert_eq!((bed.inventory(), bed.topic.count(), bed.value::<i64>(triggers)), (before, 0, 0));
 
     // The pollers are stopped: the command does their part.
-    let ended = succeeds(&bed, &["cutover", "--drain"]);
+    let ended = bed.does(&["cutover", "--drain"]);
     assert!(ended.stdout.contains("delivered 30 events in their place"), "{}", ended.stdout);
     assert_eq!((bed.topic.count(), count(&mut bed, "published_at <= now()")), (30, 30));
-    assert!(succeeds(&bed, &["cutover"]).stdout.starts_with("nothing to do but to start the worker"));
+    assert!(bed.does(&["cutover"]).stdout.starts_with("nothing to do but to start the worker"));
     let mut worker = bed.streaming();
 
     pay_all(&mut bed, 1..3);
@@ -306,7 +300,7 @@ fn whatever_a_producer_writes_new_events_are_the_streams() {
     unstamped(&mut bed, |bed| bed.sql(pending));
     eventually("everything delivered is pruned", || {
         pay(&mut bed.client, 6); // moves position and watermark
-        succeeds(&bed, &["prune", "--retention", "0s"]);
+        bed.does(&["prune", "--retention", "0s"]);
         (count(&mut bed, "order_id <> 6") == 1).then_some(())
     });
     assert_eq!(count(&mut bed, "order_id = 5 AND published_at IS NULL"), 1);
@@ -317,7 +311,7 @@ fn whatever_a_producer_writes_new_events_are_the_streams() {
 fn an_event_written_past_the_fence_is_refused_and_delivered_by_another_cutover() {
     let mut bed = shop(poller::TABLES);
     pay_all(&mut bed, 1..11);
-    succeeds(&bed, &["cutover", "--drain"]);
+    bed.does(&["cutover", "--drain"]);
     let mut worker = bed.streaming();
     pay_all(&mut bed, 1..11);
     bed.arrived();
@@ -329,7 +323,7 @@ fn an_event_written_past_the_fence_is_refused_and_delivered_by_another_cutover()
     eventually("check tells it, too", || {
         bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
     });
-    let ended = succeeds(&bed, &["cutover", "--drain"]);
+    let ended = bed.does(&["cutover", "--drain"]);
     assert!(ended.stdout.contains("delivered 3 events in their place"), "{}", ended.stdout);
     worker.streams_again(2);
     let (messages, verdict) = bed.arrived();
@@ -345,7 +339,7 @@ fn an_event_written_past_the_fence_is_refused_and_delivered_by_another_cutover()
     eventually("the refusal is on record", || {
         bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
     });
-    succeeds(&bed, &["cutover"]);
+    bed.does(&["cutover"]);
     worker.streams_again(3);
     bed.confirmed();
 
@@ -354,7 +348,7 @@ fn an_event_written_past_the_fence_is_refused_and_delivered_by_another_cutover()
     worker.stop();
     bed.released();
     bed.mistakes(&["drop"], &["outbox-tailer handback"]);
-    succeeds(&bed, &["cutover", "--for-good"]);
+    bed.does(&["cutover", "--for-good"]);
     bed.mistakes(&["handback"], &["for good"]);
     bed.sql("ALTER TABLE outbox_event DROP COLUMN published_at");
     let insert =
@@ -391,12 +385,12 @@ fn a_partitioned_outbox_is_handed_back_before_and_after_the_stream_has_begun() {
     cutover.kill().unwrap();
     cutover.wait().unwrap();
     bed.mistakes(&["handover", "--seal"], &["changing hands", "`outbox-tailer cutover`"]);
-    let ended = succeeds(&bed, &["handback"]);
+    let ended = bed.does(&["handback"]);
     assert!(ended.stdout.contains("gave up the cutover"), "{}", ended.stdout);
     assert_eq!((count(&mut bed, "published_at IS NULL"), bed.topic.count()), (60, 0));
 
     let pollers = pollers(&bed);
-    succeeds(&bed, &["cutover"]);
+    bed.does(&["cutover"]);
     worker.streams();
     pay_all(&mut bed, 1..31);
     // Past the table's own name, and as a replication would do it.
@@ -412,7 +406,7 @@ fn a_partitioned_outbox_is_handed_back_before_and_after_the_stream_has_begun() {
     bed.sql("RESET session_replication_role");
     let (messages, verdict) = bed.arrived();
     assert_eq!((messages.len(), verdict.repeats), (140, 0));
-    succeeds(&bed, &["handback"]);
+    bed.does(&["handback"]);
     pay_all(&mut bed, 1..31);
     let (messages, verdict) = bed.arrived();
     assert_eq!((messages.len(), verdict.repeats), (170, 0));
@@ -428,10 +422,10 @@ fn a_partitioned_outbox_is_handed_back_before_and_after_the_stream_has_begun() {
     // For another slot the pollers have never been there.
     bed.slot.push_str("_anew");
     bed.write_config();
-    succeeds(&bed, &["init", "--from-now"]);
+    bed.does(&["init", "--from-now"]);
     pay_all(&mut bed, 1..4);
     bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot));
-    let recovered = succeeds(&bed, &["recover"]);
+    let recovered = bed.does(&["recover"]);
     assert!(recovered.stdout.contains("published 3 events"), "{}", recovered.stdout);
 }
 
@@ -451,7 +445,7 @@ fn behind_a_poller_that_keeps_the_highest_id_the_stream_begins_without_a_gap() {
     bed.insert_many(2, 8_000);
     bed.mistakes(&["cutover", "--after-id", "soon"], &["event_id", "soon"]);
     let before = bed.inventory();
-    let plan = succeeds(&bed, &["cutover", "--after-id", "100", "--dry-run"]);
+    let plan = bed.does(&["cutover", "--after-id", "100", "--dry-run"]);
     assert!(plan.stdout.contains("would publish 8000 events"), "{}", plan.stdout);
     assert_eq!(bed.inventory(), before);
     let mut killed = worker::spawn(&bed.config, &["cutover", "--after-id", "100"]);
@@ -459,14 +453,14 @@ fn behind_a_poller_that_keeps_the_highest_id_the_stream_begins_without_a_gap() {
     killed.kill().unwrap();
     killed.wait().unwrap();
     bed.insert_many(3, 100);
-    succeeds(&bed, &["cutover", "--after-id", "100"]);
+    bed.does(&["cutover", "--after-id", "100"]);
     bed.insert_many(4, 100);
     let mut worker = bed.streaming();
     let (_, verdict) = bed.arrived();
     assert_eq!(verdict.repeats, 0, "what the killed run has published is found in the topic");
     bed.confirmed();
     worker.stop();
-    assert!(succeeds(&bed, &["cutover", "--after-id", "100"]).stdout.starts_with("nothing to do"));
+    assert!(bed.does(&["cutover", "--after-id", "100"]).stdout.starts_with("nothing to do"));
 }
 
 /// What a command says, line by line.
@@ -504,7 +498,7 @@ fn a_handback_that_was_interrupted_is_told_until_another_one_has_ended() {
     assert_eq!(worker.logged("new events are held until").len(), 1);
     pay_all(&mut bed, 1..11);
     says_that_events_are_held(&bed);
-    succeeds(&bed, &["handback"]);
+    bed.does(&["handback"]);
     assert_eq!(count(&mut bed, "published_at IS NULL"), 10);
     assert!(bed.run(&["status"]).stdout.starts_with("FINE: pollers deliver the outbox"));
     bed.exempt(EVENTS, "the last events are left to pollers, of whom there are none");
@@ -514,7 +508,7 @@ fn a_handback_that_was_interrupted_is_told_until_another_one_has_ended() {
 #[apply(test)]
 fn a_handback_names_who_is_in_its_way_and_goes_on() {
     let mut bed = shop(poller::TABLES);
-    succeeds(&bed, &["cutover"]);
+    bed.does(&["cutover"]);
     pay_all(&mut bed, 1..11);
     let mut worker = bed.streaming();
     bed.arrived();
@@ -522,7 +516,7 @@ fn a_handback_names_who_is_in_its_way_and_goes_on() {
     bed.released();
     // Nobody would finish what it begins.
     let before = bed.inventory();
-    assert!(succeeds(&bed, &["handback", "--dry-run"]).stdout.contains("-- no worker has slot"));
+    assert!(bed.does(&["handback", "--dry-run"]).stdout.contains("-- no worker has slot"));
     let alone = bed.run(&["handback", "--wait", "1"]);
     assert!(alone.code == Some(4) && alone.stderr.contains("start one; without it"), "{alone:#?}");
     assert_eq!(bed.inventory(), before);
@@ -571,7 +565,7 @@ fn a_handback_names_who_is_in_its_way_and_goes_on() {
     }
     drop(reader);
     let pollers = pollers(&bed);
-    succeeds(&bed, &["handback"]);
+    bed.does(&["handback"]);
     let (messages, verdict) = bed.arrived();
     assert_eq!((messages.len(), verdict.repeats), (20, 0));
     pollers.into_iter().for_each(Poller::stop);
@@ -583,7 +577,7 @@ fn while_pollers_have_the_outbox_back_no_slot_is_missed_and_only_a_cutover_makes
     let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
     bed.exempt(POSITIONS, "there are several slots, one after the other");
     shows(&mut worker, "slot_wal_status{wal_status=\"reserved\"}", |reserved| reserved == 1.0);
-    succeeds(&bed, &["handback"]);
+    bed.does(&["handback"]);
     is_ready(&mut worker, 503, "standby: pollers deliver the outbox, since");
     let all = shows(&mut worker, "slot_retained_bytes", f64::is_nan);
     let told = all.iter().filter(|(name, value)| name.starts_with("slot_wal_status") && **value != 0.0);
@@ -605,18 +599,18 @@ fn while_pollers_have_the_outbox_back_no_slot_is_missed_and_only_a_cutover_makes
     bed.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"));
     let drop = ["drop", "--give-up-undelivered", &slot];
     bed.mistakes(&["init", "--adopt-slot", &slot], &[&format!("`outbox-tailer {}`", drop.join(" "))]);
-    succeeds(&bed, &drop);
-    succeeds(&bed, &["cutover"]);
+    bed.does(&drop);
+    bed.does(&["cutover"]);
     worker.streams_again(2);
     pay_all(&mut bed, 1..4);
     let (messages, verdict) = bed.arrived();
     assert_eq!((messages.len(), verdict.repeats), (9, 0));
 
     // Without their column there are no pollers any more.
-    succeeds(&bed, &["handback"]);
+    bed.does(&["handback"]);
     pollers.into_iter().for_each(Poller::stop);
     bed.sql("ALTER TABLE outbox_event DROP COLUMN published_at");
-    succeeds(&bed, &["init", "--from-now"]);
+    bed.does(&["init", "--from-now"]);
     worker.streams_again(3);
     worker.stop();
 }
@@ -627,7 +621,7 @@ fn a_cutover_that_is_run_again_leaves_the_fence_where_it_is() {
                          FROM outbox_tailer.ownership JOIN outbox_tailer.position USING (slot)";
     let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
     let fence: String = bed.value(FENCE);
-    assert!(succeeds(&bed, &["cutover"]).stdout.starts_with("nothing to do: "));
+    assert!(bed.does(&["cutover"]).stdout.starts_with("nothing to do: "));
     // What somebody has made pending is delivered, but not beside a worker with events in flight.
     unstamped(&mut bed, |bed| bed.sql("UPDATE outbox_event SET published_at = NULL WHERE order_id = 1"));
     let ended = bed.run(&["cutover", "--drain"]);
@@ -642,9 +636,9 @@ fn a_cutover_that_is_run_again_leaves_the_fence_where_it_is() {
     });
     worker.stop();
     bed.released();
-    succeeds(&bed, &["cutover", "--drain"]);
+    bed.does(&["cutover", "--drain"]);
     let fence: String = bed.value(FENCE);
-    assert!(succeeds(&bed, &["cutover"]).stdout.starts_with("nothing to do but to start the worker"));
+    assert!(bed.does(&["cutover"]).stdout.starts_with("nothing to do but to start the worker"));
     assert_eq!(bed.value::<String>(FENCE), fence);
     worker = bed.streaming();
     pay_all(&mut bed, 1..4);
@@ -710,7 +704,7 @@ fn an_event_written_past_the_fence_behind_a_gap_is_recovered() {
     let advance = format!("SELECT pg_replication_slot_advance('{}', pg_current_wal_lsn())", bed.slot);
     bed.sql(&advance);
     bed.mistakes(&["accept-gap"], &["written past the trigger", "outbox-tailer recover"]);
-    let recovered = succeeds(&bed, &["recover"]);
+    let recovered = bed.does(&["recover"]);
     assert!(recovered.stdout.contains("published 9 events"), "{}", recovered.stdout);
     assert_eq!(count(&mut bed, "published_at IS NULL"), 0);
     let mut worker = bed.streaming();
@@ -734,7 +728,7 @@ fn what_the_stream_has_still_to_deliver_comes_before_what_was_written_past_it() 
     eventually("the refusal is on record", || {
         bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
     });
-    succeeds(&bed, &["cutover", "--drain"]);
+    bed.does(&["cutover", "--drain"]);
     worker.streams_again(2);
     let (messages, verdict) = bed.arrived();
     assert_eq!((messages.len(), verdict.repeats), (9, 0));
@@ -755,19 +749,19 @@ fn parked_events_are_not_handed_back() {
     let told = bed.run(&["handback"]);
     assert!(told.code == Some(2) && told.stderr.contains("1 events are parked"), "{told:#?}");
     bed.given_up.insert(id.clone());
-    succeeds(&bed, &["parked", "--give-up", &id]);
+    bed.does(&["parked", "--give-up", &id]);
     worker.stop();
 }
 
 #[apply(test)]
 fn a_table_that_never_had_pollers_is_not_handed_back() {
     let mut bed = shop(poller::TABLES);
-    succeeds(&bed, &["cutover"]);
+    bed.does(&["cutover"]);
     bed.sql("CREATE TABLE other_event (LIKE outbox_event INCLUDING ALL)");
     let entry = |table| format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n", bed.topic.name);
     bed.settings.outbox = ["outbox_event", "other_event"].map(entry).concat();
     bed.write_config();
-    succeeds(&bed, &["init"]);
+    bed.does(&["init"]);
     bed.mistakes(&["handback"], &["other_event never had pollers"]);
 }
 
@@ -780,11 +774,11 @@ fn an_outbox_whose_rows_choose_their_topics_is_handed_back() {
         format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{}.{{event_type}}'\n", bed.topic.name);
     bed.exempt(EVENTS, "they are in topics of their own");
     bed.write_config();
-    succeeds(&bed, &["cutover"]);
+    bed.does(&["cutover"]);
     let mut worker = bed.streaming();
     pay_all(&mut bed, 1..21);
     bed.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) SELECT n, 9, 'OrderLost', '{}' FROM generate_series(1, 5) n");
-    succeeds(&bed, &["handback"]);
+    bed.does(&["handback"]);
     assert_eq!(topics.each_ref().map(|topic| topic.count()), [20, 5]);
     assert_eq!(count(&mut bed, "published_at < '9000-01-01'"), 25, "all are marked as delivered");
     // What comes now is the pollers'.
@@ -901,7 +895,7 @@ fn what_cannot_be_fenced_is_told_before_anything_is_changed() {
          INSERT INTO sales_order VALUES (1);
          INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 1, 'x', '{}')",
     );
-    succeeds(&bed, &["cutover", "--dry-run"]);
+    bed.does(&["cutover", "--dry-run"]);
     bed.sql("DELETE FROM outbox_event; ALTER TABLE outbox_event DROP CONSTRAINT outbox_event_check");
     // Keys that a producer with another partitioner has placed.
     let producer: BaseProducer = ClientConfig::new().set("bootstrap.servers", &bed.brokers).create().unwrap();
@@ -909,7 +903,7 @@ fn what_cannot_be_fenced_is_told_before_anything_is_changed() {
         producer.send(BaseRecord::to(&bed.topic.name).key(&key).payload("")).unwrap();
     }
     producer.flush(Duration::from_secs(30)).unwrap();
-    let plan = succeeds(&bed, &["cutover", "--dry-run"]);
+    let plan = bed.does(&["cutover", "--dry-run"]);
     assert!(plan.stderr.contains("keys will move"), "{}", plan.stderr);
     bed.run(&["init"]);
     bed.mistakes(&["cutover"], &["since `outbox-tailer init`"]);
@@ -927,12 +921,12 @@ fn a_restored_outbox_knows_the_pollers_and_goes_back_to_them() {
     bed.exempt(POSITIONS, "there are two logs");
     bed.sql("INSERT INTO sales_order SELECT generate_series(1, 10)");
     pay_all(&mut bed, 1..11);
-    succeeds(&bed, &["cutover", "--drain"]);
+    bed.does(&["cutover", "--drain"]);
     let mut worker = bed.streaming();
     pay_all(&mut bed, 1..11);
     let record = "INSERT INTO outbox_tailer.not_streamed SELECT $1, 'outbox_event'::regclass, 'an id'";
     bed.client.execute(record, &[&bed.slot]).unwrap();
-    succeeds(&bed, &["handover", "--seal"]);
+    bed.does(&["handover", "--seal"]);
     worker.refuses("sealed");
     worker.stop();
     let new = restored(&bed, "--create");
@@ -942,7 +936,7 @@ fn a_restored_outbox_knows_the_pollers_and_goes_back_to_them() {
     assert_ne!(before, bed.value::<u32>(table));
 
     pay_all(&mut bed, 1..11);
-    succeeds(&bed, &["handover", "--accept"]);
+    bed.does(&["handover", "--accept"]);
     let on_record =
         "SELECT count(*) FROM outbox_tailer.not_streamed WHERE table_oid = 'outbox_event'::regclass";
     assert_eq!((bed.topic.count(), bed.value::<i64>(on_record)), (30, 1));
@@ -954,7 +948,7 @@ fn a_restored_outbox_knows_the_pollers_and_goes_back_to_them() {
     eventually("the refusal is on record", || {
         bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
     });
-    succeeds(&bed, &["cutover", "--drain"]);
+    bed.does(&["cutover", "--drain"]);
     worker.streams_again(2);
 
     worker.signal("STOP");
@@ -990,7 +984,7 @@ fn init_brings_an_older_schema_up_to_date() {
          DELETE FROM outbox_tailer.migration WHERE version > 1",
     );
     bed.mistakes(&["run"], &["has version 1", "run `outbox-tailer init`"]);
-    let ended = succeeds(&bed, &["init"]);
+    let ended = bed.does(&["init"]);
     assert!(ended.stdout.contains("made schema outbox_tailer, version 2"), "{}", ended.stdout);
     let mut worker = bed.streaming();
     bed.insert(1, 3);
@@ -1007,11 +1001,11 @@ fn what_was_never_published_is_not_handed_back_as_delivered() {
     bed.released();
     pay_all(&mut bed, 1..4); // these lie in the gap
     bed.sql(&format!("SELECT pg_replication_slot_advance('{}', pg_current_wal_lsn())", bed.slot));
-    succeeds(&bed, &["accept-gap"]);
+    bed.does(&["accept-gap"]);
     bed.mistakes(&["handback"], &["3 events", "never published", "outbox-tailer backfill --not-streamed"]);
     let mut worker = bed.streaming();
-    succeeds(&bed, &["backfill", "--not-streamed"]);
-    succeeds(&bed, &["handback"]);
+    bed.does(&["backfill", "--not-streamed"]);
+    bed.does(&["handback"]);
     let (messages, verdict) = bed.arrived();
     assert_eq!((messages.len(), verdict.repeats), (6, 0));
     worker.stop();
@@ -1022,11 +1016,11 @@ fn after_a_handback_a_poller_that_keeps_the_highest_id_can_be_taken_over_from() 
     let mut bed = shop(poller::TABLES);
     bed.exempt(EVENTS, "the position begins after what is published first");
     bed.exempt(POSITIONS, "there are two slots, one after the other");
-    succeeds(&bed, &["cutover"]);
+    bed.does(&["cutover"]);
     let mut worker = bed.streaming();
-    succeeds(&bed, &["handback"]);
+    bed.does(&["handback"]);
     pay_all(&mut bed, 1..4);
-    succeeds(&bed, &["cutover", "--after-id", "0", "--id-column", "revision"]);
+    bed.does(&["cutover", "--after-id", "0", "--id-column", "revision"]);
     worker.streams_again(2);
     pay_all(&mut bed, 1..4);
     let (messages, verdict) = bed.arrived();
@@ -1047,7 +1041,7 @@ fn events_between_those_that_were_written_past_the_fence_are_recovered_in_order(
     });
     bed.released();
     bed.mistakes(&["cutover", "--drain"], &["lie between", "outbox-tailer recover"]);
-    let recovered = succeeds(&bed, &["recover"]);
+    let recovered = bed.does(&["recover"]);
     assert!(recovered.stdout.contains("published 9 events"), "{}", recovered.stdout);
     worker.streams_again(2);
     pay_all(&mut bed, 1..4);
@@ -1064,7 +1058,7 @@ fn ids_of_a_fixed_length_are_found_again() {
     );
     let mut bed = shop(&tables);
     pay_all(&mut bed, 1..4);
-    let ended = succeeds(&bed, &["cutover", "--drain"]);
+    let ended = bed.does(&["cutover", "--drain"]);
     assert!(ended.stdout.contains("delivered 3 events in their place"), "{}", ended.stdout);
     let (messages, verdict) = bed.arrived();
     assert_eq!((messages.len(), verdict.repeats), (3, 0));

@@ -34,9 +34,7 @@ fn streaming(version: &str, tables: &str) -> (Bed, Worker) {
 }
 
 fn hands_over(bed: &Bed, arguments: &[&str]) -> Ended {
-    let ended = bed.run(&[&["handover"], arguments].concat());
-    assert_eq!(ended.code, Some(0), "{}{}", ended.stdout, ended.stderr);
-    ended
+    bed.does(&[&["handover"], arguments].concat())
 }
 
 fn seals(bed: &Bed, worker: &mut Worker) {

@@ -123,6 +123,8 @@ fn two_workers_take_over_from_one_under_load_as_the_manual_says() {
 
     // A part that nobody has is found.
     second.stop();
+    let active = format!("SELECT active FROM pg_replication_slots WHERE slot_name = '{}'", shares[1].slot);
+    eventually("nobody holds the slot", || (!bed.value::<bool>(&active)).then_some(()));
     shares[1].run(&["drop", "--give-up-undelivered", &shares[1].slot]);
     let found = worker::run(&shares[0].config, &["check"]);
     assert!(found.stdout.contains("row_filter_gap"), "{}", found.stdout);

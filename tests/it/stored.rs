@@ -9,7 +9,6 @@ use crate::prune::{calm, partitioned, prune, stored, watermark_passed};
 use crate::support::bed::{Bed, Rule};
 use crate::support::eventually;
 use crate::support::oracle::Message;
-use crate::support::patience::in_time;
 use crate::support::poller::{self, Poller};
 use crate::support::servers::{self, Postgres};
 use crate::support::worker::Worker;
@@ -312,11 +311,13 @@ fn many_tables_are_waited_for_once_and_named_as_the_file_names_them() {
         bed.sql(&format!("INSERT INTO \"Sales App\".\"Outbox.{n}\" (order_id, revision, event_type, payload) VALUES ({n}, 1, 'x', '{{}}')"));
     }
     bed.topic.wait_for_count(TABLES);
-    let began = std::time::Instant::now();
-    let ended = bed.does(&["backfill"]);
-    let took = began.elapsed();
-    assert!(ended.stdout.contains(&format!("published {TABLES} stored events")), "{}", ended.stdout);
-    in_time(took, Duration::from_secs(3 * TABLES as u64 / 2));
+    // A busy machine slows down some runs, a wait for each table all of them.
+    eventually("a backfill takes less than half of the tables' intervals", || {
+        let began = std::time::Instant::now();
+        let ended = bed.does(&["backfill"]);
+        assert!(ended.stdout.contains(&format!("published {TABLES} stored events")), "{}", ended.stdout);
+        (began.elapsed() < Duration::from_secs(3 * TABLES as u64 / 2)).then_some(())
+    });
     for name in ["\"Sales App\".\"Outbox.3\"", "Sales App.\"Outbox.3\""] {
         assert_eq!(bed.does(&["backfill", "--dry-run", "--table", name]).stdout, "1 events\n");
     }

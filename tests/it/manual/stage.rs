@@ -22,10 +22,6 @@ pub const TABLE: &str =
 /// What is done as soon as a command has printed something.
 pub type Cue<'a> = (&'static str, &'a mut dyn FnMut(&mut Client));
 
-/// Kafka's programs that `scripts/kafka.sh` does not start, and their classes.
-const TOOLS: [(&str, &str); 2] =
-    [("configs", "ConfigCommand"), ("console-consumer", "consumer.ConsoleConsumer")];
-
 pub struct Stage {
     pub postgres: Postgres,
     kafka: Guarded,
@@ -54,9 +50,8 @@ impl Stage {
         fs::write(folder.join("etc/postgres"), "secret\n").unwrap();
         fs::write(folder.join("etc/kafka"), "S3cr3t\n").unwrap();
         fs::create_dir_all(folder.join("bin")).unwrap();
-        let started = ["topics", "acls"]
-            .map(|tool| (tool, format!("#!/bin/sh\nexec {ROOT}/scripts/kafka.sh tool {tool} \"$@\"\n")));
-        for (tool, script) in started.into_iter().chain(TOOLS.map(|(tool, class)| (tool, java(class)))) {
+        for tool in ["topics", "acls", "configs", "console-consumer"] {
+            let script = format!("#!/bin/sh\nexec {ROOT}/scripts/kafka.sh tool {tool} \"$@\"\n");
             let program = folder.join(format!("bin/kafka-{tool}.sh"));
             fs::write(&program, script).unwrap();
             fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
@@ -275,17 +270,6 @@ impl Stage {
             );
         }
     }
-}
-
-/// A script for one of Kafka's programs.
-fn java(class: &str) -> String {
-    format!(
-        "#!/bin/sh
-java=$JAVA_HOME/bin/java
-[ -x \"$java\" ] || java=java
-exec \"$java\" -XX:+UseSerialGC -cp \"$({ROOT}/scripts/kafka.sh fetch)/*\" org.apache.kafka.tools.{class} \"$@\"
-"
-    )
 }
 
 impl Drop for Stage {
