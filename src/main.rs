@@ -130,6 +130,7 @@ fn stop_on_signals() -> Result<watch::Receiver<bool>> {
                 std::process::exit(FORCED);
             }
             let _ = stop.send(true);
+            terminal::interrupt_who_waits(); // the demo's `init`
         }
     });
     Ok(stopped)

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::error::{Error, Result};
 
-pub use signals::{end_when_interrupted, interrupted, interruptible};
+pub use signals::{end_when_interrupted, interrupt_who_waits, interrupted, interruptible};
 pub use waiting::Waiting;
 
 /// Prints at once; gives whether anybody reads on (`| head` does not).

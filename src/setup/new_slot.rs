@@ -72,7 +72,7 @@ impl Init<'_> {
     }
 
     fn waiting(&self) -> Waiting {
-        Waiting::new(Duration::from_secs(self.args.wait))
+        Waiting::new(Duration::from_secs(self.args.wait.max(1))) // on a busy server somebody always writes
     }
 
     /// An error when it has taken too long.
@@ -82,6 +82,7 @@ impl Init<'_> {
         let (ends, what) = (list(|open| &open.end), list(|open| &open.what));
         if waiting.is_over() {
             let (slot, wait) = (self.slot_name(), self.args.wait);
+            let what = if open.is_empty() { "a transaction" } else { &what };
             return Err(Error::wait(format!(
                 "slot {slot} was not made: given up after {wait} s, waiting for {what}: end it, or run this again once it has ended"
             )));
@@ -123,12 +124,13 @@ impl Init<'_> {
         let mut waiting = self.waiting();
         let what = format!("does not make slot {}", self.slot_name());
         let mut creating = std::pin::pin!(replication.query(&what, &command));
+        let mut interrupted = std::pin::pin!(interrupted()); // also while the server is asked
         loop {
             let goes_on = tokio::select! {
                 rows = &mut creating => {
                     return rows?.into_iter().next().ok_or_else(|| Error::bug("no answer to CREATE_REPLICATION_SLOT"));
                 }
-                () = interrupted() => Err(Error::wait(format!("slot {} was not made: interrupted", self.slot_name()))),
+                () = &mut interrupted => Err(Error::wait(format!("slot {} was not made: interrupted", self.slot_name()))),
                 () = sleep(Duration::from_secs(1)) => self.tell_who_is_open(&mut waiting).await,
             };
             if let Err(given_up) = goes_on {

@@ -26,13 +26,18 @@ pub fn end_when_interrupted() -> Result<()> {
                 _ = interrupt.recv() => SignalKind::interrupt(),
                 _ = terminate.recv() => SignalKind::terminate(),
             };
-            if SENT.send(()).is_err() {
+            if !interrupt_who_waits() {
                 note(&format!("outbox-tailer: {RUN_AGAIN}"));
                 std::process::exit(128 + kind.as_raw_value());
             }
         }
     });
     Ok(())
+}
+
+/// Gives whether anybody did.
+pub fn interrupt_who_waits() -> bool {
+    SENT.send(()).is_ok()
 }
 
 /// For what has to be cleaned up before the end. Comes once [`end_when_interrupted`] listens.

@@ -258,3 +258,24 @@ fn the_demo_stops_at_ctrl_c_and_leaves_nothing_running() {
     let left = || Command::new("pgrep").args(["-f", work.to_str().unwrap()]).output().unwrap().stdout;
     eventually("nothing of the demo runs any more", || left().is_empty().then_some(()));
 }
+
+#[apply(test)]
+fn a_demo_that_waits_for_an_open_transaction_stops_at_ctrl_c_and_leaves_no_database() {
+    let server = Postgres::start(&[]);
+    let mut other = server.connect("postgres");
+    other.batch_execute("BEGIN; SELECT pg_current_xact_id()").unwrap();
+    let mut child = Command::new(env!("CARGO_BIN_EXE_outbox-tailer"))
+        .env_clear()
+        .args(["--database-url", &server.url("postgres"), "demo"])
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut told = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
+    assert!(told.any(|line| line.starts_with("waiting for older transactions")));
+    assert!(Command::new("kill").args(["-s", "INT", &child.id().to_string()]).status().unwrap().success());
+    let last = told.last().unwrap();
+    child.wait().unwrap();
+    assert!(last.contains("interrupted"), "{last}");
+    assert!(other.query("SELECT FROM pg_database WHERE datname LIKE '%demo'", &[]).unwrap().is_empty());
+}
