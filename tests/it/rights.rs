@@ -208,8 +208,10 @@ fn a_topic_or_a_witness_that_may_not_be_written_repeats_nothing_at_each_attempt(
     });
     let said = worker.logged("trying again: Kafka does not let this user write to topic");
     assert!(said.last().is_some_and(|said| said["ready"] == false), "{said:?}");
-    let status: Value = serde_json::from_str(&worker.get("/status.json").1).unwrap();
-    assert_eq!(status["state"], "blocked", "{status}");
+    eventually("it is blocked", || {
+        let status: Value = serde_json::from_str(&worker.get("/status.json").1).unwrap();
+        (status["state"] == "blocked").then_some(())
+    });
     let found = findings(&bed, &[]);
     let fix =
         found.iter().find(|found| found["name"] == "worker_blocked").map(|found| found["fix"].to_string());

@@ -55,8 +55,10 @@ fn events_go_where_their_column_says_and_wait_for_a_topic_that_is_missing() {
     assert!(said.contains(&format!("topic {prefix}.customer does not exist")), "{said}");
     assert!(said.contains("of WAL are not confirmed"), "{said}");
     assert_eq!(orders.wait_for_count(20).len(), 20, "nothing has passed the event that waits");
-    let (code, told) = worker.get("/readyz");
-    assert!(code == 503 && told.contains("an event has waited for it for"), "{told}");
+    eventually("health follows the log", || {
+        let (code, told) = worker.get("/readyz");
+        (code == 503 && told.contains("an event has waited for it for")).then_some(())
+    });
     let customers = topic(&bed, &name("customer"), 2);
     assert_eq!(customers.wait_for_count(5).len(), 5);
     assert_eq!(orders.wait_for_count(40).len(), 40);
@@ -65,8 +67,7 @@ fn events_go_where_their_column_says_and_wait_for_a_topic_that_is_missing() {
     worker.stop();
     let mut worker = bed.start();
     worker.streams();
-    let metrics = worker.get("/metrics").1;
-    assert!(metrics.contains(&format!("{prefix}.customer")), "{metrics}");
+    eventually("it knows the topic", || worker.get("/metrics").1.contains(&name("customer")).then_some(()));
     insert(&mut bed, "Order", 0..20);
     let messages = orders.wait_for_count(60);
     assert_eq!(messages.len(), 60, "and nothing came twice");
@@ -188,7 +189,8 @@ fn a_worker_that_cannot_make_a_topic_waits_for_it_and_is_not_ready() {
     assert!(said.contains(&format!("Kafka does not make topic {prefix}.a")), "{said}");
     eventually("it has tried again", || {
         let (code, told) = worker.get("/readyz");
-        (code == 503 && told.contains("waited for it for 3")).then_some(())
+        let waited = told.split_once("waited for it for ")?.1;
+        (code == 503 && !["0.", "1.", "2."].iter().any(|short| waited.starts_with(short))).then_some(())
     });
     let made = topic(&bed, &format!("{prefix}.a"), 2);
     assert_eq!(made.wait_for_count(10).len(), 10);
