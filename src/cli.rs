@@ -109,7 +109,7 @@ pub enum Command {
     #[command(after_help = examples!["peek", "peek --key 42 --limit 1", "peek --json"])]
     Peek(PeekArgs),
     /// Take over from pollers, which may go on running
-    #[command(after_help = examples!["cutover --dry-run", "cutover", "cutover --after-id 100"])]
+    #[command(after_help = examples!["cutover --dry-run", "cutover", "cutover --flag status --pending NEW --delivered SENT", "cutover --after-id 100"])]
     Cutover(CutoverArgs),
     /// Give the outbox back to the pollers
     #[command(after_help = examples!["handback --dry-run", "handback"])]
@@ -287,6 +287,9 @@ pub struct CutoverArgs {
     /// Value that pollers write after publishing
     #[arg(long, default_value = "true", value_name = "VALUE", requires = "flag")]
     pub delivered: String,
+    /// The pollers had a flag at the last cutover, and go by the time now
+    #[arg(long, conflicts_with = "flag")]
+    pub no_flag: bool,
     /// Publish what stopped pollers have left
     #[arg(long)]
     pub drain: bool,

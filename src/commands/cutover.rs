@@ -11,6 +11,7 @@
 
 mod after;
 pub mod drain;
+mod flag_values;
 mod flagged;
 mod keys;
 
@@ -20,6 +21,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::Client;
 
+use self::flag_values::FlagValues;
 use crate::cli::{CutoverArgs, InitArgs};
 use crate::config::{Config, qualified};
 use crate::error::{Error, Refusal, Result};
@@ -27,7 +29,7 @@ use crate::postgres::{self, sql_error};
 use crate::setup::fence::{Fenced, Flag, Stamp, function, is_stamped, removal};
 use crate::setup::init::Init;
 use crate::setup::locks::{BESIDE_ALTER, change, lock_out_writers};
-use crate::state::audit::Action;
+use crate::state::audit::{self, Action, Cutover};
 use crate::state::carrier::Carrier;
 use crate::state::descriptor::check_table_kinds;
 use crate::state::ownership::{self, Ownership, POLLERS_COLUMN, Phase};
@@ -66,15 +68,7 @@ pub async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
     if args.for_good {
         return for_good(&init, args).await;
     }
-    let now = init.describe().await?;
-    check_table_kinds(&now)?;
-    let mut tables = Fenced::all(&init.sql.client, &config.tables, &now, &column).await?;
-    if let Some(column) = args.flag.clone() {
-        let flag = Flag { column, pending: args.pending.clone(), delivered: args.delivered.clone() };
-        for table in &mut tables {
-            table.flagged(&init.sql.client, &flag).await?;
-        }
-    }
+    let mut tables = fenced(&init, args, &column).await?;
     let begun = begun(&init, &tables).await?;
     if let Some(ownership) = &begun {
         tables.retain(|table| ownership.columns.contains_key(&table.oid)); // the others never had pollers
@@ -84,15 +78,13 @@ pub async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
             "postgres.row_filter: one slot takes the whole outbox over. Run `outbox-tailer cutover`, and later `outbox-tailer cutover --for-good`, with a slot and a publication without row filters; then share the work",
         ));
     }
-    keys::compare(config, &init.sql.client).await?;
-    if begun.is_none_or(|ownership| ownership.fence.is_none()) {
-        if !args.dry_run && tables.iter().any(|table| table.flag.is_some()) {
-            // Before the slot, which would have to read the log of it.
-            init.look().await?;
-            init.migrate().await?;
-            flagged::time(&init, args, &tables).await?;
-        }
-        init.set_up().await?;
+    let is_unfenced = begun.is_none_or(|ownership| ownership.fence.is_none());
+    if is_unfenced {
+        check_flag(&init, args, &tables).await?;
+    }
+    let keys_move = keys::compare(config, &init.sql.client).await?;
+    if is_unfenced {
+        make_slot(&mut init, args, &tables).await?;
     }
     if args.dry_run {
         return tell_plan(&init, args, &tables).await;
@@ -110,16 +102,63 @@ pub async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
         }
     }
     if !stands || is_ours {
-        raise(&init, args, &tables).await?;
+        raise(&init, args, &tables, keys_move).await?;
         ownership = on_record(&init).await?;
     }
-    // What the pollers have delivered since the first time, up to the trigger; from there on it does the same.
-    flagged::time(&init, args, &tables).await?;
+    flagged::time_the_rest(&init, args, &tables).await?;
     interruptible(finish_pollers(&mut init, args, &ownership, &tables)).await?;
     ownership.take_over(&init.sql.client).await?;
     tell!("{}", boundary(&init, &ownership).await?);
     tell!("`outbox-tailer run` delivers from here on; pollers find nothing any more and can be stopped");
     Ok(())
+}
+
+async fn fenced(init: &Init<'_>, args: &CutoverArgs, column: &str) -> Result<Vec<Fenced>> {
+    let now = init.describe().await?;
+    check_table_kinds(&now)?;
+    let mut tables = Fenced::all(&init.sql.client, &init.config.tables, &now, column).await?;
+    if let Some(column) = args.flag.clone() {
+        let flag = Flag { column, pending: args.pending.clone(), delivered: args.delivered.clone() };
+        for table in &mut tables {
+            table.flagged(&init.sql.client, &flag).await?;
+        }
+    }
+    Ok(tables)
+}
+
+async fn check_flag(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
+    if args.flag.is_none() && !args.no_flag {
+        refuse_forgotten_flag(init).await?;
+    }
+    for values in FlagValues::of(&init.sql.client, tables) {
+        values.check(Duration::from_secs(args.wait)).await?;
+    }
+    Ok(())
+}
+
+async fn make_slot(init: &mut Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
+    if !args.dry_run && tables.iter().any(|table| table.flag.is_some()) {
+        // Before the slot, which would have to read the log of it.
+        init.prepare().await?;
+        flagged::time(init, args, tables).await?;
+        for values in FlagValues::of(&init.sql.client, tables) {
+            values.refuse_pending_with_a_time().await?; // again: that may have taken hours
+        }
+    }
+    init.set_up().await
+}
+
+/// Pollers that go by a flag would not be fenced, and each event published twice.
+async fn refuse_forgotten_flag(init: &Init<'_>) -> Result<()> {
+    if !ownership::is_there(&init.sql.client).await? {
+        return Ok(());
+    }
+    match audit::last_cutover(&init.sql.client, init.slot_name()).await?.flag {
+        Some(options) => Err(Error::mistake(format!(
+            "the last cutover had {options}: give that again, or --no-flag if the pollers go by the time now"
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// That of an earlier cutover, else the usual one.
@@ -284,7 +323,7 @@ fn stamping(tables: &[Fenced]) -> String {
 }
 
 /// Puts the fence up, or up again.
-async fn raise(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
+async fn raise(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced], keys_move: bool) -> Result<()> {
     let (client, slot) = (&init.sql.client, &init.config.postgres.slot);
     let failed = |e| sql_error("cannot make the trigger that stamps the rows", e);
     lock_out_writers(client, &init.config.tables, Duration::from_secs(args.wait)).await?;
@@ -293,8 +332,13 @@ async fn raise(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result
     let fence = fence.ok_or_else(|| Error::bug("nothing is on record of the pollers"))?;
     // A worker that goes by an older fence has to look again; what it refused for is behind the new one.
     position::clear_fence_refusal(client, slot).await.map_err(failed)?;
-    let detail = json!({ "column": init.shared, "fence": fence.to_string() });
-    Action::Cutover.record(client, slot, &detail).await?;
+    let detail = Cutover {
+        column: init.shared.map(str::to_owned),
+        fence: fence.to_string(),
+        flag: tables.iter().find_map(|table| table.flag.as_ref()).map(Flag::options),
+        keys_move,
+    };
+    Action::Cutover.record(client, slot, &json!(detail)).await?;
     client.batch_execute("COMMIT").await.map_err(failed)?;
     tell!("made the trigger that stamps every new event; what was committed before {fence} is the pollers'");
     Ok(())
@@ -326,7 +370,7 @@ async fn finish_pollers(
             (before, idle) = (left, Waiting::for_ever());
         } else if idle.is_long(IDLE_POLLERS) {
             note(&format!(
-                "no poller has delivered anything for {} s, {left} events are left: start the pollers again, or stop them all and run this with --drain",
+                "no poller has delivered anything for {} s, {left} events are left: start the pollers again, or stop them all and run this with --drain; an event that they have given up is left out once you give it a time",
                 IDLE_POLLERS.as_secs()
             ));
             idle = Waiting::for_ever();
@@ -352,9 +396,7 @@ async fn tell_plan(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Re
     tell!("{};\n-- the place in the log from which every event is this worker's\nCOMMIT;", stamping(tables));
     let mut pending = 0;
     for table in tables {
-        let sql = format!("SELECT count(*) FROM {} r WHERE {}", table.table, table.is_pending());
-        let row = init.sql.client.query_one(&sql, &[]).await;
-        pending += row.map_err(|e| sql_error("cannot count the events of the outbox", e))?.get::<_, i64>(0);
+        pending += table.count(&init.sql.client, &table.is_pending()).await?;
     }
     let who = if args.drain { "this command delivers" } else { "the pollers finish" };
     tell!("-- then {who} what is pending, now {pending} events, and the stream begins");

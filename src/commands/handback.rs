@@ -83,6 +83,13 @@ pub async fn handback(config: &Config, args: &HandbackArgs) -> Result<()> {
         )));
     }
     let tables = Fenced::all(&init.sql.client, &config.tables, &now, column.name()).await?;
+    if ownership.phase == Phase::Ours
+        && audit::last_cutover(&init.sql.client, init.slot_name()).await?.keys_move
+    {
+        note(
+            "warning: keys will move back: at the cutover the pollers chose other partitions than the worker. Start them only after this command, once consumers have caught up; or give them its partitioner (librdkafka: partitioner=murmur2_random)",
+        );
+    }
     if args.dry_run {
         return tell_plan(&init, &ownership, &tables).await;
     }

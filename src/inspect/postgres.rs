@@ -17,6 +17,7 @@ use crate::kafka::witness;
 use crate::postgres::{Sql, replication};
 use crate::setup::fresh::open_transactions;
 use crate::state::descriptor::Descriptor;
+use crate::state::ownership;
 use crate::state::position::{self, Row};
 use crate::state::slot::read_slot;
 
@@ -62,6 +63,7 @@ async fn look(
     let next = match &slot {
         Some(_) => Purpose::Run,
         None if setup::read_row(&server).await.is_ok_and(|row| row.is_some()) => Purpose::Recover,
+        None if is_handed_back(&server).await => Purpose::Run, // `init` would refuse
         None => Purpose::Init,
     };
     let purpose = scope.purpose.unwrap_or(next);
@@ -100,6 +102,14 @@ async fn look(
         findings.extend(transactions::look(config, &system.identifier).await);
     }
     slot_and_position(&server, purpose, &now, replication.as_mut(), held, denied, findings).await
+}
+
+async fn is_handed_back(server: &Server<'_>) -> bool {
+    let config = server.config;
+    matches!(
+        ownership::returned(&server.sql.client, &config.postgres.slot, &config.tables).await,
+        Ok(Some(_))
+    )
 }
 
 /// Whether they fit each other, the publication and the witness. `denied`: missing privileges are among the findings.

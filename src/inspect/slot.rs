@@ -133,8 +133,11 @@ pub async fn history(
         // The witness may know that it was us, and was not asked.
         (NoStart::Ahead(_), ..) if held.is_none() && config.witness != Witness::None => return Ok(None),
         (NoStart::NotSetUp(_), ..) => {
-            let fix =
-                if purpose == Purpose::Cutover { "`outbox-tailer cutover`" } else { "`outbox-tailer init`" };
+            let fix = if purpose == Purpose::Cutover {
+                "`outbox-tailer cutover`, with the --column or --flag of your pollers; first with --dry-run"
+            } else {
+                "`outbox-tailer init`"
+            };
             (NOT_SET_UP, "publication, slot and position", fix)
         }
         (NoStart::Identity(_), ..) => (

@@ -51,7 +51,9 @@ pub fn sql_error(what: &str, e: tokio_postgres::Error) -> Error {
         None => Kind::Wait,
     };
     let hint = match e.code().map(SqlState::code) {
-        Some("42501") => " (`outbox-tailer check --for COMMAND` names every right that is missing)",
+        Some("42501") => {
+            " (`outbox-tailer check --for COMMAND` names every right that is missing; OUTBOX_TAILER_DATABASE_URL may name the table's owner)"
+        }
         Some("42P01" | "3F000") => {
             " (has `outbox-tailer init`, or `cutover` beside pollers, been run in this database?)"
         }

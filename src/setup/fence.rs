@@ -36,6 +36,11 @@ pub struct Flag {
 }
 
 impl Flag {
+    /// As the command line names it.
+    pub fn options(&self) -> String {
+        format!("--flag {} --pending {} --delivered {}", self.column, self.pending, self.delivered)
+    }
+
     /// That of a table's trigger.
     async fn of(client: &impl GenericClient, table: u32) -> Result<Option<Self>> {
         let sql = "SELECT obj_description(tgfoid, 'pg_proc') FROM pg_trigger WHERE tgrelid = $1 AND tgname = $2::text::name";
@@ -118,9 +123,7 @@ impl Fenced {
     pub async fn flagged(&mut self, client: &impl GenericClient, flag: &Flag) -> Result<()> {
         let other = self.flag.as_ref().filter(|known| *known != flag);
         let obstacle = match other {
-            Some(Flag { column, pending, delivered }) => Some(format!(
-                "this cutover was begun with --flag {column} --pending {pending} --delivered {delivered}"
-            )),
+            Some(other) => Some(format!("this cutover was begun with {}", other.options())),
             None => match flag.obstacle(client, self.oid).await? {
                 None => constraint_against(client, self.oid, self.column.name(), Some(flag)).await?,
                 obstacle => obstacle,
@@ -137,6 +140,16 @@ impl Fenced {
         let Flag { column, delivered, .. } = self.flag.as_ref()?;
         let (column, delivered) = (escape_identifier(column), escape_literal(delivered));
         Some(format!("({} AND r.{column} = {delivered})", self.column.is_pending()))
+    }
+
+    /// How many rows `r` are so.
+    ///
+    /// # Errors
+    /// By SQLSTATE.
+    pub async fn count(&self, client: &impl GenericClient, which: &str) -> Result<i64> {
+        let row =
+            client.query_one(&format!("SELECT count(*) FROM {} r WHERE {which}", self.table), &[]).await;
+        Ok(row.map_err(|e| sql_error("cannot count the events of the outbox", e))?.get(0))
     }
 
     /// Rows that the pollers have still to deliver, also before their flag is told by the stamped column.

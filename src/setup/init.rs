@@ -58,7 +58,7 @@ struct Changes {
 
 impl Init<'_> {
     /// Refuses what would make a later step fail; changes nothing.
-    pub async fn look(&self) -> Result<Found> {
+    async fn look(&self) -> Result<Found> {
         check_columns(&self.sql.client, &self.config.tables).await?;
         row_filters::check_keys(&self.sql.client, self.config).await?;
         check_table_kinds(&self.describe().await?)?;
@@ -75,16 +75,22 @@ impl Init<'_> {
         Ok(Found { row, slot, changes })
     }
 
-    /// Publication, slot and position: makes what is missing, keeps what fits.
-    pub async fn set_up(&mut self) -> Result<()> {
-        let Found { row, slot, changes } = self.look().await?;
-        if !self.args.dry_run && (slot.is_none() || self.args.start_over) {
+    /// Topics and schema, once nothing is known that would keep the slot from being made.
+    pub async fn prepare(&mut self) -> Result<Found> {
+        let found = self.look().await?;
+        if !self.args.dry_run && (found.slot.is_none() || self.args.start_over) {
             interruptible(self.outlast_open_transactions()).await?;
         }
         self.prepare_witness().await?;
         self.prepare_dead_letters().await?;
         self.prepare_topics().await?;
         self.migrate().await?;
+        Ok(found)
+    }
+
+    /// Publication, slot and position: makes what is missing, keeps what fits.
+    pub async fn set_up(&mut self) -> Result<()> {
+        let Found { row, slot, changes } = self.prepare().await?;
         if self.args.start_over {
             self.start_over(row.as_ref(), slot.as_ref()).await?;
             let again = if self.args.from_now { "init --from-now" } else { "init" };

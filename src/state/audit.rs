@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::SystemTime;
 
 use postgres_protocol::escape::escape_literal;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio_postgres::{Client, GenericClient};
 
@@ -182,6 +183,29 @@ pub async fn newest(client: &Client, slot: &str, action: Action) -> Result<Optio
                                    WHERE slot = $1 ORDER BY id DESC LIMIT 1) newest WHERE action = $2";
     let found = client.query_opt(sql, &[&slot, &action.name()]).await.map_err(unreadable)?;
     Ok(found.map(|row| row.get(0)))
+}
+
+/// The detail of a cutover that has made a trigger.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Cutover {
+    pub column: Option<String>,
+    pub fence: String,
+    /// The options that named the pollers' flag.
+    pub flag: Option<String>,
+    /// The pollers choose other partitions than the worker.
+    pub keys_move: bool,
+}
+
+/// Empty where there was none.
+///
+/// # Errors
+/// By SQLSTATE.
+pub async fn last_cutover(client: &Client, slot: &str) -> Result<Cutover> {
+    let sql =
+        "SELECT detail FROM outbox_tailer.audit WHERE slot = $1 AND action = $2 ORDER BY id DESC LIMIT 1";
+    let found = client.query_opt(sql, &[&slot, &Action::Cutover.name()]).await.map_err(unreadable)?;
+    Ok(found.and_then(|row| serde_json::from_value(row.get(0)).ok()).unwrap_or_default())
 }
 
 /// Whether the slot of the position row has ever been there: what was begun last was also completed.

@@ -122,7 +122,9 @@ impl Ownership {
             ),
             (Phase::Draining, Some(_)) => match self.pending(client).await? {
                 0 => Ok(()),
-                n => standby(format!("pollers still have {n} events to deliver; then the stream begins")),
+                n => standby(format!(
+                    "pollers still have {n} events to deliver; then the stream begins (if they find none, run `outbox-tailer cutover` to its end)"
+                )),
             },
         }
     }

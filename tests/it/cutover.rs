@@ -228,6 +228,98 @@ fn pollers_that_set_a_status_stay_as_they_are() {
     worker.stop();
 }
 
+/// As a producer with another partitioner does.
+fn misplace_keys(bed: &Bed) {
+    let producer: BaseProducer = ClientConfig::new().set("bootstrap.servers", &bed.brokers).create().unwrap();
+    for key in (0..20).map(|key| key.to_string()) {
+        producer.send(BaseRecord::to(&bed.topic.name).key(&key).payload("")).unwrap();
+    }
+    producer.flush(Duration::from_secs(30)).unwrap();
+}
+
+/// Ten events, of which pollers with a flag have delivered four.
+fn with_a_flag(server: Arc<Postgres>) -> Bed {
+    let mut bed = Bed::with(server, servers::shared_kafka(), poller::TABLES, &[]);
+    bed.sql("INSERT INTO sales_order SELECT generate_series(1, 10)");
+    pay_all(&mut bed, 1..11);
+    bed.sql("ALTER TABLE outbox_event ADD sent boolean; UPDATE outbox_event SET sent = order_id <= 4");
+    bed
+}
+
+#[apply(test)]
+fn an_event_that_is_pending_by_its_flag_is_not_taken_for_delivered_by_its_time() {
+    let mut bed = with_a_flag(servers::calm_postgres());
+    bed.sql("UPDATE outbox_event SET published_at = now()"); // as a default would
+    let cutover = ["cutover", "--flag", "sent", "--drain", "--wait", "60"];
+    let refused = bed.mistakes(&cutover, &["6 events are pending by their flag"]);
+    bed.sql(refused.line().split_once("and run ").unwrap().1);
+    bed.does(&cutover);
+    assert_eq!(bed.topic.count(), 6);
+}
+
+#[apply(test)]
+fn values_that_the_rows_do_not_bear_out_are_refused_and_so_is_a_forgotten_flag() {
+    let mut bed = with_a_flag(servers::calm_postgres());
+    bed.sql("ALTER TABLE outbox_event ALTER sent TYPE text USING CASE order_id WHEN 1 THEN 'FAILED' ELSE 'SENT' END");
+    bed.mistakes(
+        &["cutover", "--flag", "sent"],
+        &["they have 'FAILED', 'SENT'", "--pending and --delivered"],
+    );
+    let flag = ["cutover", "--flag", "sent", "--pending", "NEW", "--delivered", "SENT"];
+    let with = |more: &[&'static str]| [&flag, more].concat();
+    bed.mistakes(&with(&["--wait", "0"]), &["stay at 'FAILED'", "\"published_at\" = now()"]);
+
+    // A third value that passes is none of that.
+    let mut waits = worker::spawn(&bed.config, &with(&["--dry-run", "--wait", "600"]));
+    let mut told = BufReader::new(waits.stderr.take().unwrap()).lines().map_while(Result::ok);
+    assert!(told.any(|line| line.starts_with("waiting for the pollers to finish events")));
+    bed.sql("UPDATE outbox_event SET sent = CASE order_id WHEN 2 THEN 'TAKEN' ELSE 'SENT' END");
+    assert!(told.any(|line| line.starts_with("warning: no row has \"sent\" = 'NEW'")));
+    waits.wait().unwrap();
+
+    bed.sql("UPDATE outbox_event SET published_at = now() WHERE sent = 'TAKEN'");
+    bed.sql("ALTER TABLE outbox_event ALTER sent SET DEFAULT 'NEW'");
+    misplace_keys(&bed);
+    let ended = bed.does(&with(&["--wait", "60"]));
+    assert!(!ended.stderr.contains("warning: no row"), "{ended:#?}");
+    bed.log_in_as_tailer();
+    let mut worker = Worker::start(&bed.config, &[]);
+    worker.streams();
+    let owner = bed.postgres.url(&bed.database);
+    let back = bed.does(&["--database-url", &owner, "handback", "--wait", "60"]);
+    assert_eq!(back.stderr.contains("keys will move back"), ended.stderr.contains("keys will move:"));
+    worker.stop();
+    let found = findings(&bed, &[]);
+    assert!(found.iter().all(|found| found["name"] != "ownership"), "`init` is not next: {found:#?}");
+    bed.mistakes(&["--database-url", &owner, "cutover"], &[&flag[1..].join(" "), "--no-flag"]);
+    bed.does(&["--database-url", &owner, "cutover", "--no-flag", "--dry-run"]);
+}
+
+#[apply(test)]
+fn a_delivered_event_that_has_got_no_time_is_not_published_again() {
+    let mut bed = with_a_flag(servers::calm_postgres());
+    bed.sql(
+        "CREATE FUNCTION nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+         CREATE TRIGGER missed BEFORE UPDATE ON outbox_event FOR EACH ROW WHEN (OLD.order_id = 1) EXECUTE FUNCTION nothing()",
+    );
+    let cutover = ["cutover", "--flag", "sent", "--drain", "--wait", "60"];
+    let ended = bed.is_answered(&cutover);
+    assert!(ended.code == Some(4) && ended.stderr.contains("1 delivered events of"), "{ended:#?}");
+    bed.sql("DROP TRIGGER missed ON outbox_event");
+    bed.does(&cutover);
+    assert_eq!(bed.topic.count(), 6);
+}
+
+#[apply(test)]
+fn no_row_gets_a_time_while_an_open_transaction_keeps_the_slot_from_being_made() {
+    let mut bed = with_a_flag(Arc::new(Postgres::start(&[])));
+    let (mut other, before) = (bed.connect(), bed.inventory());
+    other.batch_execute("BEGIN; SELECT pg_current_xact_id()").unwrap();
+    let ended = bed.is_answered(&["cutover", "--flag", "sent", "--wait", "1"]);
+    assert!(ended.code == Some(4) && ended.stderr.contains("waiting for PID"), "{ended:#?}");
+    assert_eq!((count(&mut bed, "published_at IS NOT NULL"), bed.inventory()), (0, before));
+}
+
 /// How many rows say so.
 fn count(bed: &mut Bed, condition: &str) -> i64 {
     bed.value(&format!("SELECT count(*) FROM outbox_event WHERE {condition}"))
@@ -897,12 +989,7 @@ fn what_cannot_be_fenced_is_told_before_anything_is_changed() {
     );
     bed.does(&["cutover", "--dry-run"]);
     bed.sql("DELETE FROM outbox_event; ALTER TABLE outbox_event DROP CONSTRAINT outbox_event_check");
-    // Keys that a producer with another partitioner has placed.
-    let producer: BaseProducer = ClientConfig::new().set("bootstrap.servers", &bed.brokers).create().unwrap();
-    for key in (0..20).map(|key| key.to_string()) {
-        producer.send(BaseRecord::to(&bed.topic.name).key(&key).payload("")).unwrap();
-    }
-    producer.flush(Duration::from_secs(30)).unwrap();
+    misplace_keys(&bed);
     let plan = bed.does(&["cutover", "--dry-run"]);
     assert!(plan.stderr.contains("keys will move"), "{}", plan.stderr);
     bed.run(&["init"]);

@@ -7,7 +7,7 @@ use tokio::time::sleep;
 
 use crate::cli::CutoverArgs;
 use crate::config::qualified;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::setup::fence::Fenced;
 use crate::setup::init::Init;
 use crate::setup::locks::{BESIDE_UPDATE, change};
@@ -17,6 +17,8 @@ use crate::terminal::Progress;
 
 /// Rest between two transactions.
 const PAUSE: Duration = Duration::from_millis(20);
+/// A table that is rewritten during a pass (VACUUM FULL, CLUSTER) moves rows to pages that were done.
+const PASSES: usize = 3;
 
 /// The statement for a whole table, where its pollers have a flag.
 pub fn timing(table: &Fenced) -> Option<String> {
@@ -25,6 +27,28 @@ pub fn timing(table: &Fenced) -> Option<String> {
 
 fn statement(name: &str, table: &Fenced, which: &str) -> String {
     format!("UPDATE {name} r SET {} = now() WHERE {which}", table.column.quoted())
+}
+
+/// What the pollers have delivered since [`time`], up to the trigger; from there on it does the same.
+///
+/// # Errors
+/// As [`time`]; a wait when rows stay without one.
+pub async fn time_the_rest(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
+    for fenced in tables {
+        let Some(which) = fenced.only_flagged() else { continue };
+        let mut passes = 0;
+        while let rows @ 1.. = fenced.count(&init.sql.client, &which).await? {
+            if passes == PASSES {
+                return Err(Error::wait(format!(
+                    "{rows} delivered events of {} get no time: run this again when nothing rewrites the table or holds updates back",
+                    fenced.table
+                )));
+            }
+            time(init, args, std::slice::from_ref(fenced)).await?;
+            passes += 1;
+        }
+    }
+    Ok(())
 }
 
 /// Rows get theirs beside producers and pollers, a few pages at a time.

@@ -20,11 +20,11 @@ const SAMPLE: i64 = 100;
 const TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Warns where keys would move, in the topics that are configured and in those that the stored events lead to. What cannot
-/// be read is told, and no reason to stop.
+/// be read is told, and no reason to stop. Gives whether some would.
 ///
 /// # Errors
 /// A wait when a topic that is named is missing or Kafka does not answer: the stream would not get further.
-pub async fn compare(config: &Config, client: &Client) -> Result<()> {
+pub async fn compare(config: &Config, client: &Client) -> Result<bool> {
     let mut topics: BTreeSet<String> = config.topics().into_iter().collect();
     kafka::preflight(&config.kafka, config.topics()).await?;
     for table in &config.tables {
@@ -41,8 +41,9 @@ pub async fn compare(config: &Config, client: &Client) -> Result<()> {
     comparing.await.map_err(|e| Error::bug("reading topics").because(e))?
 }
 
-fn compare_topics(settings: &Kafka, topics: &BTreeSet<String>) -> Result<()> {
+fn compare_topics(settings: &Kafka, topics: &BTreeSet<String>) -> Result<bool> {
     let (reader, until) = (TopicReader::new(settings)?, Instant::now() + TIME_MAX);
+    let mut keys_move = false;
     for (done, topic) in topics.iter().enumerate() {
         if Instant::now() > until {
             note(&format!(
@@ -51,7 +52,9 @@ fn compare_topics(settings: &Kafka, topics: &BTreeSet<String>) -> Result<()> {
             ));
             break;
         }
-        match moved(&reader, topic) {
+        let found = moved(&reader, topic);
+        keys_move |= matches!(found, Ok((_, 1..)));
+        match found {
             Ok((_, 0)) => {}
             Ok((all, moved)) => note(&format!(
                 "warning: keys will move: of the newest {all} messages of topic {topic}, {moved} are in another partition than this worker chooses (murmur2 of the key, Java's default). An event that still waits in its old partition may be consumed after a newer one: let consumers catch up once the pollers have finished, before you start the worker; or give the pollers that partitioner first (librdkafka: partitioner=murmur2_random)"
@@ -59,7 +62,7 @@ fn compare_topics(settings: &Kafka, topics: &BTreeSet<String>) -> Result<()> {
             Err(e) => note(&format!("whether keys will move is not known: {}", e.line())),
         }
     }
-    Ok(())
+    Ok(keys_move)
 }
 
 /// How many of the newest messages have a key, and how many of these the worker would place elsewhere.

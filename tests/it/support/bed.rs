@@ -198,7 +198,7 @@ impl Bed {
 
     /// Runs a command until the servers have answered it. It gives up on one that says nothing for seconds, which
     /// on a busy machine is no fault.
-    fn is_answered(&self, arguments: &[&str]) -> Ended {
+    pub fn is_answered(&self, arguments: &[&str]) -> Ended {
         let unanswered = [
             "no answer",
             "does not answer",

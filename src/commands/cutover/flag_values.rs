@@ -1,0 +1,139 @@
+//! Whether the rows bear out what the command line says of the pollers' flag. Under a wrong value events would wait
+//! for ever, or be handed back to pollers that do not find them.
+
+use std::time::Duration;
+
+use postgres_protocol::escape::{escape_identifier, escape_literal};
+use tokio::time::sleep;
+use tokio_postgres::Client;
+
+use crate::error::{Error, Result};
+use crate::postgres::sql_error;
+use crate::setup::fence::{Fenced, Flag};
+use crate::terminal::{Waiting, note, visible};
+
+/// A table with a flag; the texts are for statements in which a row is `r`.
+pub struct FlagValues<'a> {
+    client: &'a Client,
+    fenced: &'a Fenced,
+    name: &'a str,
+    flag: String,
+    time: String,
+    pending: String,
+    delivered: String,
+}
+
+impl<'a> FlagValues<'a> {
+    pub fn of(client: &'a Client, tables: &'a [Fenced]) -> impl Iterator<Item = Self> {
+        tables.iter().filter_map(move |fenced| {
+            let Flag { column, pending, delivered } = fenced.flag.as_ref()?;
+            Some(FlagValues {
+                client,
+                fenced,
+                name: column,
+                flag: escape_identifier(column),
+                time: fenced.column.quoted(),
+                pending: escape_literal(pending),
+                delivered: escape_literal(delivered),
+            })
+        })
+    }
+
+    /// Changes nothing.
+    ///
+    /// # Errors
+    /// A mistake that says what the rows hold.
+    pub async fn check(&self, wait: Duration) -> Result<()> {
+        self.refuse_unknown().await?;
+        self.refuse_pending_with_a_time().await?;
+        self.outlast_others(wait).await?;
+        self.warn_of_unseen_pending().await
+    }
+
+    async fn refuse_unknown(&self) -> Result<()> {
+        let FlagValues { flag, pending, delivered, .. } = self;
+        if self.values(&format!("r.{flag} IN ({pending}, {delivered})")).await?.is_none()
+            && let Some(found) = self.values("true").await?
+        {
+            return Err(Error::mistake(format!(
+                "no row of {} has {pending} or {delivered} in {flag}, they have {found}: name the pollers' values with --pending and --delivered",
+                self.fenced.table
+            )));
+        }
+        Ok(())
+    }
+
+    /// A row with a time counts as delivered, so nobody would wait for it.
+    ///
+    /// # Errors
+    /// A mistake with the statement that takes the time away.
+    pub async fn refuse_pending_with_a_time(&self) -> Result<()> {
+        let FlagValues { flag, time, pending, .. } = self;
+        let which = format!("r.{time} IS NOT NULL AND r.{flag} = {pending}");
+        match self.fenced.count(self.client, &which).await? {
+            0 => Ok(()),
+            rows => Err(Error::mistake(format!(
+                "{rows} events are pending by their flag, and delivered by their time in {time}. If --pending is right, drop any default of that column and run UPDATE {} r SET {time} = NULL WHERE {which}",
+                self.fenced.table
+            ))),
+        }
+    }
+
+    /// A row that a poller is at has a third value for a moment. One that it has given up keeps it, and the stream
+    /// would never begin.
+    async fn outlast_others(&self, wait: Duration) -> Result<()> {
+        let FlagValues { flag, time, pending, delivered, .. } = self;
+        let table = &self.fenced.table;
+        let other = format!("r.{time} IS NULL AND (r.{flag} IN ({pending}, {delivered})) IS NOT TRUE");
+        // Those of now: the pollers take up new ones all the time.
+        let oldest = format!(
+            "SELECT array_agg(xmin)::text FROM (SELECT r.xmin FROM {table} r WHERE {other} ORDER BY age(r.xmin) DESC LIMIT 1000) oldest"
+        );
+        let Some(writers) = self.text(&oldest).await? else { return Ok(()) };
+        let unchanged = format!("{other} AND r.xmin = ANY ({}::xid[])", escape_literal(&writers));
+        let mut waiting = Waiting::new(wait);
+        while let Some(found) = self.values(&unchanged).await? {
+            if waiting.is_over() {
+                return Err(Error::mistake(format!(
+                    "events of {table} stay at {found} in {flag}, which is neither --pending nor --delivered, and all new ones would wait for them: set {flag} = {pending} in those that are to be published, and {time} = now() in the others"
+                )));
+            }
+            waiting.say("", || {
+                format!("waiting for the pollers to finish events whose {flag} is {}", visible(&found))
+            });
+            sleep(Duration::from_secs(1)).await;
+        }
+        Ok(())
+    }
+
+    /// Pollers that keep up leave no row that would show it.
+    async fn warn_of_unseen_pending(&self) -> Result<()> {
+        let FlagValues { flag, pending, .. } = self;
+        let sql = "SELECT a.atttypid = 'bool'::regtype OR split_part(pg_get_expr(d.adbin, d.adrelid), '::', 1) IN ($3, btrim($3, '''')) IS TRUE
+                   FROM pg_attribute a LEFT JOIN pg_attrdef d ON (d.adrelid, d.adnum) = (a.attrelid, a.attnum)
+                   WHERE a.attrelid = $1 AND a.attname::text = $2";
+        let row = self.client.query_one(sql, &[&self.fenced.oid, &self.name, pending]).await;
+        let is_plain: bool = row.map_err(|e| sql_error("cannot read the columns", e))?.get(0);
+        if !is_plain && self.values(&format!("r.{flag} = {pending}")).await?.is_none() {
+            note(&format!(
+                "warning: no row has {flag} = {pending}, and it is not the default: see that this is what the pollers look for, because `outbox-tailer handback` writes it"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Some values of the flag in such rows; `None` without one.
+    async fn values(&self, which: &str) -> Result<Option<String>> {
+        let (flag, table) = (&self.flag, &self.fenced.table);
+        self.text(&format!(
+            "SELECT array_to_string((array_agg(DISTINCT quote_nullable(left(value, 40))))[:5], ', ')
+             FROM (SELECT r.{flag}::text AS value FROM {table} r WHERE {which} LIMIT 1000) sample"
+        ))
+        .await
+    }
+
+    async fn text(&self, sql: &str) -> Result<Option<String>> {
+        let row = self.client.query_one(sql, &[]).await;
+        Ok(row.map_err(|e| sql_error("cannot look into the outbox", e))?.get(0))
+    }
+}
