@@ -56,9 +56,7 @@ pub async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
     let encoding = Encoding::of(&config.postgres).await?;
     let checks = Checks { names: true, texts: encoding.is_some() };
     let mut relay = Relay::of(tables, audit::skips(&sql.client, &config.postgres.slot).await?, checks);
-    relay.remember(
-        aside::read(&sql.client, &config.postgres.slot, config.worker.set_aside, row.confirmed).await?,
-    );
+    relay.remember(aside::read(&sql.client, &config.postgres.slot, config.worker.set_aside).await?);
     let (mut stream, end) = copy(&sql, config, encoding.is_some()).await?;
     let mut preview = Preview { relay, encoding, args, shown: 0 };
     let read = preview.read(&mut stream, end, config.postgres.silence_timeout.max(SILENCE_MIN)).await;

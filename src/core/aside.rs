@@ -139,12 +139,6 @@ impl Asides {
         }
     }
 
-    /// The commit record of the last event before this stream that the database keeps: the witness is to know of it, also
-    /// where the worker that has set it aside did not come to that.
-    pub fn remember_kept(&mut self, last: Option<Lsn>) {
-        self.kept = self.kept.max(last);
-    }
-
     /// A dead letter of an earlier stream; in the order of their commits.
     pub fn remember_letter(&mut self, commit_time_micros: i64, bytes: u64) {
         self.letters.push_back((commit_time_micros, bytes));
@@ -242,7 +236,7 @@ impl Asides {
         }
     }
 
-    /// The commit record of the last event that the database keeps, set aside.
+    /// The commit record of the last event that this stream has set aside and the database keeps.
     pub fn kept(&self) -> Option<Lsn> {
         self.kept
     }

@@ -281,10 +281,14 @@ impl<C> Opening<C> {
         self.found.held.iter().map(|held| held.epoch).max().unwrap_or(0)
     }
 
-    /// The row is ours.
-    pub fn taken(&mut self, epoch: i64, instance: String) -> Taken {
+    /// The row is ours. `kept`: the commit record of the last event before its position that is set aside in the database.
+    /// From now on we vouch for that position after a failover, even if no session follows, so we must know what went with it.
+    pub fn taken(&mut self, epoch: i64, instance: String, kept: Option<Lsn>) -> Taken {
         let Server { system, history, .. } = &self.found.server;
         let position = self.found.start.from;
+        // What lies behind the position is of a history that is gone.
+        let known =
+            self.found.held.iter().filter_map(|held| held.set_aside).filter(|lsn| *lsn < position).max();
         let record = Held {
             system_identifier: system.identifier.clone(),
             timeline: system.timeline,
@@ -293,14 +297,7 @@ impl<C> Opening<C> {
             requested: None,
             epoch,
             instance,
-            // What lies behind the position is of a history that is gone.
-            set_aside: self
-                .found
-                .held
-                .iter()
-                .filter_map(|held| held.set_aside)
-                .filter(|lsn| *lsn < position)
-                .max(),
+            set_aside: known.max(kept),
             published: self.found.held.iter().rev().find_map(|held| held.published.clone()),
         };
         self.memory = Some(Held { requested: Some(position), published: None, ..record.clone() });
@@ -365,7 +362,7 @@ mod tests {
     fn opening() -> Opening<&'static str> {
         let mut opening = Opening::new("s", true);
         opening.decided(1, false);
-        opening.taken(5, "a".to_owned());
+        opening.taken(5, "a".to_owned(), None);
         let (persisted, requested) = (Lsn::from(100), Lsn::from(110));
         opening.ended(Ended { persisted, requested, set_aside: None, batch_refused: false });
         opening.changed = Some("altered");

@@ -48,11 +48,11 @@ pub async fn check(client: &Client, config: &Config) -> Result<()> {
     Ok(())
 }
 
-/// What a stream has to know before its first event, which is at `from` or behind. Nobody else moves the position meanwhile.
+/// What a stream has to know before its first event. Nobody else moves the position meanwhile.
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn read(client: &Client, slot: &str, limit: Limit, from: Lsn) -> Result<Asides> {
+pub async fn read(client: &Client, slot: &str, limit: Limit) -> Result<Asides> {
     let mut asides = Asides::new(limit);
     if !is_there(client).await? {
         return Ok(asides);
@@ -71,11 +71,19 @@ pub async fn read(client: &Client, slot: &str, limit: Limit, from: Lsn) -> Resul
             _ => asides.remember_letter(postgres_micros(row.get(8)), bytes),
         }
     }
-    // What lies behind is of a history that is gone.
-    let last = "SELECT max(commit_lsn) FROM outbox_tailer.set_aside
-                WHERE slot = $1 AND message IS NOT NULL AND commit_lsn < $2";
-    asides.remember_kept(client.query_one(last, &[&slot, &from]).await.map_err(unreadable)?.get(0));
     Ok(asides)
+}
+
+/// The commit record of the last event before `position` that is kept here. What lies behind is of a history that is gone.
+///
+/// # Errors
+/// By SQLSTATE.
+pub async fn last_kept(client: &Client, slot: &str, position: Lsn) -> Result<Option<Lsn>> {
+    if !is_there(client).await? {
+        return Ok(None);
+    }
+    let sql = "SELECT max(commit_lsn) FROM outbox_tailer.set_aside WHERE slot = $1 AND message IS NOT NULL AND commit_lsn < $2";
+    Ok(client.query_one(sql, &[&slot, &position]).await.map_err(unreadable)?.get(0))
 }
 
 /// Table and id of each event that is set aside. `only_kept`: without those of which a dead letter has everything.

@@ -127,8 +127,7 @@ impl Start<'_> {
             Step::Take => self.take().await?,
             Step::Parked => self.parked().await?,
             Step::SetAside => {
-                let asides =
-                    aside::read(client, slot, self.config.worker.set_aside, opening.start().from).await?;
+                let asides = aside::read(client, slot, self.config.worker.set_aside).await?;
                 brought(self.found.relay.as_mut())?.remember(asides);
             }
             Step::Begin => {} // the last
@@ -253,8 +252,10 @@ impl Start<'_> {
         let row = brought(self.found.row.as_ref())?;
         let (position, known, timeline) =
             (opening.start().from, opening.known_epoch(), opening.here().system.timeline);
+        // More come only with a new position, and then the row is not taken.
+        let kept = aside::last_kept(&self.sql.client, slot, position).await?;
         let epoch = position::take(&self.sql.client, slot, row, position, known, timeline, &instance).await?;
-        self.found.taken = Some(opening.taken(epoch, instance));
+        self.found.taken = Some(opening.taken(epoch, instance, kept));
         Ok(())
     }
 

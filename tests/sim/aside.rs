@@ -131,14 +131,16 @@ impl Server {
         }
     }
 
+    pub fn last_kept(&self, position: Lsn) -> Option<Lsn> {
+        self.parked.iter().map(|parked| parked.commit_lsn).filter(|lsn| *lsn < position).max()
+    }
+
     /// What a stream is told before its first event.
     pub fn asides(&self) -> Asides {
         let mut asides = Asides::new(Limit::new(1_000_000, u64::MAX));
         for parked in &self.parked {
             asides.remember(OUTBOX_OID, Some(parked.event.key.to_string().into_bytes()), 1);
         }
-        let kept = self.parked.iter().map(|parked| parked.commit_lsn);
-        asides.remember_kept(kept.filter(|lsn| u64::from(*lsn) < self.row.position).max());
         for Refused { place, event_id, why } in &self.refused {
             asides.remember_refused(*place, event_id.clone(), why.clone());
         }

@@ -57,7 +57,7 @@ fn history(seed: u64, exactly_once: bool, trace: bool) -> Result<Ended, String> 
 
 /// What the simulator has found in the real code, by the mutant that brings it back. The patch names a history that shows
 /// it, for as long as core and models make the same choices; `scripts/mutants.sh` sees whether it still does.
-const FOUND: [&str; 7] = [
+const FOUND: [&str; 8] = [
     // The row was read before the witness: a worker that was slower than another one took it for a clone.
     "row-before-witness",
     // A slot synchronised ahead of the row was refused before the witness was asked.
@@ -72,6 +72,8 @@ const FOUND: [&str; 7] = [
     "witness-goes-back",
     // The next worker did not know how far events were set aside. After a failover they were missing, and nobody told.
     "set-aside-by-another-worker",
+    // The same of a worker without a witness that had taken the row, and lost the server before its session began.
+    "position-remembered-alone",
 ];
 
 #[test]

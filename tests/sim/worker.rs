@@ -340,6 +340,7 @@ impl Start {
         };
         let (position, phantom) = (opening.start().from, opening.start().phantom);
         let (instance, unseen) = (env.instance(), env.faulty(4));
+        let kept = env.servers[at].last_kept(position);
         let row = &mut env.servers[at].row;
         if (row.epoch, row.position) != (seen.epoch, seen.position) {
             return not_yet("another worker took the position at the same time");
@@ -351,7 +352,7 @@ impl Start {
         if unseen {
             return not_yet("no answer to the statement that takes the position");
         }
-        self.taken = Some(opening.taken(row.epoch, instance));
+        self.taken = Some(opening.taken(row.epoch, instance, kept));
         env.started(at, connection, position.into(), phantom, published.max(self.witnessed));
         Ok(())
     }

@@ -337,6 +337,10 @@ impl Env {
         }
         note!(self, "the witness has {position} of epoch {}, published {:?}", record.epoch, record.published);
         self.known.witnessed = self.known.witnessed.max(reached);
+        // As in `promote`, of a Kafka transaction that is committed only after it.
+        let (timeline, row) = (self.servers[0].timeline, self.servers[0].row.position);
+        let is_late = self.settings.exactly_once && record.timeline < timeline;
+        self.known.lost_aside |= is_late && record.set_aside.is_some_and(|at| u64::from(at) >= row);
         let rank = |record: &Held| (record.epoch, record.timeline, record.lsn);
         self.known.best = self.known.best.take().into_iter().chain([record.clone()]).max_by_key(rank);
         self.witness = self.witness.take().into_iter().chain([record]).max_by_key(Held::rank);
