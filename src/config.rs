@@ -140,6 +140,11 @@ pub fn parse(
     validate(raw, file.is_some())
 }
 
+/// The outbox that `init --sample` makes.
+pub(crate) fn sample_table() -> Result<TableConfig> {
+    outbox::table(outbox::RawTable::order("public.outbox_event"))
+}
+
 fn validate(raw: Raw, has_file: bool) -> Result<Config> {
     let mut config = Config {
         worker: worker::validate(&raw.worker)?,
@@ -149,7 +154,7 @@ fn validate(raw: Raw, has_file: bool) -> Result<Config> {
         observe: worker::observe(raw.observe)?,
         prune: worker::prune(raw.prune)?,
         tables: if raw.outbox.is_empty() {
-            vec![outbox::table(outbox::RawTable::order("public.outbox_event"))?]
+            vec![sample_table()?]
         } else {
             raw.outbox.into_iter().map(outbox::table).collect::<Result<_>>()?
         },

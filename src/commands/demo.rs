@@ -49,6 +49,7 @@ pub async fn demo(common: &Common, args: &DemoArgs, mut stop: watch::Receiver<bo
     }
     config.kafka.knows_limits = mock.is_none();
     config.witness = config::Witness::None; // its topic would stay
+    config.kafka.exactly_once = false; // which needs one
     let server = postgres::connect(&config.postgres).await?;
     tell!(
         "database: {NAME}, made for the demo, on PostgreSQL {} at {}",
@@ -59,6 +60,12 @@ pub async fn demo(common: &Common, args: &DemoArgs, mut stop: watch::Receiver<bo
     config.postgres.url.dbname(NAME);
     NAME.clone_into(&mut config.postgres.slot);
     NAME.clone_into(&mut config.postgres.publication);
+    // A file that is given for its logins describes tables of another database.
+    let sample = config::sample_table()?;
+    config.tables.retain(|table| table.name() == sample.name());
+    if config.tables.is_empty() {
+        config.tables.push(sample);
+    }
     for table in &mut config.tables {
         table.outbox.topic = TopicPattern::constant(TOPIC);
     }

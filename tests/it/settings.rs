@@ -142,6 +142,19 @@ fn a_demo_that_fails_leaves_nothing_behind() {
 }
 
 #[apply(test)]
+fn a_demo_leaves_the_tables_of_a_configuration_aside_and_says_why_kafka_does_not_answer() {
+    let (server, folder) = (servers::Postgres::start(&[]), servers::folder("demo"));
+    std::fs::write(folder.join("ours.toml"), "[[outbox]]\ntable = 'billing.events'\ntopic = 'bills'\n")
+        .unwrap();
+    let demo = ["--config", "ours.toml", "--database-url", &server.url("postgres"), "demo", "--events", "5"];
+    let ended = run_at(&folder, &[], &demo);
+    assert!(ended.stdout.contains("published=5 lost=0"), "{ended:#?}");
+    let nowhere = format!("127.0.0.1:{}", servers::free_port());
+    let ended = run_at(&folder, &[], &[&demo[..], &["--brokers", &nowhere]].concat());
+    assert!(ended.stderr.contains("nobody listens at"), "{ended:#?}");
+}
+
+#[apply(test)]
 fn a_topic_that_is_new_to_the_slot_is_told() {
     let mut bed = Bed::new();
     bed.init();

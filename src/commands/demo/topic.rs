@@ -67,6 +67,9 @@ pub fn consume(config: &Config) -> Result<mpsc::Receiver<Seen>> {
 }
 
 pub async fn make_topic(config: &Config) -> Result<()> {
+    // This client tells why nobody answers.
+    let silent = |e: Error| Error::new(e.kind, format!("cannot make the demo's topic: {}", e.line()));
+    kafka::found(&config.kafka, Vec::new()).await.map_err(silent)?;
     let admin = kafka::admin(&config.kafka)?;
     let topic = NewTopic::new(TOPIC, PARTITIONS, TopicReplication::Fixed(-1));
     for again in [false, true] {
