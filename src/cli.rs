@@ -287,7 +287,7 @@ pub struct CutoverArgs {
     /// Value that pollers write after publishing
     #[arg(long, default_value = "true", value_name = "VALUE", requires = "flag")]
     pub delivered: String,
-    /// The pollers had a flag at the last cutover, and go by the time now
+    /// The pollers go by the time, although the table has a status or the last cutover had a flag
     #[arg(long, conflicts_with = "flag")]
     pub no_flag: bool,
     /// Publish what stopped pollers have left

@@ -29,7 +29,7 @@ use crate::postgres::{self, sql_error};
 use crate::setup::fence::{Fenced, Flag, Stamp, function, is_stamped, removal};
 use crate::setup::init::Init;
 use crate::setup::locks::{BESIDE_ALTER, change, lock_out_writers};
-use crate::state::audit::{self, Action, Cutover};
+use crate::state::audit::{Action, Cutover};
 use crate::state::carrier::Carrier;
 use crate::state::descriptor::check_table_kinds;
 use crate::state::ownership::{self, Ownership, POLLERS_COLUMN, Phase};
@@ -38,7 +38,7 @@ use crate::state::slot::read_slot;
 use crate::stored::reading::unreadable;
 use crate::stored::rows::Stored;
 use crate::stored::slot_changes;
-use crate::terminal::{Progress, Waiting, interruptible, note, tell};
+use crate::terminal::{Progress, Waiting, interruptible, note, tell, visible};
 
 /// Pollers that deliver nothing for so long may not be running.
 const IDLE_POLLERS: Duration = Duration::from_secs(30);
@@ -80,7 +80,7 @@ pub async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
     }
     let is_unfenced = begun.is_none_or(|ownership| ownership.fence.is_none());
     if is_unfenced {
-        check_flag(&init, args, &tables).await?;
+        flag_values::check(&init, args, &tables).await?;
     }
     let keys_move = keys::compare(config, &init.sql.client).await?;
     if is_unfenced {
@@ -126,16 +126,6 @@ async fn fenced(init: &Init<'_>, args: &CutoverArgs, column: &str) -> Result<Vec
     Ok(tables)
 }
 
-async fn check_flag(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
-    if args.flag.is_none() && !args.no_flag {
-        refuse_forgotten_flag(init).await?;
-    }
-    for values in FlagValues::of(&init.sql.client, tables) {
-        values.check(Duration::from_secs(args.wait)).await?;
-    }
-    Ok(())
-}
-
 async fn make_slot(init: &mut Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
     if !args.dry_run && tables.iter().any(|table| table.flag.is_some()) {
         // Before the slot, which would have to read the log of it.
@@ -146,19 +136,6 @@ async fn make_slot(init: &mut Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -
         }
     }
     init.set_up().await
-}
-
-/// Pollers that go by a flag would not be fenced, and each event published twice.
-async fn refuse_forgotten_flag(init: &Init<'_>) -> Result<()> {
-    if !ownership::is_there(&init.sql.client).await? {
-        return Ok(());
-    }
-    match audit::last_cutover(&init.sql.client, init.slot_name()).await?.flag {
-        Some(options) => Err(Error::mistake(format!(
-            "the last cutover had {options}: give that again, or --no-flag if the pollers go by the time now"
-        ))),
-        None => Ok(()),
-    }
 }
 
 /// That of an earlier cutover, else the usual one.
@@ -365,14 +342,19 @@ async fn finish_pollers(
         if left == 0 {
             return Ok(());
         }
-        progress.tell(all.saturating_sub(left));
         if left != before {
+            progress.tell(all.saturating_sub(left));
             (before, idle) = (left, Waiting::for_ever());
         } else if idle.is_long(IDLE_POLLERS) {
             note(&format!(
                 "no poller has delivered anything for {} s, {left} events are left: start the pollers again, or stop them all and run this with --drain; an event that they have given up is left out once you give it a time",
                 IDLE_POLLERS.as_secs()
             ));
+            for values in FlagValues::of(&init.sql.client, tables) {
+                if let Some(text) = values.given_up().await? {
+                    note(&visible(&text));
+                }
+            }
             idle = Waiting::for_ever();
         }
         // Without an index a look reads the whole table.

@@ -124,6 +124,9 @@ impl Fenced {
         let other = self.flag.as_ref().filter(|known| *known != flag);
         let obstacle = match other {
             Some(other) => Some(format!("this cutover was begun with {}", other.options())),
+            None if self.flag.is_none() && is_stamped(client, self.oid).await? => Some(
+                "this cutover was begun without it, so pollers that go by it publish each event, too: run `outbox-tailer handback`, then this again".to_owned(),
+            ),
             None => match flag.obstacle(client, self.oid).await? {
                 None => constraint_against(client, self.oid, self.column.name(), Some(flag)).await?,
                 obstacle => obstacle,

@@ -123,7 +123,7 @@ impl Ownership {
             (Phase::Draining, Some(_)) => match self.pending(client).await? {
                 0 => Ok(()),
                 n => standby(format!(
-                    "pollers still have {n} events to deliver; then the stream begins (if they find none, run `outbox-tailer cutover` to its end)"
+                    "pollers still have {n} events to deliver; then the stream begins (if they find none, see what `outbox-tailer cutover` says)"
                 )),
             },
         }

@@ -296,6 +296,33 @@ fn values_that_the_rows_do_not_bear_out_are_refused_and_so_is_a_forgotten_flag()
 }
 
 #[apply(test)]
+fn a_likely_flag_is_warned_of_and_cannot_be_added_to_a_cutover_that_was_made_without_it() {
+    let mut bed = with_a_flag(servers::calm_postgres());
+    bed.sql("UPDATE outbox_event SET sent = true, published_at = now()");
+    let told = bed.does(&["cutover", "--dry-run"]).stderr;
+    assert!(told.contains("by column sent, name it with --flag"), "{told}");
+    bed.does(&["cutover", "--wait", "60"]);
+    bed.mistakes(&["cutover", "--flag", "sent"], &["was begun without it", "`outbox-tailer handback`"]);
+}
+
+#[apply(test)]
+#[before_release]
+fn an_event_that_pollers_give_up_during_the_cutover_is_named() {
+    let mut bed = with_a_flag(servers::calm_postgres());
+    let mut cutover = worker::spawn(&bed.config, &["cutover", "--flag", "sent", "--wait", "60"]);
+    let mut said = BufReader::new(cutover.stdout.take().unwrap()).lines().map_while(Result::ok);
+    assert!(said.any(|line| line == "6 events are left to the pollers"));
+    bed.sql("UPDATE outbox_event SET sent = nullif(order_id < 10, false)");
+    let told = BufReader::new(cutover.stderr.take().unwrap()).lines().map_while(Result::ok);
+    let line = told.take(6).find(|line| line.starts_with("events stay at NULL")).unwrap();
+    let rows = line.split_once("They are: ").unwrap().1;
+    bed.sql(&format!(
+        "UPDATE outbox_event SET published_at = now() WHERE order_id = (SELECT order_id FROM ({rows}) r)"
+    ));
+    assert!(cutover.wait().unwrap().success());
+}
+
+#[apply(test)]
 fn a_delivered_event_that_has_got_no_time_is_not_published_again() {
     let mut bed = with_a_flag(servers::calm_postgres());
     bed.sql(

@@ -7,10 +7,57 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio::time::sleep;
 use tokio_postgres::Client;
 
+use crate::cli::CutoverArgs;
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 use crate::setup::fence::{Fenced, Flag};
+use crate::setup::init::Init;
+use crate::state::{audit, ownership};
 use crate::terminal::{Waiting, note, visible};
+
+/// Changes nothing.
+///
+/// # Errors
+/// A mistake that says what the rows hold.
+pub async fn check(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
+    if args.flag.is_none() && !args.no_flag {
+        refuse_forgotten_flag(init).await?;
+        warn_of_a_likely_flag(&init.sql.client, tables).await?;
+    }
+    for values in FlagValues::of(&init.sql.client, tables) {
+        values.check(Duration::from_secs(args.wait)).await?;
+    }
+    Ok(())
+}
+
+/// Pollers that go by a flag would not be fenced, and each event published twice.
+async fn refuse_forgotten_flag(init: &Init<'_>) -> Result<()> {
+    if !ownership::is_there(&init.sql.client).await? {
+        return Ok(());
+    }
+    match audit::last_cutover(&init.sql.client, init.slot_name()).await?.flag {
+        Some(options) => Err(Error::mistake(format!(
+            "the last cutover had {options}: give that again, or --no-flag if the pollers go by the time now"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// What pollers ask for is not known here, so this goes by names.
+async fn warn_of_a_likely_flag(client: &Client, tables: &[Fenced]) -> Result<()> {
+    let sql = "SELECT quote_ident(attname) FROM pg_attribute WHERE attrelid = $1 AND attname::text <> $2
+               AND attname ~* '(^|_|^is)(status|state|processed|published|sent|delivered|dispatched)$' ORDER BY attnum LIMIT 1";
+    for table in tables {
+        let found = client.query_opt(sql, &[&table.oid, &table.column.name()]).await;
+        if let Some(row) = found.map_err(|e| sql_error("cannot read the columns", e))? {
+            note(&format!(
+                "warning: if the pollers find their rows by column {}, name it with --flag: otherwise each event is published twice",
+                visible(row.get(0))
+            ));
+        }
+    }
+    Ok(())
+}
 
 /// A table with a flag; the texts are for statements in which a row is `r`.
 pub struct FlagValues<'a> {
@@ -39,11 +86,7 @@ impl<'a> FlagValues<'a> {
         })
     }
 
-    /// Changes nothing.
-    ///
-    /// # Errors
-    /// A mistake that says what the rows hold.
-    pub async fn check(&self, wait: Duration) -> Result<()> {
+    async fn check(&self, wait: Duration) -> Result<()> {
         self.refuse_unknown().await?;
         self.refuse_pending_with_a_time().await?;
         self.outlast_others(wait).await?;
@@ -73,7 +116,7 @@ impl<'a> FlagValues<'a> {
         match self.fenced.count(self.client, &which).await? {
             0 => Ok(()),
             rows => Err(Error::mistake(format!(
-                "{rows} events are pending by their flag, and delivered by their time in {time}. If --pending is right, drop any default of that column and run UPDATE {} r SET {time} = NULL WHERE {which}",
+                "{rows} events are pending by their flag, and delivered by their time in {time}. Are --pending and --delivered swapped? If not, drop any default of that column and run UPDATE {} r SET {time} = NULL WHERE {which}",
                 self.fenced.table
             ))),
         }
@@ -82,9 +125,7 @@ impl<'a> FlagValues<'a> {
     /// A row that a poller is at has a third value for a moment. One that it has given up keeps it, and the stream
     /// would never begin.
     async fn outlast_others(&self, wait: Duration) -> Result<()> {
-        let FlagValues { flag, time, pending, delivered, .. } = self;
-        let table = &self.fenced.table;
-        let other = format!("r.{time} IS NULL AND (r.{flag} IN ({pending}, {delivered})) IS NOT TRUE");
+        let (flag, table, other) = (&self.flag, &self.fenced.table, self.is_other());
         // Those of now: the pollers take up new ones all the time.
         let oldest = format!(
             "SELECT array_agg(xmin)::text FROM (SELECT r.xmin FROM {table} r WHERE {other} ORDER BY age(r.xmin) DESC LIMIT 1000) oldest"
@@ -94,9 +135,7 @@ impl<'a> FlagValues<'a> {
         let mut waiting = Waiting::new(wait);
         while let Some(found) = self.values(&unchanged).await? {
             if waiting.is_over() {
-                return Err(Error::mistake(format!(
-                    "events of {table} stay at {found} in {flag}, which is neither --pending nor --delivered, and all new ones would wait for them: set {flag} = {pending} in those that are to be published, and {time} = now() in the others"
-                )));
+                return Err(Error::mistake(self.in_the_way(&found)));
             }
             waiting.say("", || {
                 format!("waiting for the pollers to finish events whose {flag} is {}", visible(&found))
@@ -104,6 +143,27 @@ impl<'a> FlagValues<'a> {
             sleep(Duration::from_secs(1)).await;
         }
         Ok(())
+    }
+
+    /// What is said of rows with a third value, where there are some.
+    ///
+    /// # Errors
+    /// By SQLSTATE.
+    pub async fn given_up(&self) -> Result<Option<String>> {
+        Ok(self.values(&self.is_other()).await?.map(|found| self.in_the_way(&found)))
+    }
+
+    fn is_other(&self) -> String {
+        let FlagValues { flag, time, pending, delivered, .. } = self;
+        format!("r.{time} IS NULL AND (r.{flag} IN ({pending}, {delivered})) IS NOT TRUE")
+    }
+
+    fn in_the_way(&self, found: &str) -> String {
+        let FlagValues { flag, time, pending, .. } = self;
+        let (table, other) = (&self.fenced.table, self.is_other());
+        format!(
+            "events stay at {found} in {flag}, which is neither --pending nor --delivered, and the stream cannot begin before them: set {flag} = {pending} in those that are to be published, and {time} = now() in the others. They are: SELECT * FROM {table} r WHERE {other}"
+        )
     }
 
     /// Pollers that keep up leave no row that would show it.

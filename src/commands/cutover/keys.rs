@@ -57,7 +57,7 @@ fn compare_topics(settings: &Kafka, topics: &BTreeSet<String>) -> Result<bool> {
         match found {
             Ok((_, 0)) => {}
             Ok((all, moved)) => note(&format!(
-                "warning: keys will move: of the newest {all} messages of topic {topic}, {moved} are in another partition than this worker chooses (murmur2 of the key, Java's default). An event that still waits in its old partition may be consumed after a newer one: let consumers catch up once the pollers have finished, before you start the worker; or give the pollers that partitioner first (librdkafka: partitioner=murmur2_random)"
+                "warning: keys will move: of the newest {all} messages of topic {topic}, {moved} are in another partition than this worker chooses (murmur2 of the key, Java's default). An event that still waits in its old partition may be consumed after a newer one: let consumers catch up once the pollers have finished, before you start the worker (one that runs would begin by itself); or give the pollers that partitioner first (librdkafka: partitioner=murmur2_random)"
             )),
             Err(e) => note(&format!("whether keys will move is not known: {}", e.line())),
         }
