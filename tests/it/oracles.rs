@@ -1,13 +1,13 @@
 //! What others are measured by: the oracle of the long runs must see what it is there for, and the
 //! reference poller must keep the promise.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::AssertUnwindSafe;
 
 use crate::support::bed::{Bed, EVENTS};
 use crate::support::oracle::{self, Committed, Event, Message};
 use crate::support::poller::{self, Poller};
 use crate::support::tally::{Counts, NUMBERED, Tally};
-use crate::support::{eventually, patience, servers};
+use crate::support::{eventually, panics, patience, servers};
 
 #[apply(test)]
 fn the_reference_poller_publishes_each_event_once_and_in_order() {
@@ -47,7 +47,7 @@ fn a_late_test_is_tried_again_unless_an_event_was_lost_or_may_have_been() {
             let _bed = bed;
             patience::out_of_time("the machine is busy")
         });
-        assert!(catch_unwind(ends).is_err());
+        assert!(panics::on_purpose(ends));
         assert_eq!(patience::was_late(), !loses);
     }
 }

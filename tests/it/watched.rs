@@ -365,8 +365,14 @@ fn those_who_watch_cannot_use_up_the_files_of_the_stream() {
     let mut worker = bed.streaming();
     let address = worker.address();
     let idle: Vec<TcpStream> = (0..500).map(|_| TcpStream::connect(&address).unwrap()).collect();
-    let files = |worker: &Worker| std::fs::read_dir(format!("/proc/{}/fd", worker.pid())).unwrap().count();
-    assert!(files(&worker) < 150, "{} files are open", files(&worker));
+    // Sockets only. The worker inherits the pipes of every Kafka client that some test had open when it was started:
+    // librdkafka makes them without close-on-exec (`rd_pipe_nonblocking` in rdposix.h).
+    let sockets = std::fs::read_dir(format!("/proc/{}/fd", worker.pid()))
+        .unwrap()
+        .filter_map(|file| std::fs::read_link(file.ok()?.path()).ok())
+        .filter(|file| file.to_string_lossy().starts_with("socket:"))
+        .count();
+    assert!(sockets < 100, "{sockets} sockets are open");
     bed.terminate("walsender");
     worker.streams_again(2);
     bed.insert(1, 5);

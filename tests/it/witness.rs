@@ -352,7 +352,7 @@ fn the_slot_is_told_after_the_witness_and_the_witness_after_the_row() {
     let witness = Topic::at(&bed.brokers, &topic, 1);
     let mut worker = bed.streaming();
     let mut moved = HashSet::new();
-    for _ in 0..30 {
+    eventually("the witness moves with the stream", || {
         bed.insert(1, 20);
         let slot = bed.slot.clone();
         let confirmed = "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = $1";
@@ -363,8 +363,8 @@ fn the_slot_is_told_after_the_witness_and_the_witness_after_the_row() {
         let persisted: postgres::types::PgLsn = bed.value("SELECT confirmed_lsn FROM outbox_tailer.position");
         assert!(confirmed <= witnessed && witnessed <= persisted, "{confirmed} {witnessed} {persisted}");
         moved.insert(u64::from(witnessed));
-    }
-    assert!(moved.len() > 3, "the witness moves with the stream: {moved:?}");
+        (moved.len() > 10).then_some(())
+    });
     bed.confirmed();
     worker.stop();
 }

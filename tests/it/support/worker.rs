@@ -142,7 +142,7 @@ impl Worker {
     fn waits<T>(&mut self, text: &str, found: impl Fn(&Self) -> Option<T>) -> T {
         let began = Instant::now();
         loop {
-            let ended = self.child.try_wait().unwrap();
+            let ended = self.has_ended();
             if let Some(found) = found(self) {
                 return found;
             }
@@ -167,8 +167,13 @@ impl Worker {
         line["message"].as_str().unwrap().to_owned()
     }
 
+    /// Once it has, its log is whole.
     pub fn has_ended(&mut self) -> Option<ExitStatus> {
-        self.child.try_wait().unwrap()
+        let status = self.child.try_wait().unwrap()?;
+        if let Some(reader) = self.reader.take() {
+            reader.join().unwrap();
+        }
+        Some(status)
     }
 
     pub fn signal(&self, signal: &str) {
@@ -181,11 +186,7 @@ impl Worker {
     }
 
     pub fn wait_for(&mut self, limit: Duration) -> ExitStatus {
-        let status = super::within(limit, "the worker ends", &mut || self.child.try_wait().unwrap());
-        if let Some(reader) = self.reader.take() {
-            reader.join().unwrap();
-        }
-        status
+        super::within(limit, "the worker ends", &mut || self.has_ended())
     }
 
     /// `host:port` of its metrics, health and status page.
