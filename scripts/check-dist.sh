@@ -19,24 +19,12 @@ links_with_old_systems() { # program
     echo "needs glibc alone: $newest"
 }
 
-bare_debian() { # into; 2.31 is its glibc, the servers of Debian have none older
-    local tree=$dev/trees/bullseye
-    scripts/debian.sh mmdebstrap
-    if [ ! -d "$tree" ]; then
-        rm -rf "$tree.new"
-        mkdir -p "$dev/trees"
-        mmdebstrap --quiet --variant=minbase bullseye "$tree.new"
-        mv "$tree.new" "$tree"
-    fi
-    cp -a --reflink=auto "$tree" "$1"
-}
-
 (cd "$out" && sha256sum --check --quiet SHA256SUMS)
 work=$(mktemp -d "$dev/dist.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 chmod 755 "$work"
 tree=$work/tree
-bare_debian "$tree"
+scripts/debian-11.sh "$tree"
 
 say "the tarball in an empty folder of Debian 11"
 mkdir "$tree/srv/empty"

@@ -90,3 +90,4 @@ debian
 rm -r "$out/parts"
 (cd "$out" && sha256sum -- * >SHA256SUMS && ls -sh)
 scripts/check-dist.sh "$out"
+scripts/check-service.sh "$out"

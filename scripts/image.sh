@@ -72,3 +72,4 @@ unpack outbox-tailer "$work/image" >"$work/starts"
 read -r user program <<<"$(<"$work/starts")"
 echo "== $program as $user"
 scripts/tries.sh "$work/image" "$user" "$program" a_steady_stream_keeps_every_promise kafka_is_reached_over_tls
+scripts/check-deployments.sh

@@ -22,10 +22,10 @@ const ELSEWHERE: &[(&str, &str, usize)] = &[
     ("README.md", "cargo", 1), // against a clone, by the tests of the packages
     ("docs/setup.md", "alias", 1),
     ("docs/setup.md", "docker", 2),
-    ("docs/setup.md", "kubectl", 2),
+    ("docs/setup.md", "kubectl", 2), // these and the next by scripts/check-deployments.sh
     ("docs/setup.md", "mkdir", 1),
     ("docs/setup.md", "stack", 4),
-    ("docs/setup.md", "sudo", 8), // two of them by the tests of the packages
+    ("docs/setup.md", "sudo", 8), // these and the next by scripts/check-service.sh
     ("docs/setup.md", "sudoedit", 1),
 ];
 

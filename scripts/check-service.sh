@@ -1,0 +1,130 @@
+#!/usr/bin/env bash
+# Boots a Debian 11 with systemd and types the `sudo` commands of docs/setup.md there, once with the package and once as
+# after `cargo install`. The service publishes to a real Kafka under the unit's restrictions, and comes back after a
+# kill. Takes what scripts/dist.sh made. Needs Debian, and root.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+out=$(realpath "${1:-target/dist}")
+dev=$(realpath -m "${OUTBOX_DEV_DIR:-.dev}")
+
+die() { echo "check-service.sh: $*" >&2; exit 1; }
+free_port() { python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])'; }
+sql() { scripts/postgres.sh psql "$postgres" --quiet --set ON_ERROR_STOP=1 "$@"; }
+kafka() { scripts/kafka.sh tool "$1" --bootstrap-server "127.0.0.1:$plain" "${@:2}"; }
+inside() { nsenter --all --target "$init" env -i --chdir /root HOME=/root PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin "$@"; }
+unit_has() { [ "$(inside systemctl show outbox-tailer --property "${1%%=*}")" = "$1" ]; }
+
+eventually() { # what, command...
+    local end=$((SECONDS + 120))
+    until "${@:2}" >"$work/said" 2>&1; do
+        ((SECONDS < end)) || die "not within two minutes: $1: $(cat "$work/said" "$work/console")"
+        sleep 0.5
+    done
+}
+
+block() { # the fenced block of the page that holds this text
+    awk -v text="$1" '/^```/ { if (open && index(held, text)) { printf "%s", held; found = 1; exit } open = !open; held = ""; next }
+        { held = held $0 "\n" } END { exit !found }' docs/setup.md || die "docs/setup.md has no block with: $1"
+}
+
+types() { block "$1" | inside SUDO_EDITOR=/root/editor bash -e; }
+
+start_servers() {
+    postgres=$(free_port) plain=$(free_port) sasl=$(free_port)
+    scripts/postgres.sh start 18 "$work/postgres" "$postgres" >/dev/null
+    scripts/kafka.sh start "$work/kafka" "$plain" sasl.enabled.mechanisms=PLAIN \
+        "listeners=PLAINTEXT://127.0.0.1:$plain,SASL_PLAINTEXT://127.0.0.1:$sasl" \
+        'listener.name.sasl_plaintext.plain.sasl.jaas.config=org.apache.kafka.common.security.plain.PlainLoginModule required user_tailer="secret";' >/dev/null
+    kafka topics --create --topic orders --partitions 6
+    sql --command "CREATE ROLE shop_owner LOGIN" --command "CREATE DATABASE shop"
+    sql --dbname shop --command "CREATE TABLE outbox (id bigserial PRIMARY KEY, order_id bigint, type text, payload jsonb);
+        ALTER TABLE outbox OWNER TO shop_owner"
+    block "CREATE ROLE tailer" | sql --dbname shop
+}
+
+has_booted() {
+    init=$(pgrep --parent "$machine" --exact systemd) && inside systemctl is-active multi-user.target
+}
+
+boot() {
+    scripts/debian-11.sh "$tree" systemd,systemd-sysv,dbus,sudo
+    echo localhost >"$tree/etc/hostname"
+    echo "127.0.0.1 localhost" >"$tree/etc/hosts"
+    # It has the network of this machine, and nothing to look for there.
+    rm -f "$tree"/etc/systemd/system/{timers.target.wants/*,sysinit.target.wants/systemd-timesyncd.service}
+    # What a person does in sudoedit.
+    install /dev/stdin "$tree/root/editor" <<END
+#!/bin/sh
+for file; do
+    case \$file in
+        --) ;;
+        *.toml) sed -i 's/localhost:5432/127.0.0.1:$postgres/; s/localhost:9093/127.0.0.1:$sasl/' "\$file"
+            printf '[observe]\nlisten = "127.0.0.1:0"\n' >>"\$file" ;;
+        *) echo secret >"\$file" ;;
+    esac
+done
+END
+    systemd-nspawn --quiet --register=no --keep-unit --console=read-only --boot --directory "$tree" >"$work/console" 2>&1 &
+    machine=$!
+    eventually "Debian boots" has_booted
+}
+
+shut_down() {
+    if [ -n "${machine:-}" ] && kill "$machine" 2>/dev/null; then wait "$machine" || true; fi
+    machine=
+    rm -rf --one-file-system "$tree"
+}
+
+the_package() {
+    cp "$out"/*.deb "$tree/root"
+    grep -o 'sudo apt install [^`]*' docs/setup.md | inside bash -e
+}
+
+cargo_install() {
+    mkdir "$tree/root/.cargo"
+    tar -xzf "$out"/*.tar.gz --strip-components=1 -C "$tree/root/.cargo" --wildcards '*/bin/outbox-tailer'
+    cp -r packaging "$tree/root"
+    types "sudo useradd"
+}
+
+arrives() { # a text for the payload
+    sql --dbname shop --command "INSERT INTO outbox (order_id, type, payload) VALUES (42, 'OrderPaid', '\"$1\"')"
+    eventually "\"$1\" is in the topic" topic_has "$1"
+}
+
+topic_has() { grep -q "$1" <<<"$(kafka console-consumer --topic orders --from-beginning --timeout-ms 5000)"; }
+
+serves() { # the way of installing
+    echo "== the service after ${1//_/ }"
+    boot
+    "$1"
+    types sudoedit
+    inside "OUTBOX_TAILER_DATABASE_URL=postgres://shop_owner:secret@127.0.0.1:$postgres/shop" outbox-tailer init
+    block "GRANT USAGE ON SCHEMA" | sql --dbname shop --username shop_owner
+    eventually "the service is fine" types "systemctl enable"
+    grep '^FINE' "$work/said"
+    arrives "$1, started"
+    inside systemctl kill --signal KILL outbox-tailer
+    arrives "$1, killed"
+    unit_has NRestarts=1 || die "the service was not restarted once"
+    inside systemctl stop outbox-tailer
+    unit_has Result=success || die "the service does not stop well"
+    shut_down
+}
+
+leave() {
+    shut_down
+    if [ -d "$work/kafka" ]; then scripts/kafka.sh stop "$work/kafka" KILL; fi
+    scripts/postgres.sh stop "$work/postgres" immediate
+    rm -rf "$work"
+}
+
+command -v systemd-nspawn >/dev/null || scripts/debian.sh systemd-container
+work=$(mktemp -d "$dev/service.XXXXXX")
+tree=$work/tree
+trap leave EXIT
+chmod 755 "$work"
+start_servers
+serves the_package
+serves cargo_install
+echo "== the service works"

@@ -1,0 +1,18 @@
+#!/usr/bin/env bash
+# A tree of Debian 11. Its glibc is 2.31, and the servers of Debian have none older. Needs Debian, and root.
+#
+#   debian-11.sh INTO [PACKAGE,...]     a copy of one that is kept below .dev/ (or $OUTBOX_DEV_DIR)
+set -euo pipefail
+[ $# -ge 1 ] || { sed -n '4s/^# *//p' "$0" >&2; exit 2; }
+here=$(dirname "${BASH_SOURCE[0]}")
+packages=${2:-}
+tree=$(realpath -m "${OUTBOX_DEV_DIR:-$here/../.dev}")/trees/bullseye${packages:+-${packages//,/-}}
+
+if [ ! -d "$tree" ]; then
+    "$here/debian.sh" mmdebstrap
+    rm -rf "$tree.new"
+    mkdir -p "$(dirname "$tree")"
+    mmdebstrap --quiet --variant=minbase ${packages:+"--include=$packages"} bullseye "$tree.new"
+    mv "$tree.new" "$tree"
+fi
+cp -a --reflink=auto "$tree" "$1"
