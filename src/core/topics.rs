@@ -164,6 +164,14 @@ impl TopicPattern {
         topic.len() >= first.len() + last.len() && topic.starts_with(&first) && topic.ends_with(&last)
     }
 
+    /// What each of its topics begins with, where that is known.
+    pub fn prefix(&self) -> Option<&str> {
+        match self.parts.first() {
+            Some(Part::Text(text)) if self.rewrite.is_none() => Some(text),
+            _ => None,
+        }
+    }
+
     /// The columns that it is made of.
     pub fn columns(&self) -> impl Iterator<Item = &str> {
         self.parts.iter().filter_map(|part| match part {

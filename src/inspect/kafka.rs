@@ -1,6 +1,6 @@
 //! The brokers: who answers, what the role may do there, and the topics with their settings.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rdkafka::admin::{AdminOptions, ConfigResource, ResourceSpecifier};
 use rdkafka::error::RDKafkaErrorCode;
@@ -90,11 +90,7 @@ pub async fn check(
         Some(Barred::Denied(why)) => {
             let found = format!("this user may write to no topic: {why}");
             let needed = "a user who may write (Write on the topics)";
-            let topic = config.tables[0].topic.to_string();
-            let topics = [Some(topic.as_str()), witness_topic(config)];
-            let fixes: Vec<String> =
-                topics.into_iter().flatten().map(|topic| allow(config, topic, purpose)).collect();
-            findings.push(Finding::fault("kafka_write", found, needed, fixes.join(" && ")));
+            findings.push(Finding::fault("kafka_write", found, needed, allow_all(config, purpose)));
         }
         Some(Barred::Late(cause)) => findings.push(unanswered(config, &cause)),
     }
@@ -158,6 +154,18 @@ fn allow(config: &Config, topic: &str, purpose: Option<Purpose>) -> String {
         rights.push("Read");
     }
     tools::allow(&config.kafka, &rights, &format!("--topic {topic}"))
+}
+
+/// For the topics of every table, and the witness.
+fn allow_all(config: &Config, purpose: Option<Purpose>) -> String {
+    let of_table = |table: &TableConfig| match (table.topic.fixed(), table.topic.prefix()) {
+        (Some(topic), _) => allow(config, topic, purpose),
+        (None, Some(prefix)) => allow(config, prefix, purpose) + " --resource-pattern-type prefixed",
+        (None, None) => allow(config, "<each topic>", purpose),
+    };
+    let of_tables: BTreeSet<String> = config.tables.iter().map(of_table).collect();
+    let of_witness = witness_topic(config).map(|topic| allow(config, topic, purpose));
+    Vec::from_iter(of_tables.into_iter().chain(of_witness)).join(" && ")
 }
 
 fn alter(config: &Config, topic: &str, setting: &str) -> String {

@@ -13,6 +13,7 @@ use rdkafka::metadata::MetadataTopic;
 use super::client::{admin, with_properties};
 use super::heard::Heard;
 use super::served::{Queue, Served};
+use super::tools;
 use super::topic_settings::Settings;
 use crate::config::Kafka;
 use crate::error::{Error, Refusal, Result};
@@ -101,12 +102,9 @@ pub(super) async fn ask_brokers(
     topics.sort_unstable();
     topics.dedup();
     let names = topics.clone();
-    let remedy = match kafka.new_topics {
-        Some(_) => "`outbox-tailer init` makes it, by kafka.new_topics",
-        None => "create it, it is not created here",
-    };
+    let remedies = Remedies::of(kafka);
     let asked = tokio::task::spawn_blocking(move || {
-        let answer = ask(client.client(), client.heard(), &names, ask_timeout, missing, remedy);
+        let answer = ask(client.client(), client.heard(), &names, ask_timeout, missing, &remedies);
         answer.map(|answer| (client, answer))
     });
     let hangs = |_| Error::wait(format!("no answer from Kafka at {}", kafka.brokers));
@@ -131,6 +129,26 @@ pub(super) async fn ask_brokers(
     Ok((client, Preflight { cluster, topics }, settings))
 }
 
+/// What to do about a topic that the brokers do not show.
+struct Remedies {
+    missing: &'static str,
+    /// A command that ends with the topic's name.
+    denied: String,
+}
+
+impl Remedies {
+    fn of(kafka: &Kafka) -> Self {
+        let missing = match kafka.new_topics {
+            Some(_) => "`outbox-tailer init` makes it, by kafka.new_topics",
+            None => "create it, it is not created here",
+        };
+        Remedies {
+            missing,
+            denied: tools::allow(kafka, &["Write", "Describe", "DescribeConfigs"], "--topic"),
+        }
+    }
+}
+
 /// Why nobody answers, in one line.
 pub fn no_answer(heard: &Heard, told: bool) -> Error {
     Error::wait(format!("no answer from Kafka at {}: {}", heard.brokers, heard.cause(told)))
@@ -142,7 +160,7 @@ fn ask<C: ClientContext>(
     topics: &[String],
     ask_timeout: Duration,
     missing: Missing,
-    remedy: &str,
+    remedies: &Remedies,
 ) -> Result<(String, BTreeMap<String, i32>)> {
     let mut leaders = BTreeSet::new();
     let mut partitions = BTreeMap::new();
@@ -150,12 +168,12 @@ fn ask<C: ClientContext>(
         answers(client, heard, ask_timeout)?;
     }
     for topic in topics {
-        let count = partitions_of(client, heard, topic, &mut leaders, ask_timeout)?;
+        let count = partitions_of(client, heard, topic, &mut leaders, ask_timeout, remedies)?;
         if count.is_none() && missing == Missing::IsLeftOut {
             continue;
         }
         let missing = || {
-            let brokers = &heard.brokers;
+            let (brokers, remedy) = (&heard.brokers, remedies.missing);
             Error::wait(format!("topic {topic} does not exist on Kafka at {brokers}; {remedy}"))
         };
         partitions.insert(topic.clone(), count.ok_or_else(missing)?);
@@ -179,6 +197,7 @@ fn partitions_of<C: ClientContext>(
     topic: &str,
     leaders: &mut BTreeSet<i32>,
     ask_timeout: Duration,
+    remedies: &Remedies,
 ) -> Result<Option<i32>> {
     let metadata = client.fetch_metadata(Some(topic), ask_timeout).map_err(|_| no_answer(heard, false))?;
     let found = metadata.topics().iter().find(|t| t.name() == topic);
@@ -190,7 +209,8 @@ fn partitions_of<C: ClientContext>(
             Ok(Some(i32::try_from(found.partitions().len()).unwrap_or(i32::MAX)))
         }
         (_, Some(RDKafkaErrorCode::TopicAuthorizationFailed)) => Err(Error::wait(format!(
-            "Kafka does not let this user see topic {topic} (Describe and Write are needed)"
+            "Kafka does not let this user see topic {topic} (Describe and Write are needed) (`{} {topic}` puts that right)",
+            remedies.denied
         ))),
         (_, Some(error)) if error != RDKafkaErrorCode::UnknownTopicOrPartition => {
             Err(Error::wait(format!("topic {topic}: {error}")))
@@ -205,9 +225,10 @@ fn partitions_of<C: ClientContext>(
 /// As [`preflight`].
 pub async fn exists(kafka: &Kafka, topic: &str) -> Result<bool> {
     let client = Served::start(&with_properties(kafka)?, kafka, &Queue::of(kafka))?;
-    let topic = topic.to_owned();
+    let (topic, remedies, mut leaders) = (topic.to_owned(), Remedies::of(kafka), BTreeSet::new());
     let asked = tokio::task::spawn_blocking(move || {
-        let found = partitions_of(client.client(), client.heard(), &topic, &mut BTreeSet::new(), ASK_TIMEOUT);
+        let found =
+            partitions_of(client.client(), client.heard(), &topic, &mut leaders, ASK_TIMEOUT, &remedies);
         tokio::task::spawn_blocking(move || drop(client)); // destroying a client blocks
         found
     });

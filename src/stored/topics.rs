@@ -29,8 +29,14 @@ pub async fn topics_of_rows(client: &impl GenericClient, config: &Config) -> Res
     Ok(topics)
 }
 
+/// The columns that choose a table's topics, for a statement. A role may have the right to these alone.
+pub fn topic_columns(table: &TableConfig) -> String {
+    let columns: BTreeSet<String> = table.topic.columns().map(escape_identifier).collect();
+    Vec::from_iter(columns).join(", ")
+}
+
 async fn topics_of(client: &impl GenericClient, table: &TableConfig) -> Result<BTreeSet<String>> {
-    let from = format!("(SELECT * FROM {} LIMIT {ROWS}) r", qualified(table));
+    let from = format!("(SELECT {} FROM {} LIMIT {ROWS}) r", topic_columns(table), qualified(table));
     let mut topics = BTreeSet::new();
     each(client, &table.topic, &from, "true", |topic| {
         topics.insert(topic);

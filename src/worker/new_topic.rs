@@ -195,7 +195,16 @@ async fn wait_for(
     loop {
         let error = match open.ask(&config.kafka, name).await {
             Ok(mut found) => match found.topics.remove(name) {
-                Some(facts) => return Ok(facts),
+                Some(facts) => {
+                    if told.is_some() {
+                        tracing::info!(
+                            ready = true,
+                            topic = name,
+                            "the topic that an event waited for is there"
+                        );
+                    }
+                    return Ok(facts);
+                }
                 None => Error::wait(format!("Kafka says nothing of topic {name}")),
             },
             Err(e) if e.kind != Kind::Wait => return Err(e),

@@ -123,7 +123,9 @@ fn the_retention_counts_from_the_watermark_and_a_wrong_clock_deletes_nothing() {
     let keeps = |bed: &mut Bed, retention: &str| {
         let ended = bed.run(&["prune", "--retention", retention]);
         assert_eq!(ended.code, Some(0), "{}", ended.stderr);
-        assert!(ended.stdout.contains("nothing to delete"), "{}", ended.stdout);
+        for text in ["nothing to delete", "counts from the first watermark"] {
+            assert!(ended.stdout.contains(text), "{}", ended.stdout);
+        }
         assert_eq!(stored(bed).len(), 5);
     };
     keeps(&mut bed, "1h");

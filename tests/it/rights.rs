@@ -20,7 +20,7 @@ fn guarded_broker() -> Arc<Guarded> {
     if let Some(broker) = broker.upgrade() {
         return broker;
     }
-    let started = Arc::new(Guarded::start(&["careful", "blind", "plain", "halved", "once"], &[]));
+    let started = Arc::new(Guarded::start(&["careful", "blind", "plain", "halved", "once", "new"], &[]));
     *broker = Arc::downgrade(&started);
     started
 }
@@ -134,6 +134,10 @@ fn init_needs_no_right_to_create_a_witness_that_is_there() {
     bed.write_config();
     let denied = bed.run(&["init", "--dry-run"]);
     assert!(denied.code == Some(4) && denied.line().contains("does not let this user see"), "{denied:#?}");
+    assert!(
+        denied.line().contains(&format!("--operation DescribeConfigs --topic {letters}`")),
+        "{denied:#?}"
+    );
     broker.allow("plain", &letters, &[WRITE, DESCRIBE]);
     eventually("the rule is known", || (bed.run(&["init", "--dry-run"]).code == Some(2)).then_some(()));
     for arguments in [&["init", "--dry-run"][..], &["init"]] {
@@ -146,6 +150,19 @@ fn init_needs_no_right_to_create_a_witness_that_is_there() {
     bed.insert(1, 10);
     all_is_well(&mut bed);
     worker.stop();
+}
+
+#[apply(test)]
+fn the_right_to_topics_that_a_column_chooses_is_given_by_their_prefix() {
+    let broker = guarded_broker();
+    let mut bed = bed(&broker, "new", &[]);
+    bed.settings.outbox = "[[outbox]]\ntable = 'outbox_event'\ntopic = 'billing.{event_type}'\n".to_owned();
+    bed.write_config();
+    let denied = eventually("the user may write nowhere", || {
+        findings(&bed, &[]).into_iter().find(|found| found["name"] == "kafka_write")
+    });
+    let fix = denied["fix"].as_str().unwrap();
+    assert!(fix.contains("--topic billing. --resource-pattern-type prefixed") && !fix.contains('{'), "{fix}");
 }
 
 /// What a user may not write is tried again and again; what it may is published once, whatever lies beside it.

@@ -62,6 +62,7 @@ fn events_go_where_their_column_says_and_wait_for_a_topic_that_is_missing() {
     let customers = topic(&bed, &name("customer"), 2);
     assert_eq!(customers.wait_for_count(5).len(), 5);
     assert_eq!(orders.wait_for_count(40).len(), 40);
+    assert_eq!(worker.says("the topic that an event waited for is there")["ready"], true);
     // Keys stay where they are, also for the next session, which asks for both topics at its start.
     orders.grow(6);
     worker.stop();
@@ -76,6 +77,21 @@ fn events_go_where_their_column_says_and_wait_for_a_topic_that_is_missing() {
     for topic in [orders, customers] {
         topic.delete();
     }
+}
+
+#[apply(test)]
+fn check_notes_that_its_role_cannot_see_where_rows_lead_and_gives_the_grant() {
+    let (mut bed, prefix) = bed("");
+    insert(&mut bed, "refund", 0..1);
+    bed.log_in_as_tailer();
+    let blind: Value = serde_json::from_str(&bed.run(&["check", "--json"]).stdout).unwrap();
+    let note = blind["notes"].as_array().unwrap().iter().find(|note| note["name"] == "topics_unchecked");
+    bed.sql(note.unwrap_or_else(|| panic!("{blind:#}"))["fix"].as_str().unwrap());
+    eventually("the topic is missed", || {
+        let found = bed.run(&["check"]).stdout;
+        assert!(!found.contains("topics_unchecked"), "{found}");
+        found.contains(&format!("{prefix}.refund")).then_some(())
+    });
 }
 
 #[apply(test)]

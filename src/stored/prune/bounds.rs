@@ -51,7 +51,7 @@ impl Report {
         let age = seconds(bounds.retention.as_secs_f64());
         let Some(before) = &self.before else {
             return format!(
-                "nothing to delete: no watermark is {age} old and confirmed (a worker takes one a minute while events flow)\n"
+                "nothing to delete: no watermark is {age} old and confirmed (a worker takes one a minute while events flow); the age of a row counts from the first watermark after it, whatever its columns say\n"
             );
         };
         let would = if self.dry_run { "would delete" } else { "deleted" };
