@@ -226,6 +226,8 @@ pub struct CheckArgs {
     /// With `--for cutover`: the column in which pollers mark a row that they have published [default: published_at]
     #[arg(long, value_name = "NAME")]
     pub column: Option<String>,
+    #[command(flatten)]
+    pub flag: FlagArgs,
     /// List transactions that have been open for this many seconds
     #[arg(long, default_value_t = OLD_TRANSACTION_SECONDS, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(..=31_536_000))]
     pub old_transaction: u64,
@@ -278,15 +280,8 @@ pub struct CutoverArgs {
     /// Column in which pollers mark a row that they have published; the last cutover's is remembered [default: published_at]
     #[arg(long, value_name = "NAME")]
     pub column: Option<String>,
-    /// Column with the pollers' flag or status; the trigger sets it, too
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["after_id", "for_good"])]
-    pub flag: Option<String>,
-    /// Value of that column in a row that is not published
-    #[arg(long, default_value = "false", value_name = "VALUE", requires = "flag")]
-    pub pending: String,
-    /// Value that pollers write after publishing
-    #[arg(long, default_value = "true", value_name = "VALUE", requires = "flag")]
-    pub delivered: String,
+    #[command(flatten)]
+    pub flag: FlagArgs,
     /// The pollers go by the time, although the table has a status or the last cutover had a flag
     #[arg(long, conflicts_with = "flag")]
     pub no_flag: bool,
@@ -294,13 +289,13 @@ pub struct CutoverArgs {
     #[arg(long)]
     pub drain: bool,
     /// The last id that a stopped poller has published
-    #[arg(long, value_name = "ID", conflicts_with_all = ["column", "drain", "for_good"])]
+    #[arg(long, value_name = "ID", conflicts_with_all = ["column", "flag", "drain", "for_good"])]
     pub after_id: Option<String>,
     /// Column of that id [default: the configured id]
     #[arg(long, value_name = "NAME", requires = "after_id")]
     pub id_column: Option<String>,
     /// Remove the trigger, so that the column can be dropped; there is no way back
-    #[arg(long, conflicts_with = "drain")]
+    #[arg(long, conflicts_with_all = ["flag", "drain"])]
     pub for_good: bool,
     /// Say what would be done; changes nothing
     #[arg(long)]
@@ -308,6 +303,19 @@ pub struct CutoverArgs {
     /// Seconds to wait for locks and for older transactions
     #[arg(long, default_value_t = 30, value_name = "SECONDS")]
     pub wait: u64,
+}
+
+#[derive(Debug, Args)]
+pub struct FlagArgs {
+    /// Column with the pollers' flag or status; the trigger sets it, too
+    #[arg(long, value_name = "NAME")]
+    pub flag: Option<String>,
+    /// Value of that column in a row that is not published
+    #[arg(long, default_value = "false", value_name = "VALUE", requires = "flag")]
+    pub pending: String,
+    /// Value that pollers write after publishing
+    #[arg(long, default_value = "true", value_name = "VALUE", requires = "flag")]
+    pub delivered: String,
 }
 
 #[derive(Debug, Args)]

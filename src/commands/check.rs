@@ -10,6 +10,7 @@ use crate::cli::CheckArgs;
 use crate::config::{Config, Witness};
 use crate::error::Result;
 use crate::inspect::{Finding, NOT_SET_UP, Severity, kafka, missing_topics, postgres, topics, worker};
+use crate::setup::fence::Flag;
 use crate::terminal::print;
 
 /// Prints what was found, and gives the exit code that the worst of it asks for.
@@ -37,6 +38,7 @@ pub async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
     let scope = postgres::Scope {
         purpose: args.purpose,
         column: args.column.clone(),
+        flag: Flag::given(&args.flag),
         open_for,
         witness,
         transactions,

@@ -116,14 +116,7 @@ pub async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
 async fn fenced(init: &Init<'_>, args: &CutoverArgs, column: &str) -> Result<Vec<Fenced>> {
     let now = init.describe().await?;
     check_table_kinds(&now)?;
-    let mut tables = Fenced::all(&init.sql.client, &init.config.tables, &now, column).await?;
-    if let Some(column) = args.flag.clone() {
-        let flag = Flag { column, pending: args.pending.clone(), delivered: args.delivered.clone() };
-        for table in &mut tables {
-            table.flagged(&init.sql.client, &flag).await?;
-        }
-    }
-    Ok(tables)
+    Fenced::all(&init.sql.client, &init.config.tables, &now, column, Flag::given(&args.flag).as_ref()).await
 }
 
 async fn make_slot(init: &mut Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {

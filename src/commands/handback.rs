@@ -82,7 +82,7 @@ pub async fn handback(config: &Config, args: &HandbackArgs) -> Result<()> {
             config.postgres.slot
         )));
     }
-    let tables = Fenced::all(&init.sql.client, &config.tables, &now, column.name()).await?;
+    let tables = Fenced::all(&init.sql.client, &config.tables, &now, column.name(), None).await?;
     if ownership.phase == Phase::Ours
         && audit::last_cutover(&init.sql.client, init.slot_name()).await?.keys_move
     {

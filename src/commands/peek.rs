@@ -4,9 +4,6 @@
 //! copy belongs to its connection and goes with it, however this ends. Slot and position stay where
 //! they are, and a worker that streams meanwhile does not notice.
 
-use crate::core::Wait;
-use crate::core::router::Limits;
-use crate::core::router::TopicName;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
@@ -17,9 +14,9 @@ use tokio::time::timeout;
 use tokio_postgres::Client;
 
 use crate::cli::PeekArgs;
-use crate::config::Config;
-use crate::core::router::Record;
-use crate::core::{Checks, Input, Lsn, Output, Poison, Relay, RelayError, Sources, start_check};
+use crate::config::{Config, Kafka};
+use crate::core::router::{Limits, Record, TopicName};
+use crate::core::{Checks, Input, Lsn, Output, Poison, Relay, RelayError, Sources, Wait, start_check};
 use crate::error::{Error, Kind, Refusal, Result, stopped};
 use crate::kafka::{self, Preflight, TopicFacts};
 use crate::postgres;
@@ -49,6 +46,7 @@ pub async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
         tokio::join!(postgres::connect(&config.postgres), kafka::preflight(&config.kafka, topics));
     let sql = sql?;
     let row = usable(&sql.client, config).await?;
+    let brokers = kafka.is_ok().then_some(&config.kafka);
     let mut tables = bind(&sql.client, config, &row, kafka).await?;
     if let Some(ownership) = Ownership::read(&sql.client, &config.postgres.slot).await? {
         ownership.apply(&mut tables.tables);
@@ -58,7 +56,7 @@ pub async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
     let mut relay = Relay::of(tables, audit::skips(&sql.client, &config.postgres.slot).await?, checks);
     relay.remember(aside::read(&sql.client, &config.postgres.slot, config.worker.set_aside).await?);
     let (mut stream, end) = copy(&sql, config, encoding.is_some()).await?;
-    let mut preview = Preview { relay, encoding, args, shown: 0 };
+    let mut preview = Preview { relay, encoding, brokers, args, shown: 0 };
     let read = preview.read(&mut stream, end, config.postgres.silence_timeout.max(SILENCE_MIN)).await;
     stream.finish().await;
     let more = read?;
@@ -180,6 +178,8 @@ struct Preview<'a> {
     relay: Relay,
     /// Where texts come as they are stored.
     encoding: Option<Encoding>,
+    /// Where they answer.
+    brokers: Option<&'a Kafka>,
     args: &'a PeekArgs,
     shown: u64,
 }
@@ -199,7 +199,7 @@ impl Preview<'_> {
                             Some(encoding) => encoding.utf8(data).await?,
                             None => data,
                         };
-                        if !self.message(&data)? {
+                        if !self.message(&data).await? {
                             return Ok(true);
                         }
                     }
@@ -240,13 +240,29 @@ impl Preview<'_> {
         Ok(())
     }
 
+    /// A topic that no event has gone to yet: the worker will place keys over the partitions that it finds.
+    async fn meet(&mut self, name: String) {
+        let found = match self.brokers {
+            Some(brokers) => {
+                kafka::found(brokers, vec![name.clone()]).await.inspect_err(|e| note(&e.line())).ok()
+            }
+            None => None,
+        };
+        let partitions = found.and_then(|found| Some(found.topics.get(&name)?.partitions));
+        if partitions.is_none() {
+            note(&format!("Kafka does not show topic {name}: partitions are shown as if it had one"));
+        }
+        let limits = Limits { topic: None, client: usize::MAX, compressed: false };
+        self.relay.meet(TopicName { name, partitions: partitions.unwrap_or(1), limits });
+    }
+
     /// Takes one message of the stream; gives whether to go on.
-    fn message(&mut self, data: &[u8]) -> Result<bool> {
+    async fn message(&mut self, data: &[u8]) -> Result<bool> {
         let parked = self.relay.asides().waiting();
         let output = match self.relay.handle(Input::Wal(data)) {
             Err(RelayError::Poison(poison)) => {
                 self.refuse(poison)?;
-                return self.message(data);
+                return Box::pin(self.message(data)).await;
             }
             output => output.map_err(stopped)?,
         };
@@ -261,13 +277,8 @@ impl Preview<'_> {
                     note("an event is parked, because an earlier one of its key is");
                 }
                 let Some(Wait::Topic(name)) = self.relay.waits() else { return Ok(true) };
-                note(&format!(
-                    "the worker has not met topic {name} yet: partitions are shown as if it had one"
-                ));
-                let limits = Limits { topic: None, client: usize::MAX, compressed: false };
-                let topic = TopicName { name: name.clone(), partitions: 1, limits };
-                self.relay.meet(topic);
-                return self.message(data);
+                self.meet(name.clone()).await;
+                return Box::pin(self.message(data)).await;
             }
         };
         if let Some(event) = self.relay.in_flight(seq) {

@@ -15,6 +15,7 @@ use crate::inspect::{
 };
 use crate::kafka::witness;
 use crate::postgres::{Sql, replication};
+use crate::setup::fence::Flag;
 use crate::setup::fresh::open_transactions;
 use crate::state::descriptor::Descriptor;
 use crate::state::ownership;
@@ -32,6 +33,7 @@ pub struct Scope {
     pub purpose: Option<Purpose>,
     /// In which pollers mark a row, for a cutover; `None`: the usual one.
     pub column: Option<String>,
+    pub flag: Option<Flag>,
     /// Transactions that have been open for so long are told.
     pub open_for: Duration,
     /// Whether the witness can be asked.
@@ -82,8 +84,8 @@ async fn look(
     let denied = missing.iter().any(|finding| finding.severity == Severity::Fault);
     findings.extend(missing);
     if !denied {
-        let column = scope.column.as_deref();
-        findings.extend(setup::fence(&server, &now, slot.is_some(), purpose, column).await?);
+        let (column, flag) = (scope.column.as_deref(), scope.flag.as_ref());
+        findings.extend(setup::fence(&server, &now, slot.is_some(), purpose, column, flag).await?);
     }
 
     // A worker moves the position, then the witness, then the slot: they are read the other way round.
@@ -168,8 +170,14 @@ pub async fn lacking(config: &Config, purpose: Purpose) -> Result<Vec<Finding>> 
 pub async fn for_worker(config: &Config) -> Vec<Finding> {
     let mut findings = Vec::new();
     let open_for = Duration::from_secs(OLD_TRANSACTION_SECONDS);
-    let scope =
-        Scope { purpose: Some(Purpose::Run), column: None, open_for, witness: false, transactions: false };
+    let scope = Scope {
+        purpose: Some(Purpose::Run),
+        column: None,
+        flag: None,
+        open_for,
+        witness: false,
+        transactions: false,
+    };
     check_in_time(config, &scope, &mut findings).await;
     findings.retain(|finding| finding.severity > Severity::Note);
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));

@@ -10,7 +10,7 @@ use crate::error::{Error, Kind, Result};
 use crate::inspect::finding::{Finding, Severity};
 use crate::inspect::server::Server;
 use crate::postgres::sql_error;
-use crate::setup::fence::{is_stamped, look};
+use crate::setup::fence::{Flag, is_stamped, look};
 use crate::setup::init::publication_may_be_younger;
 use crate::state::columns::check_columns;
 use crate::state::descriptor::Descriptor;
@@ -56,13 +56,14 @@ pub async fn columns(server: &Server<'_>, now: &Descriptor) -> Result<Vec<Findin
 }
 
 /// What keeps a cutover's trigger from stamping every row, where pollers share a table or may until the
-/// set-up. `column`: theirs, if somebody names it.
+/// set-up. `column`, `flag`: theirs, if somebody names them.
 pub async fn fence(
     server: &Server<'_>,
     now: &Descriptor,
     has_slot: bool,
     purpose: Purpose,
     column: Option<&str>,
+    flag: Option<&Flag>,
 ) -> Result<Vec<Finding>> {
     let client = &server.sql.client;
     let failed = |e| sql_error("cannot read the catalogs", e);
@@ -87,14 +88,18 @@ pub async fn fence(
         if shared.is_none() && (has_slot || (!marks && purpose != Purpose::Cutover)) {
             continue; // no pollers, as far as one can see
         }
-        if let Err(obstacle) = look(client, oid, column).await? {
+        if let Err(obstacle) = look(client, oid, column, flag).await? {
             let fix = if shared.is_some() && !marks {
                 "stop the pollers for good and the worker for a moment, then `outbox-tailer cutover --for-good`"
             } else {
-                "change the table; or stop the pollers, let everything be delivered, and run `outbox-tailer init --from-now`"
+                "correct --column and --flag, or change the table; or stop the pollers, let everything be delivered, and run `outbox-tailer init --from-now`"
             };
             findings.push(Finding::new(
-                if stamps { Severity::Fault } else { Severity::Warning },
+                if stamps || (marks && purpose == Purpose::Cutover) {
+                    Severity::Fault
+                } else {
+                    Severity::Warning
+                },
                 "unfenceable",
                 format!("table {}: {obstacle}", table.name()),
                 "a column in which a trigger can write who delivers a row, for `outbox-tailer cutover`",

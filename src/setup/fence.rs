@@ -4,7 +4,9 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio_postgres::GenericClient;
+use tokio_postgres::error::SqlState;
 
+use crate::cli::FlagArgs;
 use crate::config::{TableConfig, qualified};
 use crate::core::outbox::{HELD, OURS};
 use crate::error::{Error, Result};
@@ -36,6 +38,14 @@ pub struct Flag {
 }
 
 impl Flag {
+    pub fn given(args: &FlagArgs) -> Option<Self> {
+        Some(Flag {
+            column: args.flag.clone()?,
+            pending: args.pending.clone(),
+            delivered: args.delivered.clone(),
+        })
+    }
+
     /// As the command line names it.
     pub fn options(&self) -> String {
         format!("--flag {} --pending {} --delivered {}", self.column, self.pending, self.delivered)
@@ -49,8 +59,16 @@ impl Flag {
         Ok(found.and_then(|row| serde_json::from_str(row.get::<_, Option<&str>>(0)?).ok()))
     }
 
-    /// Why the trigger could not write it.
+    /// Why the trigger could not write it, or writes another one.
     async fn obstacle(&self, client: &impl GenericClient, table: u32) -> Result<Option<String>> {
+        match Flag::of(client, table).await? {
+            Some(known) if known == *self => return Ok(None),
+            Some(other) => return Ok(Some(format!("this cutover was begun with {}", other.options()))),
+            None if is_stamped(client, table).await? => return Ok(Some(
+                "this cutover was begun without it, so pollers that go by it publish each event, too: run `outbox-tailer handback`, then this again".to_owned(),
+            )),
+            None => {}
+        }
         let name = &self.column;
         let sql = "SELECT format_type(a.atttypid, a.atttypmod), a.attgenerated <> '' OR EXISTS (
                      SELECT FROM pg_partitioned_table p WHERE p.partrelid = a.attrelid AND a.attnum = ANY (p.partattrs::int2[]))
@@ -90,7 +108,7 @@ pub struct Fenced {
 }
 
 impl Fenced {
-    /// All outbox tables.
+    /// All outbox tables. `given`: the flag, if the command line names one.
     ///
     /// # Errors
     /// A mistake that says what stands in the way.
@@ -99,43 +117,22 @@ impl Fenced {
         tables: &[TableConfig],
         now: &Descriptor,
         column: &str,
+        given: Option<&Flag>,
     ) -> Result<Vec<Self>> {
         let mut all = Vec::new();
         for table in tables {
             let name = table.name();
             let missing = || Error::mistake(format!("table {name} does not exist"));
             let oid = now.table(&name).ok_or_else(missing)?.oid;
-            let type_name = look(client, oid, column).await?.map_err(|obstacle| {
+            let type_name = look(client, oid, column, given).await?.map_err(|obstacle| {
                 Error::mistake(format!("the pollers' part of table {name} cannot be fenced: {obstacle}"))
             })?;
             let function = function(client, oid).await?;
-            let flag = Flag::of(client, oid).await?;
+            let flag = Flag::of(client, oid).await?.or_else(|| given.cloned());
             let (table, column) = (qualified(table), OwnerColumn::new(column));
             all.push(Fenced { oid, table, column, type_name, function, flag });
         }
         Ok(all)
-    }
-
-    /// The pollers go by this flag.
-    ///
-    /// # Errors
-    /// A mistake when the trigger could not write it, or writes another one.
-    pub async fn flagged(&mut self, client: &impl GenericClient, flag: &Flag) -> Result<()> {
-        let other = self.flag.as_ref().filter(|known| *known != flag);
-        let obstacle = match other {
-            Some(other) => Some(format!("this cutover was begun with {}", other.options())),
-            None if self.flag.is_none() && is_stamped(client, self.oid).await? => Some(
-                "this cutover was begun without it, so pollers that go by it publish each event, too: run `outbox-tailer handback`, then this again".to_owned(),
-            ),
-            None => match flag.obstacle(client, self.oid).await? {
-                None => constraint_against(client, self.oid, self.column.name(), Some(flag)).await?,
-                obstacle => obstacle,
-            },
-        };
-        self.flag = Some(flag.clone());
-        obstacle.map_or(Ok(()), |what| {
-            Err(Error::mistake(format!("--flag: table {}: {what}", self.table.replace('"', ""))))
-        })
     }
 
     /// Rows that the pollers have delivered, and that only their flag tells.
@@ -280,7 +277,12 @@ pub async fn is_stamped(client: &impl GenericClient, table: u32) -> Result<bool>
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn look(client: &impl GenericClient, table: u32, column: &str) -> Result<Result<String, String>> {
+pub async fn look(
+    client: &impl GenericClient,
+    table: u32,
+    column: &str,
+    given: Option<&Flag>,
+) -> Result<Result<String, String>> {
     let sql = "WITH tree AS (SELECT $1::oid AS relid UNION SELECT relid::oid FROM pg_partition_tree($1::oid))
                SELECT format_type(a.atttypid, a.atttypmod), a.attnotnull, a.attgenerated <> '',
                       a.atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype),
@@ -330,7 +332,11 @@ pub async fn look(client: &impl GenericClient, table: u32, column: &str) -> Resu
         "row level security hides some of its rows from this role: ALTER ROLE ... BYPASSRLS".to_owned()
     } else if let Some(index) = row.get::<_, Option<String>>(7) {
         format!("unique index {index} depends on column {column:?}: many events have the same stamp")
-    } else if let Some(obstacle) = constraint_against(client, table, column, None).await? {
+    } else if let Some(flag) = given
+        && let Some(obstacle) = flag.obstacle(client, table).await?
+    {
+        format!("--flag: {obstacle}")
+    } else if let Some(obstacle) = constraint_against(client, table, column, given).await? {
         obstacle
     } else {
         return Ok(Ok(type_name));
@@ -347,11 +353,13 @@ async fn constraint_against(
     client: &impl GenericClient,
     table: u32,
     column: &str,
-    flag: Option<&Flag>,
+    given: Option<&Flag>,
 ) -> Result<Option<String>> {
+    let known = Flag::of(client, table).await?;
+    let flag = known.as_ref().or(given);
     let failed = |e| sql_error("cannot read the constraints", e);
     let sql = "SELECT c.conname::text, pg_get_expr(c.conbin, c.conrelid), c.conrelid::regclass::text, $1::oid::regclass::text,
-                      has_table_privilege($1::oid, 'SELECT')
+                      has_table_privilege($1::oid, 'SELECT'), cardinality(c.conkey) > 1
                FROM pg_constraint c JOIN pg_attribute a ON a.attrelid = c.conrelid AND a.attnum = ANY (c.conkey)
                WHERE c.contype = 'c' AND a.attname::text = ANY ($2)
                  AND c.conrelid IN (SELECT $1::oid UNION SELECT relid::oid FROM pg_partition_tree($1::oid))";
@@ -367,7 +375,11 @@ async fn constraint_against(
         let (name, check, holder, root): (String, String, String, String) =
             (row.get(0), row.get(1), row.get(2), row.get(3));
         let alone = format!("SELECT {check} FROM jsonb_populate_record(NULL::{holder}, {stamp})");
-        let mut holds: Option<bool> = client.query_one(&alone, &[]).await.map_err(failed)?.get(0);
+        let mut holds: Option<bool> = match client.query_one(&alone, &[]).await {
+            // The worker's role needs no right to the table's schema.
+            Err(e) if known.is_some() && e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => continue,
+            row => row.map_err(failed)?.get(0),
+        };
         if holds.is_none() {
             // It holds for what is stamped already; and whoever may not look does not judge.
             if !row.get::<_, bool>(4) || is_stamped(client, table).await? {
@@ -387,6 +399,9 @@ async fn constraint_against(
         }
         let stamp = match flag {
             Some(Flag { column, delivered, .. }) => format!("{} with {column} = {delivered}", midnight(OURS)),
+            None if row.get(5) => {
+                format!("{} alone (--flag names a status that goes with it)", midnight(OURS))
+            }
             None => midnight(OURS),
         };
         match holds {

@@ -296,6 +296,30 @@ fn values_that_the_rows_do_not_bear_out_are_refused_and_so_is_a_forgotten_flag()
 }
 
 #[apply(test)]
+fn a_constraint_that_ties_the_flag_to_the_time_stays_through_cutover_and_handback() {
+    let mut bed = with_a_flag(servers::calm_postgres());
+    bed.sql(
+        "UPDATE outbox_event SET published_at = now() WHERE sent;
+         ALTER TABLE outbox_event ADD CHECK ((sent IS TRUE) = (published_at IS NOT NULL))",
+    );
+    let unfenceable = |bed: &Bed, arguments: &[&str]| {
+        findings(bed, arguments).into_iter().find(|found| found["name"] == "unfenceable")
+    };
+    bed.mistakes(&["cutover"], &["does not allow the stamp", "--flag names a status"]);
+    assert_eq!(unfenceable(&bed, &["--for", "cutover"]).unwrap()["severity"], "fault");
+    assert_eq!(unfenceable(&bed, &["--for", "cutover", "--flag", "sent"]), None);
+    bed.does(&["cutover", "--flag", "sent", "--drain", "--wait", "60"]);
+    assert_eq!(unfenceable(&bed, &[]), None, "the trigger knows its flag");
+    let mut worker = Worker::start(&bed.config, &[]);
+    pay_all(&mut bed, 1..11);
+    assert_eq!(bed.topic.wait_for_count(16).len(), 16);
+    bed.does(&["handback", "--wait", "60"]);
+    worker.stop();
+    pay_all(&mut bed, 1..11);
+    assert_eq!((count(&mut bed, "sent"), count(&mut bed, "published_at IS NULL")), (20, 10));
+}
+
+#[apply(test)]
 fn a_likely_flag_is_warned_of_and_cannot_be_added_to_a_cutover_that_was_made_without_it() {
     let mut bed = with_a_flag(servers::calm_postgres());
     bed.sql("UPDATE outbox_event SET sent = true, published_at = now()");

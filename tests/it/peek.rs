@@ -186,6 +186,20 @@ fn it_needs_no_kafka_once_the_partitions_are_known() {
 }
 
 #[apply(test)]
+fn it_knows_the_partitions_of_a_topic_that_no_event_has_gone_to_yet() {
+    let mut bed = Bed::new();
+    bed.sql(&format!("ALTER TABLE outbox_event ADD topic text DEFAULT '{}'", bed.topic.name));
+    bed.settings.outbox = "[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\n".to_owned();
+    bed.write_config();
+    bed.init();
+    (1..9).for_each(|key| bed.insert(key, 1));
+    let shown = peek(&bed, &[]);
+    let mut worker = bed.streaming();
+    assert_published(&shown, &bed.arrived().0);
+    worker.stop();
+}
+
+#[apply(test)]
 fn a_killed_one_leaves_nothing_behind() {
     let mut bed = Bed::new();
     bed.init();

@@ -20,7 +20,7 @@ use crate::terminal::{Waiting, note, visible};
 /// # Errors
 /// A mistake that says what the rows hold.
 pub async fn check(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
-    if args.flag.is_none() && !args.no_flag {
+    if Flag::given(&args.flag).is_none() && !args.no_flag {
         refuse_forgotten_flag(init).await?;
         warn_of_a_likely_flag(&init.sql.client, tables).await?;
     }
@@ -159,10 +159,10 @@ impl<'a> FlagValues<'a> {
     }
 
     fn in_the_way(&self, found: &str) -> String {
-        let FlagValues { flag, time, pending, .. } = self;
+        let FlagValues { flag, time, pending, delivered, .. } = self;
         let (table, other) = (&self.fenced.table, self.is_other());
         format!(
-            "events stay at {found} in {flag}, which is neither --pending nor --delivered, and the stream cannot begin before them: set {flag} = {pending} in those that are to be published, and {time} = now() in the others. They are: SELECT * FROM {table} r WHERE {other}"
+            "events stay at {found} in {flag}, which is neither --pending nor --delivered, and the stream cannot begin before them: set {flag} = {pending} in those that are to be published, and {time} = now() in the others (with {flag} = {delivered}, if a constraint asks for it). They are: SELECT * FROM {table} r WHERE {other}"
         )
     }
 
