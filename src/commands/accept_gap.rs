@@ -28,6 +28,7 @@ use crate::state::ownership::{Ownership, Phase};
 use crate::state::position::{self, PositionRow};
 use crate::state::refusal::{self, LastRefusal};
 use crate::state::slot::{database, read_slot};
+use crate::state::start::no_start;
 use crate::stored::slot_changes;
 use crate::terminal::print;
 
@@ -154,7 +155,8 @@ impl Known {
             (Some(slot), Some(row)) => (slot, row),
             (slot, row) => {
                 let why = server.judge(name, slot.as_ref(), row.as_ref().map(PositionRow::persisted), &[]);
-                return Err(why.map_or_else(Error::no_start, |_| Error::bug("a start without a slot")));
+                let why = why.err().ok_or_else(|| Error::bug("a start without a slot"))?;
+                return Err(no_start(client, name, why).await);
             }
         };
         let not_ready = || Error::wait(format!("slot {name} is not ready yet"));

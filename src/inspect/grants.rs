@@ -263,17 +263,18 @@ pub async fn missing(server: &Server<'_>, purpose: Purpose, asked: bool) -> Resu
         findings.push(later(server, needs, &own));
     }
     lacks.extend(outbox);
+    let of_others = if needs.makes { owned(server, needs).await? } else { Vec::new() };
     if !lacks.is_empty() {
+        // Most likely this is the worker's role, which should not get the owner's rights.
+        let rather = if of_others.is_empty() { "" } else { "/* log in as the table's owner, or */ " };
         findings.push(Finding::fault(
             "privileges",
             format!("role {} lacks: {}", server.role, lacks.join("; ")),
             format!("what `{}` does; OUTBOX_TAILER_DATABASE_URL may name another role", needs.command),
-            grants(server, &lacks),
+            format!("{rather}{}", grants(server, &lacks)),
         ));
     }
-    if needs.makes {
-        findings.extend(owned(server, needs).await?);
-    }
+    findings.extend(of_others);
     if !needs.outbox.is_empty() {
         findings.extend(hidden_rows(server, needs).await?);
     }

@@ -136,7 +136,7 @@ pub async fn history(
             let fix = if purpose == Purpose::Cutover {
                 "`outbox-tailer cutover`, with the --column or --flag of your pollers; first with --dry-run"
             } else {
-                "`outbox-tailer init`"
+                "`outbox-tailer init`; beside pollers `cutover`, beside Debezium `adopt`"
             };
             (NOT_SET_UP, "publication, slot and position", fix)
         }

@@ -7,6 +7,7 @@ use crate::core::start_check::Slot;
 use crate::error::{Error, Refusal, Result};
 use crate::state::facts::{identify_by_sql, slot_and_row};
 use crate::state::position::{self, PositionRow};
+use crate::state::start::no_start;
 
 /// A slot that carries outbox tables, just as its worker has left it.
 #[derive(Debug, Clone)]
@@ -46,7 +47,9 @@ impl Carrier {
         let idle = slot.map(|slot| Slot { active_pid: None, ..slot });
         let server = identify_by_sql(client).await?;
         let judged = server.judge(name, idle.as_ref(), row.as_ref().map(PositionRow::persisted), &[]);
-        judged.map_err(Error::no_start)?;
+        if let Err(why) = judged {
+            return Err(no_start(client, name, why).await);
+        }
         let (Some(row), Some(confirmed)) = (row, idle.and_then(|slot| slot.confirmed)) else {
             return Err(Error::bug("the start check passed without a slot or its position row"));
         };

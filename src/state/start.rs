@@ -33,16 +33,22 @@ pub async fn refusal(
         // The witness may know that it was us.
         Err(NoStart::Ahead(_)) if config.witness != Witness::None => {}
         Ok(_) | Err(NoStart::NotYet(_) | NoStart::InUse(_)) => {}
-        Err(why @ NoStart::NotSetUp(_)) => {
-            if let Some(ownership) = Ownership::read(client, &config.postgres.slot).await? {
-                ownership.allows_stream(client).await.map_err(|e| Error::mistake(e.line()))?;
-            }
-            return Err(Error::no_start(why));
-        }
+        Err(why @ NoStart::NotSetUp(_)) => return Err(no_start(client, &config.postgres.slot, why).await),
         Err(why) => return Ok(Some(Error::no_start(why))),
     }
     let Some(record) = row.and_then(|row| row.refusal.as_ref()) else { return Ok(None) };
     let (last, _) = audit::last_decision(client, &config.postgres.slot, i64::MAX).await?;
     // An operator has decided since, and the worker looks again.
     Ok((!record.is_decided(last)).then(|| record.error()))
+}
+
+/// As [`Error::no_start`]; but where pollers have the outbox, no slot is missing and `init` would refuse.
+pub async fn no_start(client: &Client, slot: &str, why: NoStart) -> Error {
+    if matches!(why, NoStart::NotSetUp(_))
+        && let Ok(Some(ownership)) = Ownership::read(client, slot).await
+        && let Err(pollers) = ownership.allows_stream(client).await
+    {
+        return Error::mistake(pollers.line());
+    }
+    Error::no_start(why)
 }

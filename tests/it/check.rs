@@ -578,9 +578,12 @@ fn people_read_what_was_found_what_is_needed_and_what_mends_it() {
         bed.slot, bed.database
     );
     assert!(ended.stdout.starts_with(&fault), "{}", ended.stdout);
-    for text in
-        ["\n  needed  ", "\n  fix     `outbox-tailer init`\n", "warning  wal_unlimited\n", "\n1 fault, "]
-    {
+    for text in [
+        "\n  needed  ",
+        "\n  fix     `outbox-tailer init`; beside pollers",
+        "warning  wal_unlimited\n",
+        "\n1 fault, ",
+    ] {
         assert!(ended.stdout.contains(text), "{text:?} is not in {}", ended.stdout);
     }
 }

@@ -737,6 +737,9 @@ fn while_pollers_have_the_outbox_back_no_slot_is_missed_and_only_a_cutover_makes
     for arguments in [&["init"][..], &["init", "--from-now"], &["init", "--sample"], &["recover"]] {
         bed.mistakes(arguments, &["pollers deliver the outbox", "`outbox-tailer cutover` takes over"]);
     }
+    for command in ["prune", "accept-gap"] {
+        bed.mistakes(&[command], &["pollers deliver the outbox"]);
+    }
     // Somebody misses it all the same.
     let slot = bed.slot.clone();
     bed.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"));

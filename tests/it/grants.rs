@@ -42,7 +42,13 @@ fn role(bed: &mut Bed, name: &str) -> String {
 fn given(bed: &mut Bed, name: &str, command: &str) -> String {
     let role = role(bed, name);
     let found = findings(bed, &["--for", command]);
-    assert!(names(&found).contains("privileges"), "{command}: {found:#?}");
+    let lacks = found.iter().find(|found| found["name"] == "privileges");
+    let fix = lacks.unwrap_or_else(|| panic!("{command}: {found:#?}"))["fix"].as_str().unwrap();
+    assert_eq!(
+        fix.starts_with("/* log in as the table's owner"),
+        names(&found).contains("ownership"),
+        "{fix}"
+    );
     mend(&bed.postgres.url(&bed.database), &found, RIGHTS);
     assert!(!bed.value::<bool>(&format!("SELECT rolsuper FROM pg_roles WHERE rolname = '{role}'")));
     role

@@ -188,8 +188,10 @@ fn show_worker(worker: &Value, screen: &mut Screen) {
     if !reason.is_empty() {
         screen.line("", reason);
     }
-    let last = worker["history"].as_array().and_then(|points| points.last());
-    let rate = last.map_or(0.0, |point| number(&point["events_per_second"]));
+    // The first point is taken at the start, before any event.
+    let last = worker["history"].as_array().and_then(|points| points.get(1..)?.last());
+    let rate =
+        last.map_or(String::new(), |point| format!("{:.1} events/s, ", number(&point["events_per_second"])));
     let in_flight = number(&worker["in_flight_events"]);
     let time = |ms: f64| if ms < 1000.0 { format!("{ms:.1} ms") } else { seconds(ms / 1000.0) };
     // Older workers tell of their whole life only, which says nothing of now.
@@ -202,7 +204,7 @@ fn show_worker(worker: &Value, screen: &mut Screen) {
         }
         None => String::new(),
     };
-    screen.line("", format!("{rate:.1} events/s, {in_flight} in flight{from_commit}"));
+    screen.line("", format!("{rate}{in_flight} in flight{from_commit}"));
     let findings = worker["findings"].as_array().map_or(0, Vec::len);
     if findings > 0 {
         screen.line("", format!("it has found something to mend ({findings}): run `outbox-tailer check`"));
@@ -231,4 +233,23 @@ fn painted(level: Level) -> String {
     };
     let paints = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     if paints { format!("\x1b[1;{colour}m{word}\x1b[0m") } else { word }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_rate_is_shown_only_once_it_was_measured() {
+        let shown = |rates: &[f64]| {
+            let history: Vec<Value> = rates.iter().map(|rate| json!({ "events_per_second": rate })).collect();
+            let mut screen = Screen(String::new());
+            show_worker(&json!({ "history": history }), &mut screen);
+            screen.0
+        };
+        assert!(!shown(&[]).contains("events/s") && !shown(&[0.0]).contains("events/s"));
+        assert!(shown(&[0.0, 35.0]).contains("35.0 events/s, 0 in flight"));
+    }
 }
