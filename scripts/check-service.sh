@@ -94,6 +94,13 @@ arrives() { # a text for the payload
 
 topic_has() { grep -q "$1" <<<"$(kafka console-consumer --topic orders --from-beginning --timeout-ms 5000)"; }
 
+streams() {
+    local said
+    said=$(types "systemctl enable") || true
+    echo "$said"
+    grep -q '^FINE: streaming' <<<"$said"
+}
+
 serves() { # the way of installing
     echo "== the service after ${1//_/ }"
     boot
@@ -101,8 +108,7 @@ serves() { # the way of installing
     types sudoedit
     inside "OUTBOX_TAILER_DATABASE_URL=postgres://shop_owner:secret@127.0.0.1:$postgres/shop" outbox-tailer init
     block "GRANT USAGE ON SCHEMA" | sql --dbname shop --username shop_owner
-    eventually "the service is fine" types "systemctl enable"
-    grep '^FINE' "$work/said"
+    eventually "the service streams" streams
     arrives "$1, started"
     inside systemctl kill --signal KILL outbox-tailer
     arrives "$1, killed"

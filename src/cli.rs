@@ -90,7 +90,8 @@ pub enum Command {
     #[command(after_help = concat!(
         examples!["init --dry-run", "init", "init --from-now"],
         "\n\nAs another role than the configuration's, with a password that `ps` does not show:\n  ",
-        "OUTBOX_TAILER_DATABASE_URL=postgres://owner:secret@localhost/shop outbox-tailer init"
+        "OUTBOX_TAILER_DATABASE_URL=postgres://owner:secret@localhost/shop \\
+    outbox-tailer init"
     ))]
     Init(InitArgs),
     /// Leave out an event that cannot be published
