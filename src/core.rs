@@ -22,6 +22,8 @@ pub mod place;
 mod plan;
 pub mod progress;
 pub mod published;
+#[doc(hidden)]
+pub mod quote;
 pub mod relay;
 pub mod router;
 pub mod start_check;

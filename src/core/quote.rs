@@ -1,0 +1,267 @@
+//! Quotes data for the place where it is shown, so that it never becomes a command.
+//!
+//! | The data goes into | Use |
+//! |---|---|
+//! | a message or a log line | [`text`] |
+//! | a suggested shell command | [`Command`] |
+//! | a suggested SQL statement | [`identifier`], [`literal`], or [`sql`] if the server has quoted it |
+//!
+//! No result of these contains a control character, a bidirectional control or a backtick, so each can be placed between
+//! backticks in a message.
+
+use std::borrow::Cow;
+use std::fmt::{self, Write as _};
+
+/// Returns whether `c` controls a terminal, breaks a line, changes the direction of the text, or has no width.
+///
+/// The joiners U+200C and U+200D are not included: ordinary Persian text and emoji need them.
+pub fn is_hidden(c: char) -> bool {
+    c.is_control()
+        // The property Bidi_Control (Unicode Standard Annex #9, section 2).
+        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+        || matches!(c, '\u{200b}' | '\u{2028}' | '\u{2029}' | '\u{2060}' | '\u{feff}')
+}
+
+fn needs_escape(c: char) -> bool {
+    is_hidden(c) || c == '`'
+}
+
+/// Escapes data for a message or a log line: [hidden](is_hidden) characters, and backticks, which delimit commands there.
+///
+/// A newline becomes `\n` and ESC becomes `\u{1b}`. Escaping a result again does not change it.
+pub fn text(data: &str) -> Cow<'_, str> {
+    escape(data, needs_escape)
+}
+
+/// Escapes the [hidden](is_hidden) characters of a finished line, and keeps its backticks.
+pub fn visible(line: &str) -> Cow<'_, str> {
+    escape(line, is_hidden)
+}
+
+fn escape(data: &str, escaped: impl Fn(char) -> bool) -> Cow<'_, str> {
+    if !data.contains(&escaped) {
+        return Cow::Borrowed(data);
+    }
+    let mut out = String::with_capacity(data.len() + 16);
+    for c in data.chars() {
+        match c {
+            '`' if escaped(c) => out.extend(c.escape_unicode()),
+            _ if escaped(c) => out.extend(c.escape_default()),
+            _ => out.push(c),
+        }
+    }
+    Cow::Owned(out)
+}
+
+/// A command that is suggested to an operator. `Display` prints it on one line, quoted for a POSIX shell.
+///
+/// The program and its flags are constants. Everything else is an argument and is quoted.
+///
+/// ```
+/// let command = Command::tailer("init").option("--adopt-slot", slot).flag("--from-now");
+/// let hint = format!("Run `{command}`.");
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[must_use]
+pub struct Command {
+    line: String,
+    /// The positional arguments, which are printed after all options.
+    operands: Vec<String>,
+}
+
+impl Command {
+    /// Starts a command with constant words, such as `kafka-topics.sh --alter`.
+    pub fn new(program: &'static str) -> Self {
+        Command { line: program.to_owned(), operands: Vec::new() }
+    }
+
+    /// Starts a command of this program, such as `recover --accept-identity`.
+    pub fn tailer(subcommand: &'static str) -> Self {
+        Command::new("outbox-tailer").flag(subcommand)
+    }
+
+    /// Appends constant words, unquoted.
+    pub fn flag(mut self, words: &'static str) -> Self {
+        self.line.push(' ');
+        self.line.push_str(words);
+        self
+    }
+
+    /// Appends `--name value`, or `--name=value` if the value could be mistaken for an option.
+    pub fn option(mut self, name: &'static str, value: impl fmt::Display) -> Self {
+        let value = value.to_string();
+        let separator = if value.starts_with('-') && name.starts_with("--") { '=' } else { ' ' };
+        let _ = write!(self.line, " {name}{separator}{}", shell(&value));
+        self
+    }
+
+    /// Adds a positional argument. If one could be mistaken for an option, `--` precedes them all.
+    pub fn operand(mut self, value: impl fmt::Display) -> Self {
+        self.operands.push(value.to_string());
+        self
+    }
+}
+
+impl fmt::Display for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.line)?;
+        if self.operands.iter().any(|operand| operand.starts_with('-')) {
+            f.write_str(" --")?;
+        }
+        self.operands.iter().try_for_each(|operand| write!(f, " {}", shell(operand)))
+    }
+}
+
+/// Quotes one word for a shell, unless it needs no quotes.
+///
+/// A word with a hidden character or a backtick is written as `$'...'` (POSIX.1-2024, Shell Command Language, 2.2.4). A
+/// shell that predates that syntax reads it as a different word, but still as one word.
+pub fn shell(word: &str) -> Cow<'_, str> {
+    let plain = |c: char| c.is_ascii_alphanumeric() || "_-./:,@+=".contains(c);
+    // zsh expands a leading `=`.
+    if !word.is_empty() && !word.starts_with('=') && word.chars().all(plain) {
+        return Cow::Borrowed(word);
+    }
+    let mut out = String::with_capacity(word.len() + 8);
+    if word.contains(needs_escape) {
+        out.push_str("$'");
+        for c in word.chars() {
+            if needs_escape(c) || matches!(c, '\'' | '\\') {
+                for byte in c.encode_utf8(&mut [0; 4]).bytes() {
+                    let _ = write!(out, "\\{byte:03o}");
+                }
+            } else {
+                out.push(c);
+            }
+        }
+    } else {
+        out.push('\'');
+        let mut chars = word.chars().peekable();
+        while let Some(c) = chars.next() {
+            match c {
+                '\'' => out.push_str(r"'\''"),
+                // fish reads `\'` and `\\` as escapes even between single quotes.
+                '\\' if matches!(chars.peek(), None | Some('\'' | '\\')) => out.push_str(r"'\\'"),
+                _ => out.push(c),
+            }
+        }
+    }
+    out.push('\'');
+    Cow::Owned(out)
+}
+
+/// The key words that `quote_ident` quotes in PostgreSQL 18: those whose `catcode` in `pg_get_keywords()` is not `U`.
+const KEY_WORDS: &str = "all analyse analyze and any array as asc asymmetric authorization between bigint binary bit \
+    boolean both case cast char character check coalesce collate collation column concurrently constraint create cross \
+    current_catalog current_date current_role current_schema current_time current_timestamp current_user dec decimal \
+    default deferrable desc distinct do else end except exists extract false fetch float for foreign freeze from full \
+    grant greatest group grouping having ilike in initially inner inout int integer intersect interval into is isnull \
+    join json json_array json_arrayagg json_exists json_object json_objectagg json_query json_scalar json_serialize \
+    json_table json_value lateral leading least left like limit localtime localtimestamp merge_action national natural \
+    nchar none normalize not notnull null nullif numeric offset on only or order out outer overlaps overlay placing \
+    position precision primary real references returning right row select session_user setof similar smallint some \
+    substring symmetric system_user table tablesample then time timestamp to trailing treat trim true union unique user \
+    using values varchar variadic verbose when where window with xmlattributes xmlconcat xmlelement xmlexists xmlforest \
+    xmlnamespaces xmlparse xmlpi xmlroot xmlserialize xmltable";
+
+/// Quotes one SQL identifier if it needs quotes, as `quote_ident` does. Quote a schema and a table separately.
+pub fn identifier(name: &str) -> Cow<'_, str> {
+    let plain = name.starts_with(|c: char| c.is_ascii_lowercase() || c == '_')
+        && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_')
+        && !KEY_WORDS.split(' ').any(|word| word == name);
+    if plain { Cow::Borrowed(name) } else { Cow::Owned(delimited(name, '"')) }
+}
+
+/// Quotes an SQL string constant. The result does not depend on `standard_conforming_strings`.
+pub fn literal(value: &str) -> String {
+    delimited(value, '\'')
+}
+
+/// Writes `U&"..."` or `E'...'` if escapes are needed (PostgreSQL manual, 4.1.1 and 4.1.2.2).
+fn delimited(content: &str, quote: char) -> String {
+    let is_literal = quote == '\'';
+    let escapes = content.contains(needs_escape) || (is_literal && content.contains('\\'));
+    let (prefix, unicode) = if is_literal { ("E", r"\u") } else { ("U&", r"\") };
+    let mut out = String::from(if escapes { prefix } else { "" });
+    out.push(quote);
+    for c in content.chars() {
+        if needs_escape(c) {
+            // All of these are in the Basic Multilingual Plane.
+            let _ = write!(out, "{unicode}{:04X}", u32::from(c));
+        } else if c == quote || (escapes && c == '\\') {
+            out.extend([c, c]);
+        } else {
+            out.push(c);
+        }
+    }
+    out.push(quote);
+    out
+}
+
+/// Makes SQL whose identifiers are already quoted printable without changing its meaning.
+///
+/// `quote_ident` and `regclass` leave control characters and backticks in a name as they are. This rewrites such a name as
+/// `U&"..."`. String constants must come from [`literal`].
+pub fn sql(quoted: &str) -> Cow<'_, str> {
+    if !quoted.contains(needs_escape) {
+        return Cow::Borrowed(quoted);
+    }
+    let mut out = String::with_capacity(quoted.len() + 16);
+    let mut rest = quoted;
+    while let Some(start) = rest.find(['"', '\'']) {
+        let quote = char::from(rest.as_bytes()[start]);
+        let Some(length) = delimited_length(&rest[start..], quote) else { break };
+        let token = &rest[start..start + length];
+        out.push_str(&visible(&rest[..start]));
+        if quote == '"' && token.contains(needs_escape) {
+            out.push_str(&delimited(&token[1..length - 1].replace("\"\"", "\""), '"'));
+        } else {
+            out.push_str(&text(token));
+        }
+        rest = &rest[start + length..];
+    }
+    out.push_str(&visible(rest));
+    Cow::Owned(out)
+}
+
+/// Returns the length of the quoted token at the start of `sql`, in which a doubled quote stands for itself.
+fn delimited_length(sql: &str, quote: char) -> Option<usize> {
+    let mut end = 0;
+    while sql[end..].starts_with(quote) {
+        end += sql[end + 1..].find(quote)? + 2;
+    }
+    Some(end)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_has_no_controls_and_no_backticks() {
+        assert_eq!(text("é 😀 a\\b"), "é 😀 a\\b");
+        let escaped = text("`id`\x1b[2J\r\n\u{9b}\u{202e}\u{61c}\u{2028}");
+        assert_eq!(escaped, r"\u{60}id\u{60}\u{1b}[2J\r\n\u{9b}\u{202e}\u{61c}\u{2028}");
+        assert_eq!(text(&escaped), escaped);
+        assert_eq!(visible("run `x`\n"), r"run `x`\n");
+    }
+
+    #[test]
+    fn arguments_are_quoted_and_never_become_options() {
+        let skip = |id| Command::tailer("skip").operand(id).option("--reason", id).to_string();
+        assert_eq!(skip("7"), "outbox-tailer skip --reason 7 7");
+        assert_eq!(skip("-5"), "outbox-tailer skip --reason=-5 -- -5");
+        let words = ["", "x; echo y", "it's", "=ls", r"a\", "a\n'`"].map(shell);
+        assert_eq!(words, ["''", "'x; echo y'", r"'it'\''s'", "'=ls'", r"'a'\\''", r"$'a\012\047\140'"]);
+    }
+
+    #[test]
+    fn sql_names_and_values_are_quoted() {
+        let names = ["outbox", "user", "Out\"box", "1a", "a\\b", "a\\\n`"].map(identifier);
+        let expected =
+            ["outbox", r#""user""#, r#""Out""box""#, r#""1a""#, r#""a\b""#, r#"U&"a\\\000A\0060""#];
+        assert_eq!(names, expected);
+        assert_eq!(["it's", "a\\", "a\n"].map(literal), ["'it''s'", r"E'a\\'", r"E'a\u000A'"]);
+        assert_eq!(sql("GRANT '\"' ON \"A\".\"b\"\"\n\" TO x"), r#"GRANT '"' ON "A".U&"b""\000A" TO x"#);
+    }
+}
