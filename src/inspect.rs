@@ -7,6 +7,7 @@ mod finding;
 mod grants;
 pub mod kafka;
 mod login;
+pub mod lost_topics;
 pub mod missing_topics;
 mod partitioner;
 pub mod postgres;
@@ -21,7 +22,7 @@ mod slot;
 pub mod standbys;
 pub mod subscription;
 pub mod topics;
-mod transactions;
+pub mod transactions;
 pub mod worker;
 
 pub use finding::{Finding, Severity};

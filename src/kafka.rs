@@ -7,6 +7,7 @@
 //!   whose fault it is.
 //! - [`topics`]: what is asked of the brokers before a start; [`inquiry`]: one question after another. [`topic_settings`]: what
 //!   a topic's settings forbid.
+//! - [`offsets`]: topics that have lost acknowledged records. [`collision`]: names that Kafka will not create.
 //! - [`served`]: the client below them, and the thread that takes its events.
 //! - [`reader`]: reading topics from given offsets.
 //! - [`tools`]: Kafka's own programs, for those who put something right.
@@ -14,11 +15,13 @@
 //! - [`witness`]: the record that tells a later start how far the slot was told.
 
 pub mod client;
+pub mod collision;
 pub mod figures;
 pub mod heard;
 pub mod inquiry;
 pub mod lost;
 pub mod make;
+pub mod offsets;
 pub mod producer;
 pub mod reader;
 pub mod refused;
@@ -31,7 +34,9 @@ pub mod witness;
 
 pub use client::{admin, check_properties, client_config, property_error};
 pub use inquiry::Inquiry;
-pub use make::{become_known, make_dead_letters, make_topic, try_dead_letters, try_new_topics, try_topic};
+pub use make::{
+    become_known, collision, make_dead_letters, make_topic, try_dead_letters, try_new_topics, try_topic,
+};
 pub use producer::{Answer, Producer, SendError, Watched, max_message_bytes, window};
 pub use reader::{Reader, consumer};
 pub use topics::{Preflight, TopicFacts, check_placement, exists, found, preflight, preflight_within};

@@ -9,6 +9,7 @@ pub mod fresh;
 pub mod init;
 mod kafka;
 pub mod locks;
+mod lost_topic;
 mod migrations;
 mod new_slot;
 pub mod open_transactions;

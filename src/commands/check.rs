@@ -9,7 +9,10 @@ use tokio::time::timeout;
 use crate::cli::CheckArgs;
 use crate::config::{Config, Witness};
 use crate::error::Result;
-use crate::inspect::{Finding, NOT_SET_UP, Severity, kafka, missing_topics, postgres, topics, worker};
+use crate::inspect::{
+    Finding, NOT_SET_UP, Severity, kafka, lost_topics, missing_topics, postgres, topics, transactions, worker,
+};
+use crate::kafka::topics::is_other_cluster;
 use crate::setup::fence::Flag;
 use crate::terminal::print;
 
@@ -34,20 +37,28 @@ pub async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
         }
     };
     let open_for = Duration::from_secs(args.old_transaction);
-    let transactions = config.kafka.exactly_once && brokers.is_some();
     let scope = postgres::Scope {
         purpose: args.purpose,
         column: args.column.clone(),
         flag: Flag::given(&args.flag),
         open_for,
         witness,
-        transactions,
     };
     let row = postgres::check_in_time(config, &scope, &mut findings).await;
+    let is_silent =
+        |finding: &Finding| finding.severity == Severity::Fault && finding.name == postgres::UNREACHABLE;
+    if config.kafka.exactly_once && brokers.is_some() && !findings.iter().any(is_silent) {
+        findings.extend(transactions::look(config).await);
+    }
     findings.extend(of_kafka);
     if let Some(brokers) = &brokers {
         findings.extend(missing_topics::missing(config, &led, brokers, row.is_some()).await);
         findings.extend(kafka::compare(config, &brokers.now, row.as_ref(), args.purpose).await);
+        // Offsets of another cluster prove nothing.
+        let cluster = row.as_ref().map(|row| row.kafka_cluster.as_deref().unwrap_or_default());
+        if cluster.is_some_and(|cluster| !is_other_cluster(cluster, &brokers.now.cluster)) {
+            findings.extend(lost_topics::check(config).await);
+        }
     }
     if !findings.iter().any(|finding| finding.severity == Severity::Fault) {
         findings.extend(worker::blocked(config).await);

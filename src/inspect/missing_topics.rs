@@ -1,6 +1,7 @@
 //! Topics that are missing: who makes them, and whether Kafka lets them.
 
-use crate::config::Config;
+use crate::config::{Config, TableConfig};
+use crate::core::event::OnPoison;
 use crate::error::{Error, Kind, Result};
 use crate::inspect::finding::{Finding, Severity};
 use crate::inspect::kafka::{Brokers, witness_topic};
@@ -68,6 +69,14 @@ async fn of_events(config: &Config, led: &Led, brokers: usize, topic: &str, set_
     let by_hand = create(config, brokers, topic, 6, "");
     let (stored, before) = (led.stored.contains(topic), led.before.contains(topic));
     let is_configured = !stored && !before;
+    if let Some(why) = kafka::collision(&config.kafka, topic).await {
+        let stops = |table: &TableConfig| table.topic.may_be(topic) && table.on_poison == OnPoison::Stop;
+        let is_fault = is_configured || (stored && config.tables.iter().any(stops));
+        let severity = if is_fault { Severity::Fault } else { Severity::Warning };
+        let found = format!("an event for topic {topic} cannot be published: {why}");
+        let fix = "use the spelling of the existing topic, in the rows or in [[outbox]]";
+        return Some(Finding::new(severity, "topic_missing", found, "a name that Kafka can create", fix));
+    }
     if config.kafka.new_topics.is_some() {
         let tried = kafka::try_topic(&config.kafka, topic).await;
         return made_by_init(topic, tried, set_up && is_configured, by_hand);

@@ -10,9 +10,7 @@ use crate::core::start_check::Held;
 use crate::error::{Kind, Result};
 use crate::inspect::login::connect;
 use crate::inspect::server::Server;
-use crate::inspect::{
-    Finding, Severity, grants, publication, rows, set_aside, setup, slot, standbys, transactions,
-};
+use crate::inspect::{Finding, Severity, grants, publication, rows, set_aside, setup, slot, standbys};
 use crate::kafka::witness;
 use crate::postgres::{Sql, replication};
 use crate::setup::fence::Flag;
@@ -38,8 +36,6 @@ pub struct Scope {
     pub open_for: Duration,
     /// Whether the witness can be asked.
     pub witness: bool,
-    /// Whether Kafka can be asked for transactions.
-    pub transactions: bool,
 }
 
 /// Gives the position row, if there is one that can be read.
@@ -99,10 +95,6 @@ async fn look(
         },
         _ => None,
     };
-    if let Some(session) = replication.as_mut().filter(|_| scope.transactions) {
-        let system = session.identify_system().await?;
-        findings.extend(transactions::look(config, &system.identifier).await);
-    }
     slot_and_position(&server, purpose, &now, replication.as_mut(), held, denied, findings).await
 }
 
@@ -170,14 +162,7 @@ pub async fn lacking(config: &Config, purpose: Purpose) -> Result<Vec<Finding>> 
 pub async fn for_worker(config: &Config) -> Vec<Finding> {
     let mut findings = Vec::new();
     let open_for = Duration::from_secs(OLD_TRANSACTION_SECONDS);
-    let scope = Scope {
-        purpose: Some(Purpose::Run),
-        column: None,
-        flag: None,
-        open_for,
-        witness: false,
-        transactions: false,
-    };
+    let scope = Scope { purpose: Some(Purpose::Run), column: None, flag: None, open_for, witness: false };
     check_in_time(config, &scope, &mut findings).await;
     findings.retain(|finding| finding.severity > Severity::Note);
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));

@@ -5,12 +5,15 @@ use std::time::Duration;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::producer::Producer as _;
 use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 use crate::config::Config;
 use crate::inspect::Finding;
 use crate::inspect::brokers::{ASK_TIMEOUT, producer_with};
 use crate::kafka::tools;
 use crate::kafka::transactions::transactional_id;
+use crate::postgres::{self, replication};
+use crate::state::facts::identify_by_sql;
 
 /// More than any broker allows: it answers so before it gives out a producer id, and after it has seen to the rights (Kafka,
 /// `KafkaApis.handleInitProducerIdRequest` and `TransactionCoordinator.handleInitProducerId`).
@@ -19,9 +22,20 @@ const TOO_LONG_MS: &str = "2147483647";
 /// The first one of a cluster waits until the topic `__transaction_state` and the leaders of its partitions are there.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Fences nobody off: this id is no worker's.
-pub async fn look(config: &Config, system_identifier: &str) -> Option<Finding> {
-    let id = transactional_id(system_identifier, &config.postgres.slot) + "/check";
+/// Returns the server's identifier, which is part of the transactional id. Other checks report a server that does not answer.
+async fn system_identifier(config: &Config) -> Option<String> {
+    let sql = postgres::connect(&config.postgres).await.ok()?;
+    if let Ok(server) = identify_by_sql(&sql.client).await {
+        return Some(server.system.identifier);
+    }
+    let mut replication = replication::Session::connect(&config.postgres, &sql.endpoint).await.ok()?;
+    Some(replication.identify_system().await.ok()?.identifier)
+}
+
+/// Fences nobody off: this id is no worker's. Kafka may take long, so this must not count against PostgreSQL's time limit.
+pub async fn look(config: &Config) -> Option<Finding> {
+    let system_identifier = timeout(FIRST_TIMEOUT, system_identifier(config)).await.ok()??;
+    let id = transactional_id(&system_identifier, &config.postgres.slot) + "/check";
     let settings = [("transactional.id", &*id), ("transaction.timeout.ms", TOO_LONG_MS)];
     let producer = producer_with(&config.kafka, &settings).ok()?;
     let asked = spawn_blocking(move || {

@@ -11,6 +11,7 @@ use rdkafka::{ClientContext, Statistics};
 
 use super::heard::Heard;
 use super::lost::Lost;
+use super::offsets::Offsets;
 use crate::config::Kafka;
 use crate::config::token::Tokens;
 use crate::error::{Error, Kind, Result};
@@ -71,6 +72,7 @@ pub fn property_error(e: KafkaError) -> Error {
 pub struct Ears {
     pub heard: Heard,
     pub lost: Arc<Lost>,
+    pub offsets: Arc<Offsets>,
     tokens: Option<Arc<Tokens>>,
 }
 

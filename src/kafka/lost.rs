@@ -31,7 +31,10 @@ impl Lost {
     }
 
     pub fn hear(&self, statistics: &Statistics) {
-        self.0.store(statistics.brokers.is_empty(), Ordering::Relaxed);
+        // A transactional producer always lists its coordinator, as a "logical" broker that only borrows the address of a real
+        // one (librdkafka, `rd_kafka_txns_init` and `rd_kafka_broker_add_logical`).
+        let has_brokers = statistics.brokers.values().any(|broker| broker.source != "logical");
+        self.0.store(!has_brokers, Ordering::Relaxed);
     }
 
     /// # Errors

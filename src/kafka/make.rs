@@ -6,6 +6,7 @@ use rdkafka::admin::{AdminOptions, NewTopic, TopicReplication};
 use rdkafka::error::RDKafkaErrorCode;
 
 use super::client::admin;
+use super::collision::{self, colliding_topic};
 use super::topics::{ASK_TIMEOUT, exists, preflight};
 use crate::config::Kafka;
 use crate::core::Why;
@@ -86,6 +87,17 @@ pub async fn try_topic(kafka: &Kafka, name: &str) -> Result<()> {
     create(kafka, &topic, Create::AsATrial).await?.map_err(|code| Error::mistake(no_topic(name, code)))
 }
 
+/// Returns why an event for the missing topic `name` can never be published, if its name collides with an existing topic.
+pub async fn collision(kafka: &Kafka, name: &str) -> Option<String> {
+    if let Some(other) = colliding_topic(kafka, name).await {
+        return Some(collision::describe(name, Some(&other)));
+    }
+    // The other topic may be hidden from this user. The name is legal, so the broker has no other reason to call it invalid.
+    let topic = by_new_topics(kafka, name).filter(|_| name.contains(['.', '_']))?;
+    let rejection = create(kafka, &topic, Create::AsATrial).await.ok()?.err()?;
+    (rejection == RDKafkaErrorCode::InvalidTopic).then(|| collision::describe(name, None))
+}
+
 /// Whether the broker would make topics so whose names are in rows that are still to come.
 ///
 /// # Errors
@@ -121,6 +133,9 @@ fn no_dead_letters(name: &str, code: RDKafkaErrorCode) -> Error {
 
 fn no_topic(name: &str, code: RDKafkaErrorCode) -> Why {
     let cause = format!("Kafka does not make topic {name}: {code}");
+    if code == RDKafkaErrorCode::InvalidTopic {
+        return Why::new(cause, "; its name may collide with a topic that differs only in '.' and '_'");
+    }
     Why::new(cause, "; make it by hand, or correct kafka.new_topics")
 }
 

@@ -19,6 +19,8 @@ enum Fault {
     Rights,
     /// The topic, or the client, is set up so that it takes nothing.
     Settings,
+    /// Throttling or a rule of the broker's operator; the error code does not distinguish them.
+    Policy,
     /// Anything that a new producer may get past.
     Passing,
 }
@@ -32,8 +34,9 @@ const FAULTS: &[(RDKafkaErrorCode, Fault)] = &[
     (RDKafkaErrorCode::InvalidRecord, Fault::Record),
     // Another record of the batch is the invalid one.
     (RDKafkaErrorCode::InvalidDifferentRecord, Fault::Record),
-    // A rule of the broker's operator, such as a schema that records must have.
-    (RDKafkaErrorCode::PolicyViolation, Fault::Record),
+    // Apache Kafka never answers Produce with it. Azure Event Hubs does while it throttles, and accepts the same records
+    // later (<https://github.com/vectordotdev/vector/issues/22026>).
+    (RDKafkaErrorCode::PolicyViolation, Fault::Policy),
     (RDKafkaErrorCode::InvalidTimestamp, Fault::Time),
     (RDKafkaErrorCode::TopicAuthorizationFailed, Fault::Rights),
     (RDKafkaErrorCode::ClusterAuthorizationFailed, Fault::Rights),
@@ -165,6 +168,11 @@ pub fn delivery_error(error: &KafkaError, message: &impl Message, age: Age, know
         Fault::Settings => {
             return DeliveryError::Untaken(format!(
                 "topic {topic} takes nothing as it is set up, or as [kafka.properties] are: {code}"
+            ));
+        }
+        Fault::Policy => {
+            return DeliveryError::Untaken(format!(
+                "Kafka rejects events for topic {topic} with POLICY_VIOLATION: it is throttling this client, or enforces a rule of its operator"
             ));
         }
         Fault::Passing if GONE.contains(&code) => {

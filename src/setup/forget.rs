@@ -7,12 +7,16 @@ use crate::config::Config;
 use crate::error::Result;
 use crate::postgres::sql_error;
 use crate::state::descriptor::{Descriptor, table_parameters};
-use crate::state::{aside, not_streamed, position, watermark};
+use crate::state::{aside, not_streamed, notes, position, watermark};
 use crate::terminal::tell;
 
 pub async fn forget_statements(client: &Client, slot: &str, publication: Option<&str>) -> Result<String> {
-    let mut statements =
-        vec![not_streamed::forgetting(slot), watermark::forgetting(slot), position::forgetting(slot)];
+    let mut statements = vec![
+        not_streamed::forgetting(slot),
+        watermark::forgetting(slot),
+        notes::forgetting(slot),
+        position::forgetting(slot),
+    ];
     statements.extend(aside::is_there(client).await?.then(|| aside::forgetting(slot)));
     statements.extend(publication.map(|name| format!("DROP PUBLICATION {}", escape_identifier(name))));
     Ok(statements.join(";\n"))

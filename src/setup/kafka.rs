@@ -8,12 +8,13 @@ use tokio::time::{Instant, sleep};
 
 use crate::config;
 use crate::error::{Error, Kind, Result};
+use crate::kafka::topics::is_other_cluster;
 use crate::kafka::{self, witness};
 use crate::postgres::{replication, sql_error};
 use crate::setup::init::Init;
 use crate::state::audit::Action;
-use crate::state::position;
 use crate::state::slot::read_slot;
+use crate::state::{lost_topics, position};
 use crate::stored::topics::{too_many, topics_of_rows};
 use crate::terminal::{note, tell};
 
@@ -164,6 +165,10 @@ impl Init<'_> {
                 "--accept-kafka: slot {} is in use: stop the worker first, it places keys by the recorded counts",
                 self.slot_name()
             )));
+        }
+        let recorded = self.row().await?.and_then(|row| row.kafka_cluster);
+        if recorded.is_some_and(|recorded| is_other_cluster(&recorded, &now.cluster)) {
+            lost_topics::forget_marks(&self.sql.client, self.slot_name()).await?;
         }
         position::accept_kafka(&self.sql.client, self.slot_name(), &now.cluster, &partitions).await?;
         // A worker that has read the old counts and not started yet must read them again.

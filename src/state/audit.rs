@@ -23,6 +23,7 @@ pub enum Action {
     AddTable,
     RemoveTable,
     AcceptKafka,
+    AcceptLostTopic,
     /// The fence for a slot of Debezium's; that is still its own.
     Adopt,
     /// Somebody else's slot was taken over.
@@ -74,6 +75,7 @@ impl Action {
             Action::AddTable => "add-table",
             Action::RemoveTable => "remove-table",
             Action::AcceptKafka => "accept-kafka",
+            Action::AcceptLostTopic => "accept-lost-topic",
             Action::Adopt => "adopt",
             Action::AdoptSlot => "adopt-slot",
             Action::Cutover => "cutover",

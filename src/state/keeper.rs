@@ -23,8 +23,11 @@ use crate::state::synchronous_standby::Waits;
 
 mod advance;
 mod invisible_commit;
+mod notes;
 mod publication_change;
 mod waits;
+
+pub use notes::{NoteWriter, SessionNotes};
 
 /// How soon a worker that has nothing to write notices that the row was taken from it, or that it is asked for what is
 /// parked.
@@ -44,6 +47,8 @@ pub enum Moved {
     Busy(String),
     /// An operator wants something done about what is parked.
     Asked,
+    /// An operator has skipped the event that blocks the stream.
+    Skipped,
 }
 
 /// Where the position is to be moved to, and what is set aside before that.
@@ -72,12 +77,14 @@ impl Keeper {
         confirmed: Lsn,
         accepted: Descriptor,
         shared: bool,
+        mut notes: NoteWriter,
     ) -> Result<Self> {
         let mut store = Store::new(sql, config, epoch, confirmed, accepted).await?;
         let (requests, mut wanted) = mpsc::channel::<Request>(1);
         let (done, results) = mpsc::channel(1);
         let mut ours = every(OURS_INTERVAL);
         let mut asked = every(OURS_INTERVAL);
+        let mut noting = every(OURS_INTERVAL);
         let mut looks = every(config.worker.position_interval.clamp(LOOK_INTERVAL, LOOK_INTERVAL_MAX));
         tokio::spawn(async move {
             loop {
@@ -86,7 +93,15 @@ impl Keeper {
                     ended = store.sql.closed() => Err(ended),
                     advance = wanted.recv() => match advance {
                         None => return,
-                        Some(request) => store.advance(request).await,
+                        Some(request) => match store.in_time(notes.store_offsets(&store.sql.client, &store.slot)).await {
+                            Ok(()) => store.advance(request).await,
+                            Err(e) => Err(e),
+                        },
+                    },
+                    _ = noting.tick() => match store.in_time(notes.refresh(&store.sql.client, &store.slot)).await {
+                        Ok(false) => continue,
+                        Ok(true) => Ok(Moved::Skipped),
+                        Err(e) => Err(e),
                     },
                     _ = looks.tick() => match store.look().await {
                         Ok(()) => continue,
@@ -218,11 +233,16 @@ impl Store {
         &self,
         query: impl Future<Output = Result<T, tokio_postgres::Error>>,
     ) -> Result<T, AdvanceError> {
+        Ok(self.in_time(query).await??)
+    }
+
+    /// Fails if the statements of `work` are not answered in time.
+    async fn in_time<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         let silent = |_| {
             let limit = self.answer_timeout.as_secs();
             Error::wait(format!("PostgreSQL has not answered for {limit} s, asked to move the position"))
         };
-        Ok(tokio::time::timeout(self.answer_timeout, query).await.map_err(silent)??)
+        tokio::time::timeout(self.answer_timeout, work).await.map_err(silent)
     }
 }
 

@@ -15,18 +15,20 @@ use tokio::time::sleep;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use crate::config::Config;
+use crate::config::{Config, TableConfig};
 use crate::error::{Error, Kind, Result};
 use crate::postgres::{self, sql_error};
 use crate::state::acknowledged::Proof;
 use crate::state::carrier::Carrier;
 use crate::state::descriptor::Difference;
 use crate::state::heap::Heap;
+use crate::state::lost_topics::{self, TopicNotes, publishes_to};
 use crate::state::position;
 use crate::state::refusal::publication_refusal;
 use crate::stored::prune::bounds::{Bounds, LOCKED, Report, is, lock};
 use crate::stored::prune::references::References;
 use crate::stored::prune::rows::delete_rows;
+use crate::terminal::note;
 
 /// Without `--retention` and `prune.retention`.
 pub const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -40,6 +42,9 @@ const PARTITION_TRIES: u32 = 5;
 const PARTITION_LOOK: &str = "10s";
 /// All partitions wait while the server looks for rows of other tables that refer to this one.
 const DETACH_LOOK: &str = "1s";
+
+/// How long Kafka may take to show that its topics still have their events.
+const KAFKA_LIMIT: Duration = Duration::from_secs(20);
 
 /// The look took too long; another one owns it; something depends on it, or refers to its rows.
 const NOT_FOR_US: &[SqlState] = &[
@@ -76,7 +81,8 @@ pub async fn keep_pruning(config: Config, retention: Duration) -> Result<()> {
                     tracing::info!(rows = report.rows, partitions = ?report.partitions, "pruned");
                 }
                 if report.before.is_some() {
-                    done = Some(report.xid);
+                    // An operator may accept a lost topic before the next watermark.
+                    done = (!report.has_lost_topics).then_some(report.xid);
                     for text in report.kept.difference(&kept) {
                         tracing::warn!("delivered events stay in the outbox: {text}");
                     }
@@ -136,9 +142,13 @@ pub async fn pass(
     {
         return Err(publication_refusal(&what));
     }
+    let lost = lost_topics(config, client, &carriers, bounds).await?;
     // From here on the rule holds whatever happens: what comes into these heaps later is younger than the
     // watermark.
     for table in &config.tables {
+        if keeps_table(table, &lost, &mut report) {
+            continue;
+        }
         let heaps = Heap::of(client, table, &now).await?;
         if let Some(heap) = heaps.first() {
             heap.check_record(client, &proof).await?;
@@ -175,6 +185,45 @@ pub async fn pass(
         }
     }
     Ok(report)
+}
+
+/// Returns the topics that have lost events of any slot that carries the tables.
+///
+/// Kafka is asked because no worker may have run since the loss. If it does not answer, the recorded losses decide.
+async fn lost_topics(
+    config: &Config,
+    client: &Client,
+    carriers: &[Carrier],
+    bounds: &Bounds,
+) -> Result<BTreeSet<String>> {
+    let mut lost = BTreeSet::new();
+    for carrier in carriers {
+        let mut notes = TopicNotes::read(client, config, &carrier.slot).await?;
+        if carrier.row.kafka_cluster != carriers[0].row.kafka_cluster {
+            notes.marks.clear(); // this configuration names other brokers
+        }
+        let compared = notes.compare(config, KAFKA_LIMIT).await;
+        if let Some(topic) = compared.unknown.first() {
+            let text = format!(
+                "Kafka did not confirm that topic {topic} still has its events; no loss is recorded, so its rows are pruned"
+            );
+            if bounds.tells { note(&text) } else { tracing::info!("{text}") }
+        }
+        lost.extend(compared.lost);
+    }
+    Ok(lost)
+}
+
+/// Returns whether the table publishes to a lost topic, and reports why it is kept.
+fn keeps_table(table: &TableConfig, lost: &BTreeSet<String>, report: &mut Report) -> bool {
+    let before = report.left.len();
+    for topic in lost.iter().filter(|topic| publishes_to(table, topic)) {
+        let text = format!("{}: {}", table.name(), lost_topics::describe(topic));
+        report.kept.insert(text.clone());
+        report.left.push(text);
+        report.has_lost_topics = true;
+    }
+    report.left.len() > before
 }
 
 /// Whether a partition is for a time that ended before the retention began: nobody writes to it any

@@ -30,7 +30,7 @@ use crate::kafka::witness::Notary;
 use crate::kafka::{Answer, Producer};
 use crate::postgres::encoding::Encoding;
 use crate::postgres::replication::{Received, Stream};
-use crate::state::keeper::{Keeper, Moved, Request};
+use crate::state::keeper::{Keeper, Moved, Request, SessionNotes};
 use crate::worker::observe::{Board, Counts, State};
 use transactions::Transactions;
 
@@ -52,6 +52,7 @@ pub struct Session {
     /// Why the broker took nothing from the last session, until it does.
     pub untaken: Option<String>,
     pub keeper: Keeper,
+    pub notes: SessionNotes,
     pub meeting: Meeting,
     /// `None` without a witness, or where it is written in the transactions of the events.
     pub notary: Option<Notary>,
@@ -309,7 +310,14 @@ impl Session {
                     course.busy_told = Some((Instant::now(), why));
                 }
             }
-            Ok(Moved::Asked) if self.line.is_ending() => {}
+            Ok(Moved::Asked | Moved::Skipped) if self.line.is_ending() => {}
+            Ok(Moved::Skipped) => {
+                tracing::info!(
+                    "an operator has skipped the blocked event: starting a new session without it"
+                );
+                course.begins_anew = true;
+                self.line.end(course.now(), false);
+            }
             Ok(Moved::Asked) => {
                 tracing::info!("an operator asks for what is parked: beginning anew with that");
                 course.begins_anew = true;

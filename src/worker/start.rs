@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::config::{Config, Witness};
 use crate::core::line::Bounds;
@@ -20,7 +20,8 @@ use crate::postgres::replication::{self, Stream};
 use crate::postgres::{self, Sql};
 use crate::state::columns::check_columns;
 use crate::state::descriptor::Descriptor;
-use crate::state::keeper::Keeper;
+use crate::state::keeper::{Keeper, NoteWriter};
+use crate::state::lost_topics::TopicNotes;
 use crate::state::ownership::{HELD_BACK, Ownership, Phase};
 use crate::state::position::Row;
 use crate::state::slot::{database, read_slot};
@@ -28,13 +29,16 @@ use crate::state::{aside, audit, facts, position, refusal, row_filters};
 use crate::worker::destination::{Connecting, Destination, connect};
 use crate::worker::memory::Memory;
 use crate::worker::new_topic::{Ask, Meeting};
-use crate::worker::observe::Board;
+use crate::worker::observe::{Board, State};
 use crate::worker::session::Session;
 use crate::worker::session::transactions::Transactions;
 use crate::worker::{parked, publication, standby};
 
 const STATUS_INTERVAL_MAX: Duration = Duration::from_secs(10);
 const TICK_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// After this long without a producer id for its transactions, the worker reports that it is blocked.
+const FENCE_SLOW: Duration = Duration::from_secs(8);
+const NO_COORDINATOR: &str = "Kafka's transaction coordinator does not answer: check that the brokers can create topic __transaction_state and that its replicas are in sync (transaction.state.log.replication.factor, transaction.state.log.min.isr)";
 /// With `wal_sender_timeout = 0`.
 const SILENCE_UNKNOWN: Duration = Duration::from_secs(600);
 
@@ -47,7 +51,7 @@ pub async fn start(config: &Config, board: &Arc<Board>, memory: &mut Memory) -> 
     let connecting = early.then(|| connect(config, None));
     let sql = postgres::connect(&config.postgres).await?;
     memory.opening.begin();
-    let mut start = Start { config, memory, sql, connecting, found: Found::default() };
+    let mut start = Start { config, board, memory, sql, connecting, found: Found::default() };
     loop {
         match start.memory.opening.next_step() {
             Ok(Step::Begin) => return start.session(board).await,
@@ -60,6 +64,7 @@ pub async fn start(config: &Config, board: &Arc<Board>, memory: &mut Memory) -> 
 
 struct Start<'a> {
     config: &'a Config,
+    board: &'a Board,
     memory: &'a mut Memory,
     sql: Sql,
     connecting: Option<Connecting>,
@@ -236,11 +241,18 @@ impl Start<'_> {
     async fn fence(&mut self) -> Result<()> {
         let (found, nothing) = (&mut self.found, Lsn::from(0));
         let stream = brought(found.stream.as_mut())?;
-        let mut fence = std::pin::pin!(brought(found.destination.as_ref())?.producer.fence());
+        let producer = &brought(found.destination.as_ref())?.producer;
+        let mut fence = std::pin::pin!(producer.fence());
+        let mut waiting_since = Some(Instant::now());
         loop {
             tokio::select! {
                 fenced = &mut fence => return fenced,
                 () = tokio::time::sleep(TICK_INTERVAL_MAX) => stream.status(nothing, nothing, false).await?,
+            }
+            producer.check()?;
+            if waiting_since.take_if(|since| since.elapsed() >= FENCE_SLOW).is_some() {
+                tracing::warn!(ready = false, "{NO_COORDINATOR}");
+                self.board.enter(State::Blocked, NO_COORDINATOR);
             }
         }
     }
@@ -301,7 +313,10 @@ impl Start<'_> {
         let writer = if transactions.is_none() { Writer::new(config)? } else { None };
         let notary = writer.map(|writer| Notary::start(writer, slot.clone()));
         let host = sql.endpoint.to_string();
-        let keeper = Keeper::start(sql, config, epoch, position, accepted, found.ownership.is_some()).await?;
+        let TopicNotes { marks, lost } = TopicNotes::read(&sql.client, config, slot).await?;
+        let (writer, notes) = NoteWriter::new(destination.producer.watch_offsets(&marks), lost);
+        let shared = found.ownership.is_some();
+        let keeper = Keeper::start(sql, config, epoch, position, accepted, shared, writer).await?;
         match &memory.untaken {
             None => {
                 tracing::info!(ready = true, host, %position, epoch, timeline = system.timeline, "streaming");
@@ -328,6 +343,7 @@ impl Start<'_> {
             line,
             producer,
             keeper,
+            notes,
             meeting,
             notary,
             transactions,

@@ -1,6 +1,6 @@
 //! The three that are asked, each within a few seconds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
@@ -8,13 +8,15 @@ use tokio::time::timeout;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use crate::config::Config;
+use crate::config::{Config, Witness};
 use crate::core::Lsn;
 use crate::error::{Error, Result};
 use crate::inspect::standbys::Danger;
+use crate::kafka::topics::is_other_cluster;
 use crate::kafka::{self, Preflight};
 use crate::state::descriptor::{Descriptor, Difference};
 use crate::state::facts::slot_and_row;
+use crate::state::lost_topics::TopicNotes;
 use crate::state::ownership::{Ownership, Phase};
 use crate::state::refusal::publication_refusal;
 use crate::state::{aside, position, start};
@@ -42,6 +44,9 @@ pub struct Server {
     pub parked: i64,
     /// By topic: over how many partitions keys are placed.
     pub placed: BTreeMap<String, i32>,
+    /// The id of the Kafka cluster that the events went to.
+    pub cluster: Option<String>,
+    pub topic_notes: TopicNotes,
     pub refusal: Option<Error>,
     /// The publication was altered and is what it was: the worker looks into it by itself.
     pub reapplied: bool,
@@ -156,6 +161,8 @@ pub async fn postgres(config: &Config) -> Result<Server> {
             events_wait: None,
             parked: aside::waiting(client, name).await.unwrap_or_default(),
             placed: BTreeMap::new(),
+            cluster: None,
+            topic_notes: TopicNotes::read(client, config, name).await.unwrap_or_default(),
         };
         if phase == Some(Phase::Returned) {
             return Ok(server); // the worker has left, as it was wanted
@@ -169,7 +176,7 @@ pub async fn postgres(config: &Config) -> Result<Server> {
             let look = timeout(LOOK_LIMIT * 3 / 2, events_wait(client, config, &row));
             server.events_wait = look.await.ok().flatten();
         }
-        server.placed = row.partitions;
+        (server.placed, server.cluster) = (row.partitions, row.kafka_cluster);
         Ok(server)
     };
     let silent = |_| Error::wait(format!("PostgreSQL does not answer in {} s", POSTGRES_LIMIT.as_secs()));
@@ -223,6 +230,22 @@ pub async fn kafka(config: &Config) -> Result<Preflight> {
     timeout(KAFKA_LIMIT, asked).await.map_err(silent)?
 }
 
+/// Returns the witness topic if Kafka says that it does not exist.
+pub async fn missing_witness(config: &Config) -> Option<&str> {
+    let Witness::Kafka { topic } = &config.witness else { return None };
+    let exists = timeout(KAFKA_LIMIT, kafka::exists(&config.kafka, topic)).await.ok()?.ok()?;
+    (!exists).then_some(topic)
+}
+
+/// Returns the topics that have lost acknowledged events. `kafka` is `None` if the brokers did not answer.
+pub async fn lost_topics(config: &Config, server: &Server, kafka: Option<&Preflight>) -> BTreeSet<String> {
+    let recorded = server.cluster.as_deref().unwrap_or_default();
+    if kafka.is_none_or(|kafka| is_other_cluster(recorded, &kafka.cluster)) {
+        return server.topic_notes.lost.clone();
+    }
+    server.topic_notes.clone().compare(config, KAFKA_ASK_LIMIT).await.lost
+}
+
 #[cfg(test)]
 pub mod tests {
     use super::*;
@@ -266,6 +289,8 @@ pub mod tests {
             checkpoint,
             parked: 0,
             placed: BTreeMap::new(),
+            cluster: None,
+            topic_notes: TopicNotes::default(),
             refusal: None,
             reapplied: false,
             phase: None,

@@ -44,6 +44,9 @@ pub struct Report {
     /// What the server does not let go, without numbers.
     #[serde(skip)]
     pub kept: BTreeSet<String>,
+    /// A table was kept because one of its topics has lost events.
+    #[serde(skip)]
+    pub has_lost_topics: bool,
 }
 
 impl Report {

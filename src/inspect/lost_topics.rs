@@ -1,0 +1,27 @@
+//! Topics that have lost acknowledged events.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use crate::config::Config;
+use crate::inspect::Finding;
+use crate::postgres;
+use crate::state::lost_topics::{TopicNotes, describe};
+
+const TIME_LIMIT: Duration = Duration::from_secs(10);
+
+/// Returns a warning for each lost topic. Other checks report a server that does not answer.
+pub async fn check(config: &Config) -> Vec<Finding> {
+    let read = async {
+        let sql = postgres::connect(&config.postgres).await?;
+        TopicNotes::read(&sql.client, config, &config.postgres.slot).await
+    };
+    let Ok(Ok(notes)) = timeout(TIME_LIMIT, read).await else { return Vec::new() };
+    let warning = |topic: &String| {
+        let why = describe(topic);
+        let needed = "a topic that keeps its events";
+        Finding::warning("topic_lost_events", why.cause(), needed, why.remedy().unwrap_or_default())
+    };
+    notes.compare(config, TIME_LIMIT).await.lost.iter().map(warning).collect()
+}

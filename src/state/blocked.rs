@@ -1,0 +1,87 @@
+//! The oldest event that Kafka does not take, where nothing proves that the event is at fault.
+//!
+//! The worker keeps retrying and never applies `on_poison` to such an event. It stores it so that an operator can `skip` it.
+
+use serde::{Deserialize, Serialize};
+use tokio_postgres::Client;
+
+use crate::core::quote::{self, Command};
+use crate::core::{Lsn, Place, Poison};
+use crate::error::Result;
+use crate::postgres::sql_error;
+use crate::state::audit;
+use crate::state::notes::NoteKind;
+
+/// There is one such note for each slot.
+const NAME: &str = "oldest";
+/// A note must fit into an index entry, and the key is only shown.
+const KEY_CHARACTERS: usize = 100;
+
+/// Serializes to the detail of a `skip` audit record.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlockedEvent {
+    pub event_id: String,
+    pub table: String,
+    pub key: Option<String>,
+    commit_lsn: String,
+    ordinal: u64,
+    /// The size of key, value and headers; `None` if the record was not built yet.
+    bytes: Option<u32>,
+}
+
+impl BlockedEvent {
+    pub fn new(event: &Poison, bytes: Option<u32>) -> Self {
+        // A binary key may contain NUL, which jsonb cannot store.
+        let shown = |key: &String| key.chars().filter(|c| *c != '\0').take(KEY_CHARACTERS).collect();
+        BlockedEvent {
+            event_id: event.event_id.clone(),
+            table: event.table.clone(),
+            key: event.key.as_ref().map(shown),
+            commit_lsn: event.place.commit_lsn.to_string(),
+            ordinal: event.place.ordinal,
+            bytes,
+        }
+    }
+
+    fn place(&self) -> Option<Place> {
+        Some(Place { commit_lsn: self.commit_lsn.parse().ok()?, ordinal: self.ordinal })
+    }
+
+    /// Names the event, its size, and the command that skips it.
+    pub fn describe(&self) -> String {
+        let size = self.bytes.map_or(String::new(), |bytes| format!(" ({bytes} bytes)"));
+        format!(
+            "the oldest blocked event is {} of {}{size}; only if that event is the cause, leave it out with `{}`",
+            quote::text(&self.event_id),
+            quote::text(&self.table),
+            Command::tailer("skip").operand(&self.event_id)
+        )
+    }
+
+    /// Replaces the slot's stored event.
+    pub async fn store(&self, client: &Client, slot: &str) -> Result<()> {
+        let note = [(NAME, serde_json::json!(self).to_string())];
+        let stored = NoteKind::Blocked.write(client, slot, note).await;
+        stored.map_err(|e| sql_error("cannot record the blocked event", e))
+    }
+
+    /// Deletes the slot's stored event.
+    pub async fn clear(client: &Client, slot: &str) -> Result<()> {
+        let deleted = NoteKind::Blocked.delete(client, slot, &[NAME]).await;
+        deleted.map_err(|e| sql_error("cannot delete the record of the blocked event", e))
+    }
+
+    /// Returns the stored event, unless `position` has passed it.
+    pub async fn read(client: &Client, slot: &str, position: Lsn) -> Result<Option<Self>> {
+        let notes = NoteKind::Blocked.read(client, slot).await;
+        let notes = notes.map_err(|e| sql_error("cannot read the blocked event", e))?;
+        let event = notes.get(NAME).and_then(|note| serde_json::from_str::<Self>(note).ok());
+        Ok(event.filter(|event| event.place().is_some_and(|place| place.commit_lsn >= position)))
+    }
+
+    /// Returns whether an operator has skipped the event.
+    pub async fn is_skipped(&self, client: &Client, slot: &str) -> Result<bool> {
+        let skips = audit::skips(client, slot).await?;
+        Ok(self.place().is_some_and(|place| skips.contains(&(place, self.event_id.clone()))))
+    }
+}

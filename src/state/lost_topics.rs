@@ -1,0 +1,109 @@
+//! Topics that have lost acknowledged events, and the stored offsets by which [`crate::kafka::offsets`] detects that.
+//!
+//! A watermark proves that Kafka acknowledged a row, not that Kafka still has it. So `prune` deletes nothing from the tables of
+//! a lost topic until an operator accepts the loss.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio_postgres::error::SqlState;
+use tokio_postgres::{Client, GenericClient};
+
+use crate::config::{Config, TableConfig};
+use crate::core::Why;
+use crate::core::event::OnPoison;
+use crate::core::quote::Command;
+use crate::error::Result;
+use crate::kafka::offsets::{Compared, Mark, Unstored, compare_all};
+use crate::postgres::sql_error;
+use crate::state::notes::NoteKind;
+
+/// What the database knows about the topics that the configured tables publish to.
+#[derive(Debug, Clone, Default)]
+pub struct TopicNotes {
+    pub marks: BTreeMap<String, Mark>,
+    /// The losses that a worker has recorded and no operator has accepted.
+    pub lost: BTreeSet<String>,
+}
+
+impl TopicNotes {
+    /// Reads the notes of a slot. A role without access to the watermarks gets none; it cannot prune either.
+    pub async fn read(client: &Client, config: &Config, slot: &str) -> Result<Self> {
+        let notes = async {
+            Ok((NoteKind::Offset.read(client, slot).await?, NoteKind::Lost.read(client, slot).await?))
+        };
+        let notes: Result<_, tokio_postgres::Error> = notes.await;
+        let (marks, lost) = match notes {
+            Err(e) if e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => return Ok(Self::default()),
+            notes => notes.map_err(|e| sql_error("cannot read the stored offsets of the topics", e))?,
+        };
+        let is_used = |topic: &String| config.tables.iter().any(|table| publishes_to(table, topic));
+        let mark = |(topic, value): (String, String)| {
+            let (partition, end) = value.split_once('/')?;
+            Some((topic, Mark { partition: partition.parse().ok()?, end: end.parse().ok()? }))
+        };
+        Ok(TopicNotes {
+            marks: marks.into_iter().filter(|(topic, _)| is_used(topic)).filter_map(mark).collect(),
+            lost: lost.into_keys().filter(is_used).collect(),
+        })
+    }
+
+    /// Returns the recorded losses, and those that Kafka shows now although no worker has recorded them yet.
+    pub async fn compare(mut self, config: &Config, limit: Duration) -> Compared {
+        self.marks.retain(|topic, _| !self.lost.contains(topic));
+        let unknown = self.marks.keys().cloned().collect();
+        let compared = compare_all(&config.kafka, self.marks, limit).await;
+        let mut compared = compared.unwrap_or(Compared { lost: BTreeSet::new(), unknown });
+        compared.lost.extend(self.lost);
+        compared
+    }
+}
+
+/// Returns whether events or dead letters of the table can go to the topic.
+pub fn publishes_to(table: &TableConfig, topic: &str) -> bool {
+    table.topic.may_be(topic) || matches!(&table.on_poison, OnPoison::DeadLetter(letters) if letters == topic)
+}
+
+/// Describes the loss and the operator's two choices.
+pub fn describe(topic: &str) -> Why {
+    let accept = Command::tailer("init").option("--accept-lost-topic", topic);
+    Why::new(
+        format!(
+            "topic {topic} has lost events that Kafka had acknowledged (it was deleted, recreated or truncated), so prune keeps their rows"
+        ),
+        &format!("; republish them with `outbox-tailer backfill` if they are needed, then run `{accept}`"),
+    )
+}
+
+/// Stores new losses and marks. A loss comes first, so that no crash can leave only the lower mark.
+pub async fn store(client: &Client, slot: &str, new: &Unstored) -> Result<(), tokio_postgres::Error> {
+    let lost: Vec<&str> = new.lost.keys().map(String::as_str).collect();
+    NoteKind::Lost
+        .write(client, slot, lost.iter().map(|topic| (*topic, String::new())).collect::<Vec<_>>())
+        .await?;
+    NoteKind::Offset.delete(client, slot, &lost).await?;
+    let marks: Vec<_> = new
+        .marks
+        .iter()
+        .map(|(topic, mark)| (topic.as_str(), format!("{}/{}", mark.partition, mark.end)))
+        .collect();
+    NoteKind::Offset.write(client, slot, marks).await
+}
+
+/// Deletes the loss and the mark of a topic.
+pub async fn accept(
+    client: &impl GenericClient,
+    slot: &str,
+    topic: &str,
+) -> Result<(), tokio_postgres::Error> {
+    NoteKind::Offset.delete(client, slot, &[topic]).await?;
+    NoteKind::Lost.delete(client, slot, &[topic]).await
+}
+
+/// Deletes all marks, because offsets of another Kafka cluster cannot be compared with them.
+pub async fn forget_marks(client: &Client, slot: &str) -> Result<()> {
+    let failed = |e| sql_error("cannot delete the stored offsets of the topics", e);
+    let marks = NoteKind::Offset.read(client, slot).await.map_err(failed)?;
+    let topics: Vec<&str> = marks.keys().map(String::as_str).collect();
+    NoteKind::Offset.delete(client, slot, &topics).await.map_err(failed)
+}
