@@ -188,6 +188,7 @@ pub struct InitArgs {
 #[derive(Debug, Args)]
 pub struct SkipArgs {
     /// The id that the refusal names
+    #[arg(allow_negative_numbers = true)]
     pub event_id: String,
     /// Reason, for the audit record
     #[arg(long, default_value = "")]
@@ -197,10 +198,10 @@ pub struct SkipArgs {
 #[derive(Debug, Args)]
 pub struct ParkedArgs {
     /// Have the worker deliver the events of this key [default: of every key]
-    #[arg(long, value_name = "KEY", num_args = 0..=1)]
+    #[arg(long, value_name = "KEY", num_args = 0..=1, allow_negative_numbers = true)]
     pub retry: Option<Option<String>>,
     /// Leave this event out for good, and have the others of its key delivered
-    #[arg(long, value_name = "EVENT_ID", conflicts_with = "retry")]
+    #[arg(long, value_name = "EVENT_ID", conflicts_with = "retry", allow_negative_numbers = true)]
     pub give_up: Option<String>,
     /// Reason, for the audit record
     #[arg(long, default_value = "", requires = "give_up")]
@@ -269,7 +270,7 @@ pub struct PeekArgs {
     #[arg(long, default_value_t = 10, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub limit: u64,
     /// Only messages with this key
-    #[arg(long, value_name = "K")]
+    #[arg(long, value_name = "K", allow_negative_numbers = true)]
     pub key: Option<String>,
     /// One JSON object for each message
     #[arg(long)]

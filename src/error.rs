@@ -3,9 +3,10 @@
 use std::fmt;
 
 use crate::core::outbox::BindError;
+use crate::core::quote::{self, Command};
 use crate::core::router::Unpublishable;
 use crate::core::start_check::NoStart;
-use crate::core::{Poison, RelayError, Why};
+use crate::core::{Place, Poison, RelayError, Why};
 
 /// An error that ends a command or a session of the worker.
 #[derive(Debug)]
@@ -15,7 +16,8 @@ pub struct Error {
     source: Option<Box<dyn std::error::Error + Send + Sync>>,
     /// What a command needs to clear it, for the position row.
     pub detail: serde_json::Value,
-    sqlstate: Option<String>,
+    sqlstate: Option<Box<str>>,
+    suggested: Option<Box<Command>>,
 }
 
 /// What follows from an error.
@@ -90,10 +92,45 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// What is to be done where this may be another server.
 const RIGHT_SERVER: &str = "; point the worker at the right server, or, if this one is right from now on, run `outbox-tailer recover --accept-identity`";
 
+/// The commands without data that a remedy may name.
+const CONSTANT_REMEDIES: [&str; 8] = [
+    "init",
+    "init --accept-kafka",
+    "recover",
+    "recover --accept-identity",
+    "cutover",
+    "cutover --for-good",
+    "handback",
+    "handover --accept",
+];
+
+/// Precedes the `skip` command at the end of a refusal's message.
+pub const TO_SKIP: &str = "; to go past it: ";
+
+/// A longer id is impractical to paste, and Linux rejects an argument above 128 KiB (`MAX_ARG_STRLEN`, execve(2)).
+const SKIP_ID_MAX_BYTES: usize = 1024;
+
+/// Returns the command that skips an event. It names the event by `place` if the id is too long.
+///
+/// The id is escaped before it is quoted, because not every shell has a syntax for control characters. `skip` accepts that form.
+pub fn skip_command(event_id: &str, place: Option<Place>) -> Command {
+    match place.filter(|_| event_id.len() > SKIP_ID_MAX_BYTES) {
+        Some(place) => Command::tailer("skip").operand(place),
+        None => Command::tailer("skip").operand(quote::text(event_id)),
+    }
+}
+
 impl Error {
     /// Of a text, or of a [`Why`] where callers tell the remedy from the cause.
     pub fn new(kind: Kind, why: impl Into<Why>) -> Self {
-        Error { kind, why: why.into(), source: None, detail: serde_json::Value::Null, sqlstate: None }
+        Error {
+            kind,
+            why: why.into(),
+            source: None,
+            detail: serde_json::Value::Null,
+            sqlstate: None,
+            suggested: None,
+        }
     }
 
     pub fn mistake(why: impl Into<Why>) -> Self {
@@ -150,9 +187,23 @@ impl Error {
         self
     }
 
+    /// Attaches the command that the message suggests, so that the status page can offer it for copying.
+    pub fn suggesting(mut self, command: Command) -> Self {
+        self.suggested = Some(Box::new(command));
+        self
+    }
+
+    /// Returns the commands that resolve the error. They are never parsed out of the message, which may contain data.
+    pub fn commands(&self) -> Vec<Command> {
+        let remedy = self.remedy().unwrap_or_default();
+        let constant = CONSTANT_REMEDIES.into_iter().map(Command::tailer);
+        let constant = constant.filter(|command| remedy.contains(&format!("`{command}`")));
+        self.suggested.as_deref().cloned().into_iter().chain(constant).collect()
+    }
+
     /// What PostgreSQL has called it (manual, appendix A).
     pub fn with_sqlstate(mut self, code: &str) -> Self {
-        self.sqlstate = Some(code.to_owned());
+        self.sqlstate = Some(code.into());
         self
     }
 
@@ -178,16 +229,16 @@ impl Error {
     fn chain(&self, mut line: String) -> String {
         let mut source = std::error::Error::source(self);
         while let Some(cause) = source {
-            let text = cause.to_string();
+            let text = cause.to_string().replace('`', "'"); // backticks delimit our own commands
             // tokio-postgres says "db error" and tells the rest in the source.
-            if !line.ends_with(&text) {
+            if !line.replace('`', "'").ends_with(&text) {
                 line.push_str(": ");
                 line.push_str(&text);
             }
             source = cause.source();
         }
         let parts = line.split(['\n', '\r']).map(str::trim).filter(|part| !part.is_empty());
-        parts.collect::<Vec<_>>().join("; ").replace(char::is_control, " ")
+        quote::visible(&parts.collect::<Vec<_>>().join("; ").replace('\t', " ")).into_owned()
     }
 
     /// Process exit codes, as `docs/commands.md` has them.
@@ -262,9 +313,10 @@ pub fn stopped(error: RelayError) -> Error {
                 Unpublishable::TooLarge { .. } => "; raise that limit and restart the worker",
                 _ => "",
             };
-            let remedy = format!("{larger}; to go past it: outbox-tailer skip {}", poison.event_id);
+            let skip = skip_command(&poison.event_id, Some(poison.place));
+            let remedy = format!("{larger}{TO_SKIP}{skip}");
             let why = Why::new(text + "; nothing after it is published", &remedy);
-            Error::refusal(Refusal::Poison, why).with_detail(poison_detail(&poison))
+            Error::refusal(Refusal::Poison, why).with_detail(poison_detail(&poison)).suggesting(skip)
         }
     }
 }

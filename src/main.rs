@@ -2,7 +2,7 @@
 //!
 //! The allocator is the system's: mimalloc needs three times the memory, and next to no less processor time.
 
-use std::io::{IsTerminal, Write as _};
+use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -18,6 +18,7 @@ use outbox_tailer::commands::{
 use outbox_tailer::config::{self, Config, Overrides};
 use outbox_tailer::error::{Error, Result};
 use outbox_tailer::terminal;
+use outbox_tailer::terminal::logs::{EscapedFields, EscapedJson};
 use outbox_tailer::worker::run;
 
 /// Exit code after a second signal.
@@ -138,7 +139,7 @@ fn stop_on_signals() -> Result<watch::Receiver<bool>> {
 
 /// For people; nobody may be there to read it (`eprintln!` would panic).
 fn say(line: &str) {
-    let _ = writeln!(std::io::stderr(), "outbox-tailer: {line}");
+    terminal::note(&format!("outbox-tailer: {line}"));
 }
 
 fn set_up_logs(cli: &Cli) -> Result<()> {
@@ -153,8 +154,10 @@ fn set_up_logs(cli: &Cli) -> Result<()> {
         // It would say on stderr that stderr cannot be written, and panic.
         .log_internal_errors(false);
     match cli.common.log_format {
-        LogFormat::Json => logs.json().flatten_event(true).init(),
-        LogFormat::Auto | LogFormat::Text => logs.with_ansi(std::io::stderr().is_terminal()).init(),
+        LogFormat::Json => logs.json().flatten_event(true).with_writer(|| EscapedJson).init(),
+        LogFormat::Auto | LogFormat::Text => {
+            logs.with_ansi(std::io::stderr().is_terminal()).fmt_fields(EscapedFields).init()
+        }
     }
     Ok(())
 }

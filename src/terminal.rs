@@ -1,25 +1,34 @@
 //! What commands print for people.
 
+pub mod logs;
 mod signals;
 mod waiting;
 
-use std::borrow::Cow;
-use std::fmt::Write as _;
 use std::io::{ErrorKind, IsTerminal as _, Write as _};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::core::quote;
 use crate::error::{Error, Result};
 
+pub use crate::core::quote::visible;
 pub use signals::{end_when_interrupted, interrupt_who_waits, interrupted, interruptible};
 pub use waiting::Waiting;
 
-/// Prints at once; gives whether anybody reads on (`| head` does not).
+/// Prints lines of text or JSON with hidden characters escaped. Returns `false` if the pipe is closed, as by `| head`.
 ///
 /// # Errors
 /// When it cannot be written.
 pub fn print(text: &str) -> Result<bool> {
+    print_verbatim(&quote::lines(text))
+}
+
+/// Works like [`print()`], for text that has terminal escapes of its own and whose data is already escaped.
+///
+/// # Errors
+/// When it cannot be written.
+pub fn print_verbatim(text: &str) -> Result<bool> {
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
@@ -34,32 +43,20 @@ macro_rules! tell {
 }
 pub(crate) use tell;
 
+/// Prints the SQL of a dry run, which may have several lines. `tell!` would escape the newlines.
+macro_rules! tell_sql {
+    ($($text:tt)*) => { $crate::terminal::tell_lines(&$crate::core::quote::sql_script(&format!($($text)*))) };
+}
+pub(crate) use tell_sql;
+
 pub fn tell_line(text: std::fmt::Arguments<'_>) {
+    tell_lines(&text.to_string());
+}
+
+pub fn tell_lines(text: &str) {
     if let Err(e) = print(&format!("{text}\n")) {
         note(&e.line());
     }
-}
-
-/// Text of others, with escapes in place of what would steer a terminal or turn the direction of
-/// writing.
-pub fn visible(text: &str) -> Cow<'_, str> {
-    let steers = |c: char| {
-        c.is_control()
-            || matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-    };
-    if !text.contains(steers) {
-        return Cow::Borrowed(text);
-    }
-    let mut shown = String::with_capacity(text.len() + 16);
-    for c in text.chars() {
-        if steers(c) {
-            // Writing to a string cannot fail.
-            let _ = write!(shown, "{}", c.escape_default());
-        } else {
-            shown.push(c);
-        }
-    }
-    Cow::Owned(shown)
 }
 
 /// `1.5 GiB`
@@ -87,7 +84,7 @@ const TELL: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(10)];
 
 /// What somebody may want to know while it goes on; said beside the output.
 pub fn note(text: &str) {
-    let _ = writeln!(std::io::stderr(), "{text}");
+    let _ = writeln!(std::io::stderr(), "{}", visible(text));
 }
 
 /// Tells now and then how far it is.
@@ -118,7 +115,7 @@ impl Progress {
 
     fn line(&self, done: u64, took: Duration) -> String {
         let per_second = done as f64 / took.as_secs_f64().max(0.001);
-        let what = &self.what;
+        let what = visible(&self.what);
         match self.total {
             Some(total) if done > 0 => {
                 let left = seconds(total.saturating_sub(done) as f64 / per_second);
@@ -141,12 +138,6 @@ impl Drop for Progress {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn text_of_others_cannot_steer_the_terminal() {
-        assert_eq!(visible("{\"é\": \"😀\"}"), "{\"é\": \"😀\"}");
-        assert_eq!(visible("a\x1b[2J\r\nb\u{9b}c\u{202e}d"), "a\\u{1b}[2J\\r\\nb\\u{9b}c\\u{202e}d");
-    }
 
     #[test]
     fn sizes_and_times_are_short() {

@@ -27,7 +27,7 @@ use crate::state::position;
 use crate::state::refusal::publication_refusal;
 use crate::state::slot::{database, read_slot};
 use crate::stored::slot_changes;
-use crate::terminal::tell;
+use crate::terminal::{tell, tell_sql};
 
 /// Removes everything that `init` has made for the slot, except the schema with the audit records.
 ///
@@ -65,9 +65,9 @@ pub async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     let forget = forget_statements(&sql.client, name, publication.as_deref()).await?;
     if args.dry_run {
         if slot.is_some() {
-            tell!("SELECT pg_drop_replication_slot({});", escape_literal(name));
+            tell_sql!("SELECT pg_drop_replication_slot({});", escape_literal(name));
         }
-        tell!("BEGIN;\n{forget};\nCOMMIT;");
+        tell_sql!("BEGIN;\n{forget};\nCOMMIT;");
         return Ok(());
     }
     if slot.is_some() {
@@ -162,7 +162,7 @@ async fn leave_slot(
     let to_debezium = check_way_back(client, name, now).await?;
     let forget = forget_statements(client, name, publication).await?;
     if args.dry_run {
-        tell!("BEGIN;\n{forget};\nCOMMIT;");
+        tell_sql!("BEGIN;\n{forget};\nCOMMIT;");
         return Ok(());
     }
     let confirmed = slot.confirmed.map(|lsn| lsn.to_string()).unwrap_or_default();

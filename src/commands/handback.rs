@@ -35,7 +35,7 @@ use crate::state::refusal::LastRefusal;
 use crate::state::slot::read_slot;
 use crate::stored::catch_up::nudge;
 use crate::stored::prune::bounds::{PAGES, on_pages};
-use crate::terminal::{Progress, Waiting, interruptible, note, tell};
+use crate::terminal::{Progress, Waiting, interruptible, note, tell, tell_sql};
 
 /// An idle worker moves the position only now and then, and only once so much was written.
 const NUDGE_INTERVAL: Duration = Duration::from_secs(5);
@@ -391,13 +391,13 @@ async fn tell_plan(init: &Init<'_>, ownership: &Ownership, tables: &[Fenced]) ->
     if ownership.phase == Phase::Ours && !has_worker(&init.sql.client, &ownership.slot).await? {
         tell!("-- no worker has slot {}: start one first", ownership.slot);
     }
-    tell!("-- 1. new events are held\nBEGIN;\n{};", lock_command(&init.config.tables));
-    tables.iter().for_each(|table| tell!("{};", table.stamping(Stamp::Held)));
-    tell!("COMMIT;\n-- 2. the worker of slot {} finishes and leaves", ownership.slot);
-    tell!("-- 3. what is held becomes the pollers'\nBEGIN;\n{};", lock_command(&init.config.tables));
-    tables.iter().for_each(|table| tell!("{};", make_pending(table, OwnerColumn::is_held)));
+    tell_sql!("-- 1. new events are held\nBEGIN;\n{};", lock_command(&init.config.tables));
+    tables.iter().for_each(|table| tell_sql!("{};", table.stamping(Stamp::Held)));
+    tell_sql!("COMMIT;\n-- 2. the worker of slot {} finishes and leaves", ownership.slot);
+    tell_sql!("-- 3. what is held becomes the pollers'\nBEGIN;\n{};", lock_command(&init.config.tables));
+    tables.iter().for_each(|table| tell_sql!("{};", make_pending(table, OwnerColumn::is_held)));
     let ours = ownership.ours(&init.sql.client).await?;
-    tell!("COMMIT;\n-- 4. {ours} events that the stream delivers get an ordinary time");
+    tell_sql!("COMMIT;\n-- 4. {ours} events that the stream delivers get an ordinary time");
     tell!("-- 5. trigger, slot, position and, where nobody else needs it, publication are removed");
     Ok(())
 }

@@ -15,6 +15,7 @@ use tokio_postgres::Client;
 
 use crate::cli::PeekArgs;
 use crate::config::{Config, Kafka};
+use crate::core::quote;
 use crate::core::router::{Limits, Record, TopicName};
 use crate::core::{Checks, Input, Lsn, Output, Poison, Relay, RelayError, Sources, Wait, start_check};
 use crate::error::{Error, Kind, Refusal, Result, stopped};
@@ -75,8 +76,7 @@ pub async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
 
 /// Said beside the messages, which may go into a file.
 fn note(text: &str) {
-    use std::io::Write as _;
-    let _ = writeln!(std::io::stderr(), "note: {text}");
+    crate::terminal::note(&format!("note: {text}"));
 }
 
 /// The position row of a slot that can be read; why nothing is published, if so, is told.
@@ -208,7 +208,9 @@ impl Preview<'_> {
                         stream.status(nothing, nothing, false).await?;
                     }
                     Received::Keepalive { .. } => {}
-                    Received::Notice { text, .. } => note(&format!("PostgreSQL says: {text}")),
+                    Received::Notice { text, .. } => {
+                        note(&format!("PostgreSQL says: {}", quote::text(&text)))
+                    }
                 }
             }
             match timeout(ASK_AFTER, stream.fill(false)).await {
@@ -284,10 +286,19 @@ impl Preview<'_> {
         if let Some(event) = self.relay.in_flight(seq) {
             message.commit_lsn = event.place.commit_lsn.to_string();
         }
+        let unexpanded = self.relay.unexpanded_mut().take_reports();
         // Or the relay would keep it.
         let _ = self.relay.handle(Input::Acked(seq));
-        if self.args.key.as_ref().is_some_and(|key| message.key.as_ref() != Some(key)) {
+        if self
+            .args
+            .key
+            .as_ref()
+            .is_some_and(|key| !message.key.as_ref().is_some_and(|its| quote::denotes(key, its)))
+        {
             return Ok(true);
+        }
+        for report in unexpanded {
+            note(&report.to_string());
         }
         let text = if self.args.json {
             let line = serde_json::to_string(&message);

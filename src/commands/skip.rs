@@ -2,6 +2,7 @@
 
 use crate::cli::SkipArgs;
 use crate::config::Config;
+use crate::core::quote;
 use crate::error::{Error, Refusal, Result};
 use crate::postgres;
 use crate::state::audit::Action;
@@ -22,28 +23,28 @@ pub async fn skip(config: &Config, args: &SkipArgs) -> Result<()> {
     let refusal = match row.refusal {
         Some(refusal) if refusal.is(Refusal::Poison) => refusal,
         other => {
-            let doing = other
-                .map_or("it refuses nothing".to_owned(), |other| format!("it refuses: {}", other.message()));
+            let doing = other.map_or("it refuses nothing".to_owned(), |other| {
+                format!("it refuses: {}", other.error().line())
+            });
             return Err(Error::mistake(format!(
                 "the worker of slot {slot} does not refuse event {}: {doing}",
-                args.event_id
+                quote::value(&args.event_id)
             )));
         }
     };
     let event = refusal.event();
-    if event.id.as_deref() != Some(&*args.event_id) {
+    let id = event.id.as_deref().map_or("?".to_owned(), quote::value);
+    if !event.is_named(&args.event_id) {
         return Err(Error::mistake(format!(
-            "the worker of slot {slot} refuses event {}, not {}",
-            event.id.as_deref().unwrap_or("?"),
-            args.event_id
+            "the worker of slot {slot} refuses event {id}, not {}",
+            quote::value(&args.event_id)
         )));
     }
     Action::Skip.record(&sql.client, slot, &refusal.skip_record(&args.reason)).await?;
     tell!(
-        "event {} of {} (key {}) will be skipped; recorded in outbox_tailer.audit",
-        args.event_id,
-        event.table.as_deref().unwrap_or("?"),
-        event.key.as_deref().unwrap_or("NULL")
+        "event {id} of {} (key {}) will be skipped; recorded in outbox_tailer.audit",
+        quote::text(event.table.as_deref().unwrap_or("?")),
+        quote::value(event.key.as_deref().unwrap_or("NULL"))
     );
     Ok(())
 }

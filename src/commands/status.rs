@@ -15,12 +15,13 @@ use tokio::time::sleep;
 
 use crate::cli::StatusArgs;
 use crate::config::Config;
+use crate::core::quote;
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::inspect::{self, standbys::Danger};
 use crate::kafka::Preflight;
 use crate::state::ownership::{HELD_BACK, Phase};
 use crate::state::refusal;
-use crate::terminal::{bytes, print, seconds, visible};
+use crate::terminal::{bytes, print_verbatim, seconds, visible};
 
 /// The worker's own look at the slot counts up to this age.
 const FRESH_SECONDS: f64 = 15.0;
@@ -37,7 +38,7 @@ const WORTH_SAYING_SECONDS: f64 = 7.0 * 86_400.0;
 pub async fn status(config: &Config, args: &StatusArgs) -> Result<u8> {
     let Some(pause) = args.watch else {
         let look = Look::take(config, args).await;
-        print(&look.text(args.json))?;
+        print_verbatim(&look.text(args.json))?;
         return Ok(look.verdict().0.exit_code());
     };
     let in_place = !args.json && std::io::stdout().is_terminal();
@@ -48,7 +49,7 @@ pub async fn status(config: &Config, args: &StatusArgs) -> Result<u8> {
                 // From the top; clearing each line's rest, and then what is below, does not flicker.
                 text = format!("\x1b[H{}\x1b[J", text.replace('\n', "\x1b[K\n"));
             }
-            if !print(&text)? {
+            if !print_verbatim(&text)? {
                 return Ok(0);
             }
             sleep(Duration::from_secs(pause)).await;
@@ -144,7 +145,7 @@ impl<'a> Look<'a> {
     }
 
     fn text(&self, as_json: bool) -> String {
-        if as_json { format!("{}\n", self.document()) } else { self.screen() }
+        if as_json { format!("{}\n", quote::lines(&self.document().to_string())) } else { self.screen() }
     }
 
     /// The worker's own figure of the slot, if it is fresh: it has watched the server and knows rates. One

@@ -4,6 +4,7 @@
 
 use std::ops::Range;
 
+use crate::core::convert::unexpanded::Reason;
 use crate::core::convert::{self, Column, ConvertError, Form, Written};
 use crate::core::event::{Header, Layout, Outbox};
 use crate::core::outbox::OutboxEvent;
@@ -32,6 +33,16 @@ enum Part<'a> {
     Made(Range<usize>),
 }
 
+impl<'a> Part<'a> {
+    fn new(written: Written, value: Option<&'a [u8]>, appended: Range<usize>) -> Self {
+        match written {
+            Written::Null => Part::Given(None),
+            Written::AsIs => Part::Given(value),
+            Written::Appended => Part::Made(appended),
+        }
+    }
+}
+
 enum Name<'a> {
     Configured(&'a str),
     Made(Range<usize>),
@@ -45,7 +56,11 @@ impl<'a> Given<'_, 'a> {
     ///
     /// # Errors
     /// The first part that has no such form.
-    pub fn compose(&self, made: &mut Vec<u8>) -> Result<Parts<'a>, Unpublishable> {
+    pub fn compose(
+        &self,
+        made: &mut Vec<u8>,
+        unexpanded: &mut Option<Reason>,
+    ) -> Result<Parts<'a>, Unpublishable> {
         let [Some(id), Some(key), Some(payload), ..] = self.columns else {
             unreachable!("bound without them")
         };
@@ -58,7 +73,7 @@ impl<'a> Given<'_, 'a> {
         let mut headers = vec![(Name::Configured(&outbox.id_header), id)];
         self.headers(&mut headers, made)?;
         let key = part(outbox.key_form, key, event.key, made).map_err(failed("key"))?;
-        let value = self.value(payload, made).map_err(Unpublishable::Payload)?;
+        let value = self.value(payload, made, unexpanded).map_err(Unpublishable::Payload)?;
         Ok(Parts { key, value, headers })
     }
 
@@ -97,13 +112,20 @@ impl<'a> Given<'_, 'a> {
         Ok(())
     }
 
-    fn value(&self, column: &Column, made: &mut Vec<u8>) -> Result<Part<'a>, ConvertError> {
+    fn value(
+        &self,
+        column: &Column,
+        made: &mut Vec<u8>,
+        unexpanded: &mut Option<Reason>,
+    ) -> Result<Part<'a>, ConvertError> {
         let (form, payload) = (self.outbox.payload_form, self.event.payload);
         if self.outbox.tombstones && convert::is_blank(form, column, payload) {
             return Ok(Part::Given(None));
         }
         if self.outbox.envelope.is_empty() {
-            return part(form, column, payload, made);
+            let from = made.len();
+            let written = convert::write_payload(form, column, payload, made, unexpanded)?;
+            return Ok(Part::new(written, payload, from..made.len()));
         }
         let beside = self.outbox.envelope.iter().zip(self.layout.envelope.clone());
         let beside = beside.filter_map(|((name, _), at)| {
@@ -115,7 +137,7 @@ impl<'a> Given<'_, 'a> {
         let routed = routed.map(String::from_utf8_lossy).unwrap_or_default();
         let name = format!("{}.{routed}.Value", self.outbox.envelope_schema);
         let from = made.len();
-        convert::write_envelope(form, &name, (column, payload), &beside, made)?;
+        convert::write_payload_envelope(form, &name, (column, payload), &beside, made, unexpanded)?;
         Ok(Part::Made(from..made.len()))
     }
 
@@ -153,9 +175,6 @@ fn part<'a>(
     made: &mut Vec<u8>,
 ) -> Result<Part<'a>, ConvertError> {
     let from = made.len();
-    Ok(match convert::write(form, column, value, made)? {
-        Written::Null => Part::Given(None),
-        Written::AsIs => Part::Given(value),
-        Written::Appended => Part::Made(from..made.len()),
-    })
+    let written = convert::write(form, column, value, made)?;
+    Ok(Part::new(written, value, from..made.len()))
 }

@@ -20,6 +20,8 @@ mod headers;
 mod schema;
 mod text;
 mod time;
+#[doc(hidden)]
+pub mod unexpanded;
 mod value;
 mod write;
 
@@ -31,3 +33,4 @@ pub use form::{ConvertError, Decimals, EmptyArrays, Form, Nulls, Precision, Unit
 pub use headers::{span_context, spread};
 pub use time::time_ms;
 pub use write::{is_blank, write, write_envelope};
+pub(super) use write::{write_payload, write_payload_envelope};

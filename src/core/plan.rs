@@ -1,6 +1,7 @@
 //! An outbox table bound to the topics and to the columns that the stream describes.
 
 use crate::core::compose::Given;
+use crate::core::convert::unexpanded::Reason;
 use crate::core::convert::{self, Column, Form};
 use crate::core::event::{Header, Layout, NullKey, OnPoison, Outbox, Time};
 use crate::core::outbox::{BYTEA_OID, BindError, Binding, Mapping, OutboxEvent, Shared};
@@ -174,6 +175,7 @@ impl Plan {
     }
 
     /// The record, and the bytes of it that the window counts. `made` is room for what PostgreSQL has not printed so.
+    /// `unexpanded` is set if the payload stays a string although its format is an expanded one.
     ///
     /// # Errors
     /// [`Unpublishable`], which only an operator's decision gets past.
@@ -185,6 +187,7 @@ impl Plan {
         mut event: OutboxEvent<'a>,
         commit_time_micros: i64,
         made: &'a mut Vec<u8>,
+        unexpanded: &mut Option<Reason>,
     ) -> Result<(Record<'a>, usize), Unpublishable> {
         let Some(id) = event.id else { return Err(Unpublishable::NullId) };
         if event.key.is_none() && self.outbox.null_key == NullKey::Refuse {
@@ -197,7 +200,8 @@ impl Plan {
         let (key, value, headers) = if bound.converts {
             let Plan { outbox, layout, .. } = self;
             made.clear();
-            let parts = Given { outbox, layout, columns: &bound.columns, event: &event }.compose(made)?;
+            let parts =
+                Given { outbox, layout, columns: &bound.columns, event: &event }.compose(made, unexpanded)?;
             parts.read(made)
         } else {
             event.headers.truncate(self.layout.headers.end);

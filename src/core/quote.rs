@@ -2,7 +2,7 @@
 //!
 //! | The data goes into | Use |
 //! |---|---|
-//! | a message or a log line | [`text`] |
+//! | a message or a log line | [`value`] for an id or a key, [`text`] for anything else |
 //! | a suggested shell command | [`Command`] |
 //! | a suggested SQL statement | [`identifier`], [`literal`], or [`sql`] if the server has quoted it |
 //!
@@ -31,6 +31,38 @@ fn needs_escape(c: char) -> bool {
 /// A newline becomes `\n` and ESC becomes `\u{1b}`. Escaping a result again does not change it.
 pub fn text(data: &str) -> Cow<'_, str> {
     escape(data, needs_escape)
+}
+
+/// Escapes an id or a key for a message, and quotes it unless it is one plain word.
+///
+/// The quotes show where the data ends. The result can be pasted into any shell as the argument of a command that compares
+/// it with [`denotes`].
+pub fn value(data: &str) -> String {
+    shell(&text(data)).into_owned()
+}
+
+/// Returns whether a command-line argument is `data`, either literally or as [`value`] has printed it.
+pub fn denotes(argument: &str, data: &str) -> bool {
+    argument == data || argument == text(data)
+}
+
+/// Escapes the [hidden](is_hidden) characters of finished output, except newlines and tabs.
+///
+/// The escapes have JSON's syntax, so a JSON document keeps its value.
+pub fn lines(output: &str) -> Cow<'_, str> {
+    let escaped = |c: char| is_hidden(c) && !matches!(c, '\n' | '\t');
+    if !output.contains(escaped) {
+        return Cow::Borrowed(output);
+    }
+    let mut out = String::with_capacity(output.len() + 16);
+    for c in output.chars() {
+        if escaped(c) {
+            let _ = write!(out, "\\u{:04x}", u32::from(c));
+        } else {
+            out.push(c);
+        }
+    }
+    Cow::Owned(out)
 }
 
 /// Escapes the [hidden](is_hidden) characters of a finished line, and keeps its backticks.
@@ -117,9 +149,9 @@ impl fmt::Display for Command {
 /// A word with a hidden character or a backtick is written as `$'...'` (POSIX.1-2024, Shell Command Language, 2.2.4). A
 /// shell that predates that syntax reads it as a different word, but still as one word.
 pub fn shell(word: &str) -> Cow<'_, str> {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "_-./:,@+=".contains(c);
-    // zsh expands a leading `=`.
-    if !word.is_empty() && !word.starts_with('=') && word.chars().all(plain) {
+    let plain = |c: char| c.is_alphanumeric() || "_-./:,@+=#".contains(c);
+    // zsh expands a leading `=`, and a leading `#` starts a comment.
+    if !word.is_empty() && !word.starts_with(['=', '#']) && word.chars().all(plain) {
         return Cow::Borrowed(word);
     }
     let mut out = String::with_capacity(word.len() + 8);
@@ -172,6 +204,11 @@ pub fn identifier(name: &str) -> Cow<'_, str> {
     if plain { Cow::Borrowed(name) } else { Cow::Owned(delimited(name, '"')) }
 }
 
+/// Quotes one SQL identifier, whether it needs quotes or not.
+pub fn quoted_identifier(name: &str) -> String {
+    delimited(name, '"')
+}
+
 /// Quotes an SQL string constant. The result does not depend on `standard_conforming_strings`.
 pub fn literal(value: &str) -> String {
     delimited(value, '\'')
@@ -198,30 +235,51 @@ fn delimited(content: &str, quote: char) -> String {
     out
 }
 
-/// Makes SQL whose identifiers are already quoted printable without changing its meaning.
+/// Makes SQL that is already quoted printable on one line, without changing its meaning.
 ///
-/// `quote_ident` and `regclass` leave control characters and backticks in a name as they are. This rewrites such a name as
-/// `U&"..."`. String constants must come from [`literal`].
-pub fn sql(quoted: &str) -> Cow<'_, str> {
-    if !quoted.contains(needs_escape) {
-        return Cow::Borrowed(quoted);
-    }
-    let mut out = String::with_capacity(quoted.len() + 16);
-    let mut rest = quoted;
-    while let Some(start) = rest.find(['"', '\'']) {
-        let quote = char::from(rest.as_bytes()[start]);
-        let Some(length) = delimited_length(&rest[start..], quote) else { break };
-        let token = &rest[start..start + length];
-        out.push_str(&visible(&rest[..start]));
-        if quote == '"' && token.contains(needs_escape) {
-            out.push_str(&delimited(&token[1..length - 1].replace("\"\"", "\""), '"'));
-        } else {
-            out.push_str(&text(token));
+/// `quote_ident`, `quote_literal` and `regclass` leave control characters and backticks as they are. This rewrites such a name
+/// as `U&"..."`, and such a string as `E'...'`.
+pub fn sql(quoted: &str) -> String {
+    rewrite_sql(quoted, false)
+}
+
+/// Works like [`sql`], but keeps the newlines that are not part of an identifier.
+pub fn sql_script(script: &str) -> String {
+    rewrite_sql(script, true)
+}
+
+fn rewrite_sql(mut rest: &str, keeps_newlines: bool) -> String {
+    let unquoted = if keeps_newlines { lines } else { visible };
+    let mut out = String::with_capacity(rest.len());
+    while let Some(start) = rest.find(['"', '\'', '-']) {
+        out.push_str(&unquoted(&rest[..start]));
+        rest = &rest[start..];
+        let first = char::from(rest.as_bytes()[0]);
+        let length = match first {
+            '-' if rest.starts_with("--") => rest.find('\n').unwrap_or(rest.len()),
+            '-' => 1,
+            quote => match delimited_length(rest, quote) {
+                Some(length) => length,
+                None => break,
+            },
+        };
+        let token;
+        (token, rest) = rest.split_at(length);
+        let is_kept = |c: char| keeps_newlines && first == '\'' && matches!(c, '\n' | '\t');
+        if first == '-' || !token.contains(|c| needs_escape(c) && !is_kept(c)) {
+            out.push_str(&unquoted(token));
+            continue;
         }
-        rest = &rest[start + length..];
+        let mut content = token[1..length - 1].replace(&format!("{first}{first}"), &first.to_string());
+        // `quote_literal` writes a string with backslashes as `E'...'`, and uses no escape but `\\` in it.
+        if first == '\'' && out.ends_with('E') {
+            out.pop();
+            content = content.replace(r"\\", r"\");
+        }
+        out.push_str(&delimited(&content, first));
     }
-    out.push_str(&visible(rest));
-    Cow::Owned(out)
+    out.push_str(&unquoted(rest));
+    out
 }
 
 /// Returns the length of the quoted token at the start of `sql`, in which a doubled quote stands for itself.
@@ -244,6 +302,8 @@ mod tests {
         assert_eq!(escaped, r"\u{60}id\u{60}\u{1b}[2J\r\n\u{9b}\u{202e}\u{61c}\u{2028}");
         assert_eq!(text(&escaped), escaped);
         assert_eq!(visible("run `x`\n"), r"run `x`\n");
+        assert_eq!(lines("\"\u{202e}\u{9b}\"\n"), "\"\\u202e\\u009b\"\n");
+        assert_eq!(["é-7", "a b\n"].map(value), ["é-7", r"'a b\n'"]);
     }
 
     #[test]
@@ -263,5 +323,7 @@ mod tests {
         assert_eq!(names, expected);
         assert_eq!(["it's", "a\\", "a\n"].map(literal), ["'it''s'", r"E'a\\'", r"E'a\u000A'"]);
         assert_eq!(sql("GRANT '\"' ON \"A\".\"b\"\"\n\" TO x"), r#"GRANT '"' ON "A".U&"b""\000A" TO x"#);
+        assert_eq!(sql("f('a''\n', E'\\\\\n')"), r"f(E'a''\u000A', E'\\\u000A')");
+        assert_eq!(sql_script("-- it's\nf('\n', \"\n\");"), "-- it's\nf('\n', U&\"\\000A\");");
     }
 }

@@ -19,6 +19,7 @@ mod set_aside;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::core::aside::Asides;
+use crate::core::convert::unexpanded::Unexpanded;
 use crate::core::event::{Header, Outbox, Time};
 use crate::core::outbox::{BindError, ColumnName, Mapping, Owner, Shared};
 use crate::core::pgoutput::{self, Begin, DecodeError, Message, Relation, Tuple};
@@ -26,6 +27,7 @@ use crate::core::place::{Lsn, Place, RowAt};
 use crate::core::plan::{Bound, Met, Plan, Source, Sources};
 use crate::core::progress::{InFlight, Position, Progress, Seq};
 use crate::core::published::{Passing, Published};
+use crate::core::quote;
 use crate::core::router::{Record, Route, Timestamp, Topic, TopicName, Unpublishable};
 use crate::core::topics::{TopicIndex, TopicPattern, Topics};
 use pass_over::{Last, Pass};
@@ -107,20 +109,27 @@ pub enum RelayError {
         "{table} is now another table (OID {oid}, not {expected}): what was written to it before is not in the stream"
     )]
     Swapped { table: String, oid: u32, expected: u32 },
-    #[error("{table} was called {now} when the transaction at {at} wrote to it")]
+    #[error(
+        "{} was called {} when the transaction at {at} wrote to it",
+        quote::text(table),
+        quote::text(now)
+    )]
     Renamed { table: String, now: String, at: Lsn },
     #[error(
         "event {} of {}, key {}, transaction at {}, cannot be published: {}",
-        .0.event_id, .0.table, .0.key.as_deref().unwrap_or("NULL"), .0.place.commit_lsn, .0.why
+        quote::value(&.0.event_id), quote::text(&.0.table), quote::value(.0.key.as_deref().unwrap_or("NULL")),
+        .0.place.commit_lsn, .0.why
     )]
     Poison(Box<Poison>),
     #[error(
-        "event {event_id} of {table}, transaction at {at}, does not say that it is ours, and since {fence} every event must: something has written past the trigger of the cutover"
+        "event {} of {}, transaction at {at}, does not say that it is ours, and since {fence} every event must: something has written past the trigger of the cutover",
+        quote::value(event_id),
+        quote::text(table)
     )]
     Unfenced { table: String, event_id: String, at: Lsn, fence: Lsn },
     #[error(
         "the stream does not show event {} of transaction {} at {}, which was published last: the database is a restored copy, or has another history",
-        .0.event_id, .0.xid, .0.at.commit_lsn
+        quote::value(&.0.event_id), .0.xid, .0.at.commit_lsn
     )]
     Unmet(Box<Published>),
 }
@@ -206,6 +215,7 @@ pub struct Relay {
     events_end: Lsn,
     commit_time_micros: Option<i64>,
     ignored: Ignored,
+    unexpanded: Unexpanded,
 }
 
 /// A relation that the stream has described.
@@ -295,6 +305,7 @@ impl Relay {
             events_end: Lsn::from(0),
             commit_time_micros: None,
             ignored: Ignored::default(),
+            unexpanded: Unexpanded::default(),
         }
     }
 
@@ -437,6 +448,17 @@ impl Relay {
         self.ignored
     }
 
+    /// Returns the counts of payloads that were published as a string although the format is an expanded one.
+    #[doc(hidden)]
+    pub fn unexpanded(&self) -> &Unexpanded {
+        &self.unexpanded
+    }
+
+    #[doc(hidden)]
+    pub fn unexpanded_mut(&mut self) -> &mut Unexpanded {
+        &mut self.unexpanded
+    }
+
     fn wal<'a>(&'a mut self, bytes: &'a [u8]) -> Result<Option<Output<'a>>, RelayError> {
         let message =
             pgoutput::decode(bytes).map_err(|source| RelayError::Decode { at: self.at(), source })?;
@@ -548,12 +570,17 @@ impl Relay {
         };
         let commit_time_micros = transaction.begin.commit_time_micros;
         let name = self.topics.get(topic);
-        let (record, bytes) =
-            table.record(bound, name, event, commit_time_micros, &mut self.made).map_err(poisoned)?;
+        let mut unexpanded = None;
+        let (record, bytes) = table
+            .record(bound, name, event, commit_time_micros, &mut self.made, &mut unexpanded)
+            .map_err(poisoned)?;
         if !self.held.is_empty() && self.held.contains(&(topic, record.partition)) {
             self.waits = Some(Wait::Partition { topic: name.name.clone(), partition: record.partition });
             transaction.inserts -= 1;
             return Ok(None);
+        }
+        if let Some(reason) = unexpanded {
+            self.unexpanded.record(reason, self::name(&table.mapping), event_id(id, place));
         }
         let bytes = bytes.try_into().unwrap_or(u32::MAX);
         let seq = self.progress.publish(InFlight { bytes, place, table: table_index, commit_time_micros });

@@ -3,6 +3,7 @@
 
 use crate::core::convert::ConvertError;
 use crate::core::outbox::{ColumnName, OutboxEvent};
+use crate::core::quote;
 
 /// Where the events of one outbox table go.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -86,9 +87,9 @@ pub enum Unpublishable {
     NoText { column: ColumnName },
     #[error("column {column:?} is NULL, which its topic is made of")]
     NoTopic { column: String },
-    #[error("its topic {topic:?} {why}")]
+    #[error("its topic {} {why}", quote::text(&format!("{topic:?}")))]
     Topic { topic: String, why: &'static str },
-    #[error("its partition is {partition}, and topic {topic} has {partitions}")]
+    #[error("its partition is {}, and topic {topic} has {partitions}", quote::value(partition))]
     Partition { partition: String, topic: String, partitions: i32 },
     #[error("its payload has no such form: {0}")]
     Payload(ConvertError),
@@ -96,7 +97,7 @@ pub enum Unpublishable {
     Header { header: String, source: ConvertError },
     #[error("the record takes {bytes} bytes, {limits}")]
     TooLarge { bytes: usize, limits: Limits },
-    #[error("the broker refuses its {bytes} bytes of key and value: {reason}")]
+    #[error("the broker refuses its {bytes} bytes of key and value: {}", quote::text(reason))]
     Rejected { bytes: usize, reason: String },
     /// What the broker has said of it before.
     #[error("{0}")]

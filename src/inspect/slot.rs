@@ -1,9 +1,8 @@
 //! Slot and position: by themselves, against each other, and what the worker has last said of them.
 
-use postgres_protocol::escape::escape_identifier;
-
 use crate::cli::Purpose;
 use crate::config::Witness;
+use crate::core::quote::{self, Command};
 use crate::core::start_check::{Held, NoStart, Server as Here, Slot, System};
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::inspect::finding::{Finding, RECOVER};
@@ -47,13 +46,23 @@ pub async fn slot(server: &Server<'_>, slot: Option<&Slot>) -> Result<Vec<Findin
             format!("slot {name} is not kept on standbys: after a failover it is gone"),
             "failover = true, or postgres.failover = false where there are no standbys",
             format!(
-                "ALTER_REPLICATION_SLOT {} (FAILOVER true); -- with the worker stopped, in psql \"dbname={} replication=database\"",
-                escape_identifier(name),
-                server.database
+                "ALTER_REPLICATION_SLOT {} (FAILOVER true); -- with the worker stopped, in {}",
+                quote::quoted_identifier(name),
+                Command::new("psql")
+                    .operand(format!("dbname={} replication=database", conninfo_value(&server.database)))
             ),
         ));
     }
     Ok(findings)
+}
+
+/// Quotes a value of a connection string (PostgreSQL manual, "Connection Strings").
+fn conninfo_value(value: &str) -> String {
+    if value.contains(|c: char| c.is_whitespace() || matches!(c, '\'' | '\\')) {
+        format!("'{}'", value.replace('\\', r"\\").replace('\'', r"\'"))
+    } else {
+        value.to_owned()
+    }
 }
 
 /// What a worker has said when it stopped to publish, where no look at the server shows it.
@@ -63,11 +72,9 @@ pub async fn last_word(server: &Server<'_>, slot: Option<&Slot>, row: &Row) -> R
     };
     Ok(match refusal.kind {
         Kind::Refusal(Refusal::Poison) => {
-            let event = row.refusal.as_ref().and_then(|refusal| refusal.event().id);
-            let fix = format!(
-                "raise the limit that it names and restart the worker, or `outbox-tailer skip {}`",
-                event.as_deref().unwrap_or("EVENT_ID")
-            );
+            let event = row.refusal.as_ref().and_then(|refusal| refusal.event().skip_command());
+            let skip = event.unwrap_or_else(|| Command::tailer("skip EVENT_ID"));
+            let fix = format!("raise the limit that it names and restart the worker, or `{skip}`");
             Some(Finding::fault("poison", refusal.line(), "events that can be published", fix))
         }
         Kind::Refusal(Refusal::Fence) => Some(Finding::fault(

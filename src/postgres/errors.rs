@@ -2,6 +2,7 @@
 
 use tokio_postgres::error::SqlState;
 
+use crate::core::quote;
 use crate::error::{Error, Kind};
 use crate::postgres::tls;
 
@@ -61,7 +62,7 @@ pub fn sql_error(what: &str, e: tokio_postgres::Error) -> Error {
     };
     let detail = e.as_db_error().map(|db| {
         let detail = db.detail().map_or(String::new(), |d| format!(" ({d})"));
-        format!("{}{detail} (SQLSTATE {})", db.message(), db.code().code())
+        server_text(&format!("{}{detail} (SQLSTATE {})", db.message(), db.code().code()))
     });
     match (detail, e.code()) {
         (Some(detail), Some(code)) => {
@@ -69,6 +70,11 @@ pub fn sql_error(what: &str, e: tokio_postgres::Error) -> Error {
         }
         _ => Error::new(kind, what).because(e),
     }
+}
+
+/// Puts a server's message, which may quote row data, on one line and escapes it.
+pub fn server_text(message: &str) -> String {
+    quote::text(&message.lines().map(str::trim).collect::<Vec<_>>().join("; ")).into_owned()
 }
 
 /// What follows from a SQLSTATE (PostgreSQL manual, appendix A).

@@ -43,7 +43,7 @@ impl Init<'_> {
         let others =
             slot_changes::record_rest(&transaction, &mut reader.client, self.config, &descriptor, from, None)
                 .await?;
-        let detail = json!({ "confirmed_lsn": confirmed.to_string() });
+        let detail = json!({ "confirmed_lsn": confirmed.to_string(), "rows_not_streamed": others });
         Action::AdoptSlot.record(&transaction, &name, &detail).await?;
         transaction.commit().await.map_err(failed)?;
         tell!("adopted slot {name} at {confirmed}, publication {}", self.publication());

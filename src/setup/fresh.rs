@@ -15,10 +15,10 @@ use crate::setup::locks::{BESIDE_LOCK, Patience, lock_command, lock_tables};
 use crate::state::audit::Action;
 use crate::state::descriptor::Descriptor;
 use crate::state::ownership::{self, POLLERS_COLUMN};
-use crate::state::position;
 use crate::state::slot::read_slot;
+use crate::state::{not_streamed, position};
 use crate::stored::order::{Order, order_of};
-use crate::terminal::tell;
+use crate::terminal::{tell, tell_sql};
 
 pub use crate::setup::open_transactions::{OpenTransaction, open_transactions};
 
@@ -33,7 +33,7 @@ impl Init<'_> {
                 tell!("-- waits until these transactions have ended: {}", open.join(", "));
             }
             tell!("-- on a replication connection:");
-            tell!("{};", self.create_slot_command("<temporary>"));
+            tell_sql!("{};", self.create_slot_command("<temporary>"));
             tell!(
                 "-- in its snapshot: {}, and the position row",
                 match self.shared {
@@ -41,12 +41,12 @@ impl Init<'_> {
                     None => "the ids of the rows that are never streamed",
                 }
             );
-            tell!(
+            tell_sql!(
                 "SELECT pg_copy_logical_replication_slot('<temporary>', {});",
                 escape_literal(self.slot_name())
             );
             if self.wants_failover() {
-                tell!("{};", self.failover_command());
+                tell_sql!("{};", self.failover_command());
             }
             return Ok(());
         }
@@ -80,7 +80,7 @@ impl Init<'_> {
             tables.join(", ")
         );
         if self.args.dry_run {
-            tell!("BEGIN;\n{};\n{create};\nCOMMIT;", lock_command(&self.config.tables));
+            tell_sql!("BEGIN;\n{};\n{create};\nCOMMIT;", lock_command(&self.config.tables));
             return Ok(false);
         }
         let mut patience = Patience::new(Duration::from_secs(self.args.wait));
@@ -149,9 +149,7 @@ impl Init<'_> {
         }
         self.tell_of_order(&descriptor).await?;
         if existing > 0 {
-            tell!(
-                "{existing} rows that are in the outbox already will not be published (recorded in outbox_tailer.not_streamed)"
-            );
+            tell!("{}", not_streamed::announcement(existing));
         }
         Ok(())
     }

@@ -27,7 +27,7 @@ use crate::state::position::{self, PositionRow};
 use crate::state::refusal::publication_refusal;
 use crate::state::slot::read_slot;
 use crate::state::{row_filters, schema};
-use crate::terminal::{interruptible, tell};
+use crate::terminal::{interruptible, tell, tell_sql};
 
 pub use crate::setup::publication::publication_may_be_younger;
 
@@ -143,7 +143,7 @@ impl Init<'_> {
     /// Runs a statement, or prints it in a dry run.
     pub async fn execute(&self, client: &impl GenericClient, what: &str, statement: &str) -> Result<()> {
         if self.args.dry_run {
-            tell!("{statement};");
+            tell_sql!("{statement};");
             return Ok(());
         }
         client.batch_execute(statement).await.map_err(|e| sql_error(what, e))

@@ -8,7 +8,7 @@ use tokio_postgres::{Client, Transaction};
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 use crate::state::schema::SETS_ASIDE;
-use crate::terminal::tell;
+use crate::terminal::tell_lines;
 
 /// Files that belong together.
 pub struct Migrations {
@@ -64,7 +64,7 @@ pub const SAMPLE: Migrations = Migrations {
 impl Migrations {
     /// Up to version `to`.
     pub fn print(&self, to: i32) {
-        self.files_to(to).for_each(|file| tell!("{}", file.sql));
+        self.files_to(to).for_each(|file| tell_lines(file.sql));
     }
 
     fn files_to(&self, to: i32) -> impl Iterator<Item = &'static File> {

@@ -15,8 +15,8 @@ use crate::setup::init::Init;
 use crate::setup::locks::{BESIDE_LOCK, Patience, lock_command, lock_tables};
 use crate::state::audit::Action;
 use crate::state::descriptor::Descriptor;
-use crate::state::position;
-use crate::terminal::tell;
+use crate::state::{not_streamed, position};
+use crate::terminal::{tell, tell_sql};
 
 impl Init<'_> {
     /// Adds tables under a lock that no writer in flight can pass, in one transaction with the new
@@ -29,10 +29,13 @@ impl Init<'_> {
             names.join(", ")
         );
         if self.args.dry_run {
-            tell!(
+            tell_sql!(
                 "BEGIN;\n{};\n{alter};\n-- the ids of their rows, and the new description\nCOMMIT;",
                 lock_command(added)
             );
+            if self.args.from_now {
+                tell!("-- the rows that are in the new tables already will not be published");
+            }
             return Ok(());
         }
         let slot = self.slot_name().to_owned();
@@ -95,6 +98,9 @@ impl Init<'_> {
             store_descriptor(&transaction, &slot, &descriptor, Action::AddTable, &detail).await?;
             transaction.commit().await.map_err(failed)?;
             tell!("added {} to publication {}", names.join(", "), self.publication());
+            if existing > 0 {
+                tell!("{}", not_streamed::announcement(existing));
+            }
             return Ok(());
         }
     }
@@ -128,7 +134,7 @@ impl Init<'_> {
             format!("ALTER PUBLICATION {} DROP TABLE {table}", escape_identifier(&publication))
         });
         if self.args.dry_run {
-            tell!("BEGIN;\n{lock};\n{alter};\n-- the new description\nCOMMIT;");
+            tell_sql!("BEGIN;\n{lock};\n{alter};\n-- the new description\nCOMMIT;");
             return Ok(());
         }
         let failed = |e| sql_error(&format!("cannot remove table {name}"), e);

@@ -1,8 +1,74 @@
 //! Events on record that the slot never has to stream: they were stored before it was made, before their table was added,
 //! or in a gap that was accepted.
 
+use std::fmt;
+
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::{Error, GenericClient};
+
+/// What an operator can do about these events.
+pub const HINT: &str = "`outbox-tailer backfill --not-streamed` publishes those that are still in the outbox";
+
+/// Counting stops here, so that `status` answers in time.
+const COUNT_MAX: i64 = 1_000_000;
+
+/// How many events of a slot are in `outbox_tailer.not_streamed`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Count {
+    pub events: u64,
+    /// Whether the role may read the table.
+    pub is_readable: bool,
+    /// If not, the number is an estimate from the audit table.
+    pub is_exact: bool,
+}
+
+impl fmt::Display for Count {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let events = if self.events == 1 { "event was" } else { "events were" };
+        let source = if self.is_exact { "" } else { "; estimated from outbox_tailer.audit" };
+        write!(
+            f,
+            "{} {events} not streamed by this slot (ids in outbox_tailer.not_streamed{source})",
+            self.events
+        )
+    }
+}
+
+/// Counts the events of a slot. The worker's documented grants do not include this table, so without SELECT on it the result
+/// is what the audit table says was recorded, less what `backfill --not-streamed` has published.
+///
+/// # Errors
+/// When the role may not read the audit table either, or the schema does not exist.
+pub async fn count(client: &impl GenericClient, slot: &str) -> Result<Count, Error> {
+    let readable = "SELECT has_table_privilege('outbox_tailer.not_streamed', 'SELECT')";
+    let is_readable: bool = client.query_one(readable, &[]).await?.get(0);
+    let mut counted: i64 = 0;
+    if is_readable {
+        let sql =
+            "SELECT count(*) FROM (SELECT FROM outbox_tailer.not_streamed WHERE slot = $1 LIMIT $2) events";
+        counted = client.query_one(sql, &[&slot, &COUNT_MAX]).await?.get(0);
+        if counted < COUNT_MAX {
+            return Ok(Count { events: counted.unsigned_abs(), is_readable, is_exact: true });
+        }
+    }
+    // Both `drop` and `handback` delete the slot's rows.
+    let sql = "SELECT coalesce(sum(CASE WHEN action <> 'backfill' THEN (detail->>'rows_not_streamed')::bigint
+                                        WHEN detail->'selection'->>'not_streamed' = 'true' THEN -(detail->>'published')::bigint
+                                   END), 0)::bigint
+               FROM outbox_tailer.audit
+               WHERE slot = $1 AND id > (SELECT coalesce(max(id), 0) FROM outbox_tailer.audit
+                                         WHERE slot = $1 AND action IN ('drop', 'handback'))";
+    let estimate: i64 = client.query_one(sql, &[&slot]).await?.get(0);
+    Ok(Count { events: estimate.max(counted).unsigned_abs(), is_readable, is_exact: false })
+}
+
+/// Returns what `init` prints when it has recorded `rows` rows.
+pub fn announcement(rows: u64) -> String {
+    let rows = if rows == 1 { "1 row that is".to_owned() } else { format!("{rows} rows that are") };
+    format!(
+        "{rows} in the outbox already will not be published (recorded in outbox_tailer.not_streamed); {HINT}"
+    )
+}
 
 /// The condition that an event is on record; for a statement that gives slot, table and id in these expressions.
 pub fn is_on_record(slot: &str, table: &str, id: &str) -> String {

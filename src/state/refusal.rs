@@ -4,8 +4,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio_postgres::Client;
 
-use crate::core::{Lsn, Why};
-use crate::error::{Error, RENAMED_AT, Refusal, Result, UNMET};
+use crate::core::quote::{self, Command};
+use crate::core::{Lsn, Place, Why};
+use crate::error::{Error, RENAMED_AT, Refusal, Result, TO_SKIP, UNMET, skip_command};
 use crate::state::audit;
 
 /// The last refusal of a worker. Other releases read it, too.
@@ -28,6 +29,24 @@ pub struct PoisonEvent {
     pub id: Option<String>,
     pub table: Option<String>,
     pub key: Option<String>,
+    commit_lsn: Option<String>,
+    ordinal: Option<u64>,
+}
+
+impl PoisonEvent {
+    fn place(&self) -> Option<Place> {
+        Some(Place { commit_lsn: self.commit_lsn.as_ref()?.parse().ok()?, ordinal: self.ordinal? })
+    }
+
+    pub fn skip_command(&self) -> Option<Command> {
+        Some(skip_command(self.id.as_ref()?, self.place()))
+    }
+
+    /// Returns whether the argument of `skip` means this event: its id, its escaped id, or its place in the WAL.
+    pub fn is_named(&self, argument: &str) -> bool {
+        self.id.as_ref().is_some_and(|id| quote::denotes(argument, id))
+            || self.place().is_some_and(|place| place.to_string() == argument)
+    }
 }
 
 impl LastRefusal {
@@ -49,7 +68,13 @@ impl LastRefusal {
     }
 
     pub fn error(&self) -> Error {
-        Error::recorded(self.kind().unwrap_or(Refusal::Gap), &self.message)
+        let kind = self.kind().unwrap_or(Refusal::Gap);
+        let Some(skip) = self.event().skip_command() else { return Error::recorded(kind, &self.message) };
+        // An older worker has stored the message with the id unquoted and the key unescaped.
+        let remedy = format!("{TO_SKIP}{skip}");
+        let cause = self.message.strip_suffix(&remedy).or_else(|| Some(self.message.split_once(TO_SKIP)?.0));
+        let Some(cause) = cause else { return Error::recorded(kind, &self.message) };
+        Error::refusal(kind, format!("{}{remedy}", quote::visible(cause))).suggesting(skip)
     }
 
     /// No later look would find it again.
@@ -140,6 +165,16 @@ mod tests {
         assert_eq!(stored, expected);
         let read = LastRefusal::read(stored);
         assert!(read.is(Refusal::Gap) && read.is_lasting() && read.is_decided(8) && !read.is_decided(7));
+    }
+
+    #[test]
+    fn the_skip_command_that_an_older_worker_stored_is_quoted() {
+        let message = "event x; id cannot be published; to go past it: outbox-tailer skip x; id";
+        let stored = json!({ "kind": "poison", "message": message, "detail": { "event_id": "x; id" } });
+        assert_eq!(
+            LastRefusal::read(stored).error().line(),
+            "event x; id cannot be published; to go past it: outbox-tailer skip 'x; id'"
+        );
     }
 
     #[test]

@@ -24,6 +24,8 @@ use std::time::{Duration, Instant, SystemTime};
 use serde::Serialize;
 
 use crate::config::Config;
+use crate::core::convert::unexpanded::ByReason;
+use crate::core::quote::Command;
 use crate::core::{Ignored, Lsn, aside};
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::kafka::figures::KafkaFigures;
@@ -91,6 +93,7 @@ pub struct Counts {
     pub repeated: u64,
     pub ignored: Ignored,
     pub set_aside: aside::Counts,
+    pub unexpanded: ByReason,
     /// From commit to acknowledgement.
     pub latency: Latency,
 }
@@ -105,6 +108,7 @@ impl Add for Counts {
             repeated: self.repeated + other.repeated,
             ignored: self.ignored + other.ignored,
             set_aside: self.set_aside + other.set_aside,
+            unexpanded: self.unexpanded + other.unexpanded,
             latency: self.latency + other.latency,
         }
     }
@@ -181,6 +185,8 @@ pub struct Snapshot {
     pub state: State,
     /// Why, where the state needs a reason.
     pub reason: String,
+    /// The commands of the latest error, which may be older than `reason`.
+    suggested: Vec<Command>,
     pub since: Instant,
     pub refusal: Option<Refusal>,
     /// When PostgreSQL last sent something to the stream.
@@ -197,6 +203,15 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
+    /// Returns the commands that the current reason suggests.
+    pub fn commands(&self) -> Vec<String> {
+        self.suggested
+            .iter()
+            .map(Command::to_string)
+            .filter(|command| self.reason.contains(command))
+            .collect()
+    }
+
     pub fn counts(&self) -> Counts {
         self.before + self.flow.counts
     }
@@ -224,6 +239,7 @@ impl Board {
         let snapshot = Snapshot {
             state: State::Starting,
             reason: String::new(),
+            suggested: Vec::new(),
             since: now,
             refusal: None,
             heard: now,
@@ -264,6 +280,7 @@ impl Board {
     /// Why there is no stream.
     pub fn failed(&self, error: &Error) {
         let mut snapshot = self.lock();
+        snapshot.suggested = error.commands();
         // What was in flight ended with the session.
         snapshot.flow =
             Flow { in_flight_events: 0, in_flight_bytes: 0, oldest_commit_micros: None, ..snapshot.flow };

@@ -91,7 +91,7 @@ impl Look<'_> {
 
     pub(super) fn screen(&self) -> String {
         let (level, summary) = self.verdict();
-        let mut screen = Screen(format!("{}: {summary}\n\n", painted(level)));
+        let mut screen = Screen(format!("{}: {}\n\n", painted(level), visible(&summary)));
         match &self.server {
             Ok(server) => self.show_server(server, &mut screen),
             Err(e) => screen.line("postgres", e.line()),
@@ -205,6 +205,10 @@ fn show_worker(worker: &Value, screen: &mut Screen) {
         None => String::new(),
     };
     screen.line("", format!("{rate}{in_flight} in flight{from_commit}"));
+    if let Some(count) = worker["unexpanded_payloads"].as_u64().filter(|count| *count > 0) {
+        let payloads = if count == 1 { "payload was" } else { "payloads were" };
+        screen.line("", format!("{count} {payloads} published as a string, not expanded; the log says why"));
+    }
     let findings = worker["findings"].as_array().map_or(0, Vec::len);
     if findings > 0 {
         screen.line("", format!("it has found something to mend ({findings}): run `outbox-tailer check`"));
@@ -220,7 +224,7 @@ struct Screen(String);
 impl Screen {
     fn line(&mut self, label: &str, text: impl Display) {
         // Writing to a string cannot fail.
-        let _ = writeln!(self.0, "{label:<10}{text}");
+        let _ = writeln!(self.0, "{label:<10}{}", visible(&text.to_string()));
     }
 }
 

@@ -1,6 +1,7 @@
 //! JSON as Jackson's `ObjectMapper.readTree` takes it, on one flat list of nodes: no recursion, and no copies but of what it is asked for.
 
 use super::text;
+use crate::core::convert::unexpanded::Reason;
 use std::borrow::Cow;
 use std::collections::HashMap;
 
@@ -59,14 +60,20 @@ pub(super) struct Document<'a> {
 
 impl<'a> Document<'a> {
     /// What stands behind the first value does not matter. `unique`: no object has a name twice.
-    pub(super) fn parse(source: &'a [u8], unique: bool) -> Option<Self> {
+    pub(super) fn parse(source: &'a [u8], unique: bool) -> Result<Self, Reason> {
         // All offsets fit: PostgreSQL's values are smaller than 1 GB.
-        u32::try_from(source.len()).ok()?;
+        u32::try_from(source.len()).map_err(|_| Reason::TooLong)?;
         let nodes = Vec::with_capacity(source.len() / 12 + 4);
-        let mut parser =
-            Parser { source, at: 0, document: Document { source, nodes }, open: Vec::new(), unique };
-        parser.parse()?;
-        Some(parser.document)
+        let mut parser = Parser {
+            source,
+            at: 0,
+            document: Document { source, nodes },
+            open: Vec::new(),
+            unique,
+            failure: Reason::InvalidJson,
+        };
+        parser.parse().ok_or(parser.failure)?;
+        Ok(parser.document)
     }
 
     pub(super) fn node(&self, at: u32) -> &Node {
@@ -144,6 +151,8 @@ struct Parser<'a> {
     /// The arrays and objects that we are in.
     open: Vec<u32>,
     unique: bool,
+    /// Why parsing has failed, if it has.
+    failure: Reason,
 }
 
 const NOWHERE: Span = Span { start: 0, end: 0 };
@@ -173,6 +182,12 @@ impl Parser<'_> {
         }
     }
 
+    #[cold]
+    fn fail<T>(&mut self, reason: Reason) -> Option<T> {
+        self.failure = reason;
+        None
+    }
+
     fn peek(&mut self) -> Option<u8> {
         while let Some(b' ' | b'\n' | b'\r' | b'\t') = self.source.get(self.at) {
             self.at += 1;
@@ -191,7 +206,7 @@ impl Parser<'_> {
         // Jackson counts Java's characters.
         let count = |text: &[u8]| String::from_utf8_lossy(text).encode_utf16().count();
         if raw.len() > NAME && count(&decoded(raw)) > NAME {
-            return None;
+            return self.fail(Reason::TooLong);
         }
         self.expect(b':')?;
         Some(name)
@@ -204,7 +219,7 @@ impl Parser<'_> {
         let (kind, text) = match byte {
             b'{' | b'[' => {
                 if self.open.len() == DEPTH {
-                    return None;
+                    return self.fail(Reason::TooDeep);
                 }
                 self.at += 1;
                 self.open.push(self.document.nodes.len() as u32);
@@ -326,7 +341,10 @@ impl Parser<'_> {
             Ok(_) => Kind::Long,
             Err(_) => Kind::BigInteger,
         };
-        (digits <= NUMBER).then(|| kind.unwrap_or_else(whole))
+        if digits > NUMBER {
+            return self.fail(Reason::TooLong);
+        }
+        Some(kind.unwrap_or_else(whole))
     }
 
     fn digits(&mut self) -> usize {

@@ -3,6 +3,7 @@
 use super::document::{Children, DEPTH, Document, Kind, Span};
 use super::form::{ConvertError, EmptyArrays, Nulls};
 use super::{digits, schema, text};
+use crate::core::convert::unexpanded::Reason;
 use std::borrow::Cow;
 use std::collections::HashMap;
 
@@ -14,14 +15,22 @@ pub(super) struct Expanded<'a> {
 }
 
 /// The payload as Debezium expands it; `None`: it leaves the string alone.
-pub(super) fn read(text: &[u8], unique: bool, nulls: Nulls, empty_arrays: EmptyArrays) -> Option<Root<'_>> {
+///
+/// In that case `unexpanded` is set, unless the text does not even begin like an object or an array.
+pub(super) fn read<'a>(
+    text: &'a [u8],
+    unique: bool,
+    nulls: Nulls,
+    empty_arrays: EmptyArrays,
+    unexpanded: &mut Option<Reason>,
+) -> Option<Root<'a>> {
     if !matches!(text.first(), Some(b'{' | b'[')) {
         return None;
     }
-    let document = Document::parse(text, unique)?;
+    let document = Document::parse(text, unique).map_err(|reason| *unexpanded = Some(reason)).ok()?;
     let mut infer =
         Infer { document: &document, nulls, empty_arrays, shapes: Shapes::default(), open: Vec::new() };
-    let root = infer.node(0).ok()?;
+    let root = infer.node(0).map_err(|Mixed| *unexpanded = Some(Reason::NoSchema)).ok()?;
     let shapes = infer.shapes;
     Some(match root {
         None => Root::EmptyArray(text),

@@ -1,5 +1,7 @@
 //! What a value can be written as.
 
+use crate::core::quote;
+
 /// Debezium's `time.precision.mode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
@@ -105,7 +107,7 @@ pub struct ConvertError(pub(super) String);
 
 impl ConvertError {
     pub(super) fn new(reason: impl Into<String>) -> Self {
-        ConvertError(reason.into())
+        ConvertError(quote::text(&reason.into()).into_owned())
     }
 
     /// With the name of the column.

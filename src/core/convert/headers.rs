@@ -8,7 +8,8 @@ use super::form::{ConvertError, shown};
 /// # Errors
 /// It is no JSON object.
 pub fn spread(object: &[u8], mut each: impl FnMut(&str, Option<&[u8]>)) -> Result<(), ConvertError> {
-    let document = Document::parse(object, false).filter(|document| document.node(0).kind == Kind::Object);
+    let document =
+        Document::parse(object, false).ok().filter(|document| document.node(0).kind == Kind::Object);
     let document =
         document.ok_or_else(|| ConvertError::new(format!("is no JSON object: {}", shown(object))))?;
     for member in document.children(0) {

@@ -5,6 +5,7 @@ use super::expand::{self, Expanded, Root};
 use super::form::{ConvertError, Form, Precision, Written};
 use super::value::{self, Style};
 use super::{default, schema, text};
+use crate::core::convert::unexpanded::Reason;
 use std::borrow::Cow;
 
 /// Appends to `out` only what differs from `value`.
@@ -17,6 +18,17 @@ pub fn write(
     value: Option<&[u8]>,
     out: &mut Vec<u8>,
 ) -> Result<Written, ConvertError> {
+    write_payload(form, column, value, out, &mut None)
+}
+
+/// Works like [`write()`], and sets `unexpanded` if an expanded format leaves the value a string.
+pub(in crate::core) fn write_payload(
+    form: Form,
+    column: &Column,
+    value: Option<&[u8]>,
+    out: &mut Vec<u8>,
+    unexpanded: &mut Option<Reason>,
+) -> Result<Written, ConvertError> {
     let begin = out.len();
     let written = match form {
         Form::Text => Ok(plain(column, value, out)),
@@ -26,16 +38,23 @@ pub fn write(
         Form::Json { schema: false, precision } => {
             let (shape, given) = (column.shape(), value);
             let value = given.filter(|_| value::is_unchanged(shape, Style::Json));
-            if value.is_some() { Ok(Written::AsIs) } else { json(form, precision, column, given, out) }
+            if value.is_some() {
+                Ok(Written::AsIs)
+            } else {
+                json(form, precision, column, given, out, unexpanded)
+            }
         }
         Form::Json { precision, .. } | Form::Expanded { precision, .. } => {
-            json(form, precision, column, value, out)
+            json(form, precision, column, value, out, unexpanded)
         }
-        Form::ExpandedJava { precision, .. } => match Content::new(form, column, value) {
+        Form::ExpandedJava { precision, .. } => match Content::new(form, column, value, unexpanded) {
             Content::Expanded { expanded, .. } if expanded.write(false, 0, out).is_ok() => {
                 Ok(Written::Appended)
             }
-            _ => {
+            content => {
+                if matches!(content, Content::Expanded { .. }) {
+                    *unexpanded = Some(Reason::NoSchema);
+                }
                 out.truncate(begin);
                 bare(precision, Style::Java, column, value, out)
             }
@@ -117,9 +136,10 @@ fn json(
     column: &Column,
     value: Option<&[u8]>,
     out: &mut Vec<u8>,
+    unexpanded: &mut Option<Reason>,
 ) -> Result<Written, ConvertError> {
     let schema = has_schema(form);
-    let content = Content::new(form, column, value);
+    let content = Content::new(form, column, value, unexpanded);
     if schema {
         out.extend_from_slice(b"{\"schema\":");
         content.schema(precision, None, 1, out)?;
@@ -162,7 +182,7 @@ enum Content<'a> {
 }
 
 impl<'a> Content<'a> {
-    fn new(form: Form, column: &'a Column, value: Option<&'a [u8]>) -> Self {
+    fn new(form: Form, column: &'a Column, value: Option<&'a [u8]>, unexpanded: &mut Option<Reason>) -> Self {
         let shape = column.shape();
         let value = known(column, shape, precision(form), value);
         let (Form::Expanded { nulls, empty_arrays, .. } | Form::ExpandedJava { nulls, empty_arrays, .. }) =
@@ -174,7 +194,7 @@ impl<'a> Content<'a> {
             Some(Cow::Borrowed(text)) if column.is_string() => Some(*text),
             _ => None,
         };
-        match text.and_then(|text| expand::read(text, column.is_jsonb(), nulls, empty_arrays)) {
+        match text.and_then(|text| expand::read(text, column.is_jsonb(), nulls, empty_arrays, unexpanded)) {
             None => Content::Column { column, shape, value },
             Some(Root::EmptyArray(text)) => Content::EmptyArray(text),
             Some(Root::Value(expanded)) => Content::Expanded { column, expanded },
@@ -227,8 +247,20 @@ pub fn write_envelope(
     others: &[(&str, &Column, Option<&[u8]>)],
     out: &mut Vec<u8>,
 ) -> Result<Written, ConvertError> {
+    write_payload_envelope(form, name, payload, others, out, &mut None)
+}
+
+/// Works like [`write_envelope`], and sets `unexpanded` if an expanded format leaves the payload a string.
+pub(in crate::core) fn write_payload_envelope(
+    form: Form,
+    name: &str,
+    payload: (&Column, Option<&[u8]>),
+    others: &[(&str, &Column, Option<&[u8]>)],
+    out: &mut Vec<u8>,
+    unexpanded: &mut Option<Reason>,
+) -> Result<Written, ConvertError> {
     let begin = out.len();
-    let written = envelope(form, name, payload, others, out);
+    let written = envelope(form, name, payload, others, out, unexpanded);
     written.inspect_err(|_| out.truncate(begin))
 }
 
@@ -238,10 +270,12 @@ fn envelope(
     (column, value): (&Column, Option<&[u8]>),
     others: &[(&str, &Column, Option<&[u8]>)],
     out: &mut Vec<u8>,
+    unexpanded: &mut Option<Reason>,
 ) -> Result<Written, ConvertError> {
     let payload = || std::iter::once(("payload", column, value, form));
     let fields = || {
-        payload().chain(others.iter().map(|&(name, column, value)| (name, column, value, unexpanded(form))))
+        payload()
+            .chain(others.iter().map(|&(name, column, value)| (name, column, value, without_expansion(form))))
     };
     let precision = match form {
         Form::Text => return text_envelope(fields(), out),
@@ -249,13 +283,13 @@ fn envelope(
             return Err(ConvertError::new("is in an envelope, which is no whole number").of(&column.name));
         }
         Form::Connect(precision) | Form::Java(precision) | Form::ExpandedJava { precision, .. } => {
-            return struct_envelope(precision, fields(), out);
+            return struct_envelope(precision, fields(), out, unexpanded);
         }
         Form::Json { precision, .. } | Form::Expanded { precision, .. } => precision,
     };
     let schema = has_schema(form);
     let contents: Vec<_> = fields()
-        .map(|(name, column, value, form)| (name, column, Content::new(form, column, value)))
+        .map(|(name, column, value, form)| (name, column, Content::new(form, column, value, unexpanded)))
         .collect();
     if let Some((_, column, _)) =
         contents.iter().find(|(.., content)| matches!(content, Content::EmptyArray(_)))
@@ -281,7 +315,7 @@ fn envelope(
 }
 
 /// Only the payload is expanded.
-fn unexpanded(form: Form) -> Form {
+fn without_expansion(form: Form) -> Form {
     match form {
         Form::Expanded { schema, precision, .. } => Form::Json { schema, precision },
         Form::ExpandedJava { precision, .. } => Form::Java(precision),
@@ -335,12 +369,13 @@ fn struct_envelope<'a>(
     precision: Precision,
     fields: impl Iterator<Item = Field<'a>>,
     out: &mut Vec<u8>,
+    unexpanded: &mut Option<Reason>,
 ) -> Result<Written, ConvertError> {
     out.extend_from_slice(b"Struct");
     let mut before = b'{';
     for (name, column, value, form) in fields {
         let shape = column.shape();
-        let content = Content::new(form, column, value);
+        let content = Content::new(form, column, value, unexpanded);
         if let Content::Column { value: None, .. } = content {
             continue;
         }

@@ -4,6 +4,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use pgwire_replication::protocol::messages::ErrorFields;
 
 use crate::error::{Error, Kind, Result};
+use crate::postgres::errors::server_text;
 use crate::postgres::sqlstate_kind;
 
 /// No message of the server may be longer: PostgreSQL's own limit for one value is 1 GiB.
@@ -51,7 +52,8 @@ pub fn server_error(what: &str, body: &[u8]) -> Error {
         "42704" | "55000" => Kind::Wait,
         code => sqlstate_kind(code),
     };
-    Error::new(kind, format!("{what}: {}{detail}", fields.to_error_string())).with_sqlstate(code)
+    let message = server_text(&format!("{}{detail}", fields.to_error_string()));
+    Error::new(kind, format!("{what}: {message}")).with_sqlstate(code)
 }
 
 #[cfg(test)]

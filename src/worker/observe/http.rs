@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
 use crate::config::Config;
+use crate::core::quote;
 use crate::worker::observe::sampler::Sampler;
 use crate::worker::observe::{Board, Shown, Snapshot, State};
 
@@ -121,13 +122,13 @@ async fn readyz(Shared(observer): Shared<Arc<Observer>>, RawQuery(query): RawQue
     let text = if snapshot.reason.is_empty() {
         format!("{state}\n")
     } else {
-        format!("{state}: {}\n", snapshot.reason)
+        format!("{state}: {}\n", quote::visible(&snapshot.reason))
     };
     (status, text)
 }
 
 async fn status(Shared(observer): Shared<Arc<Observer>>) -> impl IntoResponse {
-    let document = observer.document().to_string();
+    let document = quote::lines(&observer.document().to_string()).into_owned();
     ([(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")], document)
 }
 
@@ -169,6 +170,7 @@ impl Observer {
             "publication": config.postgres.publication,
             "state": snapshot.state,
             "reason": snapshot.reason,
+            "commands": snapshot.commands(),
             "ready": snapshot.state.is_ready(),
             "refusal": snapshot.refusal.map(crate::error::Refusal::name),
             "since_seconds": seconds(snapshot.since.elapsed()),
@@ -184,6 +186,8 @@ impl Observer {
             "oldest_unacknowledged_seconds": snapshot.oldest_seconds(),
             "parked_events": flow.parked_events,
             "dead_letters": counts.set_aside.dead_letters,
+            "not_streamed_events": seen.not_streamed.map(|count| count.events),
+            "unexpanded_payloads": counts.unexpanded.total(),
             "published": counts.published,
             "acknowledged": counts.acknowledged,
             "repeated": counts.repeated,

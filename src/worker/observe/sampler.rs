@@ -11,6 +11,7 @@ use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::inspect::{self, Finding};
 use crate::postgres::{self, Sql};
+use crate::state::not_streamed::{self, Count};
 use crate::worker::observe::latency::Latency;
 use crate::worker::observe::slot::{self, IDLE_BYTES, Sample, Track, until_lost};
 use crate::worker::observe::{Board, Snapshot, State};
@@ -29,6 +30,8 @@ const POINTS: usize = 720;
 const GROWTH_SAMPLES: usize = 24;
 /// Latency is told of so many samples: five minutes.
 const RECENT_SAMPLES: usize = 60;
+/// `not_streamed` is counted again after this many times the duration of the previous count, which bounds the load.
+const RECOUNT_FACTOR: u32 = 1000;
 const FINDINGS_INTERVAL: Duration = Duration::from_secs(600);
 
 /// What was seen, and what follows from it.
@@ -49,6 +52,7 @@ pub struct Seen {
     /// All latencies until then, the oldest first.
     latencies: VecDeque<(SystemTime, Latency)>,
     pub findings: Vec<Finding>,
+    pub not_streamed: Option<Count>,
 }
 
 /// One point of the status page's charts.
@@ -166,6 +170,7 @@ impl Sampler {
     /// Samples until the thread ends.
     pub async fn run(self: Arc<Self>, config: Config, board: Arc<Board>) {
         let (mut session, mut was_silent) = (None, false);
+        let mut next_count = Instant::now();
         loop {
             let failures = self.seen().failures;
             match look(&config, &mut session, failures).await {
@@ -195,6 +200,14 @@ impl Sampler {
                 _ => {}
             }
             was_silent = silence.is_some();
+            if let Some(sql) = session.as_ref().filter(|_| Instant::now() >= next_count) {
+                let began = Instant::now();
+                let count = timeout(ANSWER_TIMEOUT, not_streamed::count(&sql.client, &config.postgres.slot));
+                if let Ok(Ok(count)) = count.await {
+                    self.seen().not_streamed = Some(count);
+                }
+                next_count = began + (began.elapsed() * RECOUNT_FACTOR).min(FINDINGS_INTERVAL / 10);
+            }
             sleep(INTERVAL).await;
         }
     }

@@ -1,0 +1,112 @@
+//! Payloads that `payload_format` should have expanded, but that were published as a string, as Debezium publishes them.
+
+use std::fmt;
+use std::ops::Add;
+
+use crate::core::quote;
+
+/// Why a payload that begins like a JSON object or array was not expanded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reason {
+    TooDeep,
+    TooLong,
+    InvalidJson,
+    NoSchema,
+}
+
+impl Reason {
+    pub const ALL: [Reason; 4] = [Reason::TooDeep, Reason::TooLong, Reason::InvalidJson, Reason::NoSchema];
+
+    /// Returns the value of the metric's label.
+    pub fn name(self) -> &'static str {
+        match self {
+            Reason::TooDeep => "too_deep",
+            Reason::TooLong => "too_long",
+            Reason::InvalidJson => "invalid_json",
+            Reason::NoSchema => "no_schema",
+        }
+    }
+
+    fn description(self) -> &'static str {
+        match self {
+            Reason::TooDeep => "it is nested too deeply (more than 1000 levels)",
+            Reason::TooLong => {
+                "it has a number of more than 1000 digits or a name of more than 50000 characters"
+            }
+            Reason::InvalidJson => "it is not valid JSON",
+            Reason::NoSchema => "it has no Kafka Connect schema (for example, an array mixes types)",
+        }
+    }
+}
+
+/// The number of unexpanded payloads for each [`Reason`].
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct ByReason([u64; Reason::ALL.len()]);
+
+impl ByReason {
+    pub fn get(&self, reason: Reason) -> u64 {
+        self.0[reason as usize]
+    }
+
+    pub fn total(&self) -> u64 {
+        self.0.iter().sum()
+    }
+}
+
+impl Add for ByReason {
+    type Output = ByReason;
+
+    fn add(self, other: ByReason) -> ByReason {
+        ByReason(Reason::ALL.map(|reason| self.get(reason) + other.get(reason)))
+    }
+}
+
+/// Counts unexpanded payloads, and keeps what has not been logged yet.
+#[derive(Debug, Default)]
+pub struct Unexpanded {
+    pub counts: ByReason,
+    /// At most one for each reason.
+    reports: Vec<Report>,
+}
+
+impl Unexpanded {
+    #[cold]
+    pub(in crate::core) fn record(&mut self, reason: Reason, table: String, event_id: String) {
+        self.counts.0[reason as usize] += 1;
+        match self.reports.iter_mut().find(|report| report.reason == reason) {
+            Some(report) => report.later += 1,
+            None => self.reports.push(Report { reason, table, event_id, later: 0 }),
+        }
+    }
+
+    /// Returns one log line for each reason that has occurred since the previous call.
+    pub fn take_reports(&mut self) -> Vec<Report> {
+        std::mem::take(&mut self.reports)
+    }
+}
+
+/// The first event that was not expanded for one reason, and how many followed it.
+#[derive(Debug)]
+pub struct Report {
+    reason: Reason,
+    table: String,
+    event_id: String,
+    later: u64,
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "the payload of event {} of {} is published as a string, not expanded: {}",
+            quote::value(&self.event_id),
+            quote::text(&self.table),
+            self.reason.description()
+        )?;
+        match self.later {
+            0 => Ok(()),
+            1 => write!(f, "; the same applies to 1 later event"),
+            later => write!(f, "; the same applies to {later} later events"),
+        }
+    }
+}
