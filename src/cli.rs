@@ -177,6 +177,10 @@ pub struct InitArgs {
     /// Record the Kafka cluster and the number of partitions of each topic again
     #[arg(long)]
     pub accept_kafka: bool,
+    /// Only accept that this topic has lost events, so that prune deletes their rows again
+    #[arg(long, value_name = "TOPIC")]
+    #[arg(conflicts_with_all = ["from_now", "adopt_slot", "start_over", "accept_kafka", "sample"])]
+    pub accept_lost_topic: Option<String>,
     /// Seconds to wait for locks and for older transactions
     #[arg(long, default_value_t = 30, value_name = "SECONDS")]
     pub wait: u64,

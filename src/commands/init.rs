@@ -18,6 +18,9 @@ pub async fn init(config: &Config, args: &InitArgs) -> Result<()> {
     if !args.dry_run {
         init.wait_for_others().await?;
     }
+    if let Some(topic) = &args.accept_lost_topic {
+        return init.accept_lost_topic(topic).await;
+    }
     init.preconditions().await?;
     init.refuse_beside_pollers().await?;
     if args.sample {

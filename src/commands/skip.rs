@@ -3,13 +3,14 @@
 use crate::cli::SkipArgs;
 use crate::config::Config;
 use crate::core::quote;
-use crate::error::{Error, Refusal, Result};
+use crate::error::{Error, Kind, Refusal, Result};
 use crate::postgres;
 use crate::state::audit::Action;
+use crate::state::blocked::BlockedEvent;
 use crate::state::position;
 use crate::terminal::tell;
 
-/// Leaves an audit record that lets the worker pass the event its refusal names, and no other.
+/// Leaves an audit record that lets the worker pass the event that it refuses or is blocked by, and no other.
 ///
 /// # Errors
 /// A mistake when the worker does not refuse this event.
@@ -20,23 +21,27 @@ pub async fn skip(config: &Config, args: &SkipArgs) -> Result<()> {
     let row = row.ok_or_else(|| {
         Error::mistake(format!("slot {slot} has no position row: run `outbox-tailer init`"))
     })?;
-    let refusal = match row.refusal {
-        Some(refusal) if refusal.is(Refusal::Poison) => refusal,
-        other => {
-            let doing = other.map_or("it refuses nothing".to_owned(), |other| {
-                format!("it refuses: {}", other.error().line())
-            });
-            return Err(Error::mistake(format!(
-                "the worker of slot {slot} does not refuse event {}: {doing}",
-                quote::value(&args.event_id)
-            )));
-        }
+    let not_refused = |doing: &str| {
+        let id = quote::value(&args.event_id);
+        Error::mistake(format!("the worker of slot {slot} does not refuse event {id}: {doing}"))
+    };
+    let (refusal, verb) = match row.refusal {
+        Some(refusal) if refusal.is(Refusal::Poison) => (refusal, "refuses"),
+        Some(other) => return Err(not_refused(&format!("it refuses: {}", other.error().line()))),
+        None => match BlockedEvent::read(&sql.client, slot, row.confirmed).await {
+            Ok(Some(blocked)) => (blocked.as_refusal(), "is blocked by"),
+            Ok(None) => return Err(not_refused("it refuses nothing, and reports no blocked event")),
+            Err(e) if e.kind == Kind::Mistake => {
+                return Err(not_refused(&format!("it refuses nothing; {}", e.line())));
+            }
+            Err(e) => return Err(e),
+        },
     };
     let event = refusal.event();
     let id = event.id.as_deref().map_or("?".to_owned(), quote::value);
     if !event.is_named(&args.event_id) {
         return Err(Error::mistake(format!(
-            "the worker of slot {slot} refuses event {id}, not {}",
+            "the worker of slot {slot} {verb} event {id}, not {}",
             quote::value(&args.event_id)
         )));
     }

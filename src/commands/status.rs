@@ -6,6 +6,7 @@
 pub mod ask;
 mod screen;
 
+use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
@@ -110,19 +111,33 @@ struct Look<'a> {
     told: Option<Error>,
     /// What a failover would lose.
     dangers: Vec<Danger>,
+    /// The witness topic, if it does not exist.
+    missing_witness: Option<&'a str>,
+    /// Topics that have lost acknowledged events.
+    lost_topics: BTreeSet<String>,
 }
 
 impl<'a> Look<'a> {
     async fn take(config: &'a Config, args: &StatusArgs) -> Self {
-        let (server, kafka, worker, dangers) = tokio::join!(
+        let (server, kafka, worker, dangers, missing_witness) = tokio::join!(
             ask::postgres(config),
             ask::kafka(config),
             inspect::worker::ask(config),
-            ask::standbys(config)
+            ask::standbys(config),
+            ask::missing_witness(config)
         );
+        let lost_topics = match &server {
+            Ok(server) => ask::lost_topics(config, server, kafka.as_ref().ok()).await,
+            Err(_) => BTreeSet::new(),
+        };
         let has_slot = server.as_ref().is_ok_and(|server| server.sample.slot.is_some());
         let dangers = if has_slot { dangers } else { Vec::new() };
-        Look { dangers, ..Self::new(config, args.lag_seconds as f64, server, kafka, worker) }
+        Look {
+            dangers,
+            missing_witness,
+            lost_topics,
+            ..Self::new(config, args.lag_seconds as f64, server, kafka, worker)
+        }
     }
 
     fn new(
@@ -141,7 +156,17 @@ impl<'a> Look<'a> {
         });
         let refuses = worker.as_ref().ok().filter(|worker| worker["refusal"].is_string());
         let told = refuses.map(|worker| refusal::named(&worker["refusal"], &worker["reason"]));
-        Look { config, lag_seconds_max, server, kafka, worker, told, dangers: Vec::new() }
+        Look {
+            config,
+            lag_seconds_max,
+            server,
+            kafka,
+            worker,
+            told,
+            dangers: Vec::new(),
+            missing_witness: None,
+            lost_topics: BTreeSet::new(),
+        }
     }
 
     fn text(&self, as_json: bool) -> String {
@@ -202,6 +227,17 @@ impl<'a> Look<'a> {
 
     /// What the first line says.
     fn verdict(&self) -> (Level, String) {
+        let (level, mut line) = self.flow();
+        if let Some(topic) = self.lost_topics.first() {
+            let more = self.lost_topics.len() - 1;
+            let which = if more == 0 { "has".to_owned() } else { format!("and {more} more have") };
+            line.push_str(&format!("; topic {topic} {which} lost events, whose rows prune keeps"));
+        }
+        (level, line)
+    }
+
+    /// Returns whether events flow, and if not, why.
+    fn flow(&self) -> (Level, String) {
         if let Some(refusal) = self.refusal() {
             let streams = self.server.as_ref().is_ok_and(|server| server.sample.is_active());
             let what = if streams { "the worker stops when it next looks" } else { "nothing is published" };
@@ -229,6 +265,9 @@ impl<'a> Look<'a> {
 
     /// Why nothing gets through, although both servers answer.
     fn obstacle(&self, server: &Server) -> Option<String> {
+        if let Some(topic) = self.missing_witness {
+            return Some(format!("topic {topic}, the witness, does not exist: run `outbox-tailer init`"));
+        }
         let sample = &server.sample;
         if let Ok(worker) = &self.worker
             && (worker["state"] == "blocked"

@@ -15,6 +15,7 @@
 
 mod pass_over;
 mod set_aside;
+mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -194,6 +195,8 @@ pub struct Relay {
     /// Partitions that take nothing for now.
     held: BTreeSet<(TopicIndex, i32)>,
     waits: Option<Wait>,
+    /// Topics that cannot be created, each with the reason.
+    rejected_topics: BTreeMap<String, String>,
     /// Room for a topic's name, and for what is written in another way than PostgreSQL prints it.
     text: Vec<u8>,
     made: Vec<u8>,
@@ -289,6 +292,7 @@ impl Relay {
             topics: known,
             held: BTreeSet::new(),
             waits: None,
+            rejected_topics: BTreeMap::new(),
             text: Vec::new(),
             made: Vec::new(),
             checks,
@@ -563,6 +567,9 @@ impl Relay {
         let topic = match met {
             Met::Known(topic) => topic,
             Met::New(topic) => {
+                if let Some(why) = self.rejected_topics.get(&topic) {
+                    return Err(poisoned(Unpublishable::Refused(why.clone())));
+                }
                 self.waits = Some(Wait::Topic(topic));
                 transaction.inserts -= 1;
                 return Ok(None);

@@ -18,7 +18,7 @@ const WORKER_ANSWER_MAX_BYTES: u64 = 8 << 20;
 pub async fn blocked(config: &Config) -> Option<Finding> {
     let said = ask(config).await.ok()?;
     let reason = said["reason"].as_str()?;
-    let remedy = reason.strip_suffix("` puts that right)").and_then(|text| text.rsplit_once(" (`"));
+    let remedy = reason.split_once("` puts that right)").and_then(|(text, _)| text.rsplit_once(" (`"));
     let (found, fix) = match (said["state"].as_str()?, remedy) {
         ("blocked" | "disconnected", Some(told)) => told,
         ("blocked", None) => (reason, "see `outbox-tailer status`"),

@@ -5,12 +5,13 @@
 use serde::{Deserialize, Serialize};
 use tokio_postgres::Client;
 
-use crate::core::quote::{self, Command};
+use crate::core::quote;
 use crate::core::{Lsn, Place, Poison};
-use crate::error::Result;
+use crate::error::{Refusal, Result, skip_command};
 use crate::postgres::sql_error;
 use crate::state::audit;
 use crate::state::notes::NoteKind;
+use crate::state::refusal::LastRefusal;
 
 /// There is one such note for each slot.
 const NAME: &str = "oldest";
@@ -52,10 +53,15 @@ impl BlockedEvent {
         let size = self.bytes.map_or(String::new(), |bytes| format!(" ({bytes} bytes)"));
         format!(
             "the oldest blocked event is {} of {}{size}; only if that event is the cause, leave it out with `{}`",
-            quote::text(&self.event_id),
+            quote::value(&self.event_id),
             quote::text(&self.table),
-            Command::tailer("skip").operand(&self.event_id)
+            skip_command(&self.event_id, self.place())
         )
+    }
+
+    /// Returns the event in the format that `skip` takes from a halted worker.
+    pub fn as_refusal(&self) -> LastRefusal {
+        LastRefusal::read(serde_json::json!({ "kind": Refusal::Poison.name(), "detail": self }))
     }
 
     /// Replaces the slot's stored event.

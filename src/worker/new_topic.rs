@@ -27,19 +27,31 @@ const REPEAT: Duration = Duration::from_secs(60);
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Most topics come one right after another: the connections stay for so long.
 const STAYS_OPEN: Duration = Duration::from_secs(10);
+/// A rejected topic is checked again after this, because the colliding topic can be deleted.
+const REJECTION_LASTS: Duration = Duration::from_secs(10);
 
 /// A topic, and how many partitions it has.
 pub type NewTopic = (TopicName, i32);
+
+/// What became of the topic that an event waits for.
+pub enum Resolved {
+    /// That topic first, and perhaps others.
+    Topics(Vec<NewTopic>),
+    /// Kafka will not create the topic, which is the event's fault.
+    Rejected { topic: String, why: String },
+}
 
 pub struct Meeting {
     ask: Ask,
     /// How many topics there may still be besides those that the configuration names.
     left: usize,
-    asking: Option<AbortOnDrop<(Vec<NewTopic>, Connections)>>,
+    asking: Option<AbortOnDrop<(Resolved, Connections)>>,
     /// Of the last question, and when it was answered.
     open: Option<(Connections, Instant)>,
     /// Whether those were looked for that the stored rows lead to.
     has_looked: bool,
+    /// When the oldest rejection that the relay remembers was made.
+    rejected_at: Option<Instant>,
     watched: Watched,
     /// Why it takes long.
     why: watch::Sender<String>,
@@ -70,6 +82,7 @@ impl Meeting {
             asking: None,
             open: None,
             has_looked: false,
+            rejected_at: None,
             watched,
             why: watch::Sender::default(),
         }
@@ -90,7 +103,10 @@ impl Meeting {
         why.send_replace(String::new());
         let mut open = self.open.take().map(|(open, _)| open).unwrap_or_default();
         self.asking = Some(AbortOnDrop(tokio::spawn(async move {
-            let facts = wait_for(&ask.config, &name, &mut open, &why).await?;
+            let facts = match wait_for(&ask.config, &name, &mut open, &why).await? {
+                Ok(facts) => facts,
+                Err(why) => return Ok((Resolved::Rejected { topic: name, why }, open)),
+            };
             let mut sql = match open.sql.take().filter(|sql| !sql.client.is_closed()) {
                 Some(sql) => sql,
                 None => postgres::connect(&ask.config.postgres).await?,
@@ -101,7 +117,7 @@ impl Meeting {
                 met.push(ask.place(&mut sql, &name, &facts).await?);
             }
             open.sql = Some(sql);
-            Ok((met, open))
+            Ok((Resolved::Topics(met), open))
         })));
         Ok(())
     }
@@ -115,6 +131,11 @@ impl Meeting {
         self.open.take_if(|(_, since)| since.elapsed() > STAYS_OPEN);
     }
 
+    /// Returns `true` once when the relay should forget the rejected topics.
+    pub fn rejections_expired(&mut self) -> bool {
+        self.rejected_at.take_if(|at| at.elapsed() > REJECTION_LASTS).is_some()
+    }
+
     /// Why the stream stands still.
     pub fn why(&self) -> Option<String> {
         let why = self.why.borrow();
@@ -125,7 +146,7 @@ impl Meeting {
     ///
     /// # Errors
     /// A refusal when the keys cannot be placed as they were.
-    pub async fn met(&mut self) -> Result<Vec<NewTopic>> {
+    pub async fn met(&mut self) -> Result<Resolved> {
         let Some(asking) = &mut self.asking else { return std::future::pending().await };
         let met = asking.ended().await;
         self.asking = None;
@@ -133,10 +154,17 @@ impl Meeting {
             self.open = Some((open, Instant::now()));
             met
         });
-        for (topic, _) in met.iter().flatten() {
-            self.watched.add(topic.name.clone(), false);
+        match &met {
+            Ok(Resolved::Topics(topics)) => {
+                topics.iter().for_each(|(topic, _)| self.watched.add(topic.name.clone(), false));
+                self.left = self.left.saturating_sub(topics.len() - 1);
+            }
+            Ok(Resolved::Rejected { .. }) => {
+                self.left += 1;
+                self.rejected_at.get_or_insert_with(Instant::now);
+            }
+            Err(_) => {}
         }
-        self.left = self.left.saturating_sub(met.as_ref().map_or(0, |met| met.len() - 1));
         met
     }
 }
@@ -183,13 +211,13 @@ impl Ask {
     }
 }
 
-/// Waits until the topic is there, or makes it.
+/// Waits until the topic exists, or creates it. The inner error says why its name rules that out.
 async fn wait_for(
     config: &Config,
     name: &str,
     open: &mut Connections,
     why: &watch::Sender<String>,
-) -> Result<TopicFacts> {
+) -> Result<Result<TopicFacts, String>> {
     let began = Instant::now();
     let mut told: Option<(Instant, String)> = None;
     loop {
@@ -203,7 +231,7 @@ async fn wait_for(
                             "the topic that an event waited for is there"
                         );
                     }
-                    return Ok(facts);
+                    return Ok(Ok(facts));
                 }
                 None => Error::wait(format!("Kafka says nothing of topic {name}")),
             },
@@ -226,6 +254,9 @@ async fn wait_for(
             behind.map_or(String::new(), |count| format!(", {} of WAL are not confirmed", bytes(count)));
         let text = format!("{line}; an event has waited for it for {waited}{behind}");
         if told.as_ref().is_none_or(|(at, said)| *said != line || at.elapsed() >= REPEAT) {
+            if let Some(why) = kafka::collision(&config.kafka, name).await {
+                return Ok(Err(why));
+            }
             tracing::warn!(ready = false, topic = name, "{text}");
             told = Some((Instant::now(), line));
         }

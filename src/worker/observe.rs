@@ -197,6 +197,8 @@ pub struct Snapshot {
     pub sessions: u64,
     pub refusals: BTreeMap<&'static str, u64>,
     pub topics: BTreeMap<String, Partitions>,
+    /// The number of topics that have lost acknowledged events.
+    pub lost_topics: usize,
     pub kafka: KafkaFigures,
     /// Newest first.
     pub last_events: VecDeque<Shown>,
@@ -248,6 +250,7 @@ impl Board {
             sessions: 0,
             refusals: BTreeMap::new(),
             topics: BTreeMap::new(),
+            lost_topics: 0,
             kafka: KafkaFigures::default(),
             last_events: VecDeque::new(),
         };
@@ -329,6 +332,10 @@ impl Board {
     /// PostgreSQL has sent something.
     pub fn heard(&self) {
         self.lock().heard = Instant::now();
+    }
+
+    pub fn lost_topics(&self, count: usize) {
+        self.lock().lost_topics = count;
     }
 
     pub fn kafka(&self, figures: KafkaFigures) {

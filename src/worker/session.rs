@@ -15,7 +15,7 @@ mod health;
 mod publish;
 pub mod transactions;
 
-use crate::worker::new_topic::Meeting;
+use crate::worker::new_topic::{Meeting, Resolved};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -241,7 +241,11 @@ impl Session {
                 biased;
                 _ = stop.changed(), if !self.line.is_ending() => self.stop(course),
                 moved = self.keeper.results.recv(), if self.line.moves_position() => self.moved(course, moved)?,
-                met = self.meeting.met() => self.met(course, met)?,
+                met = self.meeting.met() => match met {
+                    Ok(Resolved::Rejected { topic, why }) => self.line.relay.reject_topic(topic, why),
+                    Ok(Resolved::Topics(topics)) => self.met(course, Ok(topics))?,
+                    Err(error) => self.met(course, Err(error))?,
+                },
                 written = written(&mut self.notary) => {
                     course.unwitnessed = written.is_err();
                     self.line.witnessed(written?);

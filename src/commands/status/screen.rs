@@ -11,6 +11,7 @@ use super::{Level, Look};
 use crate::error::{Error, Kind};
 use crate::inspect::standbys::Danger;
 use crate::kafka::Preflight;
+use crate::state::lost_topics;
 use crate::terminal::{bytes, seconds, visible};
 
 /// Topics that the configuration does not name.
@@ -70,6 +71,7 @@ impl Look<'_> {
             "refusal": refusal,
             "parked_events": self.server.as_ref().ok().map(|server| server.parked),
             "topics": topics,
+            "lost_topics": self.lost_topics,
             "worker": worker,
             "standbys": dangers,
             "errors": {
@@ -99,6 +101,9 @@ impl Look<'_> {
         match &self.kafka {
             Ok(kafka) => self.show_topics(kafka, &mut screen),
             Err(e) => screen.line("kafka", e.line()),
+        }
+        for topic in &self.lost_topics {
+            screen.line("kafka", lost_topics::describe(topic));
         }
         match &self.worker {
             Ok(worker) => show_worker(worker, &mut screen),

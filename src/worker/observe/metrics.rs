@@ -241,6 +241,13 @@ impl Scrape {
         gauges(to, ("topic_partitions", "topic"), "Partitions of the topic.", there)?;
         let placed = topics.iter().map(|(topic, p)| (topic.as_str(), f64::from(p.placed)));
         gauges(to, ("topic_placed_partitions", "topic"), "Over how many of them keys are placed.", placed)?;
+        let lost = self.snapshot.lost_topics as f64;
+        gauge(
+            to,
+            "lost_topics",
+            "Topics that have lost acknowledged events, until an operator accepts that.",
+            lost,
+        )?;
         let queue = kafka.queue_messages as f64;
         gauge(to, "kafka_queue_messages", "Messages in librdkafka's queues.", queue)?;
         counter(to, "kafka_request_errors", "Requests that failed or timed out.", kafka.request_errors)?;

@@ -57,6 +57,9 @@ impl Session {
     pub(super) async fn tick(&mut self, course: &mut Course) -> Result<()> {
         self.producer.check()?;
         self.meeting.tick();
+        if self.meeting.rejections_expired() {
+            self.line.relay.forget_rejected_topics();
+        }
         let status = self.line.tick(course.now()).map_err(|lost| match lost {
             Lost::Silent(silent) => {
                 course.server_silent = true;
@@ -75,6 +78,7 @@ impl Session {
             }
         }
         course.shown = 0;
+        self.board.lost_topics(self.notes.lost.borrow().len());
         self.board.kafka(self.producer.figures());
         for (topic, partitions) in &self.kafka.borrow().partitions {
             self.board.partitions(topic, *partitions);
