@@ -9,6 +9,7 @@ pub mod kafka;
 mod login;
 pub mod lost_topics;
 pub mod missing_topics;
+mod not_streamed;
 mod partitioner;
 pub mod postgres;
 mod publication;

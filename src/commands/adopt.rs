@@ -40,6 +40,7 @@ use tokio::time::{Instant, sleep};
 use crate::cli::{AdoptArgs, Common, InitArgs};
 use crate::config::{self, Config, TableConfig};
 use crate::core::Lsn;
+use crate::core::quote::Command;
 use crate::core::start_check::{Slot, WORKER_NAME};
 use crate::error::{Error, Kind, Result};
 use crate::postgres::{self, sql_error};
@@ -50,7 +51,7 @@ use crate::state::audit::{self, Action};
 use crate::state::columns::check_columns;
 use crate::state::descriptor::{Descriptor, Difference, check_table_kinds};
 use crate::state::slot::{database, read_slot};
-use crate::terminal::{interruptible, print, tell, visible};
+use crate::terminal::{interruptible, print, print_verbatim, tell, visible};
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -102,17 +103,19 @@ fn run_again(e: Error) -> Error {
 
 fn give_configuration(plan: &Plan, to: Option<&Path>) -> Result<()> {
     let Some(path) = to else {
-        return print(&plan.file).map(drop);
+        return print_verbatim(&plan.file).map(drop);
     };
     let cannot = |e| Error::mistake(format!("cannot write {}", path.display())).because(e);
     let mut file = std::fs::File::create_new(path).map_err(cannot)?;
     file.write_all(plan.file.as_bytes()).map_err(cannot)?;
     if let Some(beside) = beside(plan) {
-        return print(&format!("wrote {}; look through it. {beside}\n", path.display())).map(drop);
+        return print(&format!("wrote {}; look through it. {beside}\n", visible(&path.to_string_lossy())))
+            .map(drop);
     }
     print(&format!(
-        "wrote {}; look through it. What it makes is compared with the records in Kafka, and nothing changed, by: outbox-tailer --config {0} adopt CONNECTOR_FILE --dry-run\n",
-        path.display()
+        "wrote {}; look through it. What it makes is compared with the records in Kafka, and nothing changed, by: {}\n",
+        visible(&path.to_string_lossy()),
+        Command::new("outbox-tailer").option("--config", path.display()).flag("adopt CONNECTOR_FILE --dry-run")
     ))
     .map(drop)
 }

@@ -19,6 +19,7 @@ use crate::config::{Config, TableConfig, split_name};
 use crate::core::Lsn;
 use crate::core::event::{Header, NullKey};
 use crate::core::outbox::ColumnName;
+use crate::core::quote;
 use crate::core::topics::TopicPattern;
 use crate::error::{Error, Result};
 use crate::kafka;
@@ -149,8 +150,10 @@ fn go_on(run: &Run, selected: &mut Vec<Part>) -> bool {
         let from = match &run.place {
             None => "its beginning".to_owned(),
             Some(Place { at: None, .. }) => "the events without a key".to_owned(),
-            Some(Place { at: Some(id), keyless: true, .. }) => format!("event {id}, of those without a key"),
-            Some(Place { at: Some(key), .. }) => format!("key {key}"),
+            Some(Place { at: Some(id), keyless: true, .. }) => {
+                format!("event {}, of those without a key", quote::value(id))
+            }
+            Some(Place { at: Some(key), .. }) => format!("key {}", quote::value(key)),
         };
         note(&format!("backfill {} was not finished: going on from {from} (--again begins anew)", run.id));
     }

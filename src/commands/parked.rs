@@ -7,6 +7,7 @@ use tokio_postgres::Client;
 
 use crate::cli::ParkedArgs;
 use crate::config::Config;
+use crate::core::quote;
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::{self, sql_error};
 use crate::state::audit::Action;
@@ -25,7 +26,11 @@ pub async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
         return Err(Error::mistake(format!("slot {slot} has no position row: run `outbox-tailer init`")));
     }
     let can_be = aside::is_there(&sql.client).await?;
-    match (&args.retry, &args.give_up) {
+    let (mut retry, mut to_give_up) = (args.retry.clone(), args.give_up.clone());
+    for argument in retry.iter_mut().flatten().chain(&mut to_give_up).filter(|_| can_be) {
+        unescape(&sql.client, slot, argument).await?;
+    }
+    match (&retry, &to_give_up) {
         (None, None) if can_be => list(&sql.client, slot, args.json).await,
         (None, None) => print_line("nothing is set aside", args.json),
         (_, Some(event_id)) if can_be => {
@@ -35,13 +40,32 @@ pub async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
         (Some(key), _) if can_be && parked::retry(&sql.client, slot, key.as_deref()).await? > 0 => {
             outcome(&sql.client, slot, args.wait, key.as_deref()).await
         }
-        (Some(Some(key)), _) => Err(Error::mistake(format!("no event of key {key} is parked"))),
+        (Some(Some(key)), _) => {
+            Err(Error::mistake(format!("no event of key {} is parked", quote::value(key))))
+        }
         (Some(None), _) => print_line("nothing is parked", false),
         (None, Some(event_id)) => Err(not_parked(event_id)),
     }
 }
 
+/// Replaces an id or a key that was copied from the list, with its escapes, by the stored one.
+async fn unescape(client: &Client, slot: &str, argument: &mut String) -> Result<()> {
+    if !argument.contains('\\') {
+        return Ok(());
+    }
+    let names = |event: Listed| {
+        [Some(format!("{}/{}", event.table, event.event_id)), Some(event.event_id), event.key]
+    };
+    let names = parked::list(client, slot).await?.into_iter().flat_map(names).flatten();
+    let names: Vec<String> = names.filter(|name| quote::denotes(argument, name)).collect();
+    if let Some(name) = names.first().filter(|_| !names.contains(argument)) {
+        argument.clone_from(name);
+    }
+    Ok(())
+}
+
 fn not_parked(event_id: &str) -> Error {
+    let event_id = quote::value(event_id);
     Error::mistake(format!("event {event_id} is not parked: `outbox-tailer parked` lists those that are"))
 }
 
@@ -113,9 +137,9 @@ async fn list(client: &Client, slot: &str, json: bool) -> Result<()> {
         };
         text += &format!(
             "{way:<11}  {} of {}, key {}, {} ago: {}{behind}\n",
-            visible(&event.event_id),
+            quote::value(&event.event_id),
             visible(&event.table),
-            event.key.as_deref().map_or("NULL".into(), visible),
+            event.key.as_deref().map_or("NULL".into(), quote::value),
             seconds(event.age_seconds),
             visible(why)
         );

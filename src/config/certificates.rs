@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::postgres::Postgres;
 use super::tls_mode::TlsMode;
+use crate::core::quote;
 use crate::error::{Error, Result};
 
 /// # Errors
@@ -28,16 +29,17 @@ fn pem(file: Option<&PathBuf>, key: &str, label: &str, command: &str) -> Result<
     let bytes =
         read.map_err(|e| Error::mistake(format!("postgres.{key}: cannot read {shown}")).because(e))?;
     let text = String::from_utf8_lossy(&bytes);
+    let input = quote::option("-in", &shown);
     if text.contains("ENCRYPTED") {
         return Err(Error::mistake(format!(
-            "postgres.{key}: {shown} is encrypted; decrypt it: openssl pkey -in {shown} -out plain.key"
+            "postgres.{key}: {shown} is encrypted; decrypt it: openssl pkey {input} -out plain.key"
         )));
     }
     if text.lines().any(|line| line.starts_with("-----BEGIN ") && line.contains(label)) {
         return Ok(());
     }
     Err(Error::mistake(format!(
-        "postgres.{key}: {shown} is no PEM file with a line -----BEGIN {label}; where it is binary (DER): openssl {command} -inform der -in {shown} -out new.pem"
+        "postgres.{key}: {shown} is no PEM file with a line -----BEGIN {label}; where it is binary (DER): openssl {command} -inform der {input} -out new.pem"
     )))
 }
 

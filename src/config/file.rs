@@ -4,6 +4,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::layers::{Overrides, names_servers};
+use crate::core::quote;
 use crate::error::{Error, Result};
 
 pub const DEFAULT_FILE: &str = "outbox-tailer.toml";
@@ -41,10 +42,9 @@ pub fn file_beside(
         return Ok(None);
     }
     let name = path.strip_prefix(".").unwrap_or(&path).display();
+    let option = quote::option("--config", &name);
     if names_servers(env, flags) {
-        tracing::info!(
-            "{name} is not read, because both servers are named without it; --config {name} reads it"
-        );
+        tracing::info!("{name} is not read, because both servers are named without it; {option} reads it");
         return Ok(None);
     }
     // It names programs that are run.
@@ -52,7 +52,7 @@ pub fn file_beside(
     let everybody_writes = std::fs::metadata(&path).is_ok_and(|file| file.mode() & 0o002 != 0);
     if everybody_writes || !ours {
         return Err(Error::mistake(format!(
-            "{name} belongs to another user, or everybody may write it: if it is the right one, name it: --config {name}"
+            "{name} belongs to another user, or everybody may write it: if it is the right one, name it: {option}"
         )));
     }
     Ok(Some(path))

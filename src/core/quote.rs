@@ -119,11 +119,9 @@ impl Command {
         self
     }
 
-    /// Appends `--name value`, or `--name=value` if the value could be mistaken for an option.
+    /// Appends an [`option`] with its value.
     pub fn option(mut self, name: &'static str, value: impl fmt::Display) -> Self {
-        let value = value.to_string();
-        let separator = if value.starts_with('-') && name.starts_with("--") { '=' } else { ' ' };
-        let _ = write!(self.line, " {name}{separator}{}", shell(&value));
+        let _ = write!(self.line, " {}", option(name, value));
         self
     }
 
@@ -142,6 +140,13 @@ impl fmt::Display for Command {
         }
         self.operands.iter().try_for_each(|operand| write!(f, " {}", shell(operand)))
     }
+}
+
+/// Returns `--name value`, or `--name=value` if the value could be mistaken for an option.
+pub fn option(name: &'static str, value: impl fmt::Display) -> String {
+    let value = value.to_string();
+    let separator = if value.starts_with('-') && name.starts_with("--") { '=' } else { ' ' };
+    format!("{name}{separator}{}", shell(&value))
 }
 
 /// Quotes one word for a shell, unless it needs no quotes.
@@ -212,6 +217,11 @@ pub fn quoted_identifier(name: &str) -> String {
 /// Quotes an SQL string constant. The result does not depend on `standard_conforming_strings`.
 pub fn literal(value: &str) -> String {
     delimited(value, '\'')
+}
+
+/// Escapes data for an SQL comment, so that it can neither end the comment nor start a nested one.
+pub fn comment(data: &str) -> String {
+    text(data).replace('*', r"\u{2a}")
 }
 
 /// Writes `U&"..."` or `E'...'` if escapes are needed (PostgreSQL manual, 4.1.1 and 4.1.2.2).

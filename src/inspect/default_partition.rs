@@ -3,6 +3,7 @@
 
 use tokio_postgres::GenericClient;
 
+use crate::core::quote;
 use crate::error::Result;
 use crate::inspect::finding::{Finding, Severity};
 use crate::postgres::sql_error;
@@ -22,6 +23,7 @@ pub async fn default_partition(client: &impl GenericClient, table: u32) -> Resul
         let holds = format!("SELECT EXISTS (SELECT FROM {name})");
         // Without the right its size has to do: there may be nothing but dead rows.
         if !row.get::<_, bool>(2) || client.query_one(&holds, &[]).await.map_err(failed)?.get(0) {
+            let (name, parent) = (quote::sql(&name), quote::sql(&parent));
             return Ok(Some(Finding {
                 severity: Severity::Warning,
                 name: "events_in_default_partition",

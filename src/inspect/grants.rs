@@ -3,6 +3,7 @@
 use tokio_postgres::types::ToSql;
 
 use crate::cli::Purpose;
+use crate::core::quote;
 use crate::error::Result;
 use crate::inspect::finding::Finding;
 use crate::inspect::server::Server;
@@ -281,11 +282,11 @@ pub async fn missing(server: &Server<'_>, purpose: Purpose, asked: bool) -> Resu
     Ok(findings)
 }
 
-/// One column of text.
+/// Returns one column of SQL fragments, which the server has quoted.
 async fn ask(server: &Server<'_>, sql: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<Vec<String>> {
     let rows = server.sql.client.query(sql, parameters).await;
     let rows = rows.map_err(|e| sql_error("cannot read the role's privileges", e))?;
-    Ok(rows.iter().map(|row| row.get(0)).collect())
+    Ok(rows.iter().map(|row| quote::sql(row.get(0))).collect())
 }
 
 fn grants(server: &Server<'_>, lacks: &[String]) -> String {
@@ -316,8 +317,8 @@ async fn owned(server: &Server<'_>, needs: &Needs) -> Result<Vec<Finding>> {
     let rows = rows.map_err(|e| sql_error("cannot read who owns the outbox", e))?;
     let finding = |row: &tokio_postgres::Row| {
         let (object, alter, owner, is_super): (String, String, String, bool) =
-            (row.get(0), row.get(1), row.get(2), row.get(3));
-        let quoted = postgres_protocol::escape::escape_identifier(&owner);
+            (quote::sql(row.get(0)), quote::sql(row.get(1)), row.get(2), row.get(3));
+        let (quoted, owner) = (quote::quoted_identifier(&owner), quote::comment(&owner));
         let fix = if is_super {
             format!("/* run `{}` as {owner}, or */ ALTER {alter} {};", needs.command, server.role)
         } else {

@@ -1,9 +1,9 @@
 //! Who answers at the hosts of `postgres.url`, and lets us in.
 
-use postgres_protocol::escape::escape_identifier;
 use tokio_postgres::error::SqlState;
 
 use crate::config::Postgres;
+use crate::core::quote;
 use crate::error::{Error, Kind};
 use crate::inspect::server::started;
 use crate::inspect::{Finding, Severity};
@@ -67,7 +67,7 @@ fn no_login(settings: &Postgres, endpoint: &Endpoint, e: &Error) -> Finding {
     if e.sqlstate() == Some(SqlState::INSUFFICIENT_PRIVILEGE.code()) {
         let user = settings.url.get_user().unwrap_or_default();
         let database = settings.url.get_dbname().unwrap_or(user);
-        let [database, user] = [database, user].map(escape_identifier);
+        let [database, user] = [database, user].map(quote::quoted_identifier);
         let fix = format!("GRANT CONNECT ON DATABASE {database} TO {user};");
         return Finding::fault("postgres_refused", found, format!("a login at {endpoint}"), fix);
     }

@@ -10,7 +10,9 @@ use crate::core::start_check::Held;
 use crate::error::{Kind, Result};
 use crate::inspect::login::connect;
 use crate::inspect::server::Server;
-use crate::inspect::{Finding, Severity, grants, publication, rows, set_aside, setup, slot, standbys};
+use crate::inspect::{
+    Finding, Severity, grants, not_streamed, publication, rows, set_aside, setup, slot, standbys,
+};
 use crate::kafka::witness;
 use crate::postgres::{Sql, replication};
 use crate::setup::fence::Flag;
@@ -137,6 +139,7 @@ async fn slot_and_position(
             findings.extend(publication::changes(config, row, now));
             if !denied {
                 findings.extend(set_aside::look(server).await?);
+                findings.extend(not_streamed::note(server).await?);
                 findings.extend(setup::left_out(server, now).await?);
             }
             if torn.is_none() && usable && !denied {

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use postgres_protocol::escape::escape_identifier;
-
 use crate::config::{Config, TableConfig, qualified};
+use crate::core::quote;
 use crate::error::Result;
 use crate::inspect::finding::{Finding, RECOVER};
 use crate::inspect::server::Server;
@@ -18,7 +17,7 @@ const NOT_PUBLISHED: &str = "publication_without_table";
 /// The publication, and each table in it, as `init` and the worker want them.
 pub fn publication(config: &Config, now: &Descriptor, has_slot: bool, row: Option<&Row>) -> Vec<Finding> {
     let name = &config.postgres.publication;
-    let alter = format!("ALTER PUBLICATION {}", escape_identifier(name));
+    let alter = format!("ALTER PUBLICATION {}", quote::quoted_identifier(name));
     let mut findings = Vec::new();
     // Another one than the slot's is told as that.
     let is_its_own = row.is_none_or(|row| row.publication == *name);
@@ -46,7 +45,7 @@ pub fn publication(config: &Config, now: &Descriptor, has_slot: bool, row: Optio
         let all = now.publication.as_ref().is_some_and(|publication| publication.all_tables);
         let fix = match (has_slot, all) {
             (true, _) => "none while the slot is in use: a change stops the worker; put it right at the next `init --start-over`".to_owned(),
-            (false, true) => format!("DROP PUBLICATION {}; -- `init` makes it for the outbox", escape_identifier(name)),
+            (false, true) => format!("DROP PUBLICATION {}; -- `init` makes it for the outbox", quote::quoted_identifier(name)),
             (false, false) => format!("{alter} SET (publish = 'insert');"),
         };
         let found = format!("publication {name}: {excess}; what is not needed is decoded, sent and ignored");
@@ -61,7 +60,7 @@ pub fn publication(config: &Config, now: &Descriptor, has_slot: bool, row: Optio
 }
 
 fn one_table(now: &Descriptor, table: &TableConfig, publication: &str) -> Option<Finding> {
-    let (name, quoted) = (table.name(), qualified(table));
+    let (name, quoted) = (table.name(), quote::sql(&qualified(table)));
     let Some(found) = now.table(&name) else {
         let found = format!("table {name} does not exist in this database");
         let fix = "correct `table` in [[outbox]], or make the table";
@@ -103,7 +102,10 @@ pub fn changes(config: &Config, row: &Row, now: &Descriptor) -> Vec<Finding> {
             "publication_name",
             format!("postgres.publication is {publication}, slot {slot} was set up with {}", row.publication),
             "the publication of the slot",
-            format!("postgres.publication = {:?}", row.publication),
+            format!(
+                "postgres.publication = {}",
+                quote::lines(&serde_json::json!(row.publication).to_string()).replace('`', r"\u0060")
+            ),
         )];
     }
     let names = |descriptor: &Descriptor| descriptor.tables.keys().cloned().collect::<BTreeSet<_>>();
@@ -153,7 +155,7 @@ pub async fn replica_identity(server: &Server<'_>) -> Result<Vec<Finding>> {
     let rows = server.sql.client.query(sql, &[publication, &schemas, &tables]).await;
     let rows = rows.map_err(|e| sql_error("cannot read the replica identities", e))?;
     let finding = |row: &tokio_postgres::Row| {
-        let (table, publication): (String, String) = (row.get(0), row.get(1));
+        let (table, publication): (String, String) = (quote::sql(row.get(0)), row.get(1));
         Finding::fault(
             "replica_identity",
             format!(

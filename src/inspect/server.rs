@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use postgres_protocol::escape::escape_identifier;
-
 use crate::config::Config;
+use crate::core::quote;
 use crate::error::Result;
 use crate::postgres::{Sql, sql_error};
 
@@ -28,7 +27,7 @@ impl<'a> Server<'a> {
         let settings = settings.map_err(|e| sql_error("cannot read the server's settings", e))?;
         Ok(Server {
             config,
-            role: escape_identifier(who.get(0)),
+            role: quote::quoted_identifier(who.get(0)),
             database: who.get(1),
             started: started(&sql).await?,
             settings: settings.iter().map(|row| (row.get(0), row.get(1))).collect(),

@@ -1,10 +1,9 @@
 //! What `init` makes and needs: tables, publication, slot and position, and who may do what with them.
 
-use postgres_protocol::escape::escape_identifier;
-
 use crate::cli::Purpose;
 use crate::config::{TableConfig, qualified};
 use crate::core::event::{NullKey, OnPoison};
+use crate::core::quote;
 use crate::core::start_check::Slot;
 use crate::error::{Error, Kind, Result};
 use crate::inspect::finding::{Finding, Severity};
@@ -46,8 +45,8 @@ pub async fn columns(server: &Server<'_>, now: &Descriptor) -> Result<Vec<Findin
             );
             let fix = format!(
                 "ALTER TABLE {} ALTER COLUMN {} SET NOT NULL; -- locks the table while it is read",
-                qualified(table),
-                escape_identifier(column)
+                quote::sql(&qualified(table)),
+                quote::quoted_identifier(column)
             );
             findings.push(Finding::warning("nullable_column", found, "an id and a key in every row", fix));
         }
@@ -135,8 +134,9 @@ async fn unseen_pollers(
     if may.map_err(|e| sql_error("cannot read the role's privileges", e))?.get(0) {
         return Ok(None);
     }
-    let (name, role, quoted) = (qualified(table), &server.role, escape_identifier(column));
-    let schema = escape_identifier(&table.schema);
+    let (name, role, quoted) =
+        (quote::sql(&qualified(table)), &server.role, quote::quoted_identifier(column));
+    let schema = quote::quoted_identifier(&table.schema);
     Ok(Some(Finding::warning(
         "unseen_pollers",
         format!(

@@ -9,6 +9,7 @@ use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
 use crate::config::{Config, qualified};
+use crate::core::quote;
 use crate::error::Result;
 use crate::inspect::finding::{Finding, Severity};
 use crate::postgres;
@@ -59,7 +60,9 @@ async fn unread(client: &Client, config: &Config) -> Option<Finding> {
     let grants = config.tables.iter().filter(|table| table.topic.fixed().is_none()).map(|table| {
         let (schema, columns, name) =
             (escape_identifier(&table.schema), topic_columns(table), qualified(table));
-        format!("GRANT USAGE ON SCHEMA {schema} TO {role}; GRANT SELECT ({columns}) ON {name} TO {role};")
+        quote::sql(&format!(
+            "GRANT USAGE ON SCHEMA {schema} TO {role}; GRANT SELECT ({columns}) ON {name} TO {role};"
+        ))
     });
     Some(Finding::new(
         Severity::Note,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio_postgres::{Client, Row};
 
+use crate::core::quote;
 use crate::error::Result;
 use crate::postgres::sql_error;
 
@@ -37,9 +38,9 @@ pub async fn open_transactions(client: &Client, open_for: Duration) -> Result<Ve
     let rows = client.query(sql, &[&open_for.as_secs_f64()]).await;
     let rows = rows.map_err(|e| sql_error("cannot read pg_stat_activity", e))?;
     let open = |row: &Row| OpenTransaction {
-        what: row.get(0),
+        what: quote::text(row.get(0)).into_owned(),
         prepared: row.get(1),
-        end: row.get(2),
+        end: quote::sql(row.get(2)),
         hidden: row.get(3),
     };
     Ok(rows.iter().map(open).collect())

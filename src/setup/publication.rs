@@ -3,6 +3,7 @@
 use serde_json::json;
 use tokio_postgres::Client;
 
+use crate::core::quote;
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 use crate::state::audit::Origin;
@@ -54,6 +55,7 @@ pub async fn check_way_back(client: &Client, slot: &str, now: &Descriptor) -> Re
     let publication = &adopted["publication"];
     let Some(name) = publication["name"].as_str() else { return Ok(true) };
     if let Some((table, statement)) = missing(client, name, now).await? {
+        let (table, name, statement) = (quote::sql(&table), quote::text(name), quote::sql(&statement));
         return Err(Error::mistake(format!(
             "Debezium would lose events, because {table} is not in its publication {name}: run `{statement}`, let the worker go on for a minute, stop it, and run this again"
         )));

@@ -9,6 +9,7 @@ use tokio_postgres::{Client, GenericClient};
 
 use crate::config::Config;
 use crate::core::aside::{Aside, Asides, Limit, Way};
+use crate::core::quote::Command;
 use crate::core::{Lsn, Place, Poison};
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
@@ -43,7 +44,8 @@ pub async fn check(client: &Client, config: &Config) -> Result<()> {
     if config.sets_aside() && !is_there(client).await? {
         return Err(Error::mistake(
             "on_poison needs table outbox_tailer.set_aside, which is not there: run `outbox-tailer init`",
-        ));
+        )
+        .suggesting(Command::tailer("init")));
     }
     Ok(())
 }

@@ -5,6 +5,7 @@ use std::time::SystemTime;
 use serde_json::Value;
 use tokio_postgres::{Client, GenericClient, Row};
 
+use crate::core::quote;
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 
@@ -199,9 +200,12 @@ pub async fn give_up(client: &impl GenericClient, slot: &str, event_id: &str) ->
         [] => return Ok(None),
         [one] => one.get(0),
         several => {
-            let name = |row: &Row| row.get::<_, Option<String>>(1).unwrap_or_default();
+            let name = |row: &Row| quote::value(row.get::<_, Option<&str>>(1).unwrap_or_default());
             let names = several.iter().map(name).collect::<Vec<_>>().join(" or ");
-            return Err(Error::mistake(format!("several events have the id {event_id}: say {names}")));
+            return Err(Error::mistake(format!(
+                "several events have the id {}: say {names}",
+                quote::value(event_id)
+            )));
         }
     };
     let sql = "WITH given_up AS (

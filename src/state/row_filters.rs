@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use tokio_postgres::{Client, GenericClient};
 
 use crate::config::Config;
+use crate::core::quote;
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 
@@ -59,7 +60,8 @@ pub async fn check_keys(client: &Client, config: &Config) -> Result<()> {
         let found = client.query_opt(sql, &[&table.schema, &table.table, &table.key.0]).await;
         let found = found.map_err(|e| sql_error("cannot read the columns", e))?;
         if let Some(row) = found.filter(|row| !row.get::<_, bool>(2)) {
-            let (column, fix): (String, String) = (row.get(0), row.get(1));
+            let (column, fix): (String, String) =
+                (quote::text(row.get(0)).into_owned(), quote::sql(row.get(1)));
             return Err(Error::mistake(format!(
                 "column {column} of table {} may be NULL, and an event without a key is in no row filter: it would be lost without a word: `{fix}`",
                 table.name()

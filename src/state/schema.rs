@@ -2,6 +2,7 @@
 
 use tokio_postgres::{Client, GenericClient};
 
+use crate::core::quote::Command;
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::sql_error;
 
@@ -49,7 +50,8 @@ pub async fn check(client: &impl GenericClient) -> Result<()> {
         older => Err(Error::mistake(format!(
             "schema outbox_tailer has version {}, {VERSION} is needed: run `outbox-tailer init`",
             older.unwrap_or(0)
-        ))),
+        ))
+        .suggesting(Command::tailer("init"))),
     }
 }
 

@@ -6,6 +6,7 @@ use std::pin::pin;
 use serde_json::json;
 
 use crate::config::Config;
+use crate::core::quote;
 use crate::error::{Error, Refusal, Result};
 use crate::postgres;
 use crate::postgres::encoding::{AS_STORED_SQL, Encoding};
@@ -23,7 +24,10 @@ impl Odd {
     pub fn refusal(&self, table: &str) -> Error {
         let Odd { id, key, column } = self;
         let text = format!(
-            "event {id} of {table}, key {key}, cannot be published: column {column:?} holds bytes that have no form in UTF-8"
+            "event {} of {}, key {}, cannot be published: column {column:?} holds bytes that have no form in UTF-8",
+            quote::value(id),
+            quote::text(table),
+            quote::value(key)
         );
         Error::refusal(Refusal::Poison, text).with_detail(json!({ "event_id": id, "table": table }))
     }

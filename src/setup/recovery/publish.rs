@@ -8,6 +8,7 @@ use tokio_postgres::{Row, Transaction};
 
 use crate::core::aside::{Aside, Way};
 use crate::core::event::OnPoison;
+use crate::core::quote;
 use crate::core::{Lsn, Place};
 use crate::error::{Error, Result};
 use crate::postgres::time::postgres_micros;
@@ -88,8 +89,8 @@ impl Recovery<'_> {
         else {
             return error;
         };
-        let name = self.name_to_skip(table, id);
-        Error::new(error.kind, format!("{}; to leave it out for good, add --skip {name}", error.line()))
+        let skip = quote::option("--skip", self.name_to_skip(table, id));
+        Error::new(error.kind, format!("{}; to leave it out for good, add {skip}", error.line()))
     }
 
     /// Two tables may count their ids alike.

@@ -1,7 +1,6 @@
 //! Whether a worker can rely on publication and tables.
 
-use postgres_protocol::escape::escape_identifier;
-
+use crate::core::quote;
 use crate::error::{Error, Result};
 use crate::state::descriptor::{Descriptor, Table};
 
@@ -31,7 +30,7 @@ impl Descriptor {
             let by_hand = if self.filtered { format!(", and {by_hand}") } else { String::new() };
             return without_fix(format!("publication {publication} does not exist{by_hand}"));
         };
-        let alter = format!("ALTER PUBLICATION {}", escape_identifier(publication));
+        let alter = format!("ALTER PUBLICATION {}", quote::quoted_identifier(publication));
         if !p.insert {
             let what = format!(
                 "publication {publication} does not publish inserts (it publishes {})",
@@ -128,7 +127,7 @@ pub fn check_table_kinds(now: &Descriptor) -> Result<()> {
 /// A configured name in a statement that is proposed. A schema with a dot in its name would be cut there.
 fn quoted(name: &str) -> String {
     let (schema, table) = name.split_once('.').unwrap_or(("public", name));
-    format!("{}.{}", escape_identifier(schema), escape_identifier(table))
+    format!("{}.{}", quote::quoted_identifier(schema), quote::quoted_identifier(table))
 }
 
 #[cfg(test)]
