@@ -281,3 +281,17 @@ tests:
           - exp_labels: { severity: warning, job: b }
             exp_annotations: *set_aside
       - { alertname: OutboxTailerSetAside, eval_time: 80m }
+
+  - name: a lost topic is reported until the loss is accepted
+    interval: 1m
+    input_series:
+      - { series: 'outbox_tailer_lost_topics{job="a", instance="x"}', values: "0 1+0x10 0+0x10" }
+    alert_rule_test:
+      - alertname: OutboxTailerTopicLost
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: a }
+            exp_annotations:
+              summary: A topic has lost events that Kafka had acknowledged
+              runbook: docs/operations.md#outboxtailertopiclost
+      - { alertname: OutboxTailerTopicLost, eval_time: 15m }

@@ -114,6 +114,13 @@ groups:
           summary: "Topic {{ $labels.topic }} has {{ $value }} partitions; keys stay on those that it had before"
           runbook: docs/operations.md#outboxtailerpartitionsgrown
 
+      - alert: OutboxTailerTopicLost
+        expr: max by (job) (outbox_tailer_lost_topics) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: A topic has lost events that Kafka had acknowledged
+          runbook: docs/operations.md#outboxtailertopiclost
+
       - alert: OutboxTailerSlotUnseen
         expr: time() - max by (job) (outbox_tailer_slot_sampled_timestamp_seconds) > 300
         for: 2m
