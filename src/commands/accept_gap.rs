@@ -1,7 +1,7 @@
 //! `accept-gap`: an operator decides that the stream goes on although events may be missing from it.
 //!
-//! That is so after a slot was advanced or made anew, after the position row was changed by hand, and
-//! after a change of the publication or of a partition. The stream goes on at the first place from which it
+//! That is so after a slot was advanced or made anew, after the position row was changed by hand, after a change of the
+//! publication or of a partition, and when a copied slot skips commits. The stream goes on at the first place from which it
 //! is whole; the stored rows that are in no part of it are put on record, in one transaction with the new
 //! position. They are not deleted by `prune`, and can still be published from the table.
 
@@ -14,6 +14,7 @@ use tokio_postgres::error::SqlState;
 use crate::cli::AcceptGapArgs;
 use crate::config::Config;
 use crate::core::Lsn;
+use crate::core::start_check::consistent_point::{self as point, ConsistencyCheck, Signal, Verdict};
 use crate::core::start_check::{Held, NoStart, Server, Slot};
 use crate::error::{Error, Result};
 use crate::kafka::witness;
@@ -27,7 +28,7 @@ use crate::state::facts;
 use crate::state::ownership::{Ownership, Phase};
 use crate::state::position::{self, PositionRow};
 use crate::state::refusal::{self, LastRefusal};
-use crate::state::slot::{database, read_slot};
+use crate::state::slot::{consistent_point, database, read_slot};
 use crate::state::start::no_start;
 use crate::stored::slot_changes;
 use crate::terminal::print;
@@ -40,6 +41,8 @@ struct Gap {
     delivered: Lsn,
     /// Where the stream goes on; `None`: behind everything that is committed now.
     resume: Option<Lsn>,
+    /// The timeline for the position row. The server's own timeline records that a copied slot has been dealt with.
+    timeline: u32,
 }
 
 /// Goes on behind the gap that the worker refuses to pass, and prints what was left out.
@@ -56,7 +59,7 @@ async fn accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
     let name = &config.postgres.slot;
     let mut sql = postgres::connect(&config.postgres).await?;
     let mut reader = postgres::connect(&config.postgres).await?;
-    let known = Known::read(config, &sql).await?;
+    let known = Known::read(config, &sql, Duration::from_secs(args.wait)).await?;
     let failed = |e| sql_error("cannot accept the gap", e);
     if let Some(ownership) = Ownership::read(&sql.client, name).await?
         && ownership.phase == Phase::Ours
@@ -90,7 +93,7 @@ async fn accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
         descriptor.leaves.entry(key.clone()).or_insert_with(|| leaf.clone()); // a detached one stays known
     }
     // With a new epoch, nothing that a worker remembers of the old position is held against this one.
-    let moved = position::pass_gap(&transaction, name, row, resume, &descriptor).await;
+    let moved = position::pass_gap(&transaction, name, row, resume, gap.timeline, &descriptor).await;
     if moved.as_ref().is_err_and(|e| e.code() == Some(&SqlState::T_R_SERIALIZATION_FAILURE)) {
         return Ok(false);
     }
@@ -135,10 +138,12 @@ struct Known {
     held: Vec<Held>,
     /// The position row was changed by another hand, as a worker has found out.
     by_hand: Option<String>,
+    /// How the search for the slot's consistent point ended; `None` if the slot cannot be streamed.
+    search: Option<Signal>,
 }
 
 impl Known {
-    async fn read(config: &Config, sql: &postgres::Sql) -> Result<Self> {
+    async fn read(config: &Config, sql: &postgres::Sql, wait: Duration) -> Result<Self> {
         let (client, name) = (&sql.client, &config.postgres.slot);
         let slot = read_slot(client, name).await?;
         if let Some(pid) = slot.as_ref().and_then(|slot| slot.active_pid) {
@@ -147,7 +152,7 @@ impl Known {
             )));
         }
         let (_, server) = facts::connect(&config.postgres, sql, database(client).await?).await?;
-        let held =
+        let held: Vec<Held> =
             witness::read(config, &server.system.identifier).await?.map(Held::from).into_iter().collect();
         // A worker that starts meanwhile moves the row before the witness.
         let row = position::read(client, name).await?;
@@ -164,7 +169,14 @@ impl Known {
             Some(record) => refusal::standing_refusal(client, name, record).await?,
             None => None,
         };
+        let search = match server.judge(name, Some(&slot), Some(row.persisted()), &held) {
+            Ok(_) | Err(NoStart::Ahead(_) | NoStart::ByHand(_)) => {
+                Some(consistent_point::locate(config, sql, wait).await?)
+            }
+            Err(_) => None,
+        };
         Ok(Known {
+            search,
             confirmed: slot.confirmed.ok_or_else(not_ready)?,
             by_hand: by_hand.map(|refusal| refusal.cause()),
             server,
@@ -203,22 +215,50 @@ impl Known {
         if let Some(problem) = now.unsuitable(publication) {
             return Err(Error::mistake(format!("{problem}; put that right first")));
         }
+        let delivered = torn.as_ref().map_or(position, |(_, delivered)| *delivered);
+        let (from, timeline) = (delivered.max(self.confirmed), self.row.timeline);
+        // Rows are decoded with the catalogs of their time, in which these objects are not there.
+        let resume = (!is_made_anew(accepted, now)).then_some(from);
+        if let Some(skips) = self.skips(from) {
+            let resume = match skips {
+                point::Gap::Skipped(Some(at)) => resume.map(|_| at),
+                // Rows that the slot does not decode are recorded wherever their transaction commits.
+                point::Gap::Partial(_) => resume,
+                _ => None,
+            };
+            let causes =
+                [torn.map(|(what, _)| what), changed, Some(skips.why(name, from).cause().to_owned())];
+            let what = causes.into_iter().flatten().collect::<Vec<_>>().join("; ");
+            return Ok(Gap { what, delivered, resume, timeline: self.server.system.timeline });
+        }
         if torn.is_none() && changed.is_none() {
             // Shows in the stream only. What that one transaction has written is given up.
             let record = self.row.refusal.as_ref();
             let renamed = record.and_then(LastRefusal::renamed_at);
             if let Some(at) = renamed.filter(|at| *at >= position) {
                 let what = record.map(LastRefusal::message).unwrap_or_default().to_owned();
-                return Ok(Gap { what, delivered: position, resume: Some(Lsn::from(u64::from(at) + 1)) });
+                return Ok(Gap {
+                    what,
+                    delivered: position,
+                    resume: Some(Lsn::from(u64::from(at) + 1)),
+                    timeline,
+                });
             }
         }
         let Some(what) = torn.as_ref().map(|(what, _)| what).or(changed.as_ref()) else {
             return Err(Error::mistake(format!("slot {name} has no gap: a worker can go on at {position}")));
         };
-        let delivered = torn.as_ref().map_or(position, |(_, delivered)| *delivered);
-        // Rows are decoded with the catalogs of their time, in which these objects are not there.
-        let resume = (!is_made_anew(accepted, now)).then_some(delivered.max(self.confirmed));
-        Ok(Gap { what: what.clone(), delivered, resume })
+        Ok(Gap { what: what.clone(), delivered, resume, timeline })
+    }
+
+    /// Returns why the slot does not decode everything that commits at or after `from`.
+    fn skips(&self, from: Lsn) -> Option<point::Gap> {
+        match ConsistencyCheck::new(from, self.row.timeline, self.server.system.timeline)
+            .judge(self.search?)?
+        {
+            Verdict::Gap(gap) => Some(gap),
+            Verdict::Complete => None,
+        }
     }
 
     /// What the witness knows to have been delivered, or `least` if that is more.

@@ -17,6 +17,7 @@ use crate::cli::PeekArgs;
 use crate::config::{Config, Kafka};
 use crate::core::quote;
 use crate::core::router::{Limits, Record, TopicName};
+use crate::core::start_check::consistent_point::ConsistencyCheck;
 use crate::core::{Checks, Input, Lsn, Output, Poison, Relay, RelayError, Sources, Wait, start_check};
 use crate::error::{Error, Kind, Refusal, Result, stopped};
 use crate::kafka::{self, Preflight, TopicFacts};
@@ -26,6 +27,7 @@ use crate::postgres::replication::{self, Received, Stream};
 use crate::state::descriptor::Difference;
 use crate::state::ownership::Ownership;
 use crate::state::refusal::publication_refusal;
+use crate::state::slot::consistent_point::{self, Search, print_warning};
 use crate::state::slot::read_slot;
 use crate::state::tables::tables;
 use crate::state::{aside, audit, position, start};
@@ -166,12 +168,25 @@ async fn copy(sql: &postgres::Sql, config: &Config, as_stored: bool) -> Result<(
     replication.query(&what, &command).await?;
     // After the copy, which the position is never behind.
     let row = position::read(&sql.client, name).await?;
-    let from = row.ok_or_else(|| Error::wait("the position row is gone"))?.confirmed;
-    let end = replication.identify_system().await?.wal_end;
+    let row = row.ok_or_else(|| Error::wait("the position row is gone"))?;
+    // A slot that was advanced by hand starts later.
+    let from = read_slot(&sql.client, &copy)
+        .await?
+        .and_then(|slot| slot.confirmed)
+        .unwrap_or(row.confirmed)
+        .max(row.confirmed);
+    let system = replication.identify_system().await?;
     if as_stored {
         Encoding::as_stored(&mut replication).await?;
     }
-    Ok((replication.start(&copy, &config.postgres.publication, from).await?, end))
+    let mut stream = replication.start(&copy, &config.postgres.publication, from).await?;
+    let check = ConsistencyCheck::new(from, row.timeline, system.timeline);
+    let mut search = Search { stream: &mut stream, client: &sql.client, config };
+    if let Some(gap) = search.verify(check, print_warning).await? {
+        consistent_point::release(stream, &sql.client, config, &copy).await?;
+        return Err(consistent_point::refusal(gap, name, from));
+    }
+    Ok((stream, system.wal_end))
 }
 
 struct Preview<'a> {

@@ -5,6 +5,9 @@
 //! process's memory, the witness). In normal life C ≤ W ≤ P whatever crashes between, because the
 //! row is committed before the witness is written, and that before the slot is told.
 
+#[doc(hidden)]
+pub mod consistent_point;
+
 use crate::core::place::Lsn;
 use crate::core::published::{Passing, Published};
 use crate::core::why::Why;

@@ -24,8 +24,9 @@ const SQL_OPTIONS: &str = "-c default_transaction_read_only=off -c synchronous_c
      -c lock_timeout=20s -c idle_in_transaction_session_timeout=60s -c search_path=pg_catalog \
      -c row_security=off";
 
-/// For walsenders: PostgreSQL's own default, by which `reg...` columns name what they stand for.
-const STREAM_OPTIONS: &str = "-c search_path=\"$user\",public";
+/// For walsenders: PostgreSQL's own default, by which `reg...` columns name what they stand for; and LOG messages,
+/// which announce a slot's consistent point.
+const STREAM_OPTIONS: &str = "-c search_path=\"$user\",public -c client_min_messages=log";
 
 /// The first statement of every session sets what could not be named before. The walsender runs each transaction that
 /// it decodes, also those of other tables, inside one of its own, which `transaction_timeout` would end.

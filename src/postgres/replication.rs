@@ -6,6 +6,7 @@
 //! time-outs, and every status update says explicitly what is written, flushed and applied.
 
 mod messages;
+mod notices;
 mod stream;
 
 use std::time::Duration;
@@ -29,7 +30,17 @@ use crate::error::{Error, Result};
 use crate::postgres::socket::Socket;
 use crate::postgres::{AFTER_LOGIN, APPLICATION_NAME, Endpoint, login_kind, options, plain_is_left};
 
-pub use stream::{Received, Stream, take};
+pub use stream::{Preamble, Received, Stream, take};
+
+/// How far a login has come.
+enum Login {
+    /// The server has not begun a SCRAM exchange.
+    Started,
+    Scram(Box<ScramSha256>),
+    /// The server has proved that it knows the password.
+    ServerVerified,
+    Accepted,
+}
 
 /// A walsender session that is not streaming yet.
 pub struct Session {
@@ -94,11 +105,11 @@ impl Session {
         ];
         self.write(|out| frontend::startup_message(parameters, out)).await?;
         let password = settings.password()?;
-        let mut scram = None;
+        let mut login = Login::Started;
         loop {
             let (tag, body) = self.message().await?;
             match tag {
-                b'R' => self.authenticate(settings, &body, user, password.as_deref(), &mut scram).await?,
+                b'R' => self.authenticate(settings, &body, user, password.as_deref(), &mut login).await?,
                 b'E' => {
                     let fields = ErrorFields::parse(&body);
                     let code = fields.code.as_deref().unwrap_or_default();
@@ -107,7 +118,8 @@ impl Session {
                     return Err(error);
                 }
                 b'K' => self.backend_pid = (&body[..]).try_get_i32().unwrap_or_default(),
-                b'Z' => return Ok(()),
+                b'Z' if matches!(login, Login::Accepted) => return Ok(()),
+                b'Z' => return Err(self.broken("the login was skipped")),
                 _ => {} // parameters, notices
             }
         }
@@ -119,7 +131,7 @@ impl Session {
         body: &[u8],
         user: &str,
         password: Option<&[u8]>,
-        scram: &mut Option<ScramSha256>,
+        login: &mut Login,
     ) -> Result<()> {
         let (kind, data) = parse_auth_request(body).map_err(|e| self.broken(&e.to_string()))?;
         let endpoint = self.endpoint.to_string();
@@ -127,8 +139,34 @@ impl Session {
             || Error::mistake(format!("PostgreSQL at {endpoint} asks for a password and none is configured"));
         let broken = |e| Error::wait(format!("authentication at {endpoint} failed")).because(e);
         let authentication = |e| Error::mistake(format!("authentication at {endpoint} failed")).because(e);
+        // As in libpq (`check_expected_areq` in `fe-auth.c`), no other method gets an answer then.
+        let bound = settings.url.get_channel_binding() == tokio_postgres::config::ChannelBinding::Require;
+        let unbound = |what: &str| {
+            Error::mistake(format!("channel_binding=require, but PostgreSQL at {endpoint} {what}"))
+        };
+        let in_turn = match login {
+            Login::Started => true,
+            Login::Scram(_) => matches!(kind, auth::SASL_CONTINUE | auth::SASL_FINAL),
+            Login::ServerVerified => kind == auth::OK,
+            Login::Accepted => false,
+        };
+        if !in_turn {
+            return Err(self.broken("an authentication message out of turn"));
+        }
         match kind {
-            auth::OK => Ok(()),
+            auth::OK if bound && matches!(login, Login::Started) => {
+                Err(unbound("accepts the replication connection without SCRAM authentication"))
+            }
+            auth::OK => {
+                *login = Login::Accepted;
+                Ok(())
+            }
+            auth::CLEARTEXT_PASSWORD if bound => {
+                Err(unbound("asks the replication connection for a cleartext password"))
+            }
+            auth::MD5_PASSWORD if bound => {
+                Err(unbound("asks the replication connection for an MD5 password"))
+            }
             auth::CLEARTEXT_PASSWORD => {
                 let password = password.ok_or_else(needed)?;
                 self.write(|out| frontend::password_message(password, out)).await
@@ -140,8 +178,6 @@ impl Session {
                 self.write(|out| frontend::password_message(hash.as_bytes(), out)).await
             }
             auth::SASL => {
-                let bound =
-                    settings.url.get_channel_binding() == tokio_postgres::config::ChannelBinding::Require;
                 let offered: Vec<&[u8]> = data.split(|b| *b == 0).collect();
                 let offers = |name: &str| offered.contains(&name.as_bytes());
                 let (mechanism, binding) = match self.socket.channel_binding() {
@@ -152,27 +188,28 @@ impl Session {
                     None => (SCRAM_SHA_256, ChannelBinding::unsupported()),
                 };
                 if bound && mechanism != SCRAM_SHA_256_PLUS {
-                    return Err(Error::mistake(format!(
-                        "channel_binding=require, and PostgreSQL at {endpoint} does not offer it"
-                    )));
+                    return Err(unbound("does not offer channel binding on the replication connection"));
                 }
                 if !offers(mechanism) {
                     return Err(Error::mistake(format!("PostgreSQL at {endpoint} offers no SCRAM-SHA-256")));
                 }
-                let state = scram.insert(ScramSha256::new(password.ok_or_else(needed)?, binding));
+                let state = ScramSha256::new(password.ok_or_else(needed)?, binding);
                 let first = state.message().to_vec();
+                *login = Login::Scram(Box::new(state));
                 self.write(|out| frontend::sasl_initial_response(mechanism, &first, out)).await
             }
             auth::SASL_CONTINUE => {
-                let state = scram.as_mut().ok_or_else(|| self.broken("SASL out of turn"))?;
+                let Login::Scram(state) = login else { return Err(self.broken("SASL out of turn")) };
                 state.update(data).map_err(authentication)?;
                 let next = state.message().to_vec();
                 self.write(|out| frontend::sasl_response(&next, out)).await
             }
             // Proves that the server knows the password, too.
             auth::SASL_FINAL => {
-                let state = scram.as_mut().ok_or_else(|| self.broken("SASL out of turn"))?;
-                state.finish(data).map_err(broken)
+                let Login::Scram(state) = login else { return Err(self.broken("SASL out of turn")) };
+                state.finish(data).map_err(broken)?;
+                *login = Login::ServerVerified;
+                Ok(())
             }
             other => Err(Error::mistake(format!(
                 "PostgreSQL at {endpoint} wants authentication method {other}, which is not supported"
@@ -266,19 +303,21 @@ impl Session {
         let limit = self.connect_timeout;
         let starting = async {
             self.write(|out| frontend::query(&command, out)).await?;
+            let mut restart = None;
             loop {
                 let (tag, body) = self.message().await?;
                 match tag {
-                    b'W' => return Ok(()),
+                    b'W' => return Ok(restart),
+                    b'N' => restart = restart.or_else(|| notices::restart_lsn(&body)),
                     b'E' => return Err(self.refused(&format!("does not start slot {slot}"), &body)),
                     _ => {}
                 }
             }
         };
-        timeout(limit, starting)
+        let restart = timeout(limit, starting)
             .await
             .map_err(|_| Error::wait(format!("slot {slot} does not start: no answer")))??;
-        Ok(Stream::new(self.socket, self.buffer))
+        Ok(Stream::new(self.socket, self.buffer, self.backend_pid, restart))
     }
 
     async fn write(&mut self, message: impl FnOnce(&mut BytesMut) -> std::io::Result<()>) -> Result<()> {

@@ -15,6 +15,7 @@ use crate::setup::init::Init;
 use crate::setup::locks::{BESIDE_LOCK, Patience, lock_command, lock_tables};
 use crate::state::audit::Action;
 use crate::state::descriptor::Descriptor;
+use crate::state::slot::consistent_point;
 use crate::state::{not_streamed, position};
 use crate::terminal::{tell, tell_sql};
 
@@ -136,6 +137,12 @@ impl Init<'_> {
         if self.args.dry_run {
             tell_sql!("BEGIN;\n{lock};\n{alter};\n-- the new description\nCOMMIT;");
             return Ok(());
+        }
+        // The count below would miss events that the slot skips. It reports a slot that is in use itself.
+        match consistent_point::find_gap(self.config, row.confirmed).await {
+            Ok(Some(refusal)) => return Err(refusal),
+            Err(e) if e.sqlstate() != Some(SqlState::OBJECT_IN_USE.code()) => return Err(e),
+            _ => {}
         }
         let failed = |e| sql_error(&format!("cannot remove table {name}"), e);
         let transaction = self.sql.client.transaction().await.map_err(failed)?;

@@ -151,7 +151,7 @@ pub async fn break_seal(client: &impl GenericClient, slot: &str) -> Result<(), t
     client.execute(&sql, &[&slot]).await.map(drop)
 }
 
-/// The same when a gap is accepted: the stream goes on at `resume`. Gives whether the row is still what was read.
+/// The same when a gap is accepted: the stream goes on at `resume` on `timeline`. Gives whether the row is still what was read.
 ///
 /// # Errors
 /// By SQLSTATE.
@@ -160,14 +160,17 @@ pub async fn pass_gap(
     slot: &str,
     read: &PositionRow,
     resume: Lsn,
+    timeline: u32,
     accepted: &Descriptor,
 ) -> Result<bool, tokio_postgres::Error> {
     let sql = format!(
-        "{TAKE_AWAY}, confirmed_lsn = $2, descriptor = $3, refusal = NULL, updated_at = now()
+        "{TAKE_AWAY}, confirmed_lsn = $2, descriptor = $3, timeline = $6, refusal = NULL, updated_at = now()
          WHERE slot = $1 AND epoch = $4 AND confirmed_lsn = $5"
     );
-    let taken =
-        client.execute(&sql, &[&slot, &resume, &Json(accepted), &read.epoch, &read.confirmed]).await?;
+    let timeline = i64::from(timeline);
+    let taken = client
+        .execute(&sql, &[&slot, &resume, &Json(accepted), &read.epoch, &read.confirmed, &timeline])
+        .await?;
     Ok(taken > 0)
 }
 

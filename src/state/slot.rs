@@ -1,5 +1,7 @@
 //! The slot's row in `pg_replication_slots`.
 
+pub mod consistent_point;
+
 use tokio_postgres::Client;
 
 use crate::core::start_check::Slot;

@@ -17,6 +17,7 @@ use crate::state::descriptor::Descriptor;
 use crate::state::heap::Heap;
 use crate::state::ownership::OwnerColumn;
 use crate::state::row_filters::RowFilters;
+use crate::state::slot::consistent_point;
 use crate::state::{not_streamed, schema};
 use crate::stored::reading::without_limits;
 
@@ -39,8 +40,23 @@ pub type Coming = (u32, String);
 /// Nothing is taken out of the slot, which nobody else may be using.
 ///
 /// # Errors
-/// By SQLSTATE, and what `take` says.
+/// A refusal when the slot skips commits after `from`, so that the number would be too low; else by SQLSTATE, and what
+/// `take` says.
 pub async fn events(
+    client: &mut Client,
+    config: &Config,
+    now: &Descriptor,
+    from: Lsn,
+    take: impl AsyncFnMut(Vec<Coming>) -> Result<()>,
+) -> Result<u64> {
+    match consistent_point::find_gap(config, from).await? {
+        Some(refusal) => Err(refusal),
+        None => decoded_events(client, config, now, from, take).await,
+    }
+}
+
+/// Passes the events that the slot decodes to `take`, even if it skips others, and returns their number.
+async fn decoded_events(
     client: &mut Client,
     config: &Config,
     now: &Descriptor,
@@ -137,7 +153,7 @@ async fn fill(
     let failed = |e| sql_error("cannot keep what the slot brings", e);
     let add = "INSERT INTO pg_temp.coming SELECT * FROM unnest($1::oid[], $2::text[])";
     let add = transaction.prepare(add).await.map_err(failed)?;
-    events(reader, config, now, from, async |coming| {
+    decoded_events(reader, config, now, from, async |coming| {
         let (tables, ids): (Vec<u32>, Vec<String>) = coming.into_iter().unzip();
         transaction.execute(&add, &[&tables, &ids]).await.map_err(failed).map(drop)
     })

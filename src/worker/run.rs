@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use crate::config::{Config, Witness};
-use crate::error::{Error, Kind, Refusal, Result};
+use crate::error::{Kind, Refusal, Result};
 use crate::postgres;
 use crate::state::aside;
 use crate::stored::prune;
@@ -17,8 +17,6 @@ use crate::worker::session::Outcome;
 use crate::worker::start::start;
 use crate::worker::task::AbortOnDrop;
 
-/// Far more than a start takes: a connection that leads nowhere must not hold it up for ever.
-const START_TIMEOUT: Duration = Duration::from_secs(300);
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// An unchanged reason for waiting is logged again after this.
 const REPEAT_REASON: Duration = Duration::from_secs(60);
@@ -137,9 +135,7 @@ async fn attempt(
 ) -> Result<Attempt> {
     let session = tokio::select! {
         _ = stop.changed() => return Ok(Attempt::Stopped),
-        prepared = tokio::time::timeout(START_TIMEOUT, start(config, board, memory)) => prepared.map_err(|_| {
-            Error::wait(format!("a start has not come to its end in {} s", START_TIMEOUT.as_secs()))
-        })??,
+        prepared = start(config, board, memory) => prepared?,
     };
     let outcome = session.run(stop).await;
     memory.ended(&outcome);

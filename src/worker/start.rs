@@ -2,6 +2,8 @@
 //!
 //! What comes next, and whether the stream may start, is decided in [`crate::core::opening`]; here is the I/O.
 
+mod consistency;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,6 +11,7 @@ use std::time::{Duration, Instant};
 use crate::config::{Config, Witness};
 use crate::core::line::Bounds;
 use crate::core::opening::{Step, Taken};
+use crate::core::start_check::consistent_point::ConsistencyCheck;
 use crate::core::start_check::{Held, NoStart};
 use crate::core::{Lsn, Place, Relay};
 use crate::error::{Error, Result};
@@ -34,6 +37,8 @@ use crate::worker::session::Session;
 use crate::worker::session::transactions::Transactions;
 use crate::worker::{parked, publication, standby};
 
+/// Far more than a step takes: a connection that leads nowhere must not hold a start up for ever.
+const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 const STATUS_INTERVAL_MAX: Duration = Duration::from_secs(10);
 const TICK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// After this long without a producer id for its transactions, the worker reports that it is blocked.
@@ -54,12 +59,23 @@ pub async fn start(config: &Config, board: &Arc<Board>, memory: &mut Memory) -> 
     let mut start = Start { config, board, memory, sql, connecting, found: Found::default() };
     loop {
         match start.memory.opening.next_step() {
-            Ok(Step::Begin) => return start.session(board).await,
-            Ok(step) => start.go(step).await?,
-            Err(in_use @ NoStart::InUse(_)) => return Err(start.stand_by(in_use).await),
+            Ok(Step::Begin) => return bounded(start.session(board)).await?,
+            Ok(step) => {
+                if step == Step::Take {
+                    start.verify_consistency(board).await?;
+                }
+                bounded(start.go(step)).await??;
+            }
+            Err(in_use @ NoStart::InUse(_)) => return Err(bounded(start.stand_by(in_use)).await?),
             Err(why) => return Err(Error::no_start(why)),
         }
     }
+}
+
+async fn bounded<T>(step: impl Future<Output = T>) -> Result<T> {
+    let timed_out =
+        |_| Error::wait(format!("a step of the start has not finished in {} s", STEP_TIMEOUT.as_secs()));
+    tokio::time::timeout(STEP_TIMEOUT, step).await.map_err(timed_out)
 }
 
 struct Start<'a> {
@@ -255,6 +271,17 @@ impl Start<'_> {
                 self.board.enter(State::Blocked, NO_COORDINATOR);
             }
         }
+    }
+
+    /// Runs when the position can no longer move, and before the row records the server's timeline.
+    async fn verify_consistency(&mut self, board: &Board) -> Result<()> {
+        let (opening, found) = (&self.memory.opening, &mut self.found);
+        let (from, row) = (opening.start().from, brought(found.row.as_ref())?);
+        let check = ConsistencyCheck::new(from, row.timeline, opening.here().system.timeline);
+        let stream = brought(found.stream.take())?;
+        found.stream =
+            Some(consistency::verify(stream, &self.sql.client, self.config, board, check, from).await?);
+        Ok(())
     }
 
     async fn take(&mut self) -> Result<()> {

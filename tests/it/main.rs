@@ -65,6 +65,7 @@ mod cases;
 mod check;
 mod clock;
 mod compat;
+mod copied_slots;
 mod cutover;
 mod differential;
 mod disks;

@@ -9,7 +9,9 @@ use postgres_protocol::message::frontend;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::messages::{server_error, take_message};
+use super::notices;
 use crate::core::Lsn;
+use crate::core::start_check::consistent_point::Signal;
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::socket::{Reads, Socket};
 
@@ -34,6 +36,16 @@ pub struct Stream {
     /// The buffer is still being filled, until then.
     gathering: Option<Instant>,
     taken_messages: usize,
+    walsender: i32,
+    /// The slot's `restart_lsn`; `None` if the server did not report it.
+    restart: Option<Lsn>,
+}
+
+/// A message that precedes the first decoded transaction.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Preamble {
+    Signal { signal: Signal, reply_requested: bool },
+    Warning(String),
 }
 
 /// What came from the server while streaming.
@@ -48,7 +60,7 @@ pub enum Received {
         wal_end: Lsn,
         reply_requested: bool,
     },
-    /// A NOTICE or WARNING.
+    /// A WARNING.
     Notice {
         /// PostgreSQL 18: the publication was missing when rows were decoded.
         rows_skipped: bool,
@@ -58,8 +70,43 @@ pub enum Received {
 
 impl Stream {
     /// `buffer`: what has come behind the answer to `START_REPLICATION`.
-    pub fn new(socket: Socket, buffer: BytesMut) -> Self {
-        Stream { socket, buffer, gathering: None, taken_messages: 0 }
+    pub fn new(socket: Socket, buffer: BytesMut, walsender: i32, restart: Option<Lsn>) -> Self {
+        Stream { socket, buffer, gathering: None, taken_messages: 0, walsender, restart }
+    }
+
+    /// Returns the process id of the walsender.
+    pub fn walsender(&self) -> i32 {
+        self.walsender
+    }
+
+    /// Takes the next message of the search for the consistent point out of the buffer, without waiting. A pgoutput message
+    /// stays in the buffer.
+    ///
+    /// # Errors
+    /// When the server ends the stream or breaks the protocol.
+    pub fn take_preamble(&mut self) -> Result<Option<Preamble>> {
+        let found = |signal| Ok(Some(Preamble::Signal { signal, reply_requested: false }));
+        let Some(restart) = self.restart else { return found(Signal::Silent) };
+        loop {
+            // CopyData, its length, XLogData.
+            if let [b'd', _, _, _, _, b'w', ..] = self.buffer[..] {
+                return found(Signal::Decoded);
+            }
+            let Some((tag, body)) = take_message(&mut self.buffer)? else { return Ok(None) };
+            if tag == b'N'
+                && let Some(signal) = notices::signal(&body, restart)
+            {
+                return found(signal);
+            }
+            return Ok(Some(match parse(tag, body)? {
+                None => continue,
+                Some(Received::Keepalive { wal_end, reply_requested }) => {
+                    Preamble::Signal { signal: Signal::ReadUpTo(wal_end), reply_requested }
+                }
+                Some(Received::Notice { text, .. }) => Preamble::Warning(text),
+                Some(Received::Wal { .. }) => return Err(Error::bug("a pgoutput message in the preamble")),
+            }));
+        }
     }
 
     /// Waits for bytes and appends them to the buffer; cancel-safe, because partial messages stay
@@ -185,40 +232,48 @@ impl Stream {
 pub fn take(buffer: &mut BytesMut) -> Result<Option<Received>> {
     loop {
         let Some((tag, body)) = take_message(buffer)? else { return Ok(None) };
-        return match tag {
-            b'd' => match parse_copy_data(body) {
-                Ok(ReplicationCopyData::XLogData { wal_start, data, .. }) => {
-                    Ok(Some(Received::Wal { lsn: Lsn::from(wal_start.0), data }))
-                }
-                Ok(ReplicationCopyData::KeepAlive { wal_end, reply_requested, .. }) => {
-                    Ok(Some(Received::Keepalive { wal_end: Lsn::from(wal_end.0), reply_requested }))
-                }
-                Err(e) => Err(Error::wait("the replication stream is malformed").because(e)),
-            },
-            b'N' => {
-                let fields = ErrorFields::parse(&body);
-                // Texts are translated, codes and the server's functions are not: object_not_in_prerequisite_state. Of a
-                // standby that is away (`synchronized_standby_slots`) the same code is told.
-                let rows_skipped = fields.code.as_deref() == Some("55000")
-                    && fields.routine.as_deref() == Some("LoadPublications");
-                Ok(Some(Received::Notice { rows_skipped, text: fields.to_error_string() }))
+        if let Some(received) = parse(tag, body)? {
+            return Ok(Some(received));
+        }
+    }
+}
+
+/// Parses one message of a stream. Returns `None` for one that is to be ignored.
+#[inline]
+fn parse(tag: u8, body: Bytes) -> Result<Option<Received>> {
+    match tag {
+        b'd' => match parse_copy_data(body) {
+            Ok(ReplicationCopyData::XLogData { wal_start, data, .. }) => {
+                Ok(Some(Received::Wal { lsn: Lsn::from(wal_start.0), data }))
             }
-            b'E' => {
-                let error = server_error("the server ended the replication stream", &body);
-                // undefined_object, before version 18: decoding looks the publication up as of
-                // the row, where there was none.
-                match ErrorFields::parse(&body).code.as_deref() {
-                    Some("42704") => Err(Error::refusal(Refusal::Publication, error.line())),
-                    _ => Err(error),
-                }
+            Ok(ReplicationCopyData::KeepAlive { wal_end, reply_requested, .. }) => {
+                Ok(Some(Received::Keepalive { wal_end: Lsn::from(wal_end.0), reply_requested }))
             }
-            b'c' => Err(Error::wait("the server ended the replication stream")),
-            b'S' => continue, // a setting was changed by reload
-            other => Err(Error::wait(format!(
-                "unexpected message {:?} in the replication stream",
-                char::from(other)
-            ))),
-        };
+            Err(e) => Err(Error::wait("the replication stream is malformed").because(e)),
+        },
+        b'N' if notices::is_informational(&body) => Ok(None),
+        b'N' => {
+            let fields = ErrorFields::parse(&body);
+            // Texts are translated, codes and the server's functions are not: object_not_in_prerequisite_state. Of a
+            // standby that is away (`synchronized_standby_slots`) the same code is told.
+            let rows_skipped = fields.code.as_deref() == Some("55000")
+                && fields.routine.as_deref() == Some("LoadPublications");
+            Ok(Some(Received::Notice { rows_skipped, text: fields.to_error_string() }))
+        }
+        b'E' => {
+            let error = server_error("the server ended the replication stream", &body);
+            // undefined_object, before version 18: decoding looks the publication up as of
+            // the row, where there was none.
+            match ErrorFields::parse(&body).code.as_deref() {
+                Some("42704") => Err(Error::refusal(Refusal::Publication, error.line())),
+                _ => Err(error),
+            }
+        }
+        b'c' => Err(Error::wait("the server ended the replication stream")),
+        b'S' => Ok(None), // a setting was changed by reload
+        other => {
+            Err(Error::wait(format!("unexpected message {:?} in the replication stream", char::from(other))))
+        }
     }
 }
 
@@ -261,7 +316,7 @@ mod tests {
         drop(connection);
         std::fs::remove_dir_all(directory).unwrap();
 
-        let mut stream = Stream::new(socket, BytesMut::new());
+        let mut stream = Stream::new(socket, BytesMut::new(), 0, None);
         stream.fill(true).await.unwrap();
         let error = stream.take().unwrap_err().line();
         assert!(error.contains("the server is shutting down"), "{error}");

@@ -1,5 +1,7 @@
 //! Whether what is missing can be had, and published in its order.
 
+use std::time::Duration;
+
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Transaction};
@@ -11,6 +13,7 @@ use crate::postgres::encoding::Encoding;
 use crate::setup::recovery::Recovery;
 use crate::setup::recovery::ground::Ground;
 use crate::state::descriptor::{Descriptor, is_made_anew};
+use crate::state::slot::consistent_point;
 use crate::stored::reading;
 use crate::stored::rows::Stored;
 use crate::stored::slot_changes;
@@ -28,6 +31,8 @@ impl Recovery<'_> {
     ) -> Result<()> {
         let slot = &self.config.postgres.slot;
         let mut looker = postgres::connect(&self.config.postgres).await?;
+        // Without a consistent point, the read below would wait for older transactions without a limit.
+        consistent_point::locate(self.config, &looker, Duration::from_secs(self.args.wait)).await?;
         let transaction = looker.client.transaction().await.map_err(reading::unreadable)?;
         match slot_changes::keep(&transaction, client, self.config, now, position).await {
             // After a publication was made anew, versions before 18 cannot decode what came before it.
@@ -50,7 +55,10 @@ impl Recovery<'_> {
         if gone == 0 {
             return Ok(());
         }
-        let is_gap = ground.why.as_ref().is_some_and(|why| why.kind == Kind::Refusal(Refusal::Publication));
+        let is_gap = ground
+            .why
+            .as_ref()
+            .is_some_and(|why| matches!(why.kind, Kind::Refusal(Refusal::Publication | Refusal::Gap)));
         // That would go on behind what was written before it.
         let is_anew = ground.row.as_ref().is_some_and(|row| is_made_anew(&row.descriptor, now));
         let go_on = if is_gap && !is_anew && !self.astray {

@@ -14,7 +14,7 @@ use crate::state::descriptor::{Descriptor, Difference};
 use crate::state::facts;
 use crate::state::position::{self, PositionRow};
 use crate::state::refusal::{LastRefusal, publication_refusal};
-use crate::state::slot::{database, read_slot};
+use crate::state::slot::{consistent_point, database, read_slot};
 
 /// How things stand, and what is known from before.
 pub struct Ground {
@@ -78,7 +78,11 @@ impl Ground {
                 return Err(not_accepted("the stream does not show what was published last"));
             }
             Ok(_) if unmet.is_some() => unmet.map(LastRefusal::error),
-            Ok(_) => Self::refused(init, row.as_ref()).await?,
+            Ok(start) => match Self::refused(init, row.as_ref()).await? {
+                // No worker might have started since a failover.
+                None => consistent_point::find_gap(config, start.from).await?,
+                refusal => refusal,
+            },
         };
         // A row that another hand has changed proves nothing, and on another server its LSN means nothing.
         let usable = row.as_ref().filter(|row| {

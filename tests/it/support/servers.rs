@@ -181,6 +181,14 @@ impl Postgres {
         Postgres { version: primary.version.clone(), data, port: free_port(), settings }
     }
 
+    /// Copies a slot's state file from the primary to this stopped standby, as Patroni does.
+    pub fn copy_slot_from(&self, primary: &Postgres, slot: &str) {
+        let folder = Path::new("pg_replslot").join(slot);
+        std::fs::create_dir_all(self.data.join(&folder)).unwrap();
+        let state = folder.join("state");
+        std::fs::copy(primary.data.join(&state), self.data.join(&state)).unwrap();
+    }
+
     pub fn start_again(&self) {
         self.start_in(&[]);
     }

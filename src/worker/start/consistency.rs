@@ -1,0 +1,49 @@
+//! Holds a start back until the slot's consistent point is known to be at or before the position.
+
+use std::time::{Duration, Instant};
+
+use tokio_postgres::Client;
+
+use crate::config::Config;
+use crate::core::Lsn;
+use crate::core::start_check::consistent_point::ConsistencyCheck;
+use crate::error::Result;
+use crate::postgres::replication::Stream;
+use crate::state::slot::consistent_point::{Search, refusal, release};
+use crate::worker::observe::{Board, State};
+
+/// The server's warnings are logged at most this often. It can repeat one thousands of times.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Returns the stream once it is known to have every commit at or after `from`.
+///
+/// This has no time limit while the server answers: it might have to read much WAL first, or wait for a standby in
+/// `synchronized_standby_slots`.
+///
+/// # Errors
+/// A refusal when the slot skips commits. The slot is free by then, so that the refusal can be recorded.
+pub async fn verify(
+    mut stream: Stream,
+    client: &Client,
+    config: &Config,
+    board: &Board,
+    check: ConsistencyCheck,
+    from: Lsn,
+) -> Result<Stream> {
+    let mut logged: Option<Instant> = None;
+    let warn = |text: &str| {
+        if logged.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            let text = format!("PostgreSQL says: {text}");
+            tracing::warn!(ready = false, "{text}");
+            board.enter(State::Blocked, &text);
+            logged = Some(Instant::now());
+        }
+    };
+    match (Search { stream: &mut stream, client, config }).verify(check, warn).await? {
+        None => Ok(stream),
+        Some(gap) => {
+            release(stream, client, config, &config.postgres.slot).await?;
+            Err(refusal(gap, &config.postgres.slot, from))
+        }
+    }
+}

@@ -1,0 +1,282 @@
+//! A slot's state file is copied to a standby, as Patroni does, and the standby is promoted. The copy has no saved
+//! snapshot, so PostgreSQL might skip commits.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use postgres::Client;
+use postgres::types::PgLsn;
+
+use crate::prune::{self, eager, stored, watermark_passed};
+use crate::support::bed::{Bed, EVENTS, POSITIONS};
+use crate::support::eventually;
+use crate::support::oracle::{self, Committed, Event};
+use crate::support::servers::{self, Postgres};
+use crate::support::worker::Worker;
+
+const SETTINGS: &[&str] = &["max_prepared_transactions=2", "autovacuum=off", "wal_keep_size=256MB"];
+
+/// A primary with an outbox, and a standby that has none of the snapshots that decoding saves from now on.
+fn cluster(version: &str, kafka: &str) -> (Bed, Postgres) {
+    let mut bed = Bed::on(Arc::new(Postgres::start_version(version, SETTINGS)), servers::shared_kafka());
+    bed.settings.kafka = kafka.to_owned();
+    let mut bed = eager(bed);
+    bed.exempt(EVENTS, "the test's own slot is not on the standby");
+    bed.exempt(POSITIONS, "there are two slots and two rows");
+    bed.sql("CREATE TABLE other (n integer)");
+    bed.init();
+    let standby = Postgres::standby_of(&bed.postgres, SETTINGS);
+    (bed, standby)
+}
+
+fn open_transaction(bed: &Bed) -> Client {
+    let mut client = bed.connect();
+    client.batch_execute("BEGIN; INSERT INTO other VALUES (1)").unwrap();
+    client
+}
+
+/// Logs which transactions are running, and moves the slot's `restart_lsn` to that record or a later one.
+fn restart_from_here(bed: &mut Bed) {
+    let here: PgLsn = bed.value("SELECT pg_current_wal_insert_lsn()");
+    let moved =
+        format!("SELECT restart_lsn >= '{here}' FROM pg_replication_slots WHERE slot_name = '{}'", bed.slot);
+    eventually("the restart LSN moves", || {
+        bed.sql("CHECKPOINT");
+        bed.insert(1, 1);
+        bed.value::<bool>(&moved).then_some(())
+    });
+}
+
+/// Leaves the slot's `restart_lsn` at a record that lists a running transaction, and returns a transaction that began
+/// after that record and is still open. No snapshot can be built from there until it has ended.
+fn overlap_transactions(bed: &mut Bed) -> Client {
+    restart_from_here(bed);
+    let mut short = open_transaction(bed);
+    let here: PgLsn = bed.value("SELECT pg_current_wal_insert_lsn()");
+    bed.sql("CHECKPOINT");
+    let long = open_transaction(bed);
+    short.batch_execute("COMMIT").unwrap();
+    let moved =
+        format!("SELECT restart_lsn >= '{here}' FROM pg_replication_slots WHERE slot_name = '{}'", bed.slot);
+    eventually("the restart LSN reaches the overlap", || {
+        bed.sql("CHECKPOINT");
+        bed.insert(1, 1);
+        bed.value::<bool>(&moved).then_some(())
+    });
+    long
+}
+
+/// Stops the worker once it has published everything.
+fn drain(bed: &mut Bed, mut worker: Worker) {
+    all_arrive(bed);
+    worker.stop();
+    bed.released();
+}
+
+/// Copies the slots to the standby, and promotes it once it has all WAL.
+fn fail_over(bed: &mut Bed, standby: Postgres, slots: &[&str]) {
+    standby.stop("fast");
+    for slot in slots {
+        standby.copy_slot_from(&bed.postgres, slot);
+    }
+    standby.start_again();
+    let end: PgLsn = bed.value("SELECT pg_current_wal_flush_lsn()");
+    let mut there = standby.connect("postgres");
+    eventually("the standby has all WAL", || {
+        there
+            .query_one("SELECT pg_last_wal_replay_lsn() >= $1", &[&end])
+            .unwrap()
+            .get::<_, bool>(0)
+            .then_some(())
+    });
+    bed.postgres.stop("immediate");
+    there.batch_execute("SELECT pg_promote()").unwrap();
+    bed.move_to(Arc::new(standby));
+}
+
+/// Fails over so that PostgreSQL skips the events of keys 2 and 3, and decodes those of key 4. `prepare` keeps the long
+/// transaction open on the new primary, where the search for a consistent point then never ends.
+fn after_a_lossy_failover(version: &str, kafka: &str, prepare: bool) -> Bed {
+    let (mut bed, standby) = cluster(version, kafka);
+    let worker = bed.streaming();
+    bed.insert(1, 5);
+    watermark_passed(&mut bed);
+    let mut long = overlap_transactions(&mut bed);
+    drain(&mut bed, worker);
+    if prepare {
+        long.batch_execute("PREPARE TRANSACTION 'long'").unwrap();
+    }
+    bed.insert(2, 10);
+    let slot = bed.slot.clone();
+    fail_over(&mut bed, standby, &[&slot]);
+    bed.insert(3, 10);
+    bed.sql("CHECKPOINT");
+    bed.insert(4, 10);
+    bed
+}
+
+fn in_table(bed: &mut Bed) -> Committed {
+    let sql = "SELECT order_id::text, event_id::text FROM outbox_event ORDER BY order_id, revision";
+    let event = |row: postgres::Row| Event { key: row.get(0), id: row.get(1), end_lsn: 0 };
+    Committed { events: bed.client.query(sql, &[]).unwrap().into_iter().map(event).collect() }
+}
+
+/// Waits until the topic has every stored event in order, and returns the number of duplicates.
+fn all_arrive(bed: &mut Bed) -> usize {
+    let committed = in_table(bed);
+    oracle::check(&committed, &bed.topic.wait_for(committed.ids())).repeats
+}
+
+fn ids(bed: &mut Bed, query: &str) -> BTreeSet<String> {
+    bed.client.query(query, &[]).unwrap().iter().map(|row| row.get(0)).collect()
+}
+
+/// Starts a worker, which must halt without publishing or confirming anything.
+fn halts(bed: &mut Bed) -> Worker {
+    let before = (bed.positions(), bed.topic.count());
+    let mut worker = bed.start();
+    eventually("the worker halts or streams", || {
+        (worker.logged("refused: ").len() + worker.logged("streaming").len() > 0).then_some(())
+    });
+    assert!(worker.logged("streaming").is_empty(), "{:#?}", worker.log());
+    let message = worker.refuses("gap");
+    let position = PgLsn::from(before.0.1).to_string();
+    assert!(message.contains("consistent point") && message.contains(&position), "{message}");
+    bed.refusal_is_recorded();
+    assert_eq!((bed.positions(), bed.topic.count()), before);
+    worker
+}
+
+fn halts_and_recovers(version: &str, kafka: &str) {
+    let mut bed = after_a_lossy_failover(version, kafka, false);
+    halts(&mut bed).kill();
+    let rows = stored(&mut bed);
+    prune::refused(&bed, "consistent point");
+    assert_eq!(stored(&mut bed), rows);
+    let status = bed.run(&["status"]);
+    assert!(status.code == Some(3) && status.stdout.contains("outbox-tailer recover"), "{status:#?}");
+
+    // The next process finds the gap again, even without the record of it.
+    bed.sql("UPDATE outbox_tailer.position SET refusal = NULL");
+    let mut worker = halts(&mut bed);
+    bed.does(&["recover"]);
+    worker.streams();
+    bed.insert(2, 5);
+    assert_eq!(all_arrive(&mut bed), 0);
+    worker.stop();
+}
+
+#[apply(test)]
+fn skipped_commits_are_a_gap_that_recover_repairs() {
+    halts_and_recovers("16", "");
+}
+
+#[apply(test)]
+#[before_release]
+fn skipped_commits_are_a_gap_on_every_version() {
+    for version in ["14", "15", "17"] {
+        halts_and_recovers(version, "");
+    }
+    halts_and_recovers("18", "delivery = 'exactly_once'");
+}
+
+#[apply(test)]
+fn commands_find_the_gap_before_a_worker_has_started() {
+    let mut bed = after_a_lossy_failover("18", "", false);
+    let dropped = bed.run(&["drop"]);
+    assert!(dropped.code == Some(3) && dropped.stderr.contains("consistent point"), "{dropped:#?}");
+    let peeked = bed.run(&["peek"]);
+    assert!(peeked.code == Some(3) && peeked.stderr.contains("consistent point"), "{peeked:#?}");
+    let recovered = bed.does(&["recover"]);
+    assert!(recovered.stderr.contains("consistent point"), "{recovered:#?}");
+    assert_eq!(all_arrive(&mut bed), 0);
+}
+
+/// The walsender waits for a lock then. It sends nothing, and keeps the slot after its client is gone.
+#[apply(test)]
+fn a_search_that_waits_for_a_transaction_is_a_gap_that_can_be_accepted() {
+    let mut bed = after_a_lossy_failover("15", "", true);
+    let owner = bed.settings.url.clone();
+    bed.log_in_as_tailer();
+    let mut worker = halts(&mut bed);
+    bed.settings.url = owner;
+    bed.write_config();
+    let early = bed.run(&["accept-gap", "--wait", "1"]);
+    assert!(early.code == Some(4) && early.stderr.contains("older transactions"), "{early:#?}");
+
+    bed.sql("COMMIT PREPARED 'long'");
+    bed.sql("CHECKPOINT");
+    bed.insert(5, 10);
+    bed.does(&["accept-gap"]);
+    worker.streams();
+    let recorded = ids(&mut bed, "SELECT event_id FROM outbox_tailer.not_streamed");
+    let skipped = ids(&mut bed, "SELECT event_id::text FROM outbox_event WHERE order_id IN (2, 3, 4)");
+    let decoded = ids(&mut bed, "SELECT event_id::text FROM outbox_event WHERE order_id = 5");
+    assert!(recorded.is_superset(&skipped) && recorded.is_disjoint(&decoded));
+    bed.topic.wait_for(&decoded);
+    watermark_passed(&mut bed);
+    prune::prune(&bed, &[]);
+    assert_eq!(stored(&mut bed), recorded);
+    worker.stop();
+}
+
+/// The consistent point is before the position, but the server restores it from a snapshot that another slot has saved.
+#[apply(test)]
+fn a_transaction_that_is_open_at_a_borrowed_snapshot_is_not_torn() {
+    let (mut bed, standby) = cluster("17", "");
+    let other = "other";
+    bed.sql(&format!("SELECT pg_create_logical_replication_slot('{other}', 'pgoutput')"));
+    let worker = bed.streaming();
+    let mut long = overlap_transactions(&mut bed);
+    let insert =
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (2, 1, 'OrderPaid', '{}')";
+    long.batch_execute(insert).unwrap();
+    let inserted: PgLsn = bed.value("SELECT pg_current_wal_insert_lsn()");
+    bed.sql("CHECKPOINT");
+    bed.insert(1, 1);
+    drain(&mut bed, worker);
+    long.batch_execute("COMMIT").unwrap();
+    let slot = bed.slot.clone();
+    fail_over(&mut bed, standby, &[&slot, other]);
+    // The other slot begins earlier and saves a snapshot at each record. Keep only those after the insert.
+    bed.sql(&format!("SELECT count(*) FROM pg_logical_slot_peek_binary_changes('{other}', NULL, NULL, 'proto_version', '1', 'publication_names', '{}')", bed.publication));
+    for file in std::fs::read_dir(bed.postgres.data.join("pg_logical/snapshots")).unwrap() {
+        let path = file.unwrap().path();
+        let at: PgLsn = path.file_stem().unwrap().to_str().unwrap().replace('-', "/").parse().unwrap();
+        if at < inserted {
+            std::fs::remove_file(path).unwrap();
+        }
+    }
+    let mut worker = halts(&mut bed);
+    assert!(worker.refuses("gap").contains("from another slot"), "{:#?}", worker.log());
+    bed.does(&["accept-gap"]);
+    worker.streams();
+    let torn = ids(&mut bed, "SELECT event_id::text FROM outbox_event WHERE order_id = 2");
+    assert!(ids(&mut bed, "SELECT event_id FROM outbox_tailer.not_streamed").is_superset(&torn));
+    worker.stop();
+}
+
+/// The server passes both "initial" points on its way, and so does the first start of a slot that was created under load.
+#[apply(test)]
+fn a_copy_that_becomes_consistent_before_the_position_streams_on() {
+    let (mut bed, standby) = cluster("18", "");
+    let worker = bed.streaming();
+    let mut long = overlap_transactions(&mut bed);
+    bed.sql("CHECKPOINT");
+    // The file as it was then, and the position as it is later: the copy is not advanced.
+    standby.stop("fast");
+    standby.copy_slot_from(&bed.postgres, &bed.slot);
+    standby.start_again();
+    long.batch_execute("COMMIT").unwrap();
+    bed.sql("CHECKPOINT");
+    bed.insert(1, 1);
+    drain(&mut bed, worker);
+    bed.insert(2, 10);
+    fail_over(&mut bed, standby, &[]);
+    bed.insert(3, 10);
+    let mut worker = bed.streaming();
+    assert_eq!(all_arrive(&mut bed), 0);
+    assert!(bed.postgres.log().contains("initial consistent point"), "{}", bed.postgres.log());
+    assert!(worker.logged("PostgreSQL says").is_empty(), "{:#?}", worker.log());
+    worker.stop();
+}
