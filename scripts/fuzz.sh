@@ -26,7 +26,7 @@ fuzz() { # target, directories and flags of libFuzzer...
     local name=$1 features=()
     shift
     if [[ " ${worker[*]} " == *" $name "* ]]; then features=(--features "$(scripts/cargo-features.sh)"); fi
-    # Our code is free of `unsafe`; without a sanitizer more is tried in the same time.
+    # The fuzzed code is free of `unsafe`; without a sanitizer more is tried in the same time.
     cargo fuzz run --fuzz-dir fuzz/.package --sanitizer none --target-dir target/fuzz "${features[@]}" "$name" "$@"
 }
 

@@ -8,6 +8,8 @@
 //! - [`mod@line`]: what a session does next. [`flush`]: how far the slot may be told.
 
 pub mod aside;
+#[doc(hidden)]
+pub mod batches;
 mod compose;
 pub mod convert;
 pub mod event;

@@ -1,23 +1,17 @@
-//! The first record of a producer in a partition: nothing may follow it there before it is acknowledged.
+//! Sends a session's first record in each partition alone, so that a topic which rejects it names one event.
 //!
-//! A broker takes any sequence number from a producer that it does not know yet in a partition (Kafka,
-//! `ProducerAppendInfo.checkSequence`), so a second batch could pass a first one that failed.
+//! This does not protect the order, since a broker can forget a producer at any time: see `core::batches`.
 
 use std::collections::HashMap;
-use std::time::Duration;
 
 use crate::core::progress::Seq;
 use crate::core::relay::Relay;
 use crate::core::router::Record;
 
-/// Brokers forget an idle producer after a day (`producer.id.expiration.ms`): well before, a record
-/// is a first one again, and what is not acknowledged is left to a new producer.
-pub(super) const PRODUCER_KNOWN: Duration = Duration::from_secs(3600);
-
 #[derive(Default)]
 pub(super) struct Firsts {
-    /// By partition, when a record was last sent there: the broker knows this producer.
-    known: Vec<(String, Vec<Option<Duration>>)>,
+    /// Whether a record was sent, by topic and partition.
+    known: Vec<(String, Vec<bool>)>,
     places: HashMap<String, usize>,
     /// Where the last record went.
     last: usize,
@@ -33,8 +27,8 @@ struct First {
 }
 
 impl Firsts {
-    pub fn sent(&mut self, seq: Seq, record: &Record<'_>, now: Duration) {
-        if self.is_first(record, now) {
+    pub fn sent(&mut self, seq: Seq, record: &Record<'_>) {
+        if self.is_first(record) {
             let (topic, partition) = (record.topic.to_owned(), record.partition);
             self.in_flight.push(First { seq, topic, partition, holds: false });
         }
@@ -60,8 +54,8 @@ impl Firsts {
         self.in_flight.iter().any(|first| first.seq == seq)
     }
 
-    /// Whether the broker may not know this producer in the record's partition.
-    fn is_first(&mut self, record: &Record<'_>, now: Duration) -> bool {
+    /// Returns whether no record was sent to this partition before.
+    fn is_first(&mut self, record: &Record<'_>) -> bool {
         if self.known.get(self.last).is_none_or(|(topic, _)| topic != record.topic) {
             self.last = self.places.get(record.topic).copied().unwrap_or_else(|| {
                 self.places.insert(record.topic.to_owned(), self.known.len());
@@ -71,9 +65,8 @@ impl Firsts {
         }
         let (partitions, partition) = (&mut self.known[self.last].1, record.partition as usize);
         if partitions.len() <= partition {
-            partitions.resize(partition + 1, None);
+            partitions.resize(partition + 1, false);
         }
-        let last = partitions[partition].replace(now);
-        last.is_none_or(|last| now - last > PRODUCER_KNOWN)
+        !std::mem::replace(&mut partitions[partition], true)
     }
 }

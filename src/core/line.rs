@@ -4,14 +4,15 @@
 //! Time is what has passed since the session began. The session does the I/O and asks here what to
 //! do; so does the simulator (`tests/sim`), with time and I/O of its own.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::core::first::{Firsts, PRODUCER_KNOWN};
+use crate::core::first::Firsts;
 use crate::core::flush::Flush;
 use crate::core::place::Lsn;
 use crate::core::progress::{Position, Seq};
 use crate::core::relay::{Input, Output, Poison, Relay, RelayError};
-use crate::core::router::Unpublishable;
+use crate::core::router::{TopicName, Unpublishable};
 use crate::core::start_check::Held;
 use crate::core::transactions::Transactions;
 
@@ -25,6 +26,8 @@ const REPEAT_STATUS: Duration = Duration::from_millis(50);
 const LAST_WRITES: Duration = Duration::from_millis(20);
 /// At a stop, a transaction that is half published gets so much time to come to its end.
 const LAST_TRANSACTION: Duration = Duration::from_secs(2);
+/// A producer that has had no acknowledgement for this long is replaced.
+const STUCK_LIMIT: Duration = Duration::from_secs(3600);
 /// Positions and acknowledged events kept behind an unacknowledged one, in windows.
 const QUEUED_WINDOWS: usize = 4;
 /// The same of a Kafka transaction.
@@ -177,6 +180,8 @@ pub struct Line {
     oldest: (Seq, Duration),
     /// The last event sent, if it must be acknowledged before another one is sent.
     alone: Option<Seq>,
+    /// The size limits of added topics, where they are below [`Bounds::alone_over_bytes`].
+    small_topics: BTreeMap<String, usize>,
     firsts: Firsts,
     /// `None`: what the broker has acknowledged counts at once.
     transactions: Option<Transactions>,
@@ -218,6 +223,7 @@ impl Line {
             asked: None,
             oldest: (0, Duration::ZERO),
             alone: None,
+            small_topics: BTreeMap::new(),
             firsts: Firsts::default(),
             transactions: None,
             one_by_one: 0,
@@ -230,6 +236,15 @@ impl Line {
     /// With which record the witness begins.
     pub fn bear_witness(&mut self, record: Held) {
         self.record = record;
+    }
+
+    /// Adds a topic that an event has led to.
+    #[doc(hidden)]
+    pub fn add_topic(&mut self, topic: TopicName) {
+        if let Some(limit) = topic.limits.topic.filter(|limit| *limit < self.bounds.alone_over_bytes) {
+            self.small_topics.insert(topic.name.clone(), limit);
+        }
+        self.relay.meet(topic);
     }
 
     /// Each event is acknowledged before the next one is sent, to find the one that a broker refuses: for as many as may have
@@ -264,9 +279,12 @@ impl Line {
         if let Some(transactions) = &self.transactions {
             if self.commits(transactions, now) {
                 self.commit();
+            }
+            if self.moves_position() && self.begin_commit() {
                 return Act::Commit(self.record_of_commit());
             }
-            until = until.into_iter().chain(transactions.due().filter(|due| *due > now)).min();
+            let due = self.transactions.as_ref().and_then(Transactions::due);
+            until = until.into_iter().chain(due.filter(|due| *due > now)).min();
         } else if let Some(lsn) = self.flush.witness() {
             return Act::Witness(self.record_of(lsn));
         }
@@ -319,6 +337,17 @@ impl Line {
         if let Some(transactions) = &mut self.transactions {
             transactions.commit(position);
         }
+    }
+
+    /// Returns `true` once after [`Line::commit`], when every event of the Kafka transaction is acknowledged.
+    ///
+    /// The witness record must not be sent earlier: a delayed EndTxn request of an earlier transaction could commit it
+    /// without the events that it reports as published.
+    #[doc(hidden)]
+    pub fn begin_commit(&mut self) -> bool {
+        let events = self.relay.in_flight_events();
+        !self.failed
+            && self.transactions.as_mut().is_some_and(|transactions| transactions.begin_commit(events))
     }
 
     /// The Kafka transaction is committed, and with it every event that was in flight.
@@ -384,6 +413,9 @@ impl Line {
     /// Takes the payload of one XLogData message; a record that is asked for must be sent now. An event that has to wait
     /// ([`Relay::waits`]) is to be given again once there is room, or its topic is known.
     ///
+    /// The producer must keep at most one batch unresolved in each partition. Idempotence alone does not preserve the
+    /// order, because a broker that has forgotten the producer accepts any sequence number.
+    ///
     /// # Errors
     /// As [`Relay::handle`].
     pub fn wal<'a>(
@@ -396,8 +428,9 @@ impl Line {
         self.received = self.received.max(lsn);
         let output = self.relay.handle(Input::Wal(data))?;
         if let Some(Output::Publish { seq, record }) = &output {
-            self.firsts.sent(*seq, record, now);
-            let alone = self.one_by_one > 0 || record.batch_bytes > self.bounds.alone_over_bytes;
+            self.firsts.sent(*seq, record);
+            let limit = self.small_topics.get(record.topic).unwrap_or(&self.bounds.alone_over_bytes);
+            let alone = self.one_by_one > 0 || record.batch_bytes > *limit;
             self.alone = alone.then_some(*seq);
             self.one_by_one = self.one_by_one.saturating_sub(1);
             if let Some(transactions) = &mut self.transactions {
@@ -427,7 +460,7 @@ impl Line {
             Report::Acked(seq) => {
                 match (&mut self.transactions, self.relay.in_flight(seq)) {
                     (None, _) => drop(self.relay.handle(Input::Acked(seq))),
-                    // It counts once its transaction is committed. That may have been told first.
+                    // It counts once its transaction is committed.
                     (Some(transactions), event) => {
                         event.into_iter().for_each(|event| transactions.stored(event.bytes));
                     }
@@ -620,7 +653,7 @@ impl Line {
         if self.relay.in_flight_events() == 0 || oldest != self.oldest.0 {
             self.oldest = (oldest, now);
         }
-        if self.stuck(now) >= PRODUCER_KNOWN {
+        if self.stuck(now) >= STUCK_LIMIT {
             return Err(Lost::Stuck(self.stuck(now)));
         }
         let due = ask || now >= self.last_status.0 + self.bounds.status_interval;

@@ -12,6 +12,8 @@ pub(super) struct Transactions {
     since: Option<Duration>,
     /// The position that follows from the one that is being committed.
     committing: Option<Lsn>,
+    /// Whether the commit was requested; until then the transaction waits for acknowledgements.
+    is_requested: bool,
     /// Events of the open one that the broker has, and their bytes.
     pub stored: (usize, usize),
     /// Nothing more is to come for now.
@@ -20,7 +22,14 @@ pub(super) struct Transactions {
 
 impl Transactions {
     pub fn new(longest: Duration) -> Self {
-        Transactions { longest, since: None, committing: None, stored: (0, 0), caught_up: true }
+        Transactions {
+            longest,
+            since: None,
+            committing: None,
+            is_requested: false,
+            stored: (0, 0),
+            caught_up: true,
+        }
     }
 
     pub fn published(&mut self, now: Duration) {
@@ -46,9 +55,15 @@ impl Transactions {
         self.committing = Some(position);
     }
 
+    /// Returns `true` once, when the transaction is to be committed and all of its `events` are acknowledged.
+    pub fn begin_commit(&mut self, events: usize) -> bool {
+        let is_ready = self.is_committing() && self.stored.0 >= events;
+        is_ready && !std::mem::replace(&mut self.is_requested, true)
+    }
+
     /// Gives the position that follows.
     pub fn committed(&mut self) -> Option<Lsn> {
-        (self.since, self.stored) = (None, (0, 0));
+        (self.since, self.stored, self.is_requested) = (None, (0, 0), false);
         self.committing.take()
     }
 }

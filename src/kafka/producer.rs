@@ -2,26 +2,27 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::time::{Duration, Instant};
 
 use rdkafka::config::ClientConfig;
 use rdkafka::error::RDKafkaErrorCode;
-use rdkafka::message::{Header, OwnedHeaders};
-use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _, PurgeConfig};
+use rdkafka::producer::{Producer as _, PurgeConfig};
 use tokio::sync::watch;
 
+use super::batcher::Batcher;
 use super::client::client_config;
+use super::end_txn;
 use super::lost::Lost;
-use super::refused::{Age, Known};
-use super::served::{Queue, Reports, Served};
+use super::refused::Known;
+use super::served::{Queue, Served};
 use super::tools;
 use super::topic_settings::Settings;
 use super::topics::{ASK_TIMEOUT, Missing, Preflight, TopicFacts, answers, ask_brokers, has_silent_leader};
 use crate::config::{Kafka, Worker};
 use crate::core::line::Report;
 use crate::core::progress::Seq;
-use crate::core::router::Record;
+use crate::core::router::{Record, TopicName};
 use crate::error::Result;
 use crate::kafka::figures::KafkaFigures;
 
@@ -49,7 +50,12 @@ pub struct Producer {
     pub alone_over_bytes: usize,
     /// Whether the topics' size limits are known.
     pub knows_limits: bool,
-    times_from_rows: bool,
+    batcher: Mutex<Batcher>,
+    config: ClientConfig,
+    /// A commit that took less time was not retried.
+    pub(super) retry_backoff: Duration,
+    /// A larger record is oversized: see [`Producer::add_topic`].
+    topic_limits: BTreeMap<String, usize>,
 }
 
 /// The window, in events and bytes, that fits librdkafka's queue: half of it, so that the queue is
@@ -65,34 +71,11 @@ pub fn window(kafka: &Kafka, worker: &Worker) -> (usize, usize) {
     )
 }
 
-#[derive(Debug)]
-pub enum SendError {
-    /// librdkafka's queue is full for a moment; the same record must be sent again.
-    QueueFull,
-    /// Larger than librdkafka's `message.max.bytes`.
-    TooLarge,
-    Other(String),
-}
-
 impl Drop for Producer {
     /// Destroying a client blocks, and must not hold up what else there is to do.
     fn drop(&mut self) {
         let inner = self.inner.take();
         tokio::task::spawn_blocking(move || drop(inner));
-    }
-}
-
-/// A record's time beside this machine's clock, give or take 5 s.
-fn age(timestamp_ms: i64) -> Age {
-    const LATENCY_MS: i64 = 5000;
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let ahead = timestamp_ms.saturating_sub(i64::try_from(now.as_millis()).unwrap_or(i64::MAX));
-    if ahead.saturating_abs() < LATENCY_MS {
-        Age::Fresh
-    } else if ahead < 0 {
-        Age::Old
-    } else {
-        Age::Ahead
     }
 }
 
@@ -126,6 +109,7 @@ impl Producer {
                 if !kafka.properties.contains_key("transaction.timeout.ms") {
                     config.set("transaction.timeout.ms", TRANSACTION_TIMEOUT_MS);
                 }
+                end_txn::configure(&mut config);
             }
             Ok::<_, crate::error::Error>(config)
         };
@@ -134,6 +118,7 @@ impl Producer {
         let inner = Served::start(&config, kafka, &reports)?;
         let (mut inner, facts, settings) =
             ask_brokers(inner, None, kafka, topics, ASK_TIMEOUT, Missing::IsToldAtOnce).await?;
+        let brokers = count_brokers(Arc::clone(&inner), facts.topics.keys().next().cloned()).await;
         let limits = Limits::of(kafka, &facts.topics, &settings);
         let fitting = of_limits(limits)?;
         if fitting.config_map() != config.config_map() {
@@ -144,17 +129,46 @@ impl Producer {
         }
         reports.ears.heard.speak_up();
         let max_message_bytes = client_limit_bytes(&config);
-        let _ = reports.known.set(Known {
+        let _ = reports.known.set(Arc::new(Known {
             topics: settings,
             client_bytes: max_message_bytes,
             allow: tools::allow(kafka, &["Write"], "--topic"),
-        });
-        let alone_over_bytes = limits.smallest;
-        let (inner, knows_limits) = (Some(inner), limits.are_known);
-        let times_from_rows = kafka.times_from_rows;
-        let producer =
-            Producer { inner, reports, max_message_bytes, alone_over_bytes, knows_limits, times_from_rows };
+        }));
+        let producer = Producer {
+            inner: Some(inner),
+            reports,
+            max_message_bytes,
+            alone_over_bytes: limits.smallest,
+            knows_limits: limits.are_known,
+            batcher: Mutex::new(Batcher::new(&config, brokers, kafka.times_from_rows)),
+            retry_backoff: end_txn::retry_backoff(&config),
+            config,
+            topic_limits: BTreeMap::new(),
+        };
         Ok((producer, facts))
+    }
+
+    /// Replaces the client of a producer that has nothing in flight. Its transactions need [`Producer::fence`] again.
+    ///
+    /// # Errors
+    /// When the client cannot be created.
+    pub fn replace_client(&mut self, kafka: &Kafka) -> Result<()> {
+        let reports = Queue::of(kafka);
+        let old = self.inner.replace(Served::start(&self.config, kafka, &reports)?);
+        tokio::task::spawn_blocking(move || drop(old));
+        reports.ears.heard.speak_up();
+        let _ = reports.known.set(self.reports.known.get().cloned().unwrap_or_default());
+        self.reports = reports;
+        self.batcher().new_client();
+        Ok(())
+    }
+
+    /// Keeps the batches of a topic that an event has led to within its `max.message.bytes`.
+    pub fn add_topic(&mut self, topic: &TopicName) {
+        if let Some(limit) = topic.limits.topic.filter(|limit| *limit < self.alone_over_bytes) {
+            self.batcher().limit_topic(&topic.name, limit);
+            self.topic_limits.insert(topic.name.clone(), limit);
+        }
     }
 
     /// What the brokers say of more topics; of those that are there.
@@ -171,49 +185,26 @@ impl Producer {
         Arc::clone(self.inner.as_ref().expect("there until it is dropped"))
     }
 
-    fn inner(&self) -> &BaseProducer<Reports> {
-        &self.served().producer
+    fn batcher(&self) -> MutexGuard<'_, Batcher> {
+        self.batcher.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn served(&self) -> &Served {
         self.inner.as_ref().expect("there until it is dropped")
     }
 
-    /// Hands a record to librdkafka, which copies it.
-    ///
-    /// # Errors
-    /// See [`SendError`].
-    pub fn send(&self, seq: Seq, record: &Record<'_>) -> Result<(), SendError> {
-        let mut headers = OwnedHeaders::new_with_capacity(record.headers.len());
-        for (key, value) in &record.headers {
-            headers = headers.insert(Header { key, value: *value });
+    /// Queues a copy of a record for [`Producer::dispatch`]. Its outcome arrives as a report.
+    pub fn send(&self, seq: Seq, record: &Record<'_>) {
+        let limit = self.topic_limits.get(record.topic).unwrap_or(&self.alone_over_bytes);
+        self.batcher().push(seq, record, record.batch_bytes > *limit);
+    }
+
+    /// Passes queued records to librdkafka. Call it after [`Producer::send`] and [`Producer::take_reports`], before
+    /// waiting for anything.
+    pub fn dispatch(&self) {
+        if let Some(failure) = self.batcher().dispatch(self.served()) {
+            self.reports.push(failure);
         }
-        // The report of a failure does not tell the record's time any more.
-        let age = match record.timestamp_ms.map_or(Age::Fresh, age) {
-            Age::Ahead if !self.times_from_rows => Age::Fresh, // a clock is wrong
-            age => age,
-        };
-        let opaque = age.with(seq);
-        let mut base = BaseRecord::<[u8], [u8], usize>::with_opaque_to(record.topic, opaque)
-            .partition(record.partition)
-            .headers(headers);
-        if record.has_key {
-            base = base.key(record.key);
-        }
-        if let Some(value) = record.value {
-            base = base.payload(value);
-        }
-        if let Some(timestamp) = record.timestamp_ms {
-            base = base.timestamp(timestamp);
-        }
-        self.inner().send(base).map_err(|(error, _)| match error.rdkafka_error_code() {
-            Some(RDKafkaErrorCode::QueueFull) => SendError::QueueFull,
-            Some(RDKafkaErrorCode::MessageSizeTooLarge) => SendError::TooLarge,
-            _ => SendError::Other(match self.inner().client().fatal_error() {
-                Some((code, reason)) => format!("{code}: {reason}"),
-                None => error.to_string(),
-            }),
-        })
     }
 
     /// librdkafka's own figures, a few seconds old.
@@ -283,15 +274,19 @@ impl Producer {
             }
             let mut reports = self.reports.reports.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
             into.append(&mut reports);
+            drop(reports);
             if into.len() == before {
                 return;
             }
+            let mut batcher = self.batcher();
+            into[before..].iter().for_each(|report| batcher.report(report));
         }
     }
 
     /// Stops sending: drops what is queued and forgets what is in flight. librdkafka waits for each of its
     /// threads, and one that looks up a name may take very long: it sends nothing meanwhile.
     pub fn purge(&self) {
+        self.batcher().close();
         let (Some(served), (done, purged)) = (self.inner.clone(), mpsc::channel()) else { return };
         let purge = move || {
             served.producer.purge(PurgeConfig::default().queue().inflight());
@@ -302,6 +297,13 @@ impl Producer {
             let _ = purged.recv_timeout(PURGE_TIMEOUT);
         }
     }
+}
+
+/// Returns the number of brokers in the cluster, or 1 if it is unknown. `topic` keeps the response small.
+async fn count_brokers(served: Arc<Served>, topic: Option<String>) -> usize {
+    let count =
+        move || Some(served.client().fetch_metadata(topic.as_deref(), ASK_TIMEOUT).ok()?.brokers().len());
+    tokio::task::spawn_blocking(count).await.ok().flatten().unwrap_or(1)
 }
 
 /// The topics that are asked about while the stream runs, and whether each has to be there: those that events have led

@@ -3,20 +3,23 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::Thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rdkafka::client::{Client, OAuthToken};
 use rdkafka::config::{ClientConfig, RDKafkaLogLevel};
-use rdkafka::error::KafkaError;
-use rdkafka::producer::{BaseProducer, DeliveryResult, Producer as _, ProducerContext};
+use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::message::Message as _;
+use rdkafka::producer::{BaseProducer, BaseRecord, DeliveryResult, Producer as _, ProducerContext};
 use rdkafka::{ClientContext, Statistics};
 use tokio::sync::Notify;
 
 use super::client::{Ears, property_error};
+use super::end_txn::EndTxnCounter;
 use super::heard::Heard;
 use super::refused::{Age, Known, delivery_error};
 use crate::config::Kafka;
-use crate::core::line::Report;
+use crate::core::batches::is_acknowledgement;
+use crate::core::line::{DeliveryError, Report};
 use crate::error::{Error, Result};
 use crate::kafka::figures::KafkaFigures;
 
@@ -28,12 +31,23 @@ pub struct Queue {
     pub(super) figures: Mutex<KafkaFigures>,
     pub(super) ears: Ears,
     /// For the texts about what a broker refuses.
-    pub(super) known: OnceLock<Known>,
+    pub(super) known: OnceLock<Arc<Known>>,
+    pub(super) end_txn: EndTxnCounter,
+    /// The first delivery that librdkafka reported as successful without an offset. No later report is trusted.
+    pub(super) without_offset: OnceLock<String>,
 }
 
 impl Queue {
     pub fn of(kafka: &Kafka) -> Arc<Self> {
         Arc::new(Queue { ears: Ears::of(kafka), ..Queue::default() })
+    }
+
+    pub(super) fn push(&self, report: Report) {
+        let mut reports = self.reports.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        reports.push(report);
+        if reports.len() == 1 {
+            self.ready.notify_one();
+        }
     }
 }
 
@@ -42,6 +56,9 @@ pub(super) const NO_EVENT: usize = usize::MAX;
 
 /// How long librdkafka's events are waited for at a time.
 const SERVE_TIME: Duration = Duration::from_millis(100);
+const QUEUE_FULL_TIMEOUT: Duration = Duration::from_secs(2);
+
+type Message<'a> = BaseRecord<'a, [u8], [u8], usize>;
 
 /// librdkafka's client, and a thread that takes its events.
 pub struct Served {
@@ -51,6 +68,8 @@ pub struct Served {
     pub(super) by_session: AtomicBool,
     /// Tokens are got by the thread that takes the events, which may take seconds: never by the session.
     gets_tokens: bool,
+    /// Whether a record was sent since the last commit.
+    pub(super) has_sent: AtomicBool,
     server: OnceLock<Thread>,
 }
 
@@ -58,7 +77,9 @@ impl Served {
     pub fn start(config: &ClientConfig, kafka: &Kafka, reports: &Arc<Queue>) -> Result<Arc<Self>> {
         let producer = config.create_with_context(Reports(Arc::clone(reports))).map_err(property_error)?;
         let (by_session, gets_tokens) = (AtomicBool::new(false), kafka.tokens.is_some());
-        let served = Arc::new(Served { producer, by_session, gets_tokens, server: OnceLock::new() });
+        let has_sent = AtomicBool::new(false);
+        let served =
+            Arc::new(Served { producer, by_session, gets_tokens, has_sent, server: OnceLock::new() });
         let client = Arc::downgrade(&served);
         let serve = move || {
             while let Some(served) = client.upgrade() {
@@ -83,6 +104,30 @@ impl Served {
         &self.producer.context().0.ears.heard
     }
 
+    pub(super) fn queue(&self) -> &Queue {
+        &self.producer.context().0
+    }
+
+    /// Enqueues a record in librdkafka. Its queue holds twice the window, so it is full only until the polling thread
+    /// has freed what it has reported.
+    #[expect(clippy::result_large_err, reason = "rdkafka returns the record with the error")]
+    pub(super) fn send<'a>(&self, mut message: Message<'a>) -> Result<(), (KafkaError, Message<'a>)> {
+        self.has_sent.store(true, Ordering::Relaxed);
+        let mut full_since = None;
+        loop {
+            match self.producer.send(message) {
+                Err((KafkaError::MessageProduction(RDKafkaErrorCode::QueueFull), returned))
+                    if full_since.get_or_insert_with(Instant::now).elapsed() < QUEUE_FULL_TIMEOUT =>
+                {
+                    message = returned;
+                    self.let_session(false);
+                    std::thread::sleep(Duration::from_millis(1));
+                }
+                sent => return sent,
+            }
+        }
+    }
+
     pub(super) fn let_session(&self, serve: bool) {
         let serve = serve && !self.gets_tokens;
         if self.by_session.swap(serve, Ordering::Relaxed) && !serve {
@@ -103,6 +148,7 @@ impl ClientContext for Reports {
     fn stats(&self, statistics: Statistics) {
         self.0.ears.lost.hear(&statistics);
         self.0.ears.heard.statistics(&statistics);
+        self.0.end_txn.statistics(&statistics);
         let brokers = || statistics.brokers.values().filter(|broker| broker.nodeid >= 0);
         let figures = KafkaFigures {
             queue_messages: statistics.msg_cnt,
@@ -129,21 +175,31 @@ impl ProducerContext for Reports {
     type DeliveryOpaque = usize;
 
     fn delivery(&self, result: &DeliveryResult<'_>, opaque: usize) {
+        // librdkafka numbers a batch without an offset from -1, so its other records seem to have one.
+        if let Ok(message) = result
+            && !is_acknowledgement(message.offset())
+        {
+            self.0.without_offset.get_or_init(|| {
+                let (topic, partition) = (message.topic(), message.partition());
+                format!(
+                    "a record for topic {topic}, partition {partition}, was reported as delivered without an offset; it might not have been written and will be sent again"
+                )
+            });
+        }
         if opaque == NO_EVENT {
             return;
         }
         let (seq, age) = Age::of(opaque);
         let report = match result {
-            Ok(_) => Report::Acked(seq),
+            Ok(_) => match self.0.without_offset.get() {
+                None => Report::Acked(seq),
+                Some(why) => Report::Failed { seq, why: Box::new(DeliveryError::Other(why.clone())) },
+            },
             Err((error, message)) => {
-                let known = self.0.known.get_or_init(Known::default);
+                let known = self.0.known.get_or_init(Arc::default);
                 Report::Failed { seq, why: Box::new(delivery_error(error, message, age, known)) }
             }
         };
-        let mut reports = self.0.reports.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        reports.push(report);
-        if reports.len() == 1 {
-            self.0.ready.notify_one();
-        }
+        self.0.push(report);
     }
 }

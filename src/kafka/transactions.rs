@@ -28,23 +28,33 @@ pub fn transactional_id(system_identifier: &str, slot: &str) -> String {
     format!("outbox-tailer/{system_identifier}/{slot}")
 }
 
+/// How a committed transaction has left its producer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[must_use]
+pub enum Committed {
+    /// The next transaction is open.
+    Continued,
+    /// A copy of the EndTxn request may still arrive, so the client must be replaced: see `kafka::end_txn`.
+    NeedsNewEpoch,
+}
+
 /// A commit that is under way.
-pub struct Commit {
-    done: oneshot::Receiver<Result<()>>,
+pub struct Commit<T = Committed> {
+    done: oneshot::Receiver<Result<T>>,
     wanted: Arc<AtomicBool>,
 }
 
-impl Commit {
+impl<T> Commit<T> {
     /// Cancel-safe.
     ///
     /// # Errors
     /// A wait; whether the transaction is committed is not known then.
-    pub async fn done(&mut self) -> Result<()> {
+    pub async fn done(&mut self) -> Result<T> {
         (&mut self.done).await.unwrap_or_else(|_| Err(Error::bug("the commit ended without a word")))
     }
 }
 
-impl Drop for Commit {
+impl<T> Drop for Commit<T> {
     fn drop(&mut self) {
         self.wanted.store(false, Ordering::Relaxed);
     }
@@ -71,19 +81,24 @@ impl Producer {
         .await
     }
 
-    /// Commits what was sent since the last commit, with a record for the witness; then opens the next transaction. Nothing may
-    /// be sent meanwhile.
+    /// Writes the witness record and commits the transaction. Every event in it must have been acknowledged, and nothing
+    /// may be sent meanwhile.
     pub fn commit(&self, witness: Option<WitnessRecord>) -> Commit {
+        let retry_backoff = self.retry_backoff;
         self.in_thread(move |served, wanted| {
             if let Some(WitnessRecord { topic, key, value }) = &witness {
                 let record = BaseRecord::<[u8], [u8], usize>::with_opaque_to(topic, NO_EVENT)
                     .partition(0)
                     .key(key.as_bytes())
                     .payload(value);
-                let sent = served.producer.send(record);
+                let sent = served.send(record);
                 sent.map_err(|(e, _)| failed(&format!("topic {topic}, the witness, takes nothing"), &e))?;
             }
-            acknowledged(served);
+            wait_for(wanted, || (served.producer.in_flight_count() <= 0).then_some(()))?;
+            if let Some(why) = served.queue().without_offset.get() {
+                return Err(Error::wait(why.clone()));
+            }
+            let began = Instant::now();
             while let Err(e) = served.producer.commit_transaction(STEP) {
                 if !may_pass(&e) {
                     return Err(failed("the Kafka transaction is not committed", &e));
@@ -92,7 +107,14 @@ impl Producer {
                     return Err(Error::wait("nobody waits for the commit"));
                 }
             }
-            begin(served)
+            let (ended, counter) = (Instant::now(), &served.queue().end_txn);
+            if served.has_sent.swap(false, Ordering::Relaxed) {
+                counter.committed();
+            }
+            if ended - began >= retry_backoff && wait_for(wanted, || counter.was_repeated(ended))? {
+                return Ok(Committed::NeedsNewEpoch);
+            }
+            begin(served).map(|()| Committed::Continued)
         })
     }
 
@@ -113,7 +135,10 @@ impl Producer {
         }
     }
 
-    fn in_thread(&self, act: impl FnOnce(&Served, &AtomicBool) -> Result<()> + Send + 'static) -> Commit {
+    fn in_thread<T: Send + 'static>(
+        &self,
+        act: impl FnOnce(&Served, &AtomicBool) -> Result<T> + Send + 'static,
+    ) -> Commit<T> {
         let (told, done) = oneshot::channel();
         let wanted = Arc::new(AtomicBool::new(true));
         let (served, still) = (self.shared(), Arc::clone(&wanted));
@@ -132,13 +157,19 @@ pub struct WitnessRecord {
     pub value: Vec<u8>,
 }
 
-/// Waits until everything is. rdkafka does so, too, but by waiting for the next event, which another thread may have taken: that
-/// costs 0.1 s each time.
-fn acknowledged(served: &Served) {
-    let until = Instant::now() + STEP;
-    while served.producer.in_flight_count() > 0 && Instant::now() < until {
-        std::thread::sleep(Duration::from_millis(1));
+/// Polls a condition for as long as the commit is wanted. rdkafka's own flush waits for the next event, which another
+/// thread may have taken; that costs 0.1 s each time.
+fn wait_for<T>(wanted: &AtomicBool, condition: impl Fn() -> Option<T>) -> Result<T> {
+    let began = Instant::now();
+    while wanted.load(Ordering::Relaxed) {
+        if let Some(value) = condition() {
+            return Ok(value);
+        }
+        std::thread::sleep(
+            (began.elapsed() / 8).clamp(Duration::from_micros(100), Duration::from_millis(20)),
+        );
     }
+    Err(Error::wait("the commit was abandoned"))
 }
 
 fn begin(served: &Served) -> Result<()> {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use serde_json::json;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_postgres::{Client, Row};
 
 use crate::config::Config;
@@ -12,11 +12,10 @@ use crate::core::event::OnPoison;
 use crate::core::flush::Flush;
 use crate::core::line::{Bounds, Fault, Line, Report};
 use crate::core::pgoutput::{Begin, Commit};
-use crate::core::router::Unpublishable;
 use crate::core::{Checks, Lsn, Output, Poison, Relay, RelayError, Sources, Wait};
 use crate::error::{Error, Kind, Refusal, Result, stopped};
-use crate::kafka::transactions::{TRANSACTION_MAX, WitnessRecord, transactional_id};
-use crate::kafka::{self, Preflight, Producer, SendError};
+use crate::kafka::transactions::{Committed, TRANSACTION_MAX, WitnessRecord, transactional_id};
+use crate::kafka::{self, Preflight, Producer};
 use crate::postgres;
 use crate::postgres::time::postgres_micros;
 use crate::state::facts::identify_by_sql;
@@ -186,6 +185,12 @@ impl Publisher {
 
     async fn commit(&mut self, witness: Option<WitnessRecord>) -> Result<()> {
         self.line.commit();
+        while !self.line.begin_commit() {
+            if !self.is_at_work() {
+                return Err(Error::wait("the Kafka transaction cannot be committed after a failed delivery"));
+            }
+            self.reported().await?;
+        }
         let mut commit = self.producer.commit(witness);
         let done = loop {
             match timeout(SILENCE, commit.done()).await {
@@ -194,7 +199,10 @@ impl Publisher {
             }
         };
         self.take_reports()?; // what it refuses is told there
-        done?;
+        if done? == Committed::NeedsNewEpoch {
+            self.producer.replace_client(&self.config.kafka)?;
+            self.fenced = Some(false);
+        }
         self.line.committed();
         Ok(())
     }
@@ -221,7 +229,7 @@ impl Publisher {
     }
 
     async fn insert(&mut self, insert: &[u8], at: Lsn, now: Duration) -> Result<()> {
-        while let Some(wait) = self.hand_over(insert, at, now).await? {
+        while let Some(wait) = self.hand_over(insert, at, now)? {
             match wait {
                 Wait::Topic(topic) => self.meet([topic].into()).await?,
                 Wait::Partition { .. } => {
@@ -240,7 +248,7 @@ impl Publisher {
     }
 
     /// Gives what the event waits for; nothing is sent then.
-    async fn hand_over(&mut self, insert: &[u8], at: Lsn, now: Duration) -> Result<Option<Wait>> {
+    fn hand_over(&mut self, insert: &[u8], at: Lsn, now: Duration) -> Result<Option<Wait>> {
         let (seq, record) = match self.line.wal(at, insert, now).map_err(unpublishable)? {
             Some(Output::Publish { seq, record }) => (seq, record),
             _ => {
@@ -248,24 +256,8 @@ impl Publisher {
                 return wait.map(Some).ok_or_else(|| Error::bug("a stored row made no record"));
             }
         };
-        while let Err(e) = self.producer.send(seq, &record) {
-            match e {
-                // Until librdkafka has freed what it has reported.
-                SendError::QueueFull => sleep(Duration::from_millis(1)).await,
-                SendError::TooLarge => {
-                    let bytes = record.payload_bytes();
-                    let why =
-                        Unpublishable::Refused(format!("its {bytes} bytes are more than message.max.bytes"));
-                    let id = record.headers.first().and_then(|(_, value)| *value).unwrap_or_default();
-                    let id = String::from_utf8_lossy(id).into_owned();
-                    let poison = self.line.relay.poison(seq, &id, None, why);
-                    return Err(
-                        poison.map_or_else(|| Error::bug("it is not in flight"), |poison| poisoned(&poison))
-                    );
-                }
-                SendError::Other(why) => return Err(Error::wait(format!("Kafka's producer gave up: {why}"))),
-            }
-        }
+        self.producer.send(seq, &record);
+        self.producer.dispatch();
         Ok(None)
     }
 
@@ -296,7 +288,9 @@ impl Publisher {
         kafka::check_placement(None, &placed, &found)?;
         let limit = self.producer.max_message_bytes;
         for (name, facts) in &found.topics {
-            self.line.relay.meet(topic(config, name, placed[name], facts.max_message_bytes, limit));
+            let topic = topic(config, name, placed[name], facts.max_message_bytes, limit);
+            self.producer.add_topic(&topic);
+            self.line.add_topic(topic);
         }
         self.placed.extend(placed);
         Ok(())
@@ -350,6 +344,7 @@ impl Publisher {
 
     fn take_reports(&mut self) -> Result<()> {
         self.producer.take_reports(&mut self.reports);
+        self.producer.dispatch();
         let now = self.began.elapsed();
         self.reports.drain(..).try_for_each(|report| self.line.report(report, now).map_err(failed))
     }

@@ -12,6 +12,7 @@ use super::file::{beside, read_file, write_file};
 use super::record::{Record, unavailable};
 use crate::config::{Config, Witness as Settings};
 use crate::core::Lsn;
+use crate::core::batches::is_acknowledgement;
 use crate::core::start_check::Held;
 use crate::error::{Error, Result};
 use crate::kafka::client::{Ears, Quiet, with_properties};
@@ -46,6 +47,11 @@ pub async fn write(writer: &Writer, record: &Record) -> Result<()> {
             let key = Record::key(&record.slot, &record.system_identifier);
             let message = FutureRecord::to(topic).partition(0).key(&key).payload(&bytes);
             let sent = producer.send(message, Duration::ZERO).await;
+            if sent.as_ref().is_ok_and(|delivery| !is_acknowledgement(delivery.offset)) {
+                return Err(Error::wait(format!(
+                    "the witness record in topic {topic} was reported as delivered without an offset"
+                )));
+            }
             sent.map(drop).map_err(|(e, _)| match e.rdkafka_error_code() {
                 Some(code @ RDKafkaErrorCode::TopicAuthorizationFailed) => Error::wait(format!(
                     "the witness topic {topic} cannot be written (Write is needed): {code} (`{allow}` puts that right)"

@@ -2,15 +2,12 @@
 
 use std::time::{Duration, SystemTime};
 
-use tokio::time::Instant;
-
 use super::{Course, Session};
-use crate::core::line::{DeliveryError, Fault, Report};
+use crate::core::line::{Fault, Report};
 use crate::core::progress::Seq;
 use crate::core::router::Record;
 use crate::core::{Output, Poison, RelayError, Wait};
 use crate::error::{Error, Kind, Result, stopped};
-use crate::kafka::{Producer, SendError};
 use crate::postgres::encoding::is_untranslatable;
 use crate::postgres::replication::Received;
 use crate::postgres::time::postgres_micros;
@@ -25,12 +22,13 @@ const SHOWN_CHARACTERS: usize = 100;
 /// So many messages are decoded at most before everything else has its turn: a status that is late by
 /// half of `wal_sender_timeout` ends the connection.
 const MESSAGES_AT_ONCE: usize = 1000;
-const QUEUE_FULL_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Session {
     /// Publishes what is there; gives whether more of it is left for the next turn.
     pub(super) async fn publish(&mut self, course: &mut Course) -> Result<bool> {
-        match self.publish_buffered(course).await {
+        let published = self.publish_buffered(course).await;
+        self.producer.dispatch();
+        match published {
             Ok(more) => {
                 if more {
                     self.heard(course); // a Unix socket is read while we publish, too
@@ -55,7 +53,8 @@ impl Session {
             Ok(topics) => {
                 for (topic, there) in topics {
                     self.board.topic(&topic.name, Partitions { there, placed: topic.partitions });
-                    self.line.relay.meet(topic);
+                    self.producer.add_topic(&topic);
+                    self.line.add_topic(topic);
                 }
             }
             Err(error) if matches!(error.kind, Kind::Refusal(_)) => {
@@ -101,13 +100,8 @@ impl Session {
                                 let (id, key) = id_and_key(&record);
                                 (shortened(id), shortened(key))
                             });
-                            match hand_over(&self.producer, seq, &record).await {
-                                Ok(()) => self.published(course, seq, shown),
-                                Err(why) => {
-                                    self.report(course, Report::Failed { seq, why: Box::new(why) }, now);
-                                    return Ok(false);
-                                }
-                            }
+                            self.producer.send(seq, &record);
+                            self.published(course, seq, shown);
                         }
                         Some(Output::Skipped(place)) => {
                             tracing::warn!(%place, "event skipped, as an operator decided");
@@ -191,31 +185,6 @@ impl Session {
                 course.refused = Some(poison.clone());
             }
             course.why = Err(fault_error(fault));
-        }
-    }
-}
-
-/// Gives one record to librdkafka. Its queue is twice the window, so it can be full only until it
-/// has freed what it has reported.
-async fn hand_over(producer: &Producer, seq: Seq, record: &Record<'_>) -> Result<(), DeliveryError> {
-    let mut full_since = None;
-    loop {
-        match producer.send(seq, record) {
-            Ok(()) => return Ok(()),
-            Err(SendError::QueueFull) => {
-                if full_since.get_or_insert_with(Instant::now).elapsed() > QUEUE_FULL_TIMEOUT {
-                    return Err(DeliveryError::Other("librdkafka's queue stays full".to_owned()));
-                }
-                producer.look_often(false); // what is reported is freed once it is taken
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-            Err(SendError::TooLarge) => {
-                let (event_id, key) = id_and_key(record);
-                return Err(DeliveryError::TooLarge { event_id, key, bytes: record.payload_bytes() });
-            }
-            Err(SendError::Other(why)) => {
-                return Err(DeliveryError::Other(format!("Kafka's producer gave up: {why}")));
-            }
         }
     }
 }

@@ -4,7 +4,7 @@ use super::{Course, Session};
 use crate::core::start_check::Held;
 use crate::error::{Error, Result};
 use crate::kafka::Producer;
-use crate::kafka::transactions::{Commit, WitnessRecord};
+use crate::kafka::transactions::{Commit, Committed, WitnessRecord};
 use crate::kafka::witness::Record;
 use crate::postgres::time::postgres_micros;
 
@@ -28,14 +28,14 @@ impl Session {
     }
 
     /// Takes the events of the transaction for acknowledged.
-    pub(super) fn committed(&mut self, course: &mut Course, done: Result<()>) -> Result<()> {
+    pub(super) fn committed(&mut self, course: &mut Course, done: Result<Committed>) -> Result<()> {
         if let Some(transactions) = &mut self.transactions {
             transactions.commit = None;
         }
         if done.is_err() {
             // A refused event is told before the transaction that it was in.
             self.take_reports(course, &mut Vec::new());
-            return if course.why.is_err() { Ok(()) } else { done };
+            return if course.why.is_err() { Ok(()) } else { done.map(drop) };
         }
         let clock = postgres_micros(std::time::SystemTime::now());
         for event in self.line.relay.all_in_flight() {
@@ -44,7 +44,13 @@ impl Session {
             course.committed = Some(event.place);
         }
         self.line.committed();
-        Ok(())
+        match done? {
+            Committed::Continued => Ok(()),
+            // The next session finds the position in the witness record.
+            Committed::NeedsNewEpoch => Err(std::mem::replace(&mut course.why, Ok(())).err().unwrap_or_else(|| {
+                Error::wait("the Kafka transaction was committed after a retry; restarting with a new producer epoch")
+            })),
+        }
     }
 }
 
@@ -56,7 +62,7 @@ pub(super) async fn abort(transactions: Option<Transactions>, producer: &Produce
 }
 
 /// The end of the commit that is under way; never without one.
-pub(super) async fn done(transactions: &mut Option<Transactions>) -> Result<()> {
+pub(super) async fn done(transactions: &mut Option<Transactions>) -> Result<Committed> {
     match transactions.as_mut().and_then(|transactions| transactions.commit.as_mut()) {
         None => std::future::pending().await,
         Some(commit) => commit.done().await,

@@ -4,6 +4,7 @@
 pub mod bed;
 pub mod debezium;
 pub mod interceptor;
+pub mod kafka_proxy;
 pub mod oracle;
 pub mod panics;
 pub mod patience;

@@ -1,0 +1,311 @@
+//! Per-partition queues that keep at most one batch unresolved in each partition.
+//!
+//! A broker accepts any sequence number from a producer that it does not know in a partition (Kafka,
+//! `ProducerAppendInfo.checkSequence`), and it can forget a producer at any time: when `producer.id.expiration.ms`
+//! passes, or when the topic is recreated. If one batch then gets a retriable error while the next is already on the
+//! wire, the second is appended without the first. Sequence numbers therefore cannot protect the order, and a batch is
+//! sent only after the previous batch of its partition has been acknowledged.
+//!
+//! The driver calls [`Batches::push`] for each record and [`Batches::acknowledged`] for each acknowledgement, and then
+//! sends what [`Batches::next_batch`] returns, each as a single request, until it returns `None`.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::time::Duration;
+
+use crate::core::progress::Seq;
+
+/// A batch that is unresolved for this long no longer counts against [`BatchLimits::in_flight`], so that an unreachable
+/// broker does not block the partitions of the others.
+const STALLED_AFTER: Duration = Duration::from_secs(1);
+
+/// Returns whether a delivery report without an error proves that the broker has appended the record.
+///
+/// librdkafka also reports success for a batch that a later one has overtaken (`rd_kafka_dr_implicit_ack`) and for
+/// DUPLICATE_SEQUENCE_NUMBER. Neither report has an offset from the broker.
+pub fn is_acknowledgement(offset: i64) -> bool {
+    offset >= 0
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct BatchLimits {
+    pub records: usize,
+    pub bytes: usize,
+    /// Unresolved batches in all partitions together. More than the connections can carry would only wait in the
+    /// client, where they no longer grow.
+    pub in_flight: usize,
+}
+
+/// A record that waits for its partition.
+#[derive(Debug)]
+pub struct Queued<T> {
+    pub seq: Seq,
+    /// An upper bound of its size in a batch.
+    pub bytes: usize,
+    pub record: T,
+}
+
+/// Consecutive records of one partition.
+#[derive(Debug)]
+pub struct Batch<T> {
+    pub topic: String,
+    pub partition: i32,
+    pub records: Vec<Queued<T>>,
+}
+
+pub struct Batches<T> {
+    limits: BatchLimits,
+    topics: Vec<Topic>,
+    topic_indexes: HashMap<String, usize>,
+    /// The topic of the previous record, which saves a lookup.
+    last_topic: usize,
+    queues: Vec<Queue<T>>,
+    /// Queues that have records and no unresolved batch, longest waiting first.
+    ready: VecDeque<usize>,
+    /// The queue and send time of each unresolved batch, by its last record.
+    unresolved: BTreeMap<Seq, (usize, Duration)>,
+    /// A record that the broker may reject for its size, and its queue. It is sent after all earlier records are
+    /// acknowledged, because a rejection ends the producer with everything that is still queued.
+    oversized: Option<(usize, Queued<T>)>,
+    closed: bool,
+}
+
+struct Topic {
+    name: String,
+    batch_bytes: usize,
+    /// Indexes into `Batches::queues`, by partition.
+    queues: Vec<Option<usize>>,
+}
+
+struct Queue<T> {
+    topic: usize,
+    partition: i32,
+    records: VecDeque<Queued<T>>,
+    has_unresolved: bool,
+    /// Until the first acknowledgement a batch holds one record: librdkafka may not know the partition yet, and would
+    /// then assign the records to it one at a time (`rd_kafka_topic_assign_uas`), splitting the batch.
+    was_acknowledged: bool,
+}
+
+impl<T> Batches<T> {
+    pub fn new(limits: BatchLimits) -> Self {
+        Batches {
+            limits,
+            topics: Vec::new(),
+            topic_indexes: HashMap::new(),
+            last_topic: 0,
+            queues: Vec::new(),
+            ready: VecDeque::new(),
+            unresolved: BTreeMap::new(),
+            oversized: None,
+            closed: false,
+        }
+    }
+
+    /// Lowers the size limit of one topic's batches.
+    pub fn limit_topic(&mut self, topic: &str, bytes: usize) {
+        let topic = self.topic(topic);
+        self.topics[topic].batch_bytes = bytes.min(self.limits.bytes);
+    }
+
+    /// Queues a record behind the earlier ones of its partition. Does nothing after [`Batches::close`].
+    pub fn push(&mut self, topic: &str, partition: i32, record: Queued<T>, oversized: bool) {
+        if self.closed {
+            return;
+        }
+        self.enqueue_oversized();
+        let queue = self.queue(topic, partition);
+        if oversized {
+            self.oversized = Some((queue, record));
+        } else {
+            self.enqueue(queue, record);
+        }
+    }
+
+    /// Returns the next batch that may be sent now. It is unresolved until its last record is acknowledged.
+    pub fn next_batch(&mut self, now: Duration) -> Option<Batch<T>> {
+        if self.ready.is_empty() && self.unresolved.is_empty() {
+            self.enqueue_oversized();
+        }
+        if self.ready.is_empty() || self.is_saturated(now) {
+            return None;
+        }
+        let index = self.ready.pop_front()?;
+        let queue = &mut self.queues[index];
+        let topic = &self.topics[queue.topic];
+        let most = if queue.was_acknowledged { self.limits.records } else { 1 };
+        let mut bytes = 0;
+        let fitting = queue.records.iter().take(most).take_while(|record| {
+            bytes += record.bytes;
+            bytes <= topic.batch_bytes
+        });
+        let count = fitting.count().max(1);
+        let records: Vec<_> = queue.records.drain(..count).collect();
+        // Otherwise every partition would keep a buffer for the longest queue that it has ever had.
+        queue.records.shrink_to(2 * (queue.records.len() + count));
+        queue.has_unresolved = true;
+        self.unresolved.insert(records[count - 1].seq, (index, now));
+        Some(Batch { topic: topic.name.clone(), partition: queue.partition, records })
+    }
+
+    /// Records that the broker has appended a record. A broker appends a batch whole or not at all.
+    pub fn acknowledged(&mut self, seq: Seq) {
+        let Some((index, _)) = self.unresolved.remove(&seq) else { return };
+        let queue = &mut self.queues[index];
+        (queue.has_unresolved, queue.was_acknowledged) = (false, true);
+        if queue.records.is_empty() {
+            queue.records = VecDeque::new();
+        } else {
+            self.ready.push_back(index);
+        }
+    }
+
+    /// Makes the next batch of every partition a first one again.
+    pub fn forget_acknowledgements(&mut self) {
+        self.queues.iter_mut().for_each(|queue| queue.was_acknowledged = false);
+    }
+
+    /// Drops every queued record and accepts no more. Nothing may be sent after a failed delivery.
+    pub fn close(&mut self) {
+        *self = Batches { closed: true, ..Batches::new(self.limits) };
+    }
+
+    fn is_saturated(&self, now: Duration) -> bool {
+        let recent = self.unresolved.values().rev().filter(|(_, sent)| now < *sent + STALLED_AFTER);
+        recent.take(self.limits.in_flight).count() >= self.limits.in_flight
+    }
+
+    fn enqueue_oversized(&mut self) {
+        if let Some((queue, record)) = self.oversized.take() {
+            self.enqueue(queue, record);
+        }
+    }
+
+    fn enqueue(&mut self, index: usize, record: Queued<T>) {
+        let queue = &mut self.queues[index];
+        if queue.records.is_empty() && !queue.has_unresolved {
+            self.ready.push_back(index);
+        }
+        queue.records.push_back(record);
+    }
+
+    fn topic(&mut self, name: &str) -> usize {
+        if self.topics.get(self.last_topic).is_none_or(|topic| topic.name != name) {
+            self.last_topic = self.topic_indexes.get(name).copied().unwrap_or_else(|| {
+                self.topic_indexes.insert(name.to_owned(), self.topics.len());
+                let batch_bytes = self.limits.bytes;
+                self.topics.push(Topic { name: name.to_owned(), batch_bytes, queues: Vec::new() });
+                self.topics.len() - 1
+            });
+        }
+        self.last_topic
+    }
+
+    fn queue(&mut self, topic: &str, partition: i32) -> usize {
+        let topic = self.topic(topic);
+        let queues = &mut self.topics[topic].queues;
+        let at = usize::try_from(partition).expect("the router assigns every record a partition");
+        if queues.len() <= at {
+            queues.resize(at + 1, None);
+        }
+        *queues[at].get_or_insert_with(|| {
+            let records = VecDeque::new();
+            self.queues.push(Queue {
+                topic,
+                partition,
+                records,
+                has_unresolved: false,
+                was_acknowledged: false,
+            });
+            self.queues.len() - 1
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const START: Duration = Duration::ZERO;
+
+    /// Returns queues whose partitions 0 to 3 of topic `t` have each had an acknowledgement.
+    fn warmed_up(in_flight: usize) -> Batches<()> {
+        let mut batches = Batches::new(BatchLimits { records: 4, bytes: 100, in_flight });
+        for partition in 0..4 {
+            push(&mut batches, partition, [0], 1);
+            assert_eq!(sent(&mut batches, START), [[0]]);
+            batches.acknowledged(0);
+        }
+        batches
+    }
+
+    fn push(batches: &mut Batches<()>, partition: i32, seqs: impl IntoIterator<Item = Seq>, bytes: usize) {
+        for seq in seqs {
+            batches.push("t", partition, Queued { seq, bytes, record: () }, bytes > 100);
+        }
+    }
+
+    fn sent(batches: &mut Batches<()>, now: Duration) -> Vec<Vec<Seq>> {
+        let all = std::iter::from_fn(|| batches.next_batch(now));
+        all.map(|batch| batch.records.iter().map(|record| record.seq).collect()).collect()
+    }
+
+    #[test]
+    fn a_partition_waits_for_the_last_record_of_its_batch_and_others_do_not() {
+        let mut batches = warmed_up(10);
+        push(&mut batches, 0, 1..=6, 1);
+        push(&mut batches, 1, [7], 1);
+        assert_eq!(sent(&mut batches, START), [vec![1, 2, 3, 4], vec![7]]);
+        [1, 2, 3, 7].into_iter().for_each(|seq| batches.acknowledged(seq));
+        assert!(sent(&mut batches, STALLED_AFTER * 100_000).is_empty());
+        batches.acknowledged(4);
+        assert_eq!(sent(&mut batches, START), [[5, 6]]);
+    }
+
+    #[test]
+    fn the_first_batch_of_a_partition_holds_one_record() {
+        let mut batches = warmed_up(10);
+        push(&mut batches, 9, 1..=3, 1);
+        assert_eq!(sent(&mut batches, START), [[1]]);
+        batches.acknowledged(1);
+        assert_eq!(sent(&mut batches, START), [[2, 3]]);
+    }
+
+    #[test]
+    fn a_batch_fits_the_limit_of_its_topic() {
+        let mut batches = warmed_up(10);
+        batches.limit_topic("t", 50);
+        push(&mut batches, 0, 1..=3, 25);
+        push(&mut batches, 1, 4..=5, 60);
+        assert_eq!(sent(&mut batches, START), [vec![1, 2], vec![4]]);
+    }
+
+    #[test]
+    fn a_stalled_batch_does_not_block_other_partitions() {
+        let mut batches = warmed_up(1);
+        push(&mut batches, 0, [1], 1);
+        push(&mut batches, 1, [2], 1);
+        assert_eq!(sent(&mut batches, START), [[1]]);
+        assert_eq!(sent(&mut batches, STALLED_AFTER), [[2]]);
+    }
+
+    #[test]
+    fn an_oversized_record_waits_for_all_earlier_records() {
+        let mut batches = warmed_up(10);
+        push(&mut batches, 0, 1..=5, 1);
+        push(&mut batches, 1, [6], 200);
+        assert_eq!(sent(&mut batches, START), [[1, 2, 3, 4]]);
+        batches.acknowledged(4);
+        assert_eq!(sent(&mut batches, START), [[5]]);
+        batches.acknowledged(5);
+        assert_eq!(sent(&mut batches, START), [[6]]);
+    }
+
+    #[test]
+    fn nothing_is_sent_after_closing() {
+        let mut batches = warmed_up(10);
+        push(&mut batches, 0, [1], 1);
+        batches.close();
+        push(&mut batches, 1, [2], 1);
+        assert!(sent(&mut batches, START).is_empty());
+    }
+}

@@ -1,0 +1,179 @@
+//! Passes records to librdkafka one batch per partition at a time; [`crate::core::batches`] explains why.
+
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
+
+use rdkafka::TopicPartitionList;
+use rdkafka::config::ClientConfig;
+use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::message::{Header, Headers as _, OwnedHeaders};
+use rdkafka::producer::BaseRecord;
+
+use super::pause::Paused;
+use super::refused::Age;
+use super::served::Served;
+use crate::core::batches::{Batch, BatchLimits, Batches, Queued};
+use crate::core::line::{DeliveryError, Report};
+use crate::core::progress::Seq;
+use crate::core::router::Record;
+
+/// librdkafka counts the whole Produce request against `batch.size`. This covers its fixed fields and a topic name.
+const REQUEST_OVERHEAD_BYTES: usize = 512;
+/// Batches per broker beyond `max.in.flight`, so that a connection never waits for the next one.
+const SPARE_BATCHES: usize = 4;
+
+pub(super) struct Batcher {
+    batches: Batches<OwnedRecord>,
+    began: Instant,
+    times_from_rows: bool,
+}
+
+struct OwnedRecord {
+    /// The key, followed by the value.
+    bytes: Vec<u8>,
+    key_len: Option<usize>,
+    has_value: bool,
+    headers: OwnedHeaders,
+    timestamp_ms: Option<i64>,
+}
+
+impl Batcher {
+    /// Creates a batcher whose batches librdkafka, with this configuration, never has to split
+    /// (`rd_kafka_msgset_writer_write_msgq`).
+    pub fn new(config: &ClientConfig, brokers: usize, times_from_rows: bool) -> Self {
+        let native = config.create_native_config().ok();
+        // librdkafka accepts other notations of a number than Rust does.
+        let number = |name: &str| native.as_ref()?.get(name).ok()?.parse::<usize>().ok();
+        let number = |name| number(name).unwrap_or(1);
+        let length = |name| config.get(name).map_or(0, str::len);
+        let overhead = REQUEST_OVERHEAD_BYTES + length("client.id") + length("transactional.id");
+        // In a transaction a batch may first have to wait for AddPartitionsToTxn.
+        let round_trips = if config.get("transactional.id").is_some() { 3 } else { 1 };
+        let per_broker = number("max.in.flight.requests.per.connection") * round_trips + SPARE_BATCHES;
+        let limits = BatchLimits {
+            records: number("batch.num.messages"),
+            bytes: number("batch.size").min(number("message.max.bytes")).saturating_sub(overhead),
+            in_flight: per_broker * brokers.max(1),
+        };
+        Batcher { batches: Batches::new(limits), began: Instant::now(), times_from_rows }
+    }
+
+    pub fn limit_topic(&mut self, topic: &str, bytes: usize) {
+        self.batches.limit_topic(topic, bytes);
+    }
+
+    pub fn push(&mut self, seq: Seq, record: &Record<'_>, oversized: bool) {
+        let mut headers = OwnedHeaders::new_with_capacity(record.headers.len());
+        for (key, value) in &record.headers {
+            headers = headers.insert(Header { key, value: *value });
+        }
+        let key = record.has_key.then_some(record.key);
+        let owned = OwnedRecord {
+            bytes: [key.unwrap_or_default(), record.value.unwrap_or_default()].concat(),
+            key_len: key.map(<[u8]>::len),
+            has_value: record.value.is_some(),
+            headers,
+            timestamp_ms: record.timestamp_ms,
+        };
+        // The batch header, which `batch_bytes` includes, is larger than the offset and timestamp deltas can get.
+        let queued = Queued { seq, bytes: record.batch_bytes, record: owned };
+        self.batches.push(record.topic, record.partition, queued, oversized);
+    }
+
+    pub fn report(&mut self, report: &Report) {
+        match report {
+            Report::Acked(seq) => self.batches.acknowledged(*seq),
+            Report::Failed { .. } => self.close(),
+        }
+    }
+
+    /// Notes that the records go to a new client, which knows no partition yet.
+    pub fn new_client(&mut self) {
+        self.batches.forget_acknowledgements();
+    }
+
+    pub fn close(&mut self) {
+        self.batches.close();
+    }
+
+    /// Sends every batch that may be sent now. Returns the failure of a record that librdkafka did not accept.
+    pub fn dispatch(&mut self, served: &Served) -> Option<Report> {
+        let now = self.began.elapsed();
+        let batches: Vec<_> = std::iter::from_fn(|| self.batches.next_batch(now)).collect();
+        let (seq, why) = self.send(served, batches).err()?;
+        self.close();
+        Some(Report::Failed { seq, why: Box::new(why) })
+    }
+
+    fn send(&self, served: &Served, batches: Vec<Batch<OwnedRecord>>) -> Result<(), (Seq, DeliveryError)> {
+        let (singles, multiples): (Vec<_>, Vec<_>) =
+            batches.into_iter().partition(|batch| batch.records.len() == 1);
+        singles.into_iter().try_for_each(|batch| self.enqueue(served, batch))?;
+        let Some(first) = multiples.first().map(|batch| batch.records[0].seq) else { return Ok(()) };
+        let mut partitions = TopicPartitionList::with_capacity(multiples.len());
+        for batch in &multiples {
+            partitions.add_partition(&batch.topic, batch.partition);
+        }
+        let _paused =
+            Paused::new(served, partitions).map_err(|error| (first, not_accepted(served, &error)))?;
+        multiples.into_iter().try_for_each(|batch| self.enqueue(served, batch))
+    }
+
+    fn enqueue(&self, served: &Served, batch: Batch<OwnedRecord>) -> Result<(), (Seq, DeliveryError)> {
+        for Queued { seq, record, .. } in batch.records {
+            // The report of a failure no longer has the record's timestamp.
+            let age = match record.timestamp_ms.map_or(Age::Fresh, age) {
+                Age::Ahead if !self.times_from_rows => Age::Fresh, // a clock is wrong
+                age => age,
+            };
+            let (key, value) = record.bytes.split_at(record.key_len.unwrap_or(0));
+            let message = BaseRecord::<[u8], [u8], usize> {
+                topic: &batch.topic,
+                partition: Some(batch.partition),
+                key: record.key_len.map(|_| key),
+                payload: record.has_value.then_some(value),
+                timestamp: record.timestamp_ms,
+                headers: Some(record.headers),
+                delivery_opaque: age.with(seq),
+            };
+            served.send(message).map_err(|(error, message)| match error.rdkafka_error_code() {
+                Some(RDKafkaErrorCode::MessageSizeTooLarge) => (seq, too_large(&message)),
+                _ => (seq, not_accepted(served, &error)),
+            })?;
+        }
+        Ok(())
+    }
+}
+
+fn too_large(message: &BaseRecord<'_, [u8], [u8], usize>) -> DeliveryError {
+    let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
+    let length = |bytes: Option<&[u8]>| bytes.map_or(0, <[u8]>::len);
+    let headers = || message.headers.iter().flat_map(|headers| headers.iter());
+    let header_bytes: usize = headers().map(|header| header.key.len() + length(header.value)).sum();
+    DeliveryError::TooLarge {
+        event_id: text(headers().next().and_then(|header| header.value)),
+        key: text(message.key),
+        bytes: length(message.key) + length(message.payload) + header_bytes,
+    }
+}
+
+fn not_accepted(served: &Served, error: &KafkaError) -> DeliveryError {
+    let cause = match served.client().fatal_error() {
+        Some((code, reason)) => format!("{code}: {reason}"),
+        None => error.to_string(),
+    };
+    DeliveryError::Other(format!("Kafka's producer gave up: {cause}"))
+}
+
+/// Compares a record's timestamp with this machine's clock, give or take 5 s.
+fn age(timestamp_ms: i64) -> Age {
+    const LATENCY_MS: i64 = 5000;
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let ahead = timestamp_ms.saturating_sub(i64::try_from(now.as_millis()).unwrap_or(i64::MAX));
+    if ahead.saturating_abs() < LATENCY_MS {
+        Age::Fresh
+    } else if ahead < 0 {
+        Age::Old
+    } else {
+        Age::Ahead
+    }
+}

@@ -1,0 +1,85 @@
+//! Detects that librdkafka has sent an EndTxn request more than once.
+//!
+//! librdkafka keeps one producer epoch for all transactions (it lacks KIP-890), so a delayed copy of an EndTxn request
+//! commits whatever part of a later transaction has arrived. Brokers from 3.6 on reject the rest of that transaction,
+//! which causes duplicates. Older ones append it outside of any transaction that the coordinator knows, where a later
+//! abort would lose it. A producer that has repeated an EndTxn must therefore begin no other transaction: its successor
+//! gets a new epoch, which fences the copy.
+//!
+//! Only the statistics count requests, and they arrive once a second. They are needed only after a commit that took as
+//! long as the backoff before a retry (`rd_kafka_broker_buf_retry`).
+
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use rdkafka::Statistics;
+use rdkafka::config::ClientConfig;
+
+const BACKOFF: [&str; 2] = ["retry.backoff.ms", "retry.backoff.max.ms"];
+/// librdkafka's default. With less, every commit would have to wait for the statistics.
+const BACKOFF_MIN_MS: u64 = 100;
+const INTERVAL: &str = "statistics.interval.ms";
+const INTERVAL_MAX_MS: u64 = 1000;
+
+fn given(config: &ClientConfig, name: &str) -> Option<u64> {
+    config.get(name).map(|text| text.parse().unwrap_or(0))
+}
+
+/// Adjusts the configuration of a transactional producer.
+pub(super) fn configure(config: &mut ClientConfig) {
+    if !given(config, INTERVAL).is_some_and(|ms| (1..=INTERVAL_MAX_MS).contains(&ms)) {
+        config.set(INTERVAL, INTERVAL_MAX_MS.to_string());
+    }
+    for name in BACKOFF {
+        if given(config, name).is_some_and(|ms| ms < BACKOFF_MIN_MS) {
+            config.set(name, BACKOFF_MIN_MS.to_string());
+        }
+    }
+}
+
+/// Returns the shortest time that a commit with a retry can take.
+pub(super) fn retry_backoff(config: &ClientConfig) -> Duration {
+    let [first, most] = BACKOFF.map(|name| given(config, name));
+    // The jitter takes off up to 20 %.
+    Duration::from_millis(first.unwrap_or(BACKOFF_MIN_MS).min(most.unwrap_or(1000)) * 4 / 5)
+}
+
+/// Counts one producer's commits and EndTxn requests.
+pub(super) struct EndTxnCounter {
+    /// Precedes the creation of the client, from which the statistics count their `age`.
+    created: Instant,
+    counts: Mutex<Counts>,
+}
+
+#[derive(Default)]
+struct Counts {
+    commits: i64,
+    requests: i64,
+    /// The age of the client when `requests` was read.
+    age: Duration,
+}
+
+impl Default for EndTxnCounter {
+    fn default() -> Self {
+        EndTxnCounter { created: Instant::now(), counts: Mutex::default() }
+    }
+}
+
+impl EndTxnCounter {
+    pub fn statistics(&self, statistics: &Statistics) {
+        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        counts.requests = statistics.brokers.values().filter_map(|broker| broker.req.get("EndTxn")).sum();
+        counts.age = Duration::from_micros(statistics.age.try_into().unwrap_or(0));
+    }
+
+    /// Counts the commit of a transaction that had records; an empty one sends no request.
+    pub fn committed(&self) {
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner).commits += 1;
+    }
+
+    /// Returns whether there were more requests than commits, or `None` until statistics from after `since` arrive.
+    pub fn was_repeated(&self, since: Instant) -> Option<bool> {
+        let counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        (self.created + counts.age >= since).then_some(counts.requests > counts.commits)
+    }
+}
