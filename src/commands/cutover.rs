@@ -14,6 +14,8 @@ pub mod drain;
 mod flag_values;
 mod flagged;
 mod keys;
+mod preflight;
+mod trial;
 
 use std::time::Duration;
 
@@ -26,7 +28,7 @@ use crate::cli::{CutoverArgs, InitArgs};
 use crate::config::{Config, qualified};
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::{self, sql_error};
-use crate::setup::fence::{Fenced, Flag, Stamp, function, is_stamped, removal};
+use crate::setup::fence::{Fenced, Flag, function, is_stamped, removal};
 use crate::setup::init::Init;
 use crate::setup::locks::{BESIDE_ALTER, change, lock_out_writers};
 use crate::state::audit::{Action, Cutover};
@@ -78,38 +80,70 @@ pub async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
             "postgres.row_filter: one slot takes the whole outbox over. Run `outbox-tailer cutover`, and later `outbox-tailer cutover --for-good`, with a slot and a publication without row filters; then share the work",
         ));
     }
-    let is_unfenced = begun.is_none_or(|ownership| ownership.fence.is_none());
-    if is_unfenced {
+    let fenced_before = begun.filter(|ownership| ownership.fence.is_some());
+    if fenced_before.is_none() {
         flag_values::check(&init, args, &tables).await?;
     }
     let keys_move = keys::compare(config, &init.sql.client).await?;
-    if is_unfenced {
+    let mut needs_trigger = true;
+    if let Some(ownership) = &fenced_before {
+        let stands = stands(&init, ownership, &tables).await?;
+        let is_ours = ownership.phase == Phase::Ours;
+        if is_ours {
+            if stands && is_done(&init, ownership).await? {
+                return Ok(());
+            }
+            stream_comes_first(&init).await?;
+            if args.drain {
+                check_order(&init, &tables).await?;
+            }
+        }
+        needs_trigger = !stands || is_ours;
+    }
+    validate(&init, args, &tables, fenced_before.is_none(), needs_trigger).await?;
+
+    // From here on, a dry run prints what a real run changes.
+    if fenced_before.is_none() {
         make_slot(&mut init, args, &tables).await?;
     }
     if args.dry_run {
         return tell_plan(&init, args, &tables).await;
     }
-    let mut ownership = on_record(&init).await?;
-    let stands = stands(&init, &ownership, &tables).await?;
-    let is_ours = ownership.phase == Phase::Ours;
-    if is_ours {
-        if stands && is_done(&init, &ownership).await? {
-            return Ok(());
-        }
-        stream_comes_first(&init).await?;
-        if args.drain {
-            check_order(&init, &tables).await?;
-        }
-    }
-    if !stands || is_ours {
+    if needs_trigger {
         raise(&init, args, &tables, keys_move).await?;
-        ownership = on_record(&init).await?;
     }
+    let mut ownership = on_record(&init).await?;
     flagged::time_the_rest(&init, args, &tables).await?;
     interruptible(finish_pollers(&mut init, args, &ownership, &tables)).await?;
     ownership.take_over(&init.sql.client).await?;
     tell!("{}", boundary(&init, &ownership).await?);
     tell!("`outbox-tailer run` delivers from here on; pollers find nothing any more and can be stopped");
+    Ok(())
+}
+
+/// Refuses whatever a later step is known to refuse. It changes nothing.
+async fn validate(
+    init: &Init<'_>,
+    args: &CutoverArgs,
+    tables: &[Fenced],
+    needs_slot: bool,
+    needs_trigger: bool,
+) -> Result<()> {
+    preflight::privileges(init, needs_trigger).await?;
+    for table in init.config.tables.iter().filter(|_| args.drain) {
+        if let Some(fenced) = tables.iter().find(|fenced| fenced.table == qualified(table)) {
+            preflight::stored_events(init, table, &fenced.is_pending()).await?;
+        }
+    }
+    if needs_slot && args.dry_run {
+        preflight::witness(init).await?;
+    } else if needs_slot && init.is_fresh().await? {
+        // The slot has to wait for these anyway, and this wait does not block producers as the trial's lock does.
+        interruptible(init.outlast_open_transactions()).await?;
+    }
+    if needs_trigger {
+        trial::rehearse(init, args, tables).await?;
+    }
     Ok(())
 }
 
@@ -287,17 +321,13 @@ async fn check_order(init: &Init<'_>, tables: &[Fenced]) -> Result<()> {
     Ok(())
 }
 
-/// The statements that stamp the rows from now on.
-fn stamping(tables: &[Fenced]) -> String {
-    tables.iter().map(|table| table.stamping(Stamp::Ours)).collect::<Vec<_>>().join(";\n")
-}
-
 /// Puts the fence up, or up again.
 async fn raise(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced], keys_move: bool) -> Result<()> {
     let (client, slot) = (&init.sql.client, &init.config.postgres.slot);
     let failed = |e| sql_error("cannot make the trigger that stamps the rows", e);
     lock_out_writers(client, &init.config.tables, Duration::from_secs(args.wait)).await?;
-    client.batch_execute(&stamping(tables)).await.map_err(failed)?;
+    // The table may have changed since the rehearsal.
+    trial::create_triggers(client, tables).await?;
     let fence = ownership::raise_fence(client, slot).await.map_err(failed)?;
     let fence = fence.ok_or_else(|| Error::bug("nothing is on record of the pollers"))?;
     // A worker that goes by an older fence has to look again; what it refused for is behind the new one.
@@ -368,7 +398,10 @@ async fn tell_plan(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Re
         tell!("-- before the slot and after the trigger, a few pages at a time:\n{timing};");
     }
     tell!("BEGIN;\n{};", crate::setup::locks::lock_command(&init.config.tables));
-    tell!("{};\n-- the place in the log from which every event is this worker's\nCOMMIT;", stamping(tables));
+    tell!(
+        "{};\n-- the place in the log from which every event is this worker's\nCOMMIT;",
+        trial::statements(tables)
+    );
     let mut pending = 0;
     for table in tables {
         pending += table.count(&init.sql.client, &table.is_pending()).await?;
@@ -408,6 +441,7 @@ async fn for_good(init: &Init<'_>, args: &CutoverArgs) -> Result<()> {
     statements.push(position::taking_away(name));
     statements.push(Action::CutoverForGood.recording(name, None));
     let statements = statements.join(";\n");
+    preflight::privileges(init, true).await?;
     if args.dry_run {
         tell!("BEGIN;\n{statements};\nCOMMIT;");
         return Ok(());

@@ -1,11 +1,14 @@
 //! The trigger that writes into each row who delivers it, and where it would not do.
 
+pub mod dependents;
+
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio_postgres::GenericClient;
 use tokio_postgres::error::SqlState;
 
+use self::dependents::{Dependency, Dependent, dependents};
 use crate::cli::FlagArgs;
 use crate::config::{TableConfig, qualified};
 use crate::core::outbox::{HELD, OURS};
@@ -70,20 +73,21 @@ impl Flag {
             None => {}
         }
         let name = &self.column;
-        let sql = "SELECT format_type(a.atttypid, a.atttypmod), a.attgenerated <> '' OR EXISTS (
-                     SELECT FROM pg_partitioned_table p WHERE p.partrelid = a.attrelid AND a.attnum = ANY (p.partattrs::int2[]))
+        let sql = "SELECT format_type(a.atttypid, a.atttypmod), a.attgenerated <> ''
                    FROM pg_attribute a WHERE a.attrelid = $1 AND a.attname = $2::text::name AND a.attnum > 0 AND NOT a.attisdropped";
         let row = client.query_opt(sql, &[&table, name]).await;
         let Some(row) = row.map_err(|e| sql_error("cannot read the columns", e))? else {
             return Ok(Some(format!("it has no column {name:?}")));
         };
         if row.get(1) {
-            return Ok(Some(format!("column {name:?} is generated or part of the partition key")));
+            return Ok(Some(format!("column {name:?} is generated")));
         }
         let kind: &str = row.get(0);
-        let (pending, delivered) = (escape_literal(&self.pending), escape_literal(&self.delivered));
-        let differ = format!("SELECT {pending}::{kind} <> {delivered}::{kind}");
-        Ok(match client.query_one(&differ, &[]).await {
+        // A cast would truncate a value that is too long for the column, but the trigger's assignment fails.
+        let differ = format!(
+            "SELECT pending <> delivered FROM jsonb_to_record($1) AS r(pending {kind}, delivered {kind})"
+        );
+        Ok(match client.query_one(&differ, &[&json!(self)]).await {
             Ok(row) if row.get(0) => None,
             Ok(_) => Some(format!("--pending and --delivered are the same to column {name:?}")),
             Err(e) => {
@@ -286,23 +290,9 @@ pub async fn look(
     let sql = "WITH tree AS (SELECT $1::oid AS relid UNION SELECT relid::oid FROM pg_partition_tree($1::oid))
                SELECT format_type(a.atttypid, a.atttypmod), a.attnotnull, a.attgenerated <> '',
                       a.atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype),
-                      EXISTS (SELECT FROM tree JOIN pg_partitioned_table p ON p.partrelid = tree.relid
-                              JOIN pg_attribute k ON k.attrelid = tree.relid AND k.attname = a.attname
-                              WHERE k.attnum = ANY (p.partattrs::int2[]) OR (p.partexprs IS NOT NULL AND quote_ident(a.attname)
-                                = ANY (regexp_split_to_array(pg_get_partkeydef(tree.relid), '[^[:alnum:]_\"]+')))),
                       (SELECT min(g.tgname::text) FROM tree JOIN pg_trigger g ON g.tgrelid = tree.relid
                        WHERE NOT g.tgisinternal AND g.tgtype & 3 = 3 AND g.tgtype & 20 <> 0 AND g.tgname > $3::text::name),
-                      row_security_active($1::oid),
-                      (SELECT min(i.indexrelid::regclass::text) FROM tree JOIN pg_index i ON i.indrelid = tree.relid
-                       JOIN pg_attribute k ON k.attrelid = tree.relid AND k.attname = a.attname
-                       WHERE i.indisunique AND (k.attnum = ANY (i.indkey::int2[]) OR EXISTS (
-                         SELECT FROM pg_depend d WHERE d.classid = 'pg_class'::regclass AND d.objid = i.indexrelid
-                           AND d.refobjid = tree.relid AND d.refobjsubid = k.attnum))
-                         -- and its other columns are not unique by themselves
-                         AND NOT EXISTS (SELECT FROM pg_index u WHERE u.indrelid = i.indrelid AND u.indisunique
-                           AND u.indpred IS NULL AND u.indexprs IS NULL
-                           AND k.attnum <> ALL ((u.indkey::int2[])[0:u.indnkeyatts - 1])
-                           AND (u.indkey::int2[])[0:u.indnkeyatts - 1] <@ (i.indkey::int2[])[0:i.indnkeyatts - 1]))
+                      row_security_active($1::oid)
                FROM pg_attribute a WHERE a.attrelid = $1 AND a.attname = $2::text::name AND a.attnum > 0 AND NOT a.attisdropped";
     let row = client.query_opt(sql, &[&table, &column, &TRIGGER]).await;
     let Some(row) = row.map_err(|e| sql_error("cannot read the columns", e))? else {
@@ -312,7 +302,7 @@ pub async fn look(
              of type timestamptz, and name theirs with --flag)"
         )));
     };
-    let (type_name, later): (String, Option<String>) = (row.get(0), row.get(5));
+    let (type_name, later): (String, Option<String>) = (row.get(0), row.get(4));
     let obstacle = if row.get(2) {
         format!("column {column:?} is generated: no trigger can write it")
     } else if !row.get::<_, bool>(3) {
@@ -322,26 +312,43 @@ pub async fn look(
         )
     } else if row.get(1) {
         format!("column {column:?} is NOT NULL: nothing tells which rows are pending")
-    } else if row.get(4) {
-        format!("column {column:?} is part of the partition key: a stamp would move the row")
     } else if let Some(later) = later {
         format!(
             "trigger {later:?} fires after ours and may overwrite the stamp: ALTER TRIGGER ... RENAME TO a name that does not begin with '~'"
         )
-    } else if row.get(6) {
+    } else if row.get(5) {
         "row level security hides some of its rows from this role: ALTER ROLE ... BYPASSRLS".to_owned()
-    } else if let Some(index) = row.get::<_, Option<String>>(7) {
-        format!("unique index {index} depends on column {column:?}: many events have the same stamp")
     } else if let Some(flag) = given
         && let Some(obstacle) = flag.obstacle(client, table).await?
     {
         format!("--flag: {obstacle}")
+    } else if let Some(obstacle) = dependent_against(client, table, column, given).await? {
+        obstacle
     } else if let Some(obstacle) = constraint_against(client, table, column, given).await? {
         obstacle
     } else {
         return Ok(Ok(type_name));
     };
     Ok(Err(obstacle))
+}
+
+/// Returns why an object that depends on the trigger's columns rules out the trigger.
+async fn dependent_against(
+    client: &impl GenericClient,
+    table: u32,
+    column: &str,
+    given: Option<&Flag>,
+) -> Result<Option<String>> {
+    let columns: Vec<&str> = [column].into_iter().chain(given.map(|flag| &*flag.column)).collect();
+    let mut found = dependents(client, table, &columns).await?;
+    if is_stamped(client, table).await? {
+        // The application's INSERTs already test the other kinds, which must not prevent a handback.
+        found.retain(|found| {
+            found.column == column
+                && matches!(found.dependency, Dependency::PartitionKey | Dependency::UniqueIndex)
+        });
+    }
+    Ok(found.iter().find_map(Dependent::obstacle))
 }
 
 /// Stored events that a CHECK is tried with, of those that are pending and of all.

@@ -76,7 +76,7 @@ impl Stored {
         let same = looker.client.transaction().await.map_err(unreadable)?;
         let enter = format!(
             "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SET TRANSACTION SNAPSHOT '{}';
-             CREATE EXTENSION IF NOT EXISTS pageinspect SCHEMA outbox_tailer",
+             CREATE SCHEMA IF NOT EXISTS outbox_tailer; CREATE EXTENSION IF NOT EXISTS pageinspect SCHEMA outbox_tailer",
             snapshot.get::<_, String>(0)
         );
         same.batch_execute(&enter).await.map_err(|e| sql_error("cannot look at the rows' headers", e))?;

@@ -75,6 +75,20 @@ impl Stored {
         table: &TableConfig,
         oid: u32,
     ) -> Result<Self> {
+        let described = Self::describe(client, slot, table, oid).await?;
+        let mut skipped = audit::skipped_of(client, slot, &described.name).await?;
+        let set_aside = aside::ids(client, slot, false).await?;
+        skipped.extend(set_aside.into_iter().filter(|(table, _)| *table == oid).map(|(_, id)| id));
+        Ok(Stored { shared: OwnerColumn::of(client, oid).await?, skipped, ..described })
+    }
+
+    /// Reads only the catalogs, so it works before schema `outbox_tailer` exists. No event counts as skipped.
+    pub async fn describe(
+        client: &impl GenericClient,
+        slot: &str,
+        table: &TableConfig,
+        oid: u32,
+    ) -> Result<Self> {
         let sql = "SELECT a.attname::text, a.atttypid,
                           EXISTS (SELECT FROM pg_index i WHERE i.indrelid = a.attrelid AND i.indisunique
                                     AND i.indnkeyatts = 1 AND i.indkey[0] = a.attnum),
@@ -114,14 +128,11 @@ impl Stored {
         });
         let at = |column| wanted.iter().position(|at| *at == column).unwrap_or_default();
         let (id_at, key_at) = (at(id), at(key));
-        let mut skipped = audit::skipped_of(client, slot, &name).await?;
-        let set_aside = aside::ids(client, slot, false).await?;
-        skipped.extend(set_aside.into_iter().filter(|(table, _)| *table == oid).map(|(_, id)| id));
         let column = |at: &usize| Column { name: found[*at].get(0), type_oid: found[*at].get(1) };
         Ok(Stored {
             topic: table.topic.clone(),
-            shared: OwnerColumn::of(client, oid).await?,
-            skipped,
+            shared: None,
+            skipped: HashSet::new(),
             left_out: Vec::new(),
             on_record: is_on_record(&escape_literal(slot), &oid.to_string(), &quoted(id)),
             oid,

@@ -1,5 +1,7 @@
 //! From pollers to the stream and back, while all of them run: each event once, each order's in order.
 
+mod inserts;
+
 use std::collections::HashSet;
 use std::io::{BufRead as _, BufReader, Read, Write as _};
 use std::process::Command;

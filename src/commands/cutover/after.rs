@@ -6,6 +6,7 @@ use std::time::SystemTime;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde_json::json;
 
+use super::preflight;
 use crate::cli::{CutoverArgs, RecoverArgs};
 use crate::config::qualified;
 use crate::error::{Error, Result};
@@ -67,7 +68,13 @@ pub async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -> Resul
             return Err(if is_given_wrong { Error::mistake(error.line()) } else { error });
         }
     };
+    preflight::privileges(init, false).await?;
+    // A run that resumes skips the events that it finds in the topic, so their order no longer matters.
+    if begun.is_none() {
+        preflight::stored_events(init, table, &rows).await?;
+    }
     if args.dry_run {
+        preflight::witness(init).await?;
         tell!("would publish {left} events after {id}, then make slot {slot} and let the stream begin");
         return Ok(());
     }

@@ -1,0 +1,77 @@
+//! Checks for the later steps of a cutover. They run before its first change, and in a dry run too.
+
+use crate::config::{TableConfig, Witness};
+use crate::error::{Error, Result};
+use crate::kafka::{self, witness};
+use crate::postgres::{self, replication, sql_error};
+use crate::setup::init::Init;
+use crate::state::descriptor::table_parameters;
+use crate::stored::reading::{unreadable, without_limits};
+use crate::stored::rows::Stored;
+use crate::stored::topics::led_to;
+
+/// `$1` and `$2`: schemas and names of the outbox tables, `$3`: the publication, `$4`: whether triggers are changed.
+const MISSING_PRIVILEGES: &str = "
+WITH missing AS (SELECT NOT EXISTS (SELECT FROM pg_publication WHERE pubname::text = $3) AS publication)
+SELECT 'ownership of table ' || c.oid::regclass
+FROM missing, unnest($1::text[], $2::text[]) AS w(schema, name)
+JOIN pg_namespace n ON n.nspname = w.schema JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = w.name
+WHERE ($4 OR missing.publication) AND NOT pg_has_role(c.relowner, 'USAGE')
+UNION ALL
+SELECT 'CREATE on database ' || quote_ident(current_database()) FROM missing
+WHERE (missing.publication OR to_regnamespace('outbox_tailer') IS NULL) AND NOT has_database_privilege(current_database(), 'CREATE')
+UNION ALL
+SELECT w.privilege || ' on outbox_tailer.' || w.name
+FROM (VALUES ('audit', 'INSERT'), ('position', 'UPDATE')) AS w(name, privilege)
+JOIN pg_class c ON c.relnamespace = to_regnamespace('outbox_tailer') AND c.relname = w.name
+WHERE NOT has_table_privilege(c.oid, w.privilege)";
+
+/// Refuses a role that could not finish the cutover.
+pub async fn privileges(init: &Init<'_>, changes_triggers: bool) -> Result<()> {
+    let (schemas, tables) = table_parameters(&init.config.tables);
+    let client = &init.sql.client;
+    let rows =
+        client.query(MISSING_PRIVILEGES, &[&schemas, &tables, &init.publication(), &changes_triggers]).await;
+    let rows = rows.map_err(|e| sql_error("cannot read the role's privileges", e))?;
+    let missing: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();
+    if missing.is_empty() {
+        return Ok(());
+    }
+    Err(Error::mistake(format!(
+        "permission denied: the role lacks {}; `outbox-tailer check --for cutover` lists every missing privilege, and OUTBOX_TAILER_DATABASE_URL can name the table's owner",
+        missing.join(", ")
+    )))
+}
+
+/// Refuses a witness that cannot be read, or whose file cannot be written. A real run finds both in its first step.
+pub async fn witness(init: &Init<'_>) -> Result<()> {
+    let config = init.config;
+    match &config.witness {
+        Witness::Kafka { topic } if !kafka::exists(&config.kafka, topic).await? => return Ok(()),
+        Witness::File(_) => drop(witness::prepare(config).await?),
+        Witness::Kafka { .. } | Witness::None => {}
+    }
+    let mut session = replication::Session::connect(&config.postgres, &init.sql.endpoint).await?;
+    witness::read(config, &session.identify_system().await?.identifier).await.map(drop)
+}
+
+/// Refuses rows that the command is to publish itself if their order is unknown or a topic is missing. `condition`
+/// selects them from the table as `r`.
+pub async fn stored_events(init: &Init<'_>, table: &TableConfig, condition: &str) -> Result<()> {
+    let config = init.config;
+    let Some(oid) = init.describe().await?.table(&table.name()).map(|found| found.oid) else {
+        return Err(Error::mistake(format!("table {} does not exist", table.name())));
+    };
+    let mut reader = postgres::connect(&config.postgres).await?;
+    let stored = Stored::describe(&reader.client, &config.postgres.slot, table, oid).await?;
+    let transaction = reader.client.transaction().await.map_err(unreadable)?;
+    without_limits(&transaction).await?;
+    stored.check_order(config, &transaction, condition, |_, _| true).await?;
+    let mut topics = led_to(&transaction, config, &stored.topic, &stored.from, condition).await?;
+    transaction.rollback().await.map_err(unreadable)?;
+    if config.kafka.new_topics.is_some() {
+        topics.clear(); // the publisher creates those that the configuration does not name
+    }
+    topics.extend(config.topics());
+    kafka::preflight(&config.kafka, topics.into_iter().collect()).await.map(drop)
+}

@@ -1,0 +1,214 @@
+//! Tests that the application can still insert once the cutover trigger exists.
+//!
+//! A stored event is deleted and inserted again as a pending one, first without the trigger and then with it, each time in
+//! a subtransaction that is rolled back. If only the second INSERT fails, the trigger is the cause.
+
+use std::time::Duration;
+
+use postgres_protocol::escape::{escape_identifier, escape_literal};
+use tokio_postgres::error::SqlState;
+use tokio_postgres::{Client, SimpleQueryMessage};
+
+use crate::cli::CutoverArgs;
+use crate::error::{Error, Kind, Result};
+use crate::postgres::sql_error;
+use crate::setup::fence::dependents::dependents;
+use crate::setup::fence::{Fenced, Stamp, is_stamped};
+use crate::setup::init::Init;
+use crate::setup::locks::lock_out_writers;
+use crate::terminal::{note, visible};
+
+/// The limit for each statement of a trial. Producers wait for the table lock meanwhile.
+const STATEMENT_TIMEOUT_MS: u32 = 2000;
+/// The limit for the search for a pending row, which can be a scan of the whole table.
+const SEARCH_TIMEOUT_MS: u32 = 200;
+
+/// Returns the statements that create the triggers.
+pub fn statements(tables: &[Fenced]) -> String {
+    tables.iter().map(|table| table.stamping(Stamp::Ours)).collect::<Vec<_>>().join(";\n")
+}
+
+/// Creates and tests the triggers in a transaction that is rolled back. A dry run asks for the table lock only once.
+pub async fn rehearse(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
+    let client = &init.sql.client;
+    for table in tables {
+        try_update(client, table).await?;
+    }
+    let wait = Duration::from_secs(if args.dry_run { 0 } else { args.wait });
+    match lock_out_writers(client, &init.config.tables, wait).await {
+        Err(e) if args.dry_run && e.kind == Kind::Wait => {
+            note(&format!("warning: INSERT was not tested with the trigger: {}", e.line()));
+            return Ok(());
+        }
+        locked => locked?,
+    }
+    let failed = |e| sql_error("cannot test the cutover trigger", e);
+    // IF NOT EXISTS would need the CREATE privilege on the database even if the schema exists.
+    let is_missing = client.query_one("SELECT to_regnamespace('outbox_tailer') IS NULL", &[]).await;
+    if is_missing.map_err(failed)?.get(0) {
+        client.batch_execute("CREATE SCHEMA outbox_tailer").await.map_err(failed)?;
+    }
+    let untested = create_triggers(client, tables).await;
+    client.batch_execute("ROLLBACK").await.map_err(failed)?;
+    for table in untested? {
+        check_untested(client, table).await?;
+    }
+    Ok(())
+}
+
+/// Creates the triggers and tests an INSERT into each table. The caller's transaction must have locked writers out, and
+/// must not commit after an error. Returns the tables that could not be tested.
+pub async fn create_triggers<'a>(client: &Client, tables: &'a [Fenced]) -> Result<Vec<&'a Fenced>> {
+    let mut trials = Vec::new();
+    for table in tables {
+        if !is_stamped(client, table.oid).await? {
+            trials.push((table, working_insert(client, table).await?));
+        }
+    }
+    let created = client.batch_execute(&statements(tables)).await;
+    created.map_err(|e| sql_error("cannot create the cutover trigger", e))?;
+    let mut untested = Vec::new();
+    for (table, insert) in trials {
+        let Some(insert) = insert else {
+            untested.push(table);
+            continue;
+        };
+        match attempt(client, STATEMENT_TIMEOUT_MS, &insert).await? {
+            Ok(_) => {}
+            Err(e) if is_transient(&e) => untested.push(table),
+            Err(e) => {
+                return Err(rejected(
+                    &format!("the cutover trigger would make INSERTs into {} fail", table.table),
+                    &e,
+                ));
+            }
+        }
+    }
+    Ok(untested)
+}
+
+/// Tests the UPDATE that gives a time to the rows that are delivered according to their flag.
+async fn try_update(client: &Client, fenced: &Fenced) -> Result<()> {
+    let Some(delivered) = fenced.only_flagged() else { return Ok(()) };
+    let (table, time) = (&fenced.table, fenced.column.quoted());
+    let update = format!(
+        "WITH one AS (SELECT tableoid, ctid FROM {table} r WHERE {delivered} LIMIT 1 FOR UPDATE SKIP LOCKED)
+         UPDATE {table} r SET {time} = now() WHERE r.ctid = (SELECT ctid FROM one) AND r.tableoid = (SELECT tableoid FROM one)"
+    );
+    let failed = |e| sql_error("cannot test an UPDATE of the outbox table", e);
+    client.batch_execute("BEGIN").await.map_err(failed)?;
+    let updated = attempt(client, STATEMENT_TIMEOUT_MS, &update).await?;
+    client.batch_execute("ROLLBACK").await.map_err(failed)?;
+    match updated {
+        Err(e) if !is_transient(&e) => {
+            Err(rejected(&format!("column {time} cannot be set in the delivered rows of {table}"), &e))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns statements that insert a pending event and that succeed now, if a stored event allows that.
+async fn working_insert(client: &Client, fenced: &Fenced) -> Result<Option<String>> {
+    let table = &fenced.table;
+    let (columns, values) = pending_columns(client, fenced).await?;
+    for (condition, timeout_ms) in
+        [(fenced.is_pending(), SEARCH_TIMEOUT_MS), ("true".to_owned(), STATEMENT_TIMEOUT_MS)]
+    {
+        let find = format!(
+            "SELECT tableoid, ctid, ROW(r.*) FROM {table} r WHERE {condition} LIMIT 1 FOR UPDATE SKIP LOCKED"
+        );
+        let Ok(found) = attempt(client, timeout_ms, &find).await? else { continue };
+        let [partition, ctid, row] = &*found else { continue };
+        let [partition, ctid, row] = [partition, ctid, row].map(|value| escape_literal(value));
+        // The application's own triggers expect the default path, so these statements qualify every name.
+        let path = "SET LOCAL search_path = \"$user\", public";
+        let delete = format!(
+            "DELETE FROM {table} WHERE ctid OPERATOR(pg_catalog.=) {ctid} AND tableoid OPERATOR(pg_catalog.=) {partition}"
+        );
+        let insert = format!(
+            "INSERT INTO {table} ({columns}) OVERRIDING SYSTEM VALUE
+             SELECT {values} FROM pg_catalog.unnest(ARRAY[{row}::{table}]) r"
+        );
+        // A table may forbid DELETE, and then a copy is still possible unless it has a unique index.
+        for statements in [format!("{path}; {delete}; {insert}"), format!("{path}; {insert}")] {
+            if attempt(client, STATEMENT_TIMEOUT_MS, &statements).await?.is_ok() {
+                return Ok(Some(statements));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the column list of an INSERT, and the values that turn row `r` into a pending event.
+async fn pending_columns(client: &Client, fenced: &Fenced) -> Result<(String, String)> {
+    let sql = "SELECT attname::text FROM pg_attribute
+               WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum";
+    let rows =
+        client.query(sql, &[&fenced.oid]).await.map_err(|e| sql_error("cannot read the columns", e))?;
+    let pair = |name: &str| {
+        let value = match &fenced.flag {
+            _ if name == fenced.column.name() => "NULL".to_owned(),
+            Some(flag) if flag.column == name => escape_literal(&flag.pending),
+            _ => format!("r.{}", escape_identifier(name)),
+        };
+        (escape_identifier(name), value)
+    };
+    let (columns, values): (Vec<_>, Vec<_>) = rows.iter().map(|row| pair(row.get(0))).unzip();
+    Ok((columns.join(", "), values.join(", ")))
+}
+
+/// Runs statements, including their deferred constraints, in a subtransaction and rolls it back. The inner result is
+/// theirs: the values that they selected, or their error.
+async fn attempt(
+    client: &Client,
+    timeout_ms: u32,
+    statements: &str,
+) -> Result<Result<Vec<String>, tokio_postgres::Error>> {
+    let failed = |e| sql_error("cannot test the cutover trigger", e);
+    let begin = format!("SAVEPOINT trial; SET LOCAL statement_timeout = {timeout_ms}");
+    client.batch_execute(&begin).await.map_err(failed)?;
+    let answers = client.simple_query(&format!("{statements}; SET CONSTRAINTS ALL IMMEDIATE")).await;
+    client.batch_execute("ROLLBACK TO trial; RELEASE trial").await.map_err(failed)?;
+    let values = |answer: &SimpleQueryMessage| match answer {
+        SimpleQueryMessage::Row(row) => {
+            (0..row.len()).filter_map(|at| row.get(at)).map(str::to_owned).collect()
+        }
+        _ => Vec::new(),
+    };
+    Ok(answers.map(|answers| answers.iter().flat_map(values).collect()))
+}
+
+fn is_transient(e: &tokio_postgres::Error) -> bool {
+    let transient = [SqlState::LOCK_NOT_AVAILABLE, SqlState::QUERY_CANCELED, SqlState::T_R_DEADLOCK_DETECTED];
+    e.code().is_some_and(|code| transient.contains(code))
+}
+
+/// Omits the server's DETAIL, which would quote the event's payload.
+fn rejected(what: &str, e: &tokio_postgres::Error) -> Error {
+    let why = e.as_db_error().map_or_else(|| e.to_string(), |e| e.message().to_owned());
+    Error::mistake(format!("{what}: {why}; change the table, or correct --column and --flag"))
+}
+
+/// Refuses a table without a trial INSERT, unless the catalogs show that nothing else depends on the trigger's columns.
+async fn check_untested(client: &Client, fenced: &Fenced) -> Result<()> {
+    let table = &fenced.table;
+    let flag = fenced.flag.as_ref().map(|flag| &*flag.column);
+    let columns: Vec<&str> = [fenced.column.name()].into_iter().chain(flag).collect();
+    if let Some(dependent) = dependents(client, fenced.oid, &columns).await?.first() {
+        return Err(Error::mistake(format!(
+            "{dependent}, and {table} has no event with which an INSERT could be tested: try again while one is pending"
+        )));
+    }
+    // `tgtype` (pg_trigger.h): 2 is BEFORE, 4 is INSERT.
+    let sql = "SELECT min(tgname::text) FROM pg_trigger WHERE NOT tgisinternal AND tgenabled <> 'D' AND tgtype & 6 = 4
+                 AND tgrelid IN (SELECT $1::oid UNION SELECT relid::oid FROM pg_partition_tree($1::oid))";
+    let row = client.query_one(sql, &[&fenced.oid]).await;
+    if let Some(trigger) =
+        row.map_err(|e| sql_error("cannot read the triggers", e))?.get::<_, Option<&str>>(0)
+    {
+        note(&visible(&format!(
+            "warning: {table} has no event with which an INSERT could be tested: check that trigger {trigger:?} accepts a new row that is marked as delivered"
+        )));
+    }
+    Ok(())
+}

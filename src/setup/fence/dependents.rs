@@ -1,0 +1,140 @@
+//! Database objects that depend on a column that the cutover trigger writes, and that could make an INSERT fail.
+
+use tokio_postgres::GenericClient;
+
+use crate::error::Result;
+use crate::postgres::sql_error;
+
+/// How an object depends on a column that the trigger writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Dependency {
+    /// A BEFORE trigger cannot move a row to another partition (PostgreSQL manual, "Table Partitioning", limitations).
+    PartitionKey,
+    UniqueIndex,
+    ExclusionConstraint,
+    /// `WITH CHECK` is enforced after BEFORE triggers (PostgreSQL manual, "CREATE POLICY"), for roles other than ours.
+    Policy,
+    CheckedView,
+    ForeignKey,
+    GeneratedColumn,
+    IndexExpression,
+}
+
+/// An object that depends on a column that the trigger writes.
+pub struct Dependent {
+    pub dependency: Dependency,
+    name: String,
+    pub column: String,
+}
+
+/// The kinds in the order of the numbers in [`DEPENDENTS`].
+const KINDS: [Dependency; 8] = [
+    Dependency::PartitionKey,
+    Dependency::UniqueIndex,
+    Dependency::ExclusionConstraint,
+    Dependency::Policy,
+    Dependency::CheckedView,
+    Dependency::ForeignKey,
+    Dependency::GeneratedColumn,
+    Dependency::IndexExpression,
+];
+
+/// `$1`: the table, `$2`: the columns. Each partition has its own column numbers. A `pg_node_tree` has `:varattno N` for
+/// a reference to column N, and 0 for the whole row.
+const DEPENDENTS: &str = "
+WITH direct AS (
+  SELECT a.attrelid AS relid, a.attnum, a.attname::text AS name
+  FROM pg_attribute a WHERE a.attname::text = ANY ($2) AND NOT a.attisdropped
+    AND a.attrelid IN (SELECT $1::oid UNION SELECT relid::oid FROM pg_partition_tree($1::oid))),
+generated AS (
+  SELECT w.relid, g.attnum, w.name, g.attname::text AS own_name
+  FROM direct w JOIN pg_attribute g ON g.attrelid = w.relid AND g.attgenerated <> ''
+  JOIN pg_attrdef d ON (d.adrelid, d.adnum) = (g.attrelid, g.attnum)
+  WHERE d.adbin::text ~ (':varattno ' || w.attnum || ' ')),
+written AS (
+  SELECT *, ':varattno (0|' || attnum || ') ' AS reference
+  FROM (SELECT relid, attnum, name FROM direct UNION SELECT relid, attnum, name FROM generated) w)
+SELECT 0, w.relid::regclass::text, w.name FROM written w JOIN pg_partitioned_table p ON p.partrelid = w.relid
+WHERE w.attnum = ANY (p.partattrs::int2[]) OR p.partexprs::text ~ w.reference
+UNION
+SELECT CASE WHEN i.indisunique THEN 1 ELSE 2 END, i.indexrelid::regclass::text, w.name
+FROM written w JOIN pg_index i ON i.indrelid = w.relid
+WHERE (i.indisunique OR i.indisexclusion)
+  AND (w.attnum = ANY (i.indkey::int2[]) OR concat(i.indexprs::text, i.indpred::text) ~ w.reference)
+  -- The index is harmless if its other columns are unique by themselves.
+  AND NOT (i.indisunique AND EXISTS (
+    SELECT FROM pg_index u WHERE u.indrelid = i.indrelid AND u.indisunique AND u.indpred IS NULL AND u.indexprs IS NULL
+      AND NOT EXISTS (SELECT FROM written o WHERE o.relid = u.indrelid AND o.attnum = ANY ((u.indkey::int2[])[0:u.indnkeyatts - 1]))
+      AND (u.indkey::int2[])[0:u.indnkeyatts - 1] <@ (i.indkey::int2[])[0:i.indnkeyatts - 1]))
+UNION
+SELECT 3, quote_ident(p.polname), w.name
+FROM written w JOIN pg_class c ON c.oid = w.relid AND c.relrowsecurity JOIN pg_policy p ON p.polrelid = w.relid
+JOIN pg_depend d ON (d.classid, d.objid, d.refobjid, d.refobjsubid) = ('pg_policy'::regclass, p.oid, w.relid, w.attnum)
+WHERE p.polcmd IN ('a', '*') AND coalesce(p.polwithcheck, p.polqual)::text ~ w.reference
+UNION
+SELECT 4, v.oid::regclass::text, w.name
+FROM direct w JOIN pg_depend d ON (d.classid, d.refobjid, d.refobjsubid) = ('pg_rewrite'::regclass, w.relid, w.attnum)
+JOIN pg_rewrite r ON r.oid = d.objid JOIN pg_class v ON v.oid = r.ev_class
+WHERE CASE WHEN v.reloptions::text ~ 'check_option='
+           THEN strpos(substring(pg_get_viewdef(v.oid) FROM 'WHERE.*'), quote_ident(w.name)) > 0 END
+UNION
+SELECT 5, quote_ident(c.conname), w.name FROM written w
+JOIN pg_constraint c ON c.conrelid = w.relid AND c.contype = 'f' AND w.attnum = ANY (c.conkey)
+UNION
+SELECT 6, quote_ident(own_name), name FROM generated
+UNION
+SELECT 7, i.indexrelid::regclass::text, w.name FROM written w JOIN pg_index i ON i.indrelid = w.relid
+WHERE i.indexprs::text ~ w.reference
+ORDER BY 1, 2, 3";
+
+/// Lists the objects that depend on these columns of a table or of its partitions at any level. CHECK constraints are
+/// not listed, because they can be evaluated.
+pub async fn dependents(client: &impl GenericClient, table: u32, columns: &[&str]) -> Result<Vec<Dependent>> {
+    let rows = client.query(DEPENDENTS, &[&table, &columns]).await;
+    let rows = rows.map_err(|e| sql_error("cannot read the objects that depend on the outbox table", e))?;
+    let dependent = |row: &tokio_postgres::Row| {
+        let dependency = *KINDS.get(usize::try_from(row.get::<_, i32>(0)).ok()?)?;
+        Some(Dependent { dependency, name: row.get(1), column: row.get(2) })
+    };
+    Ok(rows.iter().filter_map(dependent).collect())
+}
+
+impl Dependent {
+    /// Returns why the object rules out the trigger, or `None` if a trial INSERT can decide that.
+    pub fn obstacle(&self) -> Option<String> {
+        let Dependent { name, column, .. } = self;
+        let consequence = match self.dependency {
+            Dependency::PartitionKey => {
+                return Some(format!(
+                    "column {column:?} is part of the partition key of {name}: the trigger would move new rows to another partition, and every INSERT would fail"
+                ));
+            }
+            Dependency::UniqueIndex | Dependency::ExclusionConstraint => {
+                "the trigger writes the same value into every new row"
+            }
+            Dependency::Policy | Dependency::CheckedView => {
+                "it is checked after the trigger has marked a new row as delivered, and could reject the application's INSERTs"
+            }
+            Dependency::ForeignKey | Dependency::GeneratedColumn | Dependency::IndexExpression => {
+                return None;
+            }
+        };
+        Some(format!("{self}: {consequence}"))
+    }
+}
+
+impl std::fmt::Display for Dependent {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let kind = match self.dependency {
+            Dependency::PartitionKey => "the partition key of",
+            Dependency::UniqueIndex => "unique index",
+            Dependency::ExclusionConstraint => "exclusion constraint",
+            Dependency::Policy => "row security policy",
+            Dependency::CheckedView => "the CHECK OPTION of view",
+            Dependency::ForeignKey => "foreign key",
+            Dependency::GeneratedColumn => "generated column",
+            Dependency::IndexExpression => "index",
+        };
+        write!(f, "{kind} {} depends on column {:?}", self.name, self.column)
+    }
+}

@@ -1,0 +1,132 @@
+//! A cutover never breaks the application's INSERTs, and its dry run refuses what the real run refuses.
+
+use crate::support::bed::Bed;
+use crate::support::servers;
+
+const TABLE: &str =
+    "CREATE TABLE outbox_event (event_id bigint GENERATED ALWAYS AS IDENTITY, order_id bigint NOT NULL,
+    revision bigint NOT NULL DEFAULT 1, event_type text DEFAULT 'x', payload jsonb DEFAULT '{}',
+    sent boolean NOT NULL DEFAULT false, published_at timestamptz)";
+const INSERT: &str = "INSERT INTO outbox_event (order_id) VALUES (1)";
+const FLAG: &[&str] = &["cutover", "--flag", "sent", "--drain", "--wait", "60"];
+
+fn bed() -> Bed {
+    Bed::with(servers::calm_postgres(), servers::shared_kafka(), TABLE, &[])
+}
+
+/// Replaces the table. `rest` follows its column list.
+fn recreate(bed: &mut Bed, rest: &str) {
+    bed.sql(&format!("DROP SCHEMA public CASCADE; CREATE SCHEMA public; {TABLE} {rest}"));
+}
+
+/// Asserts that the dry run and the real run both refuse, and that neither changes anything.
+fn both_refuse(bed: &mut Bed, arguments: &[&str], says: &str) {
+    let rows = "SELECT coalesce(string_agg(r::text, ',' ORDER BY event_id), '') FROM outbox_event r";
+    let before: String = bed.value(rows);
+    bed.mistakes(&[arguments, &["--dry-run"]].concat(), &[says]);
+    bed.mistakes(arguments, &[says]);
+    assert_eq!(bed.value::<String>(rows), before);
+    assert!(!bed.value::<bool>("SELECT EXISTS (SELECT FROM pg_trigger WHERE tgname = '~outbox_tailer')"));
+}
+
+#[apply(test)]
+fn a_flag_that_would_make_inserts_fail_is_refused() {
+    let mut bed = bed();
+    let by = |key: &str, parent: &str| {
+        format!(
+            "PARTITION BY LIST ({key}); CREATE TABLE waiting PARTITION OF {parent} FOR VALUES IN (false);
+             CREATE TABLE done PARTITION OF {parent} FOR VALUES IN (true)"
+        )
+    };
+    let below = "PARTITION BY RANGE (order_id); CREATE TABLE part PARTITION OF outbox_event DEFAULT";
+    let statuses = "; CREATE TABLE status (sent boolean PRIMARY KEY); INSERT INTO status VALUES (false);
+                    ALTER TABLE outbox_event ADD FOREIGN KEY (sent) REFERENCES status DEFERRABLE INITIALLY DEFERRED";
+    let after = "; CREATE TABLE queue (sent boolean CHECK (NOT sent)); ALTER TABLE outbox_event ADD PRIMARY KEY (event_id);
+                 CREATE FUNCTION enqueue() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO queue VALUES (NEW.sent); RETURN NULL; END';
+                 CREATE TRIGGER enqueue AFTER INSERT ON outbox_event FOR EACH ROW EXECUTE FUNCTION enqueue()";
+    for (rest, says) in [
+        (&*format!("{below} {}", by("sent", "part")), "partition key of public.part"),
+        (&by("(sent IS TRUE)", "outbox_event"), "partition key of public.outbox_event"),
+        ("; CREATE UNIQUE INDEX once ON outbox_event (order_id) WHERE sent", "unique index public.once"),
+        ("; ALTER TABLE outbox_event ADD EXCLUDE (order_id WITH =) WHERE (sent)", "exclusion constraint"),
+        (
+            "; ALTER TABLE outbox_event ENABLE ROW LEVEL SECURITY; CREATE POLICY new ON outbox_event FOR INSERT WITH CHECK (NOT sent)",
+            "row security policy new",
+        ),
+        (
+            "; CREATE VIEW pending AS SELECT * FROM outbox_event WHERE NOT sent WITH CHECK OPTION",
+            "view public.pending",
+        ),
+        (
+            "; ALTER TABLE outbox_event ADD due int NOT NULL GENERATED ALWAYS AS (CASE WHEN NOT sent THEN 1 END) STORED",
+            "violates not-null constraint",
+        ),
+        (statuses, "violates foreign key constraint"),
+        (after, "\"queue_sent_check\""),
+    ] {
+        recreate(&mut bed, rest);
+        bed.sql(INSERT);
+        both_refuse(&mut bed, FLAG, says);
+        bed.sql(INSERT);
+    }
+    recreate(&mut bed, statuses);
+    both_refuse(&mut bed, FLAG, "try again while one is pending");
+    recreate(&mut bed, "; ALTER TABLE outbox_event ADD status varchar(4) DEFAULT 'NEW'");
+    let too_long = ["cutover", "--flag", "status", "--pending", "NEW", "--delivered", "DELIVERED"];
+    both_refuse(&mut bed, &too_long, "value too long");
+
+    // The same objects are accepted if they allow the flag, and the trial leaves no event behind.
+    recreate(
+        &mut bed,
+        &format!(
+            "{statuses}; INSERT INTO status VALUES (true); {}; CREATE UNIQUE INDEX ON outbox_event (event_id, sent);
+             CREATE INDEX ON outbox_event (order_id) WHERE NOT sent",
+            after.replace("CHECK (NOT sent)", "")
+        ),
+    );
+    bed.sql(INSERT);
+    bed.does(&[FLAG, &["--dry-run"]].concat());
+    bed.does(FLAG);
+    bed.sql(INSERT);
+    assert_eq!((bed.topic.count(), bed.value::<i64>("SELECT count(*) FROM queue")), (1, 2));
+}
+
+#[apply(test)]
+fn a_cutover_and_its_dry_run_refuse_before_anything_is_created() {
+    let mut bed = bed();
+    // Two events of one key, and no column that gives their order.
+    bed.sql("ALTER TABLE outbox_event ALTER event_id DROP IDENTITY, DROP revision, ADD revision bigint");
+    bed.sql("INSERT INTO outbox_event (event_id, order_id) VALUES (1, 1), (2, 1)");
+    let topic = bed.topic.name.clone();
+    let outbox = |more: &str| {
+        format!(
+            "[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\npreset = 'debezium'\nid = 'event_id'\n{more}\n"
+        )
+    };
+    let after_id = ["cutover", "--after-id", "0"];
+    bed.settings.outbox = outbox("key = 'order_id'\nheaders = []");
+    bed.write_config();
+    both_refuse(&mut bed, FLAG, "the order in which the events of a key were written");
+    both_refuse(&mut bed, &after_id, "the order in which the events of a key were written");
+    bed.settings.outbox = outbox("key = 'missing'\nheaders = []");
+    bed.write_config();
+    both_refuse(&mut bed, &after_id, "missing");
+
+    bed.settings.outbox.clear();
+    recreate(
+        &mut bed,
+        "; CREATE PUBLICATION updates FOR TABLE outbox_event; INSERT INTO outbox_event (order_id, sent) VALUES (1, true)",
+    );
+    bed.write_config();
+    both_refuse(&mut bed, FLAG, "does not have a replica identity");
+
+    let role = format!("stranger_{}", bed.database);
+    bed.sql(&format!(
+        "DROP PUBLICATION updates; CREATE ROLE {role} LOGIN REPLICATION; GRANT ALL ON DATABASE {} TO {role};
+         GRANT ALL ON SCHEMA public TO {role}; GRANT ALL ON outbox_event TO {role}",
+        bed.database
+    ));
+    bed.log_in_as(&role);
+    both_refuse(&mut bed, FLAG, "ownership of table public.outbox_event");
+    both_refuse(&mut bed, &after_id, "ownership of table public.outbox_event");
+}
