@@ -15,6 +15,7 @@ mod health;
 mod publish;
 pub mod transactions;
 
+use crate::core::quote;
 use crate::worker::new_topic::{Meeting, Resolved};
 use std::sync::Arc;
 use std::time::Duration;
@@ -137,7 +138,7 @@ impl Course {
     /// The server may say the same thousands of times.
     fn noticed(&mut self, text: &str) {
         if self.notice.as_ref().is_none_or(|(at, told)| told != text || at.elapsed() > REPEAT_BUSY) {
-            tracing::warn!("PostgreSQL says: {text}");
+            tracing::warn!("PostgreSQL says: {}", quote::text(&text));
             self.notice = Some((Instant::now(), text.to_owned()));
         }
     }
@@ -169,6 +170,7 @@ impl Session {
             waiting: None,
         };
         let result = self.serve(&mut course, stop).await;
+        self.log_unexpanded();
         let undelivered = self.line.relay.in_flight_events();
         let in_transactions = self.transactions.is_some();
         let reads = self.stream.reads();

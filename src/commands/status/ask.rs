@@ -19,7 +19,7 @@ use crate::state::facts::slot_and_row;
 use crate::state::lost_topics::TopicNotes;
 use crate::state::ownership::{Ownership, Phase};
 use crate::state::refusal::publication_refusal;
-use crate::state::{aside, position, start};
+use crate::state::{aside, not_streamed, position, start};
 use crate::terminal::seconds;
 use crate::worker::observe::slot::{self, Sample};
 use crate::{inspect, postgres};
@@ -42,6 +42,8 @@ pub struct Server {
     pub checkpoint: Option<(SystemTime, Lsn)>,
     /// Events that wait for an operator.
     pub parked: i64,
+    /// `None` if the count has failed.
+    pub not_streamed: Option<not_streamed::Count>,
     /// By topic: over how many partitions keys are placed.
     pub placed: BTreeMap<String, i32>,
     /// The id of the Kafka cluster that the events went to.
@@ -160,6 +162,7 @@ pub async fn postgres(config: &Config) -> Result<Server> {
             phase,
             events_wait: None,
             parked: aside::waiting(client, name).await.unwrap_or_default(),
+            not_streamed: not_streamed::count(client, name).await.ok(),
             placed: BTreeMap::new(),
             cluster: None,
             topic_notes: TopicNotes::read(client, config, name).await.unwrap_or_default(),
@@ -288,6 +291,7 @@ pub mod tests {
             sample,
             checkpoint,
             parked: 0,
+            not_streamed: None,
             placed: BTreeMap::new(),
             cluster: None,
             topic_notes: TopicNotes::default(),

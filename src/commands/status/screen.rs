@@ -11,7 +11,7 @@ use super::{Level, Look};
 use crate::error::{Error, Kind};
 use crate::inspect::standbys::Danger;
 use crate::kafka::Preflight;
-use crate::state::lost_topics;
+use crate::state::{lost_topics, not_streamed};
 use crate::terminal::{bytes, seconds, visible};
 
 /// Topics that the configuration does not name.
@@ -62,6 +62,7 @@ impl Look<'_> {
         let danger =
             |danger: &Danger| json!({ "host": danger.host, "found": danger.what, "fix": danger.fix });
         let dangers: Vec<Value> = self.dangers.iter().map(danger).collect();
+        let not_streamed = self.server.as_ref().ok().and_then(|server| server.not_streamed);
         let error = |error: Option<&Error>| error.map(Error::line);
         json!({
             "status": level.name(),
@@ -70,6 +71,8 @@ impl Look<'_> {
             "position": position,
             "refusal": refusal,
             "parked_events": self.server.as_ref().ok().map(|server| server.parked),
+            "not_streamed_events": not_streamed.map(|count| count.events),
+            "not_streamed_is_exact": not_streamed.map(|count| count.is_exact),
             "topics": topics,
             "lost_topics": self.lost_topics,
             "worker": worker,
@@ -144,6 +147,10 @@ impl Look<'_> {
             None => "no worker has taken the slot yet".to_owned(),
         };
         screen.line("", format!("written {} ago; {taken}", since(row.updated_at)));
+        if let Some(count) = server.not_streamed.filter(|count| count.events > 0) {
+            screen.line("left out", count);
+            screen.line("", not_streamed::HINT);
+        }
     }
 
     /// The WAL that the server keeps for the slot.

@@ -10,6 +10,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::exemplar::Exemplar;
 use prometheus_client::registry::Registry;
 
+use crate::core::convert::unexpanded::Reason;
 use crate::error::Refusal;
 use crate::worker::observe::latency::BOUNDS_S;
 use crate::worker::observe::sampler::Seen;
@@ -25,6 +26,7 @@ struct Scrape {
     failures: u64,
     wal_status: Option<String>,
     active: bool,
+    not_streamed_events: f64,
     unconfirmed_bytes: f64,
     retained_bytes: f64,
     lag_seconds: f64,
@@ -45,6 +47,7 @@ pub fn text(snapshot: Snapshot, seen: &Seen, budget_bytes: Option<u64>) -> Strin
     let scrape = Scrape {
         sampled_at: sample.map_or(0.0, |s| since_1970(s.at)),
         failures: seen.failures,
+        not_streamed_events: known(seen.not_streamed.map(|count| count.events)),
         wal_status: sample.and_then(|s| s.wal_status()).map(str::to_owned),
         active: sample.is_some_and(|s| s.is_active()),
         unconfirmed_bytes: known(sample.and_then(|s| s.unconfirmed_bytes())),
@@ -223,6 +226,11 @@ impl Scrape {
         gauge(to, "parked_events", "Events that wait until an operator has them delivered.", parked)?;
         let aside = [("parked", counts.set_aside.parked), ("dead_letter", counts.set_aside.dead_letters)];
         counters(to, ("set_aside", "way"), "Events that did not go where they should.", aside)?;
+        let help = "Events in outbox_tailer.not_streamed, which this slot has not published.";
+        gauge(to, "not_streamed_events", help, self.not_streamed_events)?;
+        let unexpanded = Reason::ALL.map(|reason| (reason.name(), counts.unexpanded.get(reason)));
+        let help = "Payloads that could not be expanded and were published as a string.";
+        counters(to, ("unexpanded_payloads", "reason"), help, unexpanded)?;
         let latency = counts.latency;
         let buckets: Vec<(f64, u64)> = BOUNDS_S.into_iter().zip(latency.buckets).collect();
         let mut metric = to.encode_descriptor(

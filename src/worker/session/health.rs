@@ -29,7 +29,12 @@ impl Session {
             in_flight_bytes: relay.in_flight_bytes(),
             oldest_commit_micros: relay.front().map(|event| event.commit_time_micros),
             parked_events: relay.asides().waiting(),
-            counts: Counts { ignored: relay.ignored(), set_aside: relay.asides().counts(), ..course.counts },
+            counts: Counts {
+                ignored: relay.ignored(),
+                set_aside: relay.asides().counts(),
+                unexpanded: relay.unexpanded().counts,
+                ..course.counts
+            },
         });
         if self.line.is_ending() {
             return;
@@ -78,6 +83,7 @@ impl Session {
             }
         }
         course.shown = 0;
+        self.log_unexpanded();
         self.board.lost_topics(self.notes.lost.borrow().len());
         self.board.kafka(self.producer.figures());
         for (topic, partitions) in &self.kafka.borrow().partitions {
@@ -87,6 +93,13 @@ impl Session {
         self.watch_position(course);
         self.watch_kafka(course);
         Ok(())
+    }
+
+    /// Logs the payloads that were published as a string since the previous call.
+    pub(super) fn log_unexpanded(&mut self) {
+        for report in self.line.relay.unexpanded_mut().take_reports() {
+            tracing::warn!("{report}");
+        }
     }
 
     /// Tells when the witness does not take the position. Why the row does not move is told where it does not.
