@@ -138,7 +138,7 @@ impl Course {
     /// The server may say the same thousands of times.
     fn noticed(&mut self, text: &str) {
         if self.notice.as_ref().is_none_or(|(at, told)| told != text || at.elapsed() > REPEAT_BUSY) {
-            tracing::warn!("PostgreSQL says: {}", quote::text(&text));
+            tracing::warn!("PostgreSQL says: {}", quote::text(text));
             self.notice = Some((Instant::now(), text.to_owned()));
         }
     }
