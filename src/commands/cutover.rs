@@ -130,6 +130,9 @@ async fn validate(
     needs_trigger: bool,
 ) -> Result<()> {
     preflight::privileges(init, needs_trigger).await?;
+    if needs_slot {
+        init.look().await?;
+    }
     for table in init.config.tables.iter().filter(|_| args.drain) {
         if let Some(fenced) = tables.iter().find(|fenced| fenced.table == qualified(table)) {
             preflight::stored_events(init, table, &fenced.is_pending()).await?;

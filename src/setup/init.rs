@@ -58,7 +58,7 @@ struct Changes {
 
 impl Init<'_> {
     /// Refuses what would make a later step fail; changes nothing.
-    async fn look(&self) -> Result<Found> {
+    pub async fn look(&self) -> Result<Found> {
         check_columns(&self.sql.client, &self.config.tables).await?;
         row_filters::check_keys(&self.sql.client, self.config).await?;
         check_table_kinds(&self.describe().await?)?;
