@@ -226,7 +226,8 @@ WHERE $2 AND c.relnamespace = to_regnamespace('outbox_tailer') AND c.relname = '
 const OWNED: &str = "
 WITH wanted AS (
   SELECT c.oid, c.relowner AS owner, EXISTS (SELECT FROM pg_publication p LEFT JOIN pg_publication_rel r ON r.prpubid = p.oid AND r.prrelid = c.oid
-                        WHERE p.pubname = $3 AND (p.puballtables OR r.oid IS NOT NULL)) AS is_published
+                        WHERE p.pubname = $3 AND (p.puballtables OR r.oid IS NOT NULL)
+                          AND to_jsonb(r)->>'prexcept' IS DISTINCT FROM 'true') AS is_published
   FROM unnest($1::text[], $2::text[]) AS w(schema, name)
   JOIN pg_namespace n ON n.nspname = w.schema
   JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = w.name)

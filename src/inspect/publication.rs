@@ -79,6 +79,10 @@ fn one_table(now: &Descriptor, table: &TableConfig, publication: &str) -> Option
     alone.tables.retain(|other, _| *other == name);
     alone.leaves.retain(|leaf, _| leaf.starts_with(&format!("{name}/")));
     let Problem { what, fix } = alone.problem(publication)?;
+    if found.member.as_ref().is_some_and(|member| member.excluded) {
+        let fix = "remove the table from the publication's EXCEPT list";
+        return Some(Finding::fault("publication_except", what, "each outbox table in the publication", fix));
+    }
     let (kind, needed) = match &found.member {
         None if !published.all_tables => (NOT_PUBLISHED, "each outbox table in it"),
         Some(Member { filter: Some(_), .. }) if !now.filtered => ("publication_filter", "every row"),

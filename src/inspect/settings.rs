@@ -11,9 +11,13 @@ use crate::state::synchronous_standby::counts_us;
 /// A worker may be down over a weekend.
 const IDLE_TIMEOUT_MIN_SECONDS: i64 = 3 * 24 * 3600;
 
+/// The newest major version of PostgreSQL that the tests run on.
+const NEWEST_TESTED_VERSION: i64 = 18;
+
 impl Server<'_> {
     pub async fn settings(&self) -> Result<Vec<Finding>> {
         let all = [
+            self.untested_version(),
             self.lost_options(),
             self.wal_level(),
             self.idle_timeout(),
@@ -23,6 +27,19 @@ impl Server<'_> {
             self.synchronized_standbys().await?,
         ];
         Ok(all.into_iter().flatten().collect())
+    }
+
+    /// A new major version can change the catalogs and logical decoding in ways that the worker does not notice.
+    fn untested_version(&self) -> Option<Finding> {
+        let major = self.number("server_version_num")? / 10_000;
+        (major > NEWEST_TESTED_VERSION).then(|| {
+            Finding::warning(
+                "untested_version",
+                format!("this version of outbox-tailer has not been tested with PostgreSQL {major}"),
+                format!("PostgreSQL 14 to {NEWEST_TESTED_VERSION}"),
+                "upgrade outbox-tailer to a version that supports this server",
+            )
+        })
     }
 
     /// Every session of ours asks for this path when it starts.

@@ -69,6 +69,10 @@ pub struct Member {
     pub filter: Option<String>,
     /// Has a column list (PostgreSQL 15).
     pub columns: Option<String>,
+    /// The row excludes the table: `FOR ALL TABLES EXCEPT` (`prexcept` in the manual of PostgreSQL 19, "pg_publication_rel").
+    /// The key is absent unless it is true, so that stored descriptors still compare equal.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub excluded: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,6 +108,7 @@ jsonb_build_object(
           'child', EXISTS (SELECT FROM pg_inherits i WHERE i.inhrelid = c.oid),
           'member', (SELECT jsonb_build_object('oid', r.oid::bigint, 'xmin', r.xmin::text,
                               'filter', to_jsonb(r)->>'prqual', 'columns', to_jsonb(r)->>'prattrs')
+                            || CASE WHEN to_jsonb(r)->>'prexcept' = 'true' THEN jsonb_build_object('excluded', true) ELSE '{}' END
                      FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid
                      WHERE p.pubname = $1::text AND r.prrelid = c.oid)) END)
     FROM unnest($2::text[], $3::text[]) AS w(schema, name)
@@ -246,7 +251,7 @@ mod tests {
             via_root: true,
             all_tables: false,
         };
-        let member = Member { oid: 2, xmin: "700".into(), filter: None, columns: None };
+        let member = Member { oid: 2, xmin: "700".into(), filter: None, columns: None, excluded: false };
         let table = Table {
             oid: 3,
             kind: "p".into(),

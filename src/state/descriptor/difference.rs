@@ -95,6 +95,11 @@ impl Descriptor {
                 return Some(problem);
             }
             match (&was.member, &is.member) {
+                (_, Some(is)) if is.excluded => {
+                    return Some(format!(
+                        "table {name} is now in the EXCEPT list of publication {publication}"
+                    ));
+                }
                 (Some(_), None) => {
                     return Some(format!("table {name} was taken out of publication {publication}"));
                 }
@@ -156,9 +161,10 @@ mod tests {
             d.tables.get_mut("public.o").unwrap().as_mut().unwrap().member = m
         };
         check(|d| member(d, None), "taken out of publication");
-        let again = Member { oid: 5, xmin: "701".into(), filter: None, columns: None };
+        let again = Member { oid: 5, xmin: "701".into(), filter: None, columns: None, excluded: false };
         check(|d| member(d, Some(again)), "put in again");
-        let filtered = Member { oid: 2, xmin: "701".into(), filter: Some("x".into()), columns: None };
+        let filtered =
+            Member { oid: 2, xmin: "701".into(), filter: Some("x".into()), columns: None, excluded: false };
         check(|d| member(d, Some(filtered)), "row filter");
         check(|d| d.tables.get_mut("public.o").unwrap().as_mut().unwrap().oid = 8, "another table now");
         check(|d| *d.tables.get_mut("public.o").unwrap() = None, "does not exist any more");

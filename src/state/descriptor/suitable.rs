@@ -47,6 +47,11 @@ impl Descriptor {
             let add = format!("{alter} ADD TABLE {}{filter};", quoted(name));
             let anew = format!("{alter} DROP TABLE {}; {add}", quoted(name));
             let member = table.member.as_ref();
+            if member.is_some_and(|member| member.excluded) {
+                return without_fix(format!(
+                    "table {name} is in the EXCEPT list of publication {publication}, so its rows are not published: remove it from that list"
+                ));
+            }
             let has_filter = member.is_some_and(|member| member.filter.is_some());
             let (what, fix) = if member.is_none() && !p.all_tables {
                 (format!("table {name} is not in publication {publication}"), add)
