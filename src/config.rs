@@ -17,6 +17,7 @@ mod parameters;
 mod passfile;
 mod postgres;
 mod secret;
+mod size;
 mod text;
 mod tls_mode;
 pub mod token;
@@ -38,6 +39,7 @@ pub use logs::log_filter;
 pub use outbox::{TableConfig, qualified, split_name};
 pub use postgres::{Postgres, Tls};
 pub use secret::Secret;
+pub use size::{check_size, read_limited};
 pub use text::{decode, read as read_text};
 pub use tls_mode::TlsMode;
 pub use witness::Witness;
@@ -102,6 +104,7 @@ pub fn load(
     let place = file.map_or("the configuration".to_owned(), |path| path.display().to_string());
     let config = parse(text.as_deref(), place, env, flags)?;
     certificates::check(&config.postgres)?;
+    certificates::check_sizes(&config.kafka)?;
     Ok(config)
 }
 
@@ -267,13 +270,15 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn an_empty_or_missing_password_file_is_named() {
+    fn a_password_file_may_be_empty_but_not_missing() {
         let file = std::env::temp_dir().join(format!("outbox-tailer-empty-{}", std::process::id()));
         let config = format!("{BASE}sasl_password_file = {file:?}\n");
         let said = || with(&config, &[]).unwrap().kafka.sasl_password().expect_err("is no password").line();
         assert!(said().starts_with(&format!("cannot read kafka.sasl_password_file: {}", file.display())));
         std::fs::write(&file, "\n").unwrap();
-        assert!(said().contains("is empty; write the password into it"), "{}", said());
+        let kafka = with(&config, &[]).unwrap().kafka;
+        assert_eq!(kafka.sasl_password().unwrap().unwrap().reveal(), "");
+        assert_eq!(kafka.empty_password_file(), Some(&*file));
         std::fs::write(&file, "\u{feff}S3cr3t\r\n").unwrap();
         let secret = with(&config, &[]).unwrap().kafka.sasl_password().unwrap().unwrap();
         assert_eq!(secret.reveal(), "S3cr3t");

@@ -3,6 +3,7 @@
 pub mod encoding;
 pub mod endpoint;
 pub mod errors;
+pub mod login;
 pub mod replication;
 pub mod socket;
 pub mod sql;

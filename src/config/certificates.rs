@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use super::kafka::Kafka;
 use super::postgres::Postgres;
+use super::size::{check_size, read_limited};
 use super::tls_mode::TlsMode;
 use crate::core::quote;
 use crate::error::{Error, Result};
@@ -22,10 +24,24 @@ pub(super) fn check(settings: &Postgres) -> Result<()> {
     pem(tls.key_file.as_ref(), "tls_key_file", "PRIVATE KEY-----", "pkey")
 }
 
+/// Applies the size limit to the files that librdkafka reads. The names of those properties end in `.location` or `.file`
+/// (its CONFIGURATION.md).
+pub(super) fn check_sizes(kafka: &Kafka) -> Result<()> {
+    let files =
+        kafka.properties.iter().filter(|(name, _)| name.ends_with(".location") || name.ends_with(".file"));
+    // An OpenSSL engine is a shared library.
+    for (name, path) in files.filter(|(name, _)| *name != "ssl.engine.location") {
+        check_size(Path::new(path)).map_err(|e| {
+            Error::mistake(format!("kafka.properties: {name}: cannot read {path}")).because(e)
+        })?;
+    }
+    Ok(())
+}
+
 fn pem(file: Option<&PathBuf>, key: &str, label: &str, command: &str) -> Result<()> {
     let Some(file) = file else { return Ok(()) };
     let shown = Path::new(file).display();
-    let read = std::fs::read(file);
+    let read = read_limited(file);
     let bytes =
         read.map_err(|e| Error::mistake(format!("postgres.{key}: cannot read {shown}")).because(e))?;
     let text = String::from_utf8_lossy(&bytes);

@@ -1,13 +1,13 @@
 //! `[kafka]`: where the brokers are, and librdkafka's properties.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::Deserialize;
 
 use super::environment::EnvType;
-use super::secret::{Secret, read_secret};
+use super::secret::{Secret, if_empty, read_secret};
 use crate::config::token::{Source, Tokens};
 use crate::error::{Error, Result};
 
@@ -65,6 +65,11 @@ impl Kafka {
             self.sasl_password_file.as_deref(),
             "kafka.sasl_password_file",
         )
+    }
+
+    /// Returns `sasl_password_file` if that file is empty.
+    pub fn empty_password_file(&self) -> Option<&Path> {
+        if_empty(self.sasl_password_file.as_deref())
     }
 
     pub fn compresses(&self) -> bool {

@@ -421,10 +421,11 @@ fn topic(
     let mut pattern =
         TopicPattern::parse(text).map_err(|why| mistake("topic", format!("{text:?}: {why}")))?;
     pattern.columns().try_for_each(|column| identifier(column, &format!("{place}: topic")))?;
-    match (regex, replacement) {
+    let (key, constant) = replacement.as_deref().map_or(("topic", text), |text| ("topic_replacement", text));
+    match (regex, &replacement) {
         (None, None) => {}
         (Some(regex), Some(replacement)) => {
-            pattern = pattern.rewritten(&regex, &replacement).map_err(|why| mistake("topic_regex", why))?;
+            pattern = pattern.rewritten(&regex, replacement).map_err(|why| mistake("topic_regex", why))?;
         }
         _ => {
             return Err(mistake(
@@ -435,6 +436,8 @@ fn topic(
     }
     if let Some(fixed) = pattern.fixed() {
         topic_name(fixed, &format!("{place}: topic"))?;
+    } else {
+        pattern.check_constant_text().map_err(|why| mistake(key, format!("{constant:?}: {why}")))?;
     }
     let Some(only) = only else { return Ok(pattern) };
     only.iter().try_for_each(|topic| topic_name(topic, &format!("{place}: topics")))?;

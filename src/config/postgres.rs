@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use super::limits::{identifier, positive_ms};
-use super::secret::{Secret, read_secret};
+use super::secret::{Secret, if_empty, read_secret};
 use super::{parameters, passfile};
 use crate::config::TlsMode;
 use crate::error::{Error, Result};
@@ -48,6 +48,11 @@ impl Postgres {
                 Ok(home.and_then(|home| passfile::password_at_home(&home, &self.url)))
             }
         }
+    }
+
+    /// Returns `password_file` if that file is empty.
+    pub fn empty_password_file(&self) -> Option<&Path> {
+        if_empty(self.password_file.as_deref())
     }
 
     /// The file that it comes from, for messages.

@@ -6,7 +6,7 @@ use std::path::Path;
 use serde::Deserialize;
 
 use super::text;
-use crate::error::{Error, Result};
+use crate::error::Result;
 
 /// Text that is never printed.
 #[derive(Clone, PartialEq, Eq)]
@@ -34,17 +34,18 @@ impl fmt::Debug for Secret {
     }
 }
 
+/// Returns the file if it can be read and is empty. That is valid, because a server may not ask for a password.
+pub(super) fn if_empty(file: Option<&Path>) -> Option<&Path> {
+    file.filter(|_| {
+        read_secret(None, file, "").is_ok_and(|secret| secret.is_some_and(|secret| secret.0.is_empty()))
+    })
+}
+
 /// The secret itself, or what stands in the file; `key` is what names the file.
 pub(super) fn read_secret(value: Option<&Secret>, file: Option<&Path>, key: &str) -> Result<Option<Secret>> {
     let Some(path) = file else { return Ok(value.cloned()) };
     let text = text::read(path, &format!("{key}:"))?;
     // Editors and secret stores end a file with a line break.
     let secret = text.strip_suffix('\n').map_or(text.as_str(), |t| t.strip_suffix('\r').unwrap_or(t));
-    if secret.is_empty() {
-        return Err(Error::mistake(format!(
-            "{key}: {} is empty; write the password into it, or leave {key} out where none is needed",
-            path.display()
-        )));
-    }
     Ok(Some(Secret(secret.to_owned())))
 }

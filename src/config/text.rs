@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use super::size::read_limited;
 use crate::error::{Error, Result};
 
 /// Reads a file of text; `what` stands for it in messages.
@@ -10,8 +11,8 @@ use crate::error::{Error, Result};
 /// A mistake when it cannot be read, or is no text.
 pub fn read(path: &Path, what: &str) -> Result<String> {
     let place = format!("{what} {}", path.display());
-    let bytes = std::fs::read(path)
-        .map_err(|e| Error::mistake(format!("cannot read {}", place.trim())).because(e))?;
+    let bytes =
+        read_limited(path).map_err(|e| Error::mistake(format!("cannot read {}", place.trim())).because(e))?;
     decode(&bytes).map_err(|e| Error::mistake(format!("{}{e}", place.trim())))
 }
 

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use rdkafka::client::OAuthToken;
 use serde::Deserialize;
 
+use super::size::{read_limited, read_to_limit};
 use crate::error::{Error, Result};
 
 /// How long a token counts that does not say it: some are no JWT, such as those of MSK's IAM, which live for 15 min.
@@ -77,10 +78,10 @@ impl Tokens {
     pub fn token(self: &Arc<Self>) -> Result<OAuthToken> {
         let command = match &self.source {
             Source::File(path) => {
-                let text = std::fs::read_to_string(path).map_err(|e| {
+                let bytes = read_limited(path).map_err(|e| {
                     Error::wait(format!("kafka.oauth_token_file: cannot read {}", path.display())).because(e)
                 })?;
-                return Ok(Token::parse(&text, "kafka.oauth_token_file")?.into());
+                return Ok(Token::parse(&String::from_utf8_lossy(&bytes), "kafka.oauth_token_file")?.into());
             }
             Source::Command(command) => command,
         };
@@ -215,12 +216,12 @@ fn run(command: &[String]) -> Result<Token> {
     Token::parse(&text(token), KEY)
 }
 
-fn read(mut pipe: impl Read + Send + 'static) -> Receiver<String> {
+fn read(pipe: impl Read + Send + 'static) -> Receiver<String> {
     let (done, output) = mpsc::channel();
     std::thread::spawn(move || {
-        let mut text = String::new();
-        let _ = pipe.read_to_string(&mut text);
-        let _ = done.send(text);
+        // Above the limit the pipe is closed, which ends the command.
+        let bytes = read_to_limit(pipe).unwrap_or_default();
+        let _ = done.send(String::from_utf8_lossy(&bytes).into_owned());
     });
     output
 }

@@ -145,6 +145,33 @@ impl TopicPattern {
         TopicPattern { allowed: Some(Arc::new(topics.into_iter().collect())), ..self }
     }
 
+    /// Checks the text that is the same for all events: that of the replacement if there is one, which may remove any
+    /// part of the template, and otherwise that of the template.
+    ///
+    /// # Errors
+    /// Returns why no topic name can contain that text.
+    #[doc(hidden)]
+    pub fn check_constant_text(&self) -> Result<(), String> {
+        let constant: String = match &self.rewrite {
+            Some(rewrite) => (rewrite.replacement.iter())
+                .filter_map(|piece| if let Piece::Text(text) = piece { Some(&**text) } else { None })
+                .collect(),
+            None => (self.parts.iter())
+                .filter_map(|part| if let Part::Text(text) = part { Some(&**text) } else { None })
+                .collect(),
+        };
+        match constant.chars().find(|c| !is_legal_char(*c)) {
+            Some(c) => Err(format!(
+                "it contains {c:?} (U+{:04X}), but a Kafka topic name has only a-z, A-Z, 0-9, '.', '_' and '-'",
+                u32::from(c)
+            )),
+            None if constant.len() > NAME_MAX => {
+                Err(format!("it is longer than the {NAME_MAX} characters of a Kafka topic name"))
+            }
+            None => Ok(()),
+        }
+    }
+
     /// Whether events may go to a topic by this rule.
     pub fn may_be(&self, topic: &str) -> bool {
         match (&self.fixed, &self.allowed) {
@@ -260,8 +287,17 @@ fn rewritten(rewrite: Option<&Rewrite>, text: &str) -> String {
 
 /// Kafka's own rule (`org.apache.kafka.common.internals.Topic`).
 pub fn is_legal(topic: &str) -> bool {
-    let legal = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-    !topic.is_empty() && topic.len() <= 249 && topic != "." && topic != ".." && topic.chars().all(legal)
+    !topic.is_empty()
+        && topic.len() <= NAME_MAX
+        && topic != "."
+        && topic != ".."
+        && topic.chars().all(is_legal_char)
+}
+
+const NAME_MAX: usize = 249;
+
+fn is_legal_char(c: char) -> bool {
+    c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')
 }
 
 /// `\w`, `\d`, `\s` and `\b` mean ASCII in Java.

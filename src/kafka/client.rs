@@ -9,7 +9,7 @@ use rdkafka::consumer::ConsumerContext;
 use rdkafka::error::KafkaError;
 use rdkafka::{ClientContext, Statistics};
 
-use super::heard::Heard;
+use super::heard::{Heard, is_login_rejected};
 use super::lost::Lost;
 use super::offsets::Offsets;
 use crate::config::Kafka;
@@ -27,7 +27,9 @@ pub fn client_config(kafka: &Kafka) -> Result<ClientConfig> {
     // A client whose linger.ms is larger than this would not be made at all.
     config.set("message.timeout.ms", "0");
     // Reconnect quickly at first, so that a broker's restart costs little.
-    config.set("reconnect.backoff.ms", "50").set("reconnect.backoff.max.ms", "2000");
+    // After a rejected login, try only once within `ASK_TIMEOUT`: librdkafka's jitter takes off at most a quarter.
+    let (first_ms, max_ms) = if is_login_rejected() { ("8000", "8000") } else { ("50", "2000") };
+    config.set("reconnect.backoff.ms", first_ms).set("reconnect.backoff.max.ms", max_ms);
     if let Some(password) = kafka.sasl_password()? {
         config.set("sasl.password", password.reveal());
     }
@@ -78,7 +80,8 @@ pub struct Ears {
 
 impl Ears {
     pub fn of(kafka: &Kafka) -> Self {
-        Ears { heard: Heard::of(&kafka.brokers), tokens: kafka.tokens.clone(), ..Ears::default() }
+        let heard = Heard::of(&kafka.brokers).with_empty_password_file(kafka.empty_password_file());
+        Ears { heard, tokens: kafka.tokens.clone(), ..Ears::default() }
     }
 
     /// For librdkafka, which asks whenever most of the last token's time is over.

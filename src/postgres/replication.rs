@@ -27,6 +27,7 @@ use crate::config::{Postgres, TlsMode};
 use crate::core::Lsn;
 use crate::core::start_check::System;
 use crate::error::{Error, Result};
+use crate::postgres::login::{self, SessionKind};
 use crate::postgres::socket::Socket;
 use crate::postgres::{AFTER_LOGIN, APPLICATION_NAME, Endpoint, login_kind, options, plain_is_left};
 
@@ -59,6 +60,16 @@ impl Session {
     /// # Errors
     /// By SQLSTATE a mistake or a wait.
     pub async fn connect(settings: &Postgres, endpoint: &Endpoint) -> Result<Self> {
+        login::attempt(
+            settings,
+            endpoint,
+            SessionKind::Replication,
+            Box::pin(Self::log_in(settings, endpoint)),
+        )
+        .await
+    }
+
+    async fn log_in(settings: &Postgres, endpoint: &Endpoint) -> Result<Self> {
         let mode = endpoint.tls_mode(settings);
         match Self::connect_with(settings, endpoint, mode).await {
             Err(e) if plain_is_left(mode, &e) => {

@@ -12,6 +12,7 @@ use crate::config::{Postgres, TlsMode};
 use crate::error::{Error, Kind, Result};
 use crate::postgres::endpoint::{AFTER_LOGIN, Endpoint, endpoints, options, plain_is_left};
 use crate::postgres::errors::{login_kind, tls_error};
+use crate::postgres::login::{self, SessionKind};
 use crate::postgres::{socket, sql_error, tls};
 
 /// As above: the server answers every statement within this.
@@ -73,6 +74,10 @@ pub async fn connect(settings: &Postgres) -> Result<Sql> {
 /// # Errors
 /// By SQLSTATE.
 pub async fn connect_to(settings: &Postgres, endpoint: &Endpoint) -> Result<(Sql, bool)> {
+    login::attempt(settings, endpoint, SessionKind::Sql, Box::pin(log_in(settings, endpoint))).await
+}
+
+async fn log_in(settings: &Postgres, endpoint: &Endpoint) -> Result<(Sql, bool)> {
     let mode = endpoint.tls_mode(settings);
     match connect_with(settings, endpoint, mode).await {
         Err(e) if plain_is_left(mode, &e) => connect_with(settings, endpoint, TlsMode::Disable).await,

@@ -4,10 +4,14 @@ use super::document::{Document, Kind, decoded};
 use super::form::{ConvertError, shown};
 
 /// Calls `each` for every member of a JSON object: a string with its text, a null with nothing, all else as it is written.
+/// A JSON `null` in place of the object has no members, like an SQL NULL.
 ///
 /// # Errors
-/// It is no JSON object.
+/// The value is neither a JSON object nor `null`.
 pub fn spread(object: &[u8], mut each: impl FnMut(&str, Option<&[u8]>)) -> Result<(), ConvertError> {
+    if object.trim_ascii() == b"null" {
+        return Ok(());
+    }
     let document =
         Document::parse(object, false).ok().filter(|document| document.node(0).kind == Kind::Object);
     let document =
