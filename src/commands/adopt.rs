@@ -15,6 +15,7 @@ mod compare;
 mod connector;
 mod converters;
 mod database;
+mod delivery;
 mod event_router;
 mod file;
 mod ledger;
@@ -132,7 +133,11 @@ fn beside(plan: &Plan) -> Option<String> {
 
 async fn take_over(config: &Config, args: &AdoptArgs, plan: &Plan) -> Result<()> {
     refuse_mistakes(config, plan)?;
-    let noticed = alike::configured(&config.tables, plan);
+    let mut noticed = alike::configured(&config.tables, plan);
+    if plan.exactly_once && !config.kafka.exactly_once {
+        let why = "Debezium delivers exactly once; without \"exactly_once\" here, consumers see duplicates after a crash";
+        noticed.push(("kafka.delivery".to_owned(), why.to_owned()));
+    }
     let (unsure, sure): (Vec<String>, Vec<String>) =
         plan.differences.iter().cloned().partition(|name| plan.unsure.contains(name));
     // A dry run comes to the comparison all the same.

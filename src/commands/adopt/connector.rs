@@ -12,7 +12,7 @@ use super::outbox::{Outbox, text};
 use super::plan::{Part, Plan};
 use super::server::{server, set};
 use super::tables::{self, Tables};
-use super::{event_router, new_topics, predicates, transforms};
+use super::{delivery, event_router, new_topics, predicates, transforms};
 use crate::cli::AdoptArgs;
 use crate::config::Postgres;
 use crate::error::{Error, Result};
@@ -20,7 +20,8 @@ use crate::terminal::visible;
 
 const CONNECTOR: &str = "io.debezium.connector.postgresql.PostgresConnector";
 
-/// Settings, or beginnings of their names, without a meaning here that a consumer of events could notice.
+/// Settings, or beginnings of their names, without a meaning here that a consumer of events could notice. Module
+/// [`delivery`] has already taken those whose value makes a difference.
 const NOT_NEEDED: &[&str] = &[
     "config.action.reload",
     "config.providers",
@@ -36,7 +37,6 @@ const NOT_NEEDED: &[&str] = &[
     "errors.",
     "event.processing.failure.handling.mode",
     "executor.",
-    "exactly.once.support",
     "flush.lsn.source",
     "guardrail.",
     "hstore.handling.mode", // every hstore is told by its column
@@ -51,7 +51,8 @@ const NOT_NEEDED: &[&str] = &[
     "max.queue.size",
     "max.queue.size.in.bytes",
     "memory.management.",
-    "message.prefix.",
+    "message.prefix.exclude.list",
+    "message.prefix.include.list",
     "name",
     "notification.",
     "offset.",
@@ -162,10 +163,12 @@ fn plan(connector: Connector, mut tables: Tables, brokers: Option<&str>) -> Resu
     let Connector { settings, worker, brokers: known, way } = connector;
     let brokers = brokers.or(known.as_deref());
     let source = |settings: &Settings, table: &str| sources(settings, &[table.to_owned()]).remove(0);
+    let has_predicates = settings.contains_key("predicates");
     let own = tables::take_own(&settings, &mut tables);
     let (shares, left) = predicates::share(settings.clone(), tables, source)?;
-    let plans =
-        shares.into_iter().map(|(settings, tables)| of_router(settings, &worker, way, tables, brokers));
+    let plans = shares
+        .into_iter()
+        .map(|(settings, tables)| of_router(settings, &worker, way, tables, brokers, has_predicates));
     let plans = plans.collect::<Result<Vec<_>, _>>()?.into_iter().reduce(Plan::and);
     let mut plan = plans.ok_or("no outbox event router gets the events of its tables")?;
     let mut ledger = Ledger::new(settings);
@@ -178,6 +181,7 @@ fn plan(connector: Connector, mut tables: Tables, brokers: Option<&str>) -> Resu
         ledger.differs("transforms", &format!("Debezium also publishes the changes of {table}, which is no outbox of its router: those records will stop"));
     }
     tables::later(&mut ledger);
+    tables::excluded(&mut ledger);
     let topics: Vec<&str> = plan.parts.iter().map(|part| part.outbox.led_to()).collect();
     plan.file.push_str(&new_topics::read(&mut ledger, &topics));
     plan.lines.extend(ledger.lines);
@@ -194,6 +198,7 @@ fn of_router(
     way: Way,
     tables: Tables,
     brokers: Option<&str>,
+    has_predicates: bool,
 ) -> Result<Plan, String> {
     let mut ledger = Ledger::new(settings);
     ledger.take(new_topics::BEFORE); // they are the same for all
@@ -206,19 +211,22 @@ fn of_router(
     let slot = server(&mut ledger, &mut file, other_plugin.as_deref());
     let publication =
         ledger.becomes("publication.name", "stays as it is, for the way back; ours is postgres.publication");
-    kafka(&mut ledger, &mut file, brokers);
+    let exactly_once = delivery::exactly_once(&mut ledger, worker);
+    kafka(&mut ledger, &mut file, brokers, exactly_once);
     ledger.becomes("table.include.list", "outbox.table");
     let Tables { names: tables, captured } = tables;
     let sources = sources(&ledger.left, &captured);
     let mut by_type = columns::options(&mut ledger);
     let decimals = columns::decimals(&mut ledger, &mut by_type);
     let set: Vec<String> = ledger.left.keys().chain(worker.keys()).cloned().collect();
-    let is_set = |name: &String| set.contains(name);
+    // A comparison of records can settle what the file leaves open, but not a delivery guarantee.
+    let is_set = |name: &String| set.contains(name) || name.starts_with("exactly.once.");
     let forms = converters::read(&mut ledger, worker);
     let unsure = ledger.differences.iter().filter(|name| !is_set(name)).cloned().collect();
     let mut outbox = event_router::read(&mut ledger, &chain.router, forms, way);
     outbox.prefix = ledger.get("topic.prefix").unwrap_or_default().to_owned();
     transforms::read(&mut ledger, &chain, &sources, forms, &mut outbox);
+    event_router::check_topic(&mut ledger, &chain.router, &outbox);
     columns::read(&mut ledger, &tables, &mut outbox);
     outbox.decimals = decimals;
     outbox.name_schema();
@@ -227,6 +235,7 @@ fn of_router(
         outbox.time_precision = mode.filter(|mode| mode != "adaptive");
     }
     besides(&mut ledger);
+    delivery::read(&mut ledger, has_predicates || outbox.has_envelope_schema());
     dropped(&mut ledger);
     rest(&mut ledger, &chain.router, &outbox);
     let Ledger { lines, differences, .. } = ledger;
@@ -236,6 +245,7 @@ fn of_router(
         unsure,
         by_type,
         connector,
+        exactly_once,
         slot,
         other_plugin,
         publication: publication.unwrap_or_else(|| "dbz_publication".to_owned()),
@@ -245,11 +255,14 @@ fn of_router(
     })
 }
 
-fn kafka(ledger: &mut Ledger, file: &mut String, brokers: Option<&str>) {
+fn kafka(ledger: &mut Ledger, file: &mut String, brokers: Option<&str>, exactly_once: bool) {
     file.push_str("\n[kafka]\n");
     match brokers {
         Some(brokers) => set(file, "brokers", brokers),
         None => file.push_str("# bootstrap.servers of the Connect worker\nbrokers = \"\"\n"),
+    }
+    if exactly_once {
+        set(file, "delivery", "exactly_once");
     }
     let mut properties = String::new();
     for name in PRODUCER {

@@ -81,6 +81,18 @@ pub fn rewrite(ledger: &mut Ledger, name: &str, regex: String, replacement: Stri
     }
 }
 
+/// Marks a topic that the configuration would reject, after all transforms have been applied to it.
+pub fn check_topic(ledger: &mut Ledger, router: &str, outbox: &Outbox) {
+    let topic = TopicPattern::parse(&outbox.topic).and_then(|topic| match &outbox.rewrite {
+        Some((regex, replacement)) => topic.rewritten(regex, replacement),
+        None => Ok(topic),
+    });
+    if let Ok(Err(why)) = topic.map(|topic| topic.check_constant_text()) {
+        let why = format!("the topic is invalid, correct it in the configuration: {why}");
+        ledger.differs(&format!("{router}route.topic.replacement"), &why);
+    }
+}
+
 /// The topic's text, where the expression matches every value as a whole, so that only the replacement counts.
 fn replaced(column: &str, regex: &str, replacement: &str) -> Option<String> {
     let named = regex.strip_prefix("(?<").and_then(|rest| rest.strip_suffix(">.*)"));

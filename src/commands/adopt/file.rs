@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use regex::Regex;
 use serde_json::Value;
 
 use crate::config;
@@ -37,8 +38,7 @@ pub fn read(path: &Path, worker: Option<&Path>) -> Result<Connector> {
     let connector = read_connector(path)?;
     let Some(path) = worker else { return Ok(connector) };
     let bytes = bytes(path)?;
-    // What matters of it is ASCII.
-    let worker = parse_worker(&String::from_utf8_lossy(&bytes))
+    let worker = parse_worker(&config::decode(&bytes).unwrap_or_else(|_| latin1(&bytes)))
         .ok_or_else(|| Error::mistake(format!("{}: it holds no key.converter: is it the Connect worker's file, such as connect-distributed.properties?", path.display())))?;
     Ok(Connector {
         brokers: worker.get("bootstrap.servers").cloned().or(connector.brokers),
@@ -48,24 +48,27 @@ pub fn read(path: &Path, worker: Option<&Path>) -> Result<Connector> {
 }
 
 fn bytes(path: &Path) -> Result<Vec<u8>> {
-    std::fs::read(path).map_err(|e| Error::mistake(format!("cannot read {}", path.display())).because(e))
+    config::read_limited(path)
+        .map_err(|e| Error::mistake(format!("cannot read {}", path.display())).because(e))
 }
 
 fn read_connector(path: &Path) -> Result<Connector> {
     let bytes = bytes(path)?;
     let text = config::decode(&bytes).or_else(|what| {
-        // Java reads properties as Latin-1, whose bytes are the first characters of Unicode. In comments that
-        // does no harm; among the settings it would be a guess.
-        let latin1: String = bytes.iter().map(|b| char::from(*b)).collect();
-        let settings = properties(&latin1);
-        let plain = settings.iter().all(|(name, value)| name.is_ascii() && value.is_ascii());
-        if plain && is_connector(&settings) {
+        // Kafka Connect reads a properties file as Latin-1 (`Properties.load(InputStream)`). JSON and YAML are Unicode.
+        let latin1 = latin1(&bytes);
+        if is_connector(&properties(&latin1)) || other_format(&latin1).is_some() {
             Ok(latin1)
         } else {
             Err(Error::mistake(format!("{}{what}", path.display())))
         }
     })?;
     parse(&text).map_err(|what| Error::mistake(format!("{}: {what}", path.display())))
+}
+
+/// Decodes ISO 8859-1, whose bytes are the first 256 code points of Unicode.
+fn latin1(bytes: &[u8]) -> String {
+    bytes.iter().copied().map(char::from).collect()
 }
 
 /// Properties, a `KafkaConnect`, or the variables of an image (`CONNECT_KEY_CONVERTER`).
@@ -90,9 +93,37 @@ fn connects(settings: Settings) -> Settings {
 /// Debezium's own image takes these without `CONNECT_`.
 const VARIABLES: [&str; 3] = ["BOOTSTRAP_SERVERS", "KEY_CONVERTER", "VALUE_CONVERTER"];
 
+/// Files that register a connector but that are not read: a pattern that identifies each, and its name.
+const OTHER_FORMATS: [(&str, &str); 3] = [
+    (r"(?i)\bCREATE\s+(SOURCE|SINK)\s+CONNECTOR\b", "a ksqlDB statement"),
+    (r"(?m)^[^#\r\n]*\bcurl(\.exe)?\s", "a script with a curl command"),
+    (r#"(?m)^\s*resource\s+"\w+"\s"#, "a Terraform configuration"),
+];
+
+/// Returns what the text is, if it is one of [`OTHER_FORMATS`].
+fn other_format(text: &str) -> Option<&'static str> {
+    let matches = |pattern| Regex::new(pattern).is_ok_and(|pattern| pattern.is_match(text));
+    let found = OTHER_FORMATS.iter().find(|(pattern, _)| !is_json(text) && matches(pattern));
+    found.map(|(_, name)| *name)
+}
+
+fn is_json(text: &str) -> bool {
+    text.trim_start().starts_with(['{', '['])
+}
+
 pub fn parse(text: &str) -> Result<Connector, String> {
+    let other = |why| match other_format(text) {
+        Some(format) => format!(
+            "this is {format}, which adopt does not read: save the JSON that Kafka Connect returns for GET /connectors/NAME, and use that file"
+        ),
+        None => why,
+    };
+    parse_connector(text).map_err(|why| if is_connector(&properties(text)) { why } else { other(why) })
+}
+
+fn parse_connector(text: &str) -> Result<Connector, String> {
     let mut found = Vec::new();
-    if text.trim_start().starts_with(['{', '[']) {
+    if is_json(text) {
         // serde's message names a place, never a value.
         let json: Value = serde_json::from_str(text)
             .map_err(|e| format!("it is no JSON, which has no comments and no comma before a }}: {e}"))?;
@@ -133,7 +164,7 @@ fn names_class(name: &str) -> bool {
 }
 
 fn is_connector(settings: &Settings) -> bool {
-    settings.iter().any(|(name, value)| names_class(name) && value.ends_with("PostgresConnector"))
+    settings.iter().any(|(name, value)| names_class(name) && value.trim_end().ends_with("PostgresConnector"))
 }
 
 /// The connectors among what a document holds: in an envelope `{"name": ..., "config": {...}}`, without it,
@@ -334,34 +365,39 @@ fn format(theirs: &mut Settings, part: &str, settings: &mut Settings) -> Result<
 
 /// Quarkus fills in `${NAME:default}`: the default, where there is one. What is escaped is Debezium's own.
 fn written_out(value: &str) -> String {
-    let Some((before, rest)) = value.split_once("${") else { return value.to_owned() };
-    let escaped = ["\\$", "$", "\\"].iter().find_map(|escape| before.strip_suffix(escape));
-    if let Some(before) = escaped {
-        return format!("{before}${{{}", written_out(rest));
-    }
-    match rest.split_once('}') {
-        Some((name, behind)) => {
-            let kept = || format!("${{{name}}}");
-            let filled = name.split_once(':').map_or_else(kept, |(_, default)| default.to_owned());
-            format!("{before}{filled}{}", written_out(behind))
+    let (mut out, mut rest) = (String::new(), value);
+    while let Some((before, after)) = rest.split_once("${") {
+        if let Some(before) = ["\\$", "$", "\\"].iter().find_map(|escape| before.strip_suffix(escape)) {
+            out.extend([before, "${"]);
+            rest = after;
+            continue;
         }
-        None => value.to_owned(),
+        let Some((name, behind)) = after.split_once('}') else { break };
+        match name.split_once(':') {
+            Some((_, default)) => out.extend([before, default]),
+            None => out.extend([before, "${", name, "}"]),
+        }
+        rest = behind;
     }
+    out + rest
 }
 
 /// Java's format (`java.util.Properties`, "load").
 fn properties(text: &str) -> Settings {
     let mut settings = Settings::new();
-    let mut lines = text.lines();
-    while let Some(line) = lines.next() {
-        let mut line = line.trim_start().to_owned();
-        if line.is_empty() || line.starts_with(['#', '!']) {
+    // A line ends with LF, CR LF or CR.
+    let text = text.replace("\r\n", "\n");
+    let mut lines = text.split(['\n', '\r']).map(str::trim_start);
+    while let Some(mut part) = lines.next() {
+        if part.is_empty() || part.starts_with(['#', '!']) {
             continue;
         }
+        let mut line = part.to_owned();
         // An odd number of backslashes at its end: it goes on.
-        while line.bytes().rev().take_while(|b| *b == b'\\').count() % 2 == 1 {
+        while part.bytes().rev().take_while(|b| *b == b'\\').count() % 2 == 1 {
             line.pop();
-            line.push_str(lines.next().unwrap_or_default().trim_start());
+            part = lines.next().unwrap_or_default();
+            line.push_str(part);
         }
         let (mut name, mut value) = (String::new(), String::new());
         let mut chars = line.chars().peekable();
@@ -577,13 +613,13 @@ spec:
     }
 
     #[test]
-    fn latin_1_does_no_harm_in_comments_and_is_not_guessed_elsewhere() {
+    fn properties_may_be_latin_1_but_json_may_not() {
         let path = std::env::temp_dir().join(format!("outbox-tailer-latin1-{}", std::process::id()));
         let file = |line: &[u8]| [format!("connector.class={CLASS}\nname=shop\n").as_bytes(), line].concat();
         std::fs::write(&path, file(b"# f\xfcr den Shop\n")).unwrap();
         assert_eq!(read(&path, None).unwrap().settings["name"], "shop");
         std::fs::write(&path, file(b"slot.name=b\xfccher\n")).unwrap();
-        assert!(read(&path, None).err().unwrap().line().contains("line 3: this is not UTF-8"));
+        assert_eq!(read(&path, None).unwrap().settings["slot.name"], "bücher");
         std::fs::write(&path, b"{\"name\": \"b\xfccher\"}").unwrap();
         assert!(read(&path, None).err().unwrap().line().contains("line 1: this is not UTF-8"));
         std::fs::write(&path, format!("\u{feff}{{\"config\": {{\"connector.class\": \"{CLASS}\"}}}}"))

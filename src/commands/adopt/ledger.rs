@@ -17,10 +17,12 @@ impl Ledger {
         Ledger { left, lines: Vec::new(), differences: Vec::new() }
     }
 
-    /// A setting that becomes `ours`.
+    /// A setting that becomes `ours`. The value is trimmed, as by Kafka Connect (`ConfigDef.parseType`).
     pub fn becomes(&mut self, name: &str, ours: &str) -> Option<String> {
         let value = self.left.remove(name)?;
-        self.lines.push(format!("  {name} = {}: {ours}", visible(&value)));
+        let note = if trimmed(&value) == value { "" } else { " (without the surrounding white space)" };
+        let value = trimmed(&value).to_owned();
+        self.lines.push(format!("  {name} = {}: {ours}{note}", visible(&value)));
         Some(value)
     }
 
@@ -52,6 +54,11 @@ impl Ledger {
         let taken = names.into_iter().filter_map(|name| self.left.remove_entry(&name));
         taken.map(|(name, value)| (name[before.len()..].to_owned(), value)).collect()
     }
+}
+
+/// Trims a value like Java's `String.trim`.
+pub fn trimmed(value: &str) -> &str {
+    value.trim_matches(|c| c <= ' ')
 }
 
 /// A list, as Kafka and Debezium write it.

@@ -11,13 +11,19 @@ use super::outbox::text;
 
 pub const BEFORE: &str = "topic.creation.";
 const DEFAULT: &str = "topic.creation.default.";
+const COMMENTED_OUT: &str = "\n# Uncomment to create missing topics with the brokers' defaults, like auto.create.topics.enable\n# [kafka.new_topics]\n";
 
 /// The section of the configuration file. `topics`: where the events go, with columns in braces.
 pub fn read(ledger: &mut Ledger, topics: &[&str]) -> String {
     let group = group(ledger, topics);
     let mut section = String::from("\n[kafka.new_topics]\n");
     if !ledger.left.keys().any(|name| name.starts_with(DEFAULT)) {
-        section.clear(); // Connect makes none
+        // Connect creates no topics then, but its producer lets the brokers create them. Ours never does.
+        ledger.note(
+            "topic.creation.*",
+            "not set. If the brokers create your topics (auto.create.topics.enable), add [kafka.new_topics] to the configuration: without it, the stream waits at the first event for a missing topic",
+        );
+        section = COMMENTED_OUT.to_owned();
     }
     for (theirs, ours) in [("partitions", "partitions"), ("replication.factor", "replication_factor")] {
         let own = format!("{group}{theirs}");
@@ -150,7 +156,7 @@ mod tests {
             "[kafka.new_topics];partitions = 12;settings = { \"cleanup.policy\" = \"compact\" };".to_owned();
         assert_eq!(of(default), (as_default.clone(), vec![]));
         assert_eq!(of("default.partitions=-1 default.replication.factor=-1").0, "[kafka.new_topics];");
-        assert_eq!(of(""), (String::new(), vec![]));
+        assert!(of("").0.ends_with(";# [kafka.new_topics];") && of("").1.is_empty());
         let group = |include: &str| {
             of(&format!("{default} groups=g g.include={include} g.retention.ms=9 g.replication.factor=3"))
         };

@@ -45,7 +45,7 @@ pub enum From {
 }
 
 impl Outbox {
-    fn has_envelope_schema(&self) -> bool {
+    pub fn has_envelope_schema(&self) -> bool {
         !self.envelope.is_empty() && self.payload_format.ends_with("-schema")
     }
 

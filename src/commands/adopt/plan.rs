@@ -14,6 +14,8 @@ pub struct Plan {
     /// What they would notice with columns of some types.
     pub by_type: Vec<ByType>,
     pub connector: String,
+    /// Whether the connector delivers exactly once.
+    pub exactly_once: bool,
     pub slot: String,
     /// Of the slot, where that is not pgoutput: then it cannot become ours.
     pub other_plugin: Option<String>,

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use super::file::Settings;
-use super::ledger::Ledger;
+use super::ledger::{Ledger, trimmed};
 use super::outbox::text;
 
 /// The section of a configuration file with which the connector's database can be asked.
@@ -29,7 +29,8 @@ const URL: [(&str, &str); 4] = [
 ];
 
 fn url(settings: &Settings) -> String {
-    let part = |(theirs, ours): &(&str, &str)| Some(format!("{ours}={}", quoted(settings.get(*theirs)?)));
+    let part =
+        |(theirs, ours): &(&str, &str)| Some(format!("{ours}={}", quoted(trimmed(settings.get(*theirs)?))));
     URL.iter().filter_map(part).collect::<Vec<_>>().join(" ")
 }
 

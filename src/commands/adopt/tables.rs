@@ -117,6 +117,19 @@ pub fn later(ledger: &mut Ledger) {
     }
 }
 
+/// Marks each table that `table.include.list` names but that another list keeps Debezium from capturing.
+pub fn excluded(ledger: &mut Ledger) {
+    let rule = Rule::of(&ledger.left);
+    for name in named(&ledger.left).map(|tables| tables.names).unwrap_or_default() {
+        if name.split_once('.').is_some_and(|(schema, table)| !rule.takes(schema, table)) {
+            let why = format!(
+                "the schema and table lists exclude {name}, but the worker would publish it: remove it from [[outbox]]"
+            );
+            ledger.differs("table.include.list", &why);
+        }
+    }
+}
+
 /// Whether the schema is a name, and only the table an expression.
 fn names_schema(pattern: &str) -> bool {
     let pattern = pattern.trim_start_matches(['^', '(']);

@@ -5,7 +5,7 @@ use regex::Regex;
 use super::converters::{Form, Forms};
 use super::event_router;
 use super::file::Settings;
-use super::ledger::{Ledger, listed};
+use super::ledger::{Ledger, listed, trimmed};
 use super::outbox::{From, Header, Outbox};
 use crate::terminal::visible;
 
@@ -144,7 +144,8 @@ fn transform(ledger: &mut Ledger, prefix: &str, gets: Gets, before: bool, forms:
         }
         ("RegexRouter", Gets::All) if !before && outbox.rewrite.is_none() => {
             ledger.note(setting, "outbox.topic_regex");
-            let (regex, replacement) = (of("regex").to_owned(), of("replacement").to_owned());
+            let (regex, replacement) =
+                (trimmed(of("regex")).to_owned(), trimmed(of("replacement")).to_owned());
             event_router::rewrite(ledger, setting, regex, replacement, outbox);
         }
         ("RegexRouter" | "TimestampRouter" | "ByLogicalTableRouter", _) if before => {
