@@ -93,7 +93,7 @@ fn escape(data: &str, escaped: impl Fn(char) -> bool) -> Cow<'_, str> {
 /// let command = Command::tailer("init").option("--adopt-slot", slot).flag("--from-now");
 /// let hint = format!("Run `{command}`.");
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[must_use]
 pub struct Command {
     line: String,
@@ -122,6 +122,15 @@ impl Command {
     /// Appends an [`option`] with its value.
     pub fn option(mut self, name: &'static str, value: impl fmt::Display) -> Self {
         let _ = write!(self.line, " {}", option(name, value));
+        self
+    }
+
+    /// Appends `--name 'value'`, with quotes even if the value needs none.
+    pub fn quoted_option(mut self, name: &'static str, value: &str) -> Self {
+        let _ = match shell(value) {
+            Cow::Borrowed(plain) => write!(self.line, " {name} '{plain}'"),
+            Cow::Owned(quoted) => write!(self.line, " {name} {quoted}"),
+        };
         self
     }
 

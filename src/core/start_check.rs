@@ -10,6 +10,7 @@ pub mod consistent_point;
 
 use crate::core::place::Lsn;
 use crate::core::published::{Passing, Published};
+use crate::core::quote;
 use crate::core::why::Why;
 
 /// `application_name` of the worker's sessions.
@@ -433,7 +434,8 @@ impl Slot {
         match &self.database {
             Some(other) if other != database => {
                 format!(
-                    "connect to database {other} (postgres.url), or choose another name for postgres.slot"
+                    "connect to database {} (postgres.url), or choose another name for postgres.slot",
+                    quote::text(other)
                 )
             }
             _ => "choose another name for postgres.slot".to_owned(),

@@ -149,11 +149,11 @@ fn reads(purpose: Option<Purpose>) -> bool {
 }
 
 fn allow(config: &Config, topic: &str, purpose: Option<Purpose>) -> String {
-    let mut rights = vec!["Write", "Describe", "DescribeConfigs"];
+    let mut rights = tools::TOPIC_OPERATIONS.to_vec();
     if witness_topic(config) == Some(topic) || reads(purpose) {
         rights.push("Read");
     }
-    tools::allow(&config.kafka, &rights, &format!("--topic {topic}"))
+    tools::allow(&config.kafka, &rights).option("--topic", topic).to_string()
 }
 
 /// For the topics of every table, and the witness.
@@ -169,8 +169,8 @@ fn allow_all(config: &Config, purpose: Option<Purpose>) -> String {
 }
 
 fn alter(config: &Config, topic: &str, setting: &str) -> String {
-    let arguments = format!("--alter --topic {topic} --add-config {setting}");
-    tools::command(&config.kafka, "kafka-configs.sh", &arguments)
+    let alter = tools::command(&config.kafka, "kafka-configs.sh").flag("--alter");
+    alter.option("--topic", topic).option("--add-config", setting).to_string()
 }
 
 /// What the topics' settings say.
@@ -394,7 +394,7 @@ fn unreadable(
 ) -> Option<Finding> {
     (reads(purpose) && code == RDKafkaErrorCode::TopicAuthorizationFailed).then(|| {
         let found = format!("this user may not read topic {topic}, which tells what is delivered");
-        let fix = tools::allow(&config.kafka, &["Read"], &format!("--topic {topic}"));
+        let fix = tools::allow(&config.kafka, &["Read"]).option("--topic", topic).to_string();
         Finding::fault("kafka_read", found, "Read on the topic", fix)
     })
 }

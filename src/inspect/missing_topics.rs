@@ -21,7 +21,7 @@ pub async fn missing(config: &Config, led: &Led, brokers: &Brokers, set_up: bool
             of_witness(config, topic, set_up).await
         } else if config.dead_letters().any(|letters| letters == topic) {
             let tried = kafka::try_dead_letters(&config.kafka, topic).await;
-            let by_hand = create(config, brokers.count, topic, 1, " --config retention.ms=-1");
+            let by_hand = create(config, brokers.count, topic, 1, &["retention.ms=-1"]);
             made_by_init(&format!("{topic}, for dead letters,"), tried, set_up, by_hand)
         } else {
             of_events(config, led, brokers.count, topic, set_up).await
@@ -39,13 +39,16 @@ pub async fn missing(config: &Config, led: &Led, brokers: &Brokers, set_up: bool
 }
 
 /// No more replicas than there are brokers.
-fn create(config: &Config, brokers: usize, topic: &str, partitions: u32, settings: &str) -> String {
-    let replicas = match brokers {
-        0..=2 => format!("--replication-factor {}", brokers.max(1)),
-        _ => "--replication-factor 3 --config min.insync.replicas=2".to_owned(),
-    };
-    let arguments = format!("--create --topic {topic} --partitions {partitions} {replicas}{settings}");
-    tools::command(&config.kafka, "kafka-topics.sh", &arguments)
+fn create(config: &Config, brokers: usize, topic: &str, partitions: u32, settings: &[&str]) -> String {
+    let create = tools::command(&config.kafka, "kafka-topics.sh").flag("--create").option("--topic", topic);
+    let create =
+        create.option("--partitions", partitions).option("--replication-factor", brokers.clamp(1, 3));
+    let in_sync = (brokers >= 3).then_some("min.insync.replicas=2");
+    in_sync
+        .iter()
+        .chain(settings)
+        .fold(create, |create, setting| create.option("--config", setting))
+        .to_string()
 }
 
 /// `tried`: whether Kafka would make it.
@@ -66,7 +69,7 @@ fn refused(why: &Error) -> String {
 
 /// A topic that rows lead to is made by the worker, where somebody is to make it.
 async fn of_events(config: &Config, led: &Led, brokers: usize, topic: &str, set_up: bool) -> Option<Finding> {
-    let by_hand = create(config, brokers, topic, 6, "");
+    let by_hand = create(config, brokers, topic, 6, &[]);
     let (stored, before) = (led.stored.contains(topic), led.before.contains(topic));
     let is_configured = !stored && !before;
     if let Some(why) = kafka::collision(&config.kafka, topic).await {
@@ -107,10 +110,10 @@ async fn of_witness(config: &Config, topic: &str, set_up: bool) -> Option<Findin
         "witness_topic",
         format!("this user cannot make topic {topic}, the witness: {code}"),
         "Create on the topic, or the topic itself",
-        tools::command(
-            &config.kafka,
-            "kafka-topics.sh",
-            &format!("--create --topic {topic} --partitions 1 --config cleanup.policy=compact"),
-        ),
+        tools::command(&config.kafka, "kafka-topics.sh")
+            .flag("--create")
+            .option("--topic", topic)
+            .flag("--partitions 1 --config cleanup.policy=compact")
+            .to_string(),
     ))
 }

@@ -57,7 +57,7 @@ pub async fn look(config: &Config) -> Option<Finding> {
                 "this user may not use the worker's transactional ids, which begin with outbox-tailer";
             let needed = "Write and Describe on them, for delivery = \"exactly_once\"";
             let ids = "--transactional-id outbox-tailer --resource-pattern-type prefixed";
-            let fix = tools::allow(&config.kafka, &["Write", "Describe"], ids);
+            let fix = tools::allow(&config.kafka, &["Write", "Describe"]).flag(ids).to_string();
             Some(Finding::fault("transactions_denied", found, needed, fix))
         }
         _ => {

@@ -132,7 +132,7 @@ impl Producer {
         let _ = reports.known.set(Arc::new(Known {
             topics: settings,
             client_bytes: max_message_bytes,
-            allow: tools::allow(kafka, &["Write"], "--topic"),
+            allow: tools::allow(kafka, &["Write"]),
         }));
         let producer = Producer {
             inner: Some(inner),

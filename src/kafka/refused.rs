@@ -8,6 +8,7 @@ use rdkafka::message::{Headers, Message};
 use super::topic_settings::Settings;
 use crate::core::line::DeliveryError;
 use crate::core::progress::Seq;
+use crate::core::quote::Command;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
@@ -105,7 +106,7 @@ pub struct Known {
     /// librdkafka's `message.max.bytes`.
     pub client_bytes: usize,
     /// What lets the worker's user write, but for the topic.
-    pub allow: String,
+    pub allow: Command,
 }
 
 impl Known {
@@ -161,8 +162,8 @@ pub fn delivery_error(error: &KafkaError, message: &impl Message, age: Age, know
         }
         Fault::Rights => {
             return DeliveryError::Untaken(format!(
-                "Kafka does not let this user write to topic {topic} (Write is needed): {code} (`{} {topic}` puts that right)",
-                known.allow
+                "Kafka does not let this user write to topic {topic} (Write is needed): {code} (`{}` puts that right)",
+                known.allow.clone().option("--topic", topic)
             ));
         }
         Fault::Settings => {

@@ -1,25 +1,25 @@
-//! Kafka's own programs, as whoever puts something right has to call them.
+//! Builds the commands for Kafka's own tools that messages suggest.
 
 use crate::config::Kafka;
-use crate::core::quote;
+use crate::core::quote::Command;
 
-/// The program with these arguments. Where the brokers want a login, it takes an administrator's.
-pub fn command(kafka: &Kafka, program: &str, arguments: &str) -> String {
+/// The operations that the worker needs on a topic of events.
+pub const TOPIC_OPERATIONS: &[&str] = &["Write", "Describe", "DescribeConfigs"];
+
+/// Starts a command with the connection options. If the brokers require a login, it needs an administrator's.
+pub fn command(kafka: &Kafka, program: &'static str) -> Command {
+    let command = Command::new(program).option("--bootstrap-server", &kafka.brokers);
     let protocol = kafka.properties.get("security.protocol").map(|protocol| protocol.to_lowercase());
-    let login = match protocol.as_deref() {
-        None | Some("plaintext") => "",
-        Some(_) => " --command-config admin.properties",
-    };
-    format!("{program} --bootstrap-server {}{login} {arguments}", quote::shell(&kafka.brokers))
+    match protocol.as_deref() {
+        None | Some("plaintext") => command,
+        Some(_) => command.flag("--command-config admin.properties"),
+    }
 }
 
-/// Gives the worker's user these rights, such as `Write`.
-pub fn allow(kafka: &Kafka, rights: &[&str], resource: &str) -> String {
+/// Starts the command that allows the worker's user these operations, such as `Write`. The caller appends the resource.
+pub fn allow(kafka: &Kafka, operations: &[&str]) -> Command {
     let user = kafka.properties.get("sasl.username").map_or("...", String::as_str);
-    let rights: String = rights.iter().map(|right| format!("--operation {right} ")).collect();
-    let principal = format!("User:{user}");
-    let principal = quote::shell(&principal);
-    // The quotes show where a placeholder has to be replaced, and are harmless otherwise.
-    let principal = if principal.ends_with('\'') { principal.into_owned() } else { format!("'{principal}'") };
-    command(kafka, "kafka-acls.sh", &format!("--add --allow-principal {principal} {rights}{resource}"))
+    let command = command(kafka, "kafka-acls.sh").flag("--add");
+    let command = command.quoted_option("--allow-principal", &format!("User:{user}"));
+    operations.iter().fold(command, |command, operation| command.option("--operation", operation))
 }

@@ -16,6 +16,7 @@ use super::served::{Queue, Served};
 use super::tools;
 use super::topic_settings::Settings;
 use crate::config::Kafka;
+use crate::core::quote::{self, Command};
 use crate::error::{Error, Refusal, Result};
 
 /// How long one question to the brokers may take.
@@ -132,8 +133,8 @@ pub(super) async fn ask_brokers(
 /// What to do about a topic that the brokers do not show.
 struct Remedies {
     missing: &'static str,
-    /// A command that ends with the topic's name.
-    denied: String,
+    /// Lacks the `--topic` option.
+    denied: Command,
 }
 
 impl Remedies {
@@ -142,10 +143,7 @@ impl Remedies {
             Some(_) => "`outbox-tailer init` makes it, by kafka.new_topics",
             None => "create it, it is not created here",
         };
-        Remedies {
-            missing,
-            denied: tools::allow(kafka, &["Write", "Describe", "DescribeConfigs"], "--topic"),
-        }
+        Remedies { missing, denied: tools::allow(kafka, tools::TOPIC_OPERATIONS) }
     }
 }
 
@@ -209,8 +207,8 @@ fn partitions_of<C: ClientContext>(
             Ok(Some(i32::try_from(found.partitions().len()).unwrap_or(i32::MAX)))
         }
         (_, Some(RDKafkaErrorCode::TopicAuthorizationFailed)) => Err(Error::wait(format!(
-            "Kafka does not let this user see topic {topic} (Describe and Write are needed) (`{} {topic}` puts that right)",
-            remedies.denied
+            "Kafka does not let this user see topic {topic} (Describe and Write are needed) (`{}` puts that right)",
+            remedies.denied.clone().option("--topic", topic)
         ))),
         (_, Some(error)) if error != RDKafkaErrorCode::UnknownTopicOrPartition => {
             Err(Error::wait(format!("topic {topic}: {error}")))
@@ -316,14 +314,19 @@ pub fn check_placement(
     recorded: &BTreeMap<String, i32>,
     now: &Preflight,
 ) -> Result<BTreeMap<String, i32>> {
-    let clear = "run `outbox-tailer init --accept-kafka` if this is meant";
+    let accept = || Command::tailer("init --accept-kafka");
+    let clear = format!("run `{}` if this is meant", accept());
     if let Some(cluster) = recorded_cluster
         && is_other_cluster(cluster, &now.cluster)
     {
         return Err(Error::refusal(
             Refusal::Kafka,
-            format!("this is Kafka cluster {}, the events went to {cluster}: {clear}", now.cluster),
-        ));
+            format!(
+                "this is Kafka cluster {}, the events went to {cluster}: {clear}",
+                quote::text(&now.cluster)
+            ),
+        )
+        .suggesting(accept()));
     }
     let mut placement = BTreeMap::new();
     for (topic, facts) in &now.topics {
@@ -335,7 +338,7 @@ pub fn check_placement(
                         "topic {topic} has {} partitions, keys are placed over {recorded} (was it made anew?): {clear}",
                         facts.partitions
                     ),
-                ));
+                ).suggesting(accept()));
             }
             Some(&recorded) => {
                 if recorded < facts.partitions {

@@ -12,6 +12,7 @@ use self::dependents::{Dependency, Dependent, dependents};
 use crate::cli::FlagArgs;
 use crate::config::{TableConfig, qualified};
 use crate::core::outbox::{HELD, OURS};
+use crate::core::quote;
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 use crate::state::descriptor::Descriptor;
@@ -51,7 +52,9 @@ impl Flag {
 
     /// As the command line names it.
     pub fn options(&self) -> String {
-        format!("--flag {} --pending {} --delivered {}", self.column, self.pending, self.delivered)
+        let options =
+            [("--flag", &self.column), ("--pending", &self.pending), ("--delivered", &self.delivered)];
+        options.map(|(name, value)| quote::option(name, value)).join(" ")
     }
 
     /// That of a table's trigger.

@@ -5,6 +5,7 @@ use std::pin::pin;
 use tokio_postgres::{GenericClient, Transaction};
 
 use crate::config::Config;
+use crate::core::quote;
 use crate::error::{Error, Result};
 use crate::postgres::{self, sql_error};
 use crate::stored::order::{Order, SET};
@@ -114,7 +115,7 @@ impl Stored {
             if doubtful && named.last().is_none_or(|(last, _): &(Vec<u8>, String)| last != key) {
                 keys += 1;
                 named.truncate(NAMED);
-                named.push((key.to_vec(), String::from_utf8_lossy(key).into_owned()));
+                named.push((key.to_vec(), quote::value(&String::from_utf8_lossy(key))));
             }
             last = Some((key.to_vec(), place));
         }

@@ -12,6 +12,7 @@ use crate::core::event::OnPoison;
 use crate::core::flush::Flush;
 use crate::core::line::{Bounds, Fault, Line, Report};
 use crate::core::pgoutput::{Begin, Commit};
+use crate::core::quote;
 use crate::core::{Checks, Lsn, Output, Poison, Relay, RelayError, Sources, Wait};
 use crate::error::{Error, Kind, Refusal, Result, stopped};
 use crate::kafka::transactions::{Committed, TRANSACTION_MAX, WitnessRecord, transactional_id};
@@ -306,6 +307,9 @@ impl Publisher {
     /// # Errors
     /// As [`Publisher::publish`].
     pub async fn settle(&mut self) -> Result<()> {
+        for report in self.line.relay.unexpanded_mut().take_reports() {
+            tracing::warn!("{report}");
+        }
         self.take_reports()?;
         while self.line.relay.in_flight_events() > 0 {
             if self.fenced.is_some() { self.commit(None).await? } else { self.reported().await? }
@@ -387,8 +391,8 @@ fn unpublishable(error: RelayError) -> Error {
 /// Its detail names the event.
 fn poisoned(poison: &Poison) -> Error {
     let Poison { event_id, table, key, why, .. } = poison;
-    let key = key.as_deref().unwrap_or("NULL");
-    let text = format!("event {event_id} of {table}, key {key}, cannot be published: {why}");
+    let (id, key) = (quote::value(event_id), quote::value(key.as_deref().unwrap_or("NULL")));
+    let text = format!("event {id} of {}, key {key}, cannot be published: {why}", quote::text(table));
     Error::refusal(Refusal::Poison, text)
         .with_detail(json!({ "event_id": event_id, "table": table, "why": why.to_string() }))
 }

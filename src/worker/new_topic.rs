@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::{Config, Kafka};
+use crate::core::quote::Command;
 use crate::core::router::TopicName;
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::kafka::{self, Inquiry, Preflight, TopicFacts, Watched};
@@ -193,7 +194,7 @@ impl Ask {
                 format!(
                     "topic {name} has {there} partitions, keys are placed over {partitions} (was it made anew?): run `outbox-tailer init --accept-kafka` if this is meant"
                 ),
-            ));
+            ).suggesting(Command::tailer("init --accept-kafka")));
         }
         Ok((topic(config, name, partitions, facts.max_message_bytes, self.client_limit_bytes), there))
     }

@@ -103,7 +103,7 @@ impl Writer {
                 let ears = Ears::of(&config.kafka);
                 let lost = Arc::clone(&ears.lost);
                 let producer = client.create_with_context(Quiet(ears)).map_err(kafka::property_error)?;
-                let allow = tools::allow(&config.kafka, &["Write"], &format!("--topic {topic}"));
+                let allow = tools::allow(&config.kafka, &["Write"]).option("--topic", topic).to_string();
                 Some(Writer::Kafka { producer, topic: topic.clone(), allow, lost })
             }
         })

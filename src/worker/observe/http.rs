@@ -1,5 +1,6 @@
 //! `/metrics`, `/healthz`, `/readyz`, the status page and the JSON behind it.
 
+use std::collections::BTreeSet;
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -15,8 +16,9 @@ use hyper_util::service::TowerToHyperService;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
-use crate::config::Config;
+use crate::config::{Config, Witness};
 use crate::core::quote;
+use crate::kafka::tools;
 use crate::worker::observe::sampler::Sampler;
 use crate::worker::observe::{Board, Shown, Snapshot, State};
 
@@ -143,6 +145,25 @@ impl Observer {
         snapshot
     }
 
+    /// Returns the commands that the page offers for copying. None is parsed out of the reason, which may contain data.
+    fn commands(&self, snapshot: &Snapshot) -> Vec<String> {
+        let mut commands = snapshot.commands();
+        // A denied ACL reaches the board as text, so its command is built again here.
+        if snapshot.reason.contains("`kafka-acls.sh ") {
+            let mut topics: BTreeSet<String> =
+                snapshot.topics.keys().cloned().chain(self.config.topics()).collect();
+            if let Witness::Kafka { topic } = &self.config.witness {
+                topics.insert(topic.clone());
+            }
+            for operations in [&["Write"], tools::TOPIC_OPERATIONS] {
+                let allow = tools::allow(&self.config.kafka, operations);
+                let allowed = topics.iter().map(|topic| allow.clone().option("--topic", topic).to_string());
+                commands.extend(allowed.filter(|command| snapshot.reason.contains(&format!("`{command}`"))));
+            }
+        }
+        commands
+    }
+
     fn document(&self) -> Value {
         let (snapshot, config) = (self.snapshot(), &self.config);
         let (flow, counts) = (&snapshot.flow, snapshot.counts());
@@ -170,7 +191,7 @@ impl Observer {
             "publication": config.postgres.publication,
             "state": snapshot.state,
             "reason": snapshot.reason,
-            "commands": snapshot.commands(),
+            "commands": self.commands(&snapshot),
             "ready": snapshot.state.is_ready(),
             "refusal": snapshot.refusal.map(crate::error::Refusal::name),
             "since_seconds": seconds(snapshot.since.elapsed()),
