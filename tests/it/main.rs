@@ -87,6 +87,7 @@ mod operations;
 mod oracles;
 mod page;
 mod peek;
+mod producers;
 mod prune;
 mod prune_histories;
 mod quiet;

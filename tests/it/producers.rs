@@ -1,0 +1,265 @@
+//! Brokers that forget a producer, reports without an offset, and requests that arrive late.
+
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use outbox_tailer::core::router::partition;
+
+use crate::exactly_once::SHOWN_LATER;
+use crate::support::bed::{Bed, EVENTS, Load, Rule, unique};
+use crate::support::eventually;
+use crate::support::kafka_proxy::{
+    Action, DUPLICATE_SEQUENCE_NUMBER, END_TXN, KafkaProxy, NOT_LEADER_OR_FOLLOWER, UNKNOWN_PRODUCER_ID,
+};
+use crate::support::oracle::{self, Committed, Topic};
+use crate::support::servers::{self, Kafka};
+use crate::support::worker::Worker;
+
+const WITNESS: &str = "outbox-tailer.witness";
+
+/// Something that has happened, shared between a test and its proxy.
+#[derive(Clone, Default)]
+struct Flag(Arc<AtomicBool>);
+
+impl Flag {
+    /// Returns `true` the first time.
+    fn raise(&self) -> bool {
+        !self.0.swap(true, SeqCst)
+    }
+
+    fn is_raised(&self) -> bool {
+        self.0.load(SeqCst)
+    }
+
+    fn wait(&self, what: &str) {
+        eventually(what, || self.is_raised().then_some(()));
+    }
+}
+
+fn behind_proxy(mut bed: Bed, exactly_once: bool) -> (Bed, KafkaProxy) {
+    let proxy = KafkaProxy::start(&bed.kafka.brokers());
+    bed.brokers = proxy.brokers();
+    if exactly_once {
+        bed.settings.kafka = "delivery = 'exactly_once'".to_owned();
+        bed.exempt(&[Rule::PositionBehindTopic], SHOWN_LATER);
+    }
+    bed.write_config();
+    bed.init();
+    (bed, proxy)
+}
+
+fn wait_for_in_flight(worker: &mut Worker, events: u32) {
+    let line = format!("outbox_tailer_in_flight_events {events}.0\n");
+    eventually("the worker has read the events", || worker.get("/metrics").1.contains(&line).then_some(()));
+}
+
+/// Answers the next batch of key 1 with a retriable error, after three more events of that key have reached the worker.
+/// With `other_key`, a broker first rejects that key's batch as coming from an unknown producer, which bumps the epoch.
+fn reject_first_of_two_batches(bed: &mut Bed, proxy: &KafkaProxy, worker: &mut Worker, other_key: Option<i64>) {
+    let (held, release, bumped) = (Flag::default(), Flag::default(), Flag::default());
+    let (topic, flags) = (bed.topic.name.clone(), (held.clone(), release.clone(), bumped.clone()));
+    proxy.set_rule(move |request| match request.batch_for(&topic).map(|batch| batch.partition == partition(b"1", 6)) {
+        Some(true) if flags.0.raise() => {
+            flags.1.wait("the test releases the batch");
+            Action::Reject(NOT_LEADER_OR_FOLLOWER)
+        }
+        Some(false) if flags.2.raise() => Action::Reject(UNKNOWN_PRODUCER_ID),
+        _ => Action::Forward,
+    });
+    bed.insert(1, 1);
+    held.wait("the first batch reaches the proxy");
+    bed.insert(1, 3);
+    wait_for_in_flight(worker, 4);
+    if let Some(key) = other_key {
+        bed.insert(key, 1);
+        bumped.wait("the other partition's batch is rejected");
+        wait_for_in_flight(worker, 5);
+    }
+    release.raise();
+}
+
+#[apply(test)]
+fn a_retriable_error_in_a_recreated_topic_loses_and_reorders_nothing() {
+    let (mut bed, proxy) = behind_proxy(Bed::new(), false);
+    bed.exempt(EVENTS, "the first event is deleted with its topic");
+    let mut worker = bed.delivering(1);
+    bed.topic.delete();
+    eventually("the topic is gone", || (!bed.topic.exists()).then_some(()));
+    bed.topic = Topic::create(&bed.topic.brokers, &bed.topic.name, 6, &[]);
+    reject_first_of_two_batches(&mut bed, &proxy, &mut worker, None);
+    let after = Committed { events: bed.committed().events.split_off(1) };
+    let messages = bed.topic.wait_for(after.ids().skip(3));
+    oracle::check(&after, &messages);
+    assert_eq!(proxy.overlaps(), 0);
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_forgotten_producer_loses_and_reorders_nothing_whatever_max_in_flight_is() {
+    let expiry = ["producer.id.expiration.ms=1", "producer.id.expiration.check.interval.ms=10"];
+    let cluster = Kafka::cluster(&expiry);
+    for (in_flight, bumps_epoch) in [(5, false), (1, true), (2, true)] {
+        let mut bed = Bed::on(servers::shared_postgres(), Arc::clone(&cluster[0]));
+        bed.settings.properties = format!("'max.in.flight' = {in_flight}");
+        let (mut bed, proxy) = behind_proxy(bed, false);
+        let mut worker = bed.delivering(1);
+        let other_key = bumps_epoch.then(|| {
+            let led = || cluster.iter().filter_map(|broker| oracle::led_by(&bed.topic, broker.port));
+            let beside = eventually("key 1 has a leader", || led().find(|led| led.contains(&partition(b"1", 6))));
+            (2..).find(|key: &i64| !beside.contains(&partition(key.to_string().as_bytes(), 6))).unwrap()
+        });
+        reject_first_of_two_batches(&mut bed, &proxy, &mut worker, other_key);
+        let committed = bed.committed();
+        let last_of_key = committed.ids().skip(4);
+        oracle::check(&committed, &bed.topic.wait_for(last_of_key));
+        assert_eq!(proxy.overlaps(), 0, "max.in.flight = {in_flight}");
+        worker.stop();
+    }
+}
+
+/// The properties make librdkafka split what it is given, or build several requests at once.
+#[apply(test)]
+fn under_load_no_batch_is_sent_before_the_previous_one_of_its_partition_is_answered() {
+    let small = "'batch.size' = 2000\n'batch.num.messages' = 3\n'queue.buffering.backpressure.threshold' = 10";
+    for (properties, exactly_once) in [("", false), (small, false), ("'linger.ms' = 2", true)] {
+        let mut bed = Bed::new();
+        properties.clone_into(&mut bed.settings.properties);
+        let (mut bed, proxy) = behind_proxy(bed, exactly_once);
+        let (topic, merged) = (bed.topic.name.clone(), Arc::new(AtomicU32::new(0)));
+        let counter = Arc::clone(&merged);
+        proxy.set_rule(move |request| {
+            counter.fetch_add(request.batch_for(&topic).is_some_and(|batch| batch.records > 1).into(), SeqCst);
+            Action::Forward
+        });
+        proxy.set_round_trip(Duration::from_millis(5));
+        let mut worker = bed.streaming();
+        let load = Load::start(&bed, 2, Duration::from_millis(1));
+        bed.insert_many(1, 500);
+        eventually("batches of several records flow", || (merged.load(SeqCst) >= 30).then_some(()));
+        load.stop();
+        assert_eq!(bed.arrived().1.repeats, 0);
+        assert_eq!(proxy.overlaps(), 0, "{properties}");
+        worker.stop();
+    }
+}
+
+/// librdkafka turns DUPLICATE_SEQUENCE_NUMBER into a success without an offset, as it does an overtaken batch.
+#[apply(test)]
+fn a_report_without_an_offset_is_not_an_acknowledgement() {
+    for exactly_once in [false, true] {
+        let (mut bed, proxy) = behind_proxy(Bed::new(), exactly_once);
+        let mut worker = bed.delivering(1);
+        let (topic, answered) = (bed.topic.name.clone(), Flag::default());
+        proxy.set_rule(move |request| match request.batch_for(&topic) {
+            Some(_) if answered.raise() => Action::Reject(DUPLICATE_SEQUENCE_NUMBER),
+            _ => Action::Forward,
+        });
+        bed.insert(1, 3);
+        bed.confirmed();
+        bed.arrived();
+        worker.says("without an offset");
+        worker.stop();
+    }
+}
+
+#[apply(test)]
+fn the_witness_record_is_sent_after_the_events_of_its_transaction_are_acknowledged() {
+    let (mut bed, proxy) = behind_proxy(Bed::new(), true);
+    let mut worker = bed.delivering(1);
+    let (topic, attempts, early) = (bed.topic.name.clone(), AtomicU32::new(0), Flag::default());
+    let seen_early = early.clone();
+    proxy.set_rule(move |request| {
+        if request.batch_for(WITNESS).is_some() && (1..=3).contains(&attempts.load(SeqCst)) {
+            seen_early.raise();
+        }
+        match request.batch_for(&topic) {
+            Some(_) if attempts.fetch_add(1, SeqCst) < 3 => Action::Reject(NOT_LEADER_OR_FOLLOWER),
+            _ => Action::Forward,
+        }
+    });
+    bed.insert(1, 1);
+    bed.arrived();
+    assert!(!early.is_raised(), "the witness record was sent while its event was being retried");
+    worker.stop();
+}
+
+/// Orphans the next EndTxn request, and delivers it in the middle of the next transaction that writes to the topic:
+/// after its first record is appended. Returns the producer epochs that have written to the topic.
+fn deliver_end_txn_late(proxy: &KafkaProxy, topic: &str, delivered: &Flag) -> Arc<Mutex<Vec<i16>>> {
+    let (topic, orphaned, release, delivered) = (topic.to_owned(), Flag::default(), Flag::default(), delivered.clone());
+    let (epochs, later_batches) = (Arc::new(Mutex::new(Vec::new())), AtomicU32::new(0));
+    let seen = Arc::clone(&epochs);
+    proxy.set_rule(move |request| {
+        if let Some(batch) = request.batch_for(&topic) {
+            seen.lock().unwrap().push(batch.producer_epoch);
+            if orphaned.is_raised() && later_batches.fetch_add(1, SeqCst) == 1 {
+                release.raise();
+                delivered.wait("the late EndTxn arrives");
+            }
+        }
+        if request.api_key != END_TXN || seen.lock().unwrap().is_empty() || !orphaned.raise() {
+            return Action::Forward;
+        }
+        let (release, delivered) = (release.clone(), delivered.clone());
+        Action::Orphan {
+            until: Box::new(move || release.wait("the next transaction begins")),
+            then: Box::new(move || _ = delivered.raise()),
+        }
+    });
+    epochs
+}
+
+#[apply(test)]
+fn a_late_end_txn_is_fenced_and_neither_loses_nor_duplicates() {
+    let mut bed = Bed::new();
+    bed.settings.properties = "'batch.num.messages' = 1".to_owned();
+    let (mut bed, proxy) = behind_proxy(bed, true);
+    let mut worker = bed.delivering(1);
+    let delivered = Flag::default();
+    let epochs = deliver_end_txn_late(&proxy, &bed.topic.name, &delivered);
+    bed.insert(1, 1);
+    bed.arrived();
+    bed.insert(1, 3);
+    delivered.wait("the late EndTxn arrives");
+    assert_eq!(bed.arrived().1.repeats, 0);
+    bed.confirmed();
+    let epochs = epochs.lock().unwrap().clone();
+    assert!(epochs[1] > epochs[0], "the epoch of the repeated EndTxn was used again: {epochs:?}");
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_backfill_continues_with_a_new_epoch_after_a_repeated_end_txn() {
+    let mut bed = Bed::new();
+    bed.settings.worker = "window_events = 2".to_owned();
+    bed.exempt(EVENTS, "the events come from a backfill");
+    let (mut bed, proxy) = behind_proxy(bed, true);
+    let mut worker = bed.delivering(50);
+    worker.stop();
+    let delivered = Flag::default();
+    let epochs = deliver_end_txn_late(&proxy, &bed.topic.name, &delivered);
+    bed.does(&["backfill", "--key", "1", "--again"]);
+    assert!(delivered.is_raised());
+    assert_eq!(bed.topic.wait_for_count(100).len(), 100);
+    let epochs = epochs.lock().unwrap();
+    assert!(epochs.last() > epochs.first(), "{epochs:?}");
+}
+
+#[apply(test)]
+fn a_topic_from_a_column_gets_batches_within_its_own_size_limit() {
+    let (mut bed, prefix) = (Bed::new(), unique());
+    let topic = Topic::create(&bed.topic.brokers, &format!("{prefix}.OrderPaid"), 1, &[("max.message.bytes", "20000")]);
+    bed.settings.outbox = format!("[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{prefix}.{{event_type}}'\n");
+    bed.exempt(EVENTS, "the events are in a topic of their own");
+    bed.write_config();
+    bed.init();
+    bed.insert_many(1, 5000);
+    let mut worker = bed.streaming();
+    eventually("the events arrive", || {
+        assert!(worker.logged("refused a batch").is_empty(), "{:#?}", worker.log());
+        (topic.count() >= 5000).then_some(())
+    });
+    assert_eq!(oracle::check(&bed.committed(), &topic.read()).repeats, 0);
+    worker.stop();
+}
