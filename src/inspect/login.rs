@@ -7,12 +7,22 @@ use crate::core::quote;
 use crate::error::{Error, Kind};
 use crate::inspect::server::started;
 use crate::inspect::{Finding, Severity};
-use crate::postgres::{self, Endpoint, Sql};
+use crate::postgres::{self, Endpoint, Sql, tls};
 
 pub const UNREACHABLE: &str = "postgres_unreachable";
 
 /// Asks every host at once, and gives a session on the primary and those on its standbys.
 pub async fn connect(settings: &Postgres, findings: &mut Vec<Finding>) -> Option<(Sql, Vec<Sql>)> {
+    if tls::accepts_any_public_certificate(&settings.tls) {
+        // A warning would change the exit code for a deployment that has not changed.
+        findings.push(Finding::new(
+            Severity::Note,
+            "tls_verify_ca",
+            tls::ANY_PUBLIC_CERTIFICATE,
+            "a certificate that only this server can have",
+            tls::ANY_PUBLIC_CERTIFICATE_HINT,
+        ));
+    }
     let ask = |endpoint: Endpoint| {
         let (settings, asked) = (settings.clone(), endpoint.clone());
         (endpoint, tokio::spawn(async move { postgres::connect_to(&settings, &asked).await }))

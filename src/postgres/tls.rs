@@ -21,6 +21,16 @@ pub use crate::postgres::tls::verifier::Refused;
 /// In place of a file: the authorities that the system trusts (`sslrootcert` in the PostgreSQL manual).
 const SYSTEM: &str = "system";
 
+/// Explains [`accepts_any_public_certificate`].
+pub const ANY_PUBLIC_CERTIFICATE: &str = "the TLS mode is verify-ca without a CA file, which accepts any certificate from any of the system's CAs, whatever host it was issued for";
+pub const ANY_PUBLIC_CERTIFICATE_HINT: &str =
+    "set postgres.tls_ca_file to the server's CA, or postgres.tls_mode to verify-full";
+
+/// Returns whether the settings seem to authenticate the server, but let anyone with a public certificate pass.
+pub fn accepts_any_public_certificate(tls: &Tls) -> bool {
+    tls.mode == Some(TlsMode::VerifyCa) && tls.ca_file.is_none()
+}
+
 /// Builds the client configuration; certificates are read anew at each call, so that rotated ones
 /// are picked up at the next connect.
 ///

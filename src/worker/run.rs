@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 use crate::config::{Config, Witness};
 use crate::error::{Kind, Refusal, Result};
-use crate::postgres;
+use crate::postgres::{self, tls};
 use crate::state::aside;
 use crate::stored::prune;
 use crate::worker::memory::Memory;
@@ -106,6 +106,9 @@ fn announce(config: &Config) {
         kafka = config.kafka.brokers,
         "outbox-tailer starts"
     );
+    if tls::accepts_any_public_certificate(&config.postgres.tls) {
+        tracing::warn!("{}: {}", tls::ANY_PUBLIC_CERTIFICATE, tls::ANY_PUBLIC_CERTIFICATE_HINT);
+    }
     if config.witness == Witness::None {
         tracing::warn!(
             "witness.kind is none: events that a failover or a restored copy has lost show only while this process runs"
