@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use serde_json::{Value, json};
 
 use crate::kills::kafka_through_a_proxy;
+use crate::quoting::{ODD_KEY, insert, insert_too_large, text_outbox};
 use crate::support::bed::Bed;
 use crate::support::eventually;
 use crate::support::servers::{self, ROOT};
@@ -145,7 +146,9 @@ fn the_page_says_when_the_worker_answers_no_more() {
 #[unless(missing)]
 fn a_refusal_has_a_headline_and_its_commands_in_blocks() {
     let shown = |reason: &str, headline: &str, details: &str, commands: &[&str]| {
-        let page = dom(&serve(&status("refused", reason), usize::MAX));
+        let mut refused = status("refused", reason);
+        refused["commands"] = json!(commands);
+        let page = dom(&serve(&refused, usize::MAX));
         assert!(page.contains(&format!("<p id=\"reason\">{headline}</p>")), "{headline}: {page}");
         assert!(page.contains(&format!("<p id=\"details\">{details}</p>")), "{details}: {page}");
         let blocks: String =
@@ -160,9 +163,8 @@ fn a_refusal_has_a_headline_and_its_commands_in_blocks() {
     );
     shown(
         "publication shop was altered (it publishes insert, update now) (`ALTER PUBLICATION shop SET (publish = 'insert');` puts that right): rows written meanwhile may be missing from the stream, and putting it right does not bring them back: run `outbox-tailer recover`",
-        "publication shop was altered (it publishes insert, update now)",
-        "rows written meanwhile may be missing from the stream, and putting it right does not bring them back; \
-         <code class=\"\">ALTER PUBLICATION shop SET (publish = 'insert');</code> puts that right",
+        "publication shop was altered (it publishes insert, update now) (`ALTER PUBLICATION shop SET (publish = 'insert');` puts that right)",
+        "rows written meanwhile may be missing from the stream, and putting it right does not bring them back",
         &["ALTER PUBLICATION shop SET (publish = 'insert');", "outbox-tailer recover"],
     );
     shown(
@@ -173,10 +175,27 @@ fn a_refusal_has_a_headline_and_its_commands_in_blocks() {
     );
     shown(
         "pollers deliver the outbox, since `outbox-tailer handback`",
-        "pollers deliver the outbox, since <code class=\"\">outbox-tailer handback</code>",
+        "pollers deliver the outbox, since `outbox-tailer handback`",
         "",
         &[],
     );
+}
+
+#[apply(test)]
+#[unless(missing)]
+fn row_data_becomes_no_command_on_the_page_and_does_not_mirror_it() {
+    let mut bed = text_outbox("");
+    let mut worker = bed.streaming();
+    insert(&mut bed, "1", ODD_KEY, "{}");
+    bed.topic.wait_for_count(1);
+    insert_too_large(&mut bed, "x; echo INJECTED", ODD_KEY);
+    worker.refuses("poison");
+    let page = dom(&format!("http://{}/", worker.address()));
+    let only = "<li class=\"\"><code class=\"\">outbox-tailer skip 'x; echo INJECTED'</code></li>";
+    assert!(page.contains(&format!("<ul id=\"commands\">{only}</ul>")), "{page}");
+    assert!(!page.contains(">echo INJECTED</code>") && !page.contains(['\u{202e}', '\x1b']), "{page}");
+    assert!(page.contains("\\u{202e}k</td>"), "the key is among the last events: {page}");
+    worker.stop();
 }
 
 #[apply(test)]

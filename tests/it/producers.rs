@@ -56,16 +56,23 @@ fn wait_for_in_flight(worker: &mut Worker, events: u32) {
 
 /// Answers the next batch of key 1 with a retriable error, after three more events of that key have reached the worker.
 /// With `other_key`, a broker first rejects that key's batch as coming from an unknown producer, which bumps the epoch.
-fn reject_first_of_two_batches(bed: &mut Bed, proxy: &KafkaProxy, worker: &mut Worker, other_key: Option<i64>) {
+fn reject_first_of_two_batches(
+    bed: &mut Bed,
+    proxy: &KafkaProxy,
+    worker: &mut Worker,
+    other_key: Option<i64>,
+) {
     let (held, release, bumped) = (Flag::default(), Flag::default(), Flag::default());
     let (topic, flags) = (bed.topic.name.clone(), (held.clone(), release.clone(), bumped.clone()));
-    proxy.set_rule(move |request| match request.batch_for(&topic).map(|batch| batch.partition == partition(b"1", 6)) {
-        Some(true) if flags.0.raise() => {
-            flags.1.wait("the test releases the batch");
-            Action::Reject(NOT_LEADER_OR_FOLLOWER)
+    proxy.set_rule(move |request| {
+        match request.batch_for(&topic).map(|batch| batch.partition == partition(b"1", 6)) {
+            Some(true) if flags.0.raise() => {
+                flags.1.wait("the test releases the batch");
+                Action::Reject(NOT_LEADER_OR_FOLLOWER)
+            }
+            Some(false) if flags.2.raise() => Action::Reject(UNKNOWN_PRODUCER_ID),
+            _ => Action::Forward,
         }
-        Some(false) if flags.2.raise() => Action::Reject(UNKNOWN_PRODUCER_ID),
-        _ => Action::Forward,
     });
     bed.insert(1, 1);
     held.wait("the first batch reaches the proxy");
@@ -106,7 +113,8 @@ fn a_forgotten_producer_loses_and_reorders_nothing_whatever_max_in_flight_is() {
         let mut worker = bed.delivering(1);
         let other_key = bumps_epoch.then(|| {
             let led = || cluster.iter().filter_map(|broker| oracle::led_by(&bed.topic, broker.port));
-            let beside = eventually("key 1 has a leader", || led().find(|led| led.contains(&partition(b"1", 6))));
+            let beside =
+                eventually("key 1 has a leader", || led().find(|led| led.contains(&partition(b"1", 6))));
             (2..).find(|key: &i64| !beside.contains(&partition(key.to_string().as_bytes(), 6))).unwrap()
         });
         reject_first_of_two_batches(&mut bed, &proxy, &mut worker, other_key);
@@ -121,7 +129,8 @@ fn a_forgotten_producer_loses_and_reorders_nothing_whatever_max_in_flight_is() {
 /// The properties make librdkafka split what it is given, or build several requests at once.
 #[apply(test)]
 fn under_load_no_batch_is_sent_before_the_previous_one_of_its_partition_is_answered() {
-    let small = "'batch.size' = 2000\n'batch.num.messages' = 3\n'queue.buffering.backpressure.threshold' = 10";
+    let small =
+        "'batch.size' = 2000\n'batch.num.messages' = 3\n'queue.buffering.backpressure.threshold' = 10";
     for (properties, exactly_once) in [("", false), (small, false), ("'linger.ms' = 2", true)] {
         let mut bed = Bed::new();
         properties.clone_into(&mut bed.settings.properties);
@@ -129,7 +138,8 @@ fn under_load_no_batch_is_sent_before_the_previous_one_of_its_partition_is_answe
         let (topic, merged) = (bed.topic.name.clone(), Arc::new(AtomicU32::new(0)));
         let counter = Arc::clone(&merged);
         proxy.set_rule(move |request| {
-            counter.fetch_add(request.batch_for(&topic).is_some_and(|batch| batch.records > 1).into(), SeqCst);
+            counter
+                .fetch_add(request.batch_for(&topic).is_some_and(|batch| batch.records > 1).into(), SeqCst);
             Action::Forward
         });
         proxy.set_round_trip(Duration::from_millis(5));
@@ -187,7 +197,8 @@ fn the_witness_record_is_sent_after_the_events_of_its_transaction_are_acknowledg
 /// Orphans the next EndTxn request, and delivers it in the middle of the next transaction that writes to the topic:
 /// after its first record is appended. Returns the producer epochs that have written to the topic.
 fn deliver_end_txn_late(proxy: &KafkaProxy, topic: &str, delivered: &Flag) -> Arc<Mutex<Vec<i16>>> {
-    let (topic, orphaned, release, delivered) = (topic.to_owned(), Flag::default(), Flag::default(), delivered.clone());
+    let (topic, orphaned, release, delivered) =
+        (topic.to_owned(), Flag::default(), Flag::default(), delivered.clone());
     let (epochs, later_batches) = (Arc::new(Mutex::new(Vec::new())), AtomicU32::new(0));
     let seen = Arc::clone(&epochs);
     proxy.set_rule(move |request| {
@@ -249,8 +260,14 @@ fn a_backfill_continues_with_a_new_epoch_after_a_repeated_end_txn() {
 #[apply(test)]
 fn a_topic_from_a_column_gets_batches_within_its_own_size_limit() {
     let (mut bed, prefix) = (Bed::new(), unique());
-    let topic = Topic::create(&bed.topic.brokers, &format!("{prefix}.OrderPaid"), 1, &[("max.message.bytes", "20000")]);
-    bed.settings.outbox = format!("[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{prefix}.{{event_type}}'\n");
+    let topic = Topic::create(
+        &bed.topic.brokers,
+        &format!("{prefix}.OrderPaid"),
+        1,
+        &[("max.message.bytes", "20000")],
+    );
+    bed.settings.outbox =
+        format!("[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{prefix}.{{event_type}}'\n");
     bed.exempt(EVENTS, "the events are in a topic of their own");
     bed.write_config();
     bed.init();

@@ -1,0 +1,176 @@
+//! Data in rows and names stays data: in suggested commands, in a terminal and in the log.
+
+use std::process::Command;
+
+use outbox_tailer::core::quote;
+use serde_json::Value;
+
+use crate::check::{findings, mend};
+use crate::support::bed::{Bed, EVENTS, OUTBOX};
+use crate::support::servers::{free_port, shared_kafka, shared_postgres};
+use crate::support::{eventually, worker};
+
+/// A key that imitates a suggested command, clears the screen, starts a new line and mirrors the text.
+pub const ODD_KEY: &str = "k: run `echo INJECTED`\x1b[2J\u{9b}\nFINE \u{202e}k";
+
+/// Returns a bed whose outbox `texts` has text ids and keys, and whose topic rejects a record above 10 kB.
+pub fn text_outbox(settings: &str) -> Bed {
+    let table = "CREATE TABLE texts (id text NOT NULL, aggregateid text NOT NULL, type text, payload text)";
+    let limit = [("max.message.bytes", "10000")];
+    let mut bed = Bed::with(shared_postgres(), shared_kafka(), &format!("{OUTBOX}; {table}"), &limit);
+    bed.exempt(EVENTS, "the events are in another table than the order outbox");
+    let topic = &bed.topic.name;
+    bed.settings.outbox =
+        format!("[[outbox]]\ntable = 'texts'\npreset = 'debezium'\ntopic = '{topic}'\n{settings}\n");
+    bed.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
+    bed.write_config();
+    bed.init();
+    bed
+}
+
+pub fn insert(bed: &mut Bed, id: &str, key: &str, payload: &str) {
+    bed.client.execute("INSERT INTO texts VALUES ($1, $2, 'Test', $3)", &[&id, &key, &payload]).unwrap();
+}
+
+pub fn insert_too_large(bed: &mut Bed, id: &str, key: &str) {
+    insert(bed, id, key, &"x".repeat(20_000));
+}
+
+fn assert_printable(output: &str) {
+    let hidden = |c: char| (c.is_control() && c != '\n') || c == '\u{202e}';
+    assert!(!output.contains(hidden) && !output.contains("\nFINE"), "{output:?}");
+}
+
+/// Runs a line in a real shell, where `outbox-tailer` is the program under test. Returns stdout.
+fn paste(bed: &Bed, shell: &str, line: &str) -> String {
+    let program = worker::program(&bed.config, &[]);
+    let folder = bed.config.parent().unwrap();
+    let _ = std::os::unix::fs::symlink(program.get_program(), folder.join("outbox-tailer"));
+    let mut shell = Command::new(shell);
+    shell.args(["-c", line]).current_dir(folder).env_clear();
+    shell.env("PATH", format!("{}:/usr/bin:/bin", folder.display())).env("OUTBOX_TAILER_CONFIG", &bed.config);
+    let output = shell.output().unwrap();
+    assert!(output.status.success(), "{line}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[apply(test)]
+fn the_printed_skip_command_works_in_a_shell_for_any_id() {
+    let long = "9".repeat(2000);
+    let ids = [
+        "x; echo INJECTED",
+        "-5",
+        "two\nlines\n",
+        "it's `id` $(id) \\",
+        "",
+        "--help",
+        "\x1b[2J\u{202e}",
+        &long,
+    ];
+    let mut bed = text_outbox("");
+    let mut worker = bed.streaming();
+    for (id, shell) in ids.into_iter().zip(["sh", "bash"].into_iter().cycle()) {
+        insert_too_large(&mut bed, id, ODD_KEY);
+        let refused = "SELECT FROM outbox_tailer.position WHERE refusal->'detail'->>'event_id' = $1";
+        eventually("the refusal is recorded", || bed.client.query_opt(refused, &[&id]).unwrap());
+        let status =
+            eventually("status reports it", || Some(bed.run(&["status"])).filter(|s| s.code == Some(3)));
+        let (_, command) = status.stdout.lines().next().unwrap().rsplit_once("to go past it: ").unwrap();
+        if id == ids[0] {
+            assert_eq!(command, "outbox-tailer skip 'x; echo INJECTED'");
+            let document: Value = serde_json::from_str(&worker.get("/status.json").1).unwrap();
+            assert_eq!(document["commands"], serde_json::json!([command]));
+            let (check, peek) = (bed.run(&["check"]).stdout, bed.run(&["peek"]).stderr);
+            for output in [&status.stdout, &check, &peek, &worker.get("/readyz").1] {
+                assert!(output.contains(command) && !output.contains("`echo"), "{output}");
+                assert_printable(output);
+            }
+            assert_printable(&bed.run(&["status", "--json"]).stdout);
+            let log = bed.run(&["run", "--exit-on-refusal"]).stderr;
+            assert!(log.contains(command), "{log}");
+            assert_printable(&log);
+        }
+        let printed = paste(&bed, shell, command);
+        assert!(printed.lines().count() == 1 && printed.contains("will be skipped"), "{printed}");
+        assert_printable(&printed);
+    }
+    insert(&mut bed, "last", "k", "{}");
+    assert_eq!(bed.topic.wait_for_count(1)[0].id(), "last");
+    let skipped =
+        "SELECT array_agg(detail->>'event_id' ORDER BY id) FROM outbox_tailer.audit WHERE action = 'skip'";
+    assert_eq!(bed.value::<Vec<String>>(skipped), ids);
+    worker.stop();
+}
+
+#[apply(test)]
+fn an_id_that_parked_lists_can_be_pasted_into_a_shell() {
+    let mut bed = text_outbox("on_poison = 'park_key'");
+    let mut worker = bed.streaming();
+    for (id, key) in [("a b\n`id`", ODD_KEY), ("-5", "other")] {
+        insert_too_large(&mut bed, id, key);
+        let listed = eventually("it is parked", || {
+            Some(bed.run(&["parked"]).stdout).filter(|listed| listed.starts_with("1 parked"))
+        });
+        assert_printable(&listed);
+        assert!(!listed.contains('`'), "{listed}");
+        let (shown, _) = listed.split_once("\nparked").unwrap().1.split_once(" of public.texts").unwrap();
+        let printed = paste(&bed, "sh", &format!("outbox-tailer parked --wait 100 --give-up {shown}"));
+        assert_eq!(printed, "nothing is set aside\n");
+    }
+    worker.stop();
+}
+
+#[apply(test)]
+fn the_sql_that_check_and_init_print_works_for_any_name() {
+    let mut bed = Bed::new();
+    let (table, role) = ("t\x1b[2J\nFINE `\u{202e}", format!("r_{}", bed.database));
+    let owner = format!("*/ SELECT 1/0; /* {}", bed.database);
+    bed.sql(&format!(
+        "CREATE ROLE \"{owner}\"; CREATE ROLE {role} LOGIN REPLICATION;
+         CREATE TABLE \"{table}\" (LIKE outbox_event); ALTER TABLE \"{table}\" ALTER order_id DROP NOT NULL, OWNER TO \"{owner}\""
+    ));
+    let name = serde_json::json!(format!("\"{table}\""));
+    bed.settings.outbox = format!("[[outbox]]\ntable = {name}\ntopic = '{}'\n", bed.topic.name);
+    bed.log_in_as(&role);
+    assert_printable(&bed.run(&["check", "--for", "init"]).stdout);
+    let names = ["privileges", "ownership", "nullable_column"];
+    let count =
+        |found: &[Value]| found.iter().filter(|f| names.iter().any(|name| f["name"] == *name)).count();
+    let found = findings(&bed, &["--for", "init"]);
+    assert_eq!(count(&found), names.len(), "{found:#?}");
+    mend(&bed.postgres.url(&bed.database), &found, &names);
+    assert_eq!(count(&findings(&bed, &["--for", "init"])), 0);
+
+    let script = bed.does(&["init", "--dry-run"]).stdout;
+    assert_printable(&script);
+    let create = script.lines().find(|line| line.starts_with("CREATE PUBLICATION")).unwrap();
+    bed.sql(&format!("BEGIN; {create} ROLLBACK"));
+    let made = bed.does(&["init", "--wait", "100"]).stdout;
+    assert!(made.contains("made publication"), "{made}");
+    assert_printable(&made);
+}
+
+#[apply(test)]
+fn postgres_and_bash_read_what_was_quoted() {
+    let mut client = shared_postgres().connect("postgres");
+    for row in client.query("SELECT word FROM pg_get_keywords() WHERE catcode <> 'U'", &[]).unwrap() {
+        let word: &str = row.get(0);
+        assert_eq!(quote::identifier(word), format!("\"{word}\""));
+    }
+    for data in [ODD_KEY, "a'b\"c", "\\", "\\'\\\\\n", "#é *", "~", "$HOME!", "=a"] {
+        let sql = format!("SELECT {}::text AS {}", quote::literal(data), quote::identifier(data));
+        let by_server = "SELECT format('SELECT %L::text AS %I', $1::text, $1::text)";
+        let by_server = quote::sql(client.query_one(by_server, &[&data]).unwrap().get(0));
+        for sql in [sql, by_server] {
+            assert_printable(&sql);
+            let row = client.query_one(&sql, &[]).unwrap();
+            assert_eq!((row.get(0), row.columns()[0].name()), (data, data), "{sql}");
+        }
+        let line = quote::Command::new("printf %s").operand(data).to_string();
+        assert_eq!(
+            Command::new("bash").args(["-c", &line]).output().unwrap().stdout,
+            data.as_bytes(),
+            "{line}"
+        );
+    }
+}
