@@ -77,6 +77,7 @@ mod forms;
 mod gaps;
 mod grants;
 mod handover;
+mod inputs;
 mod kills;
 mod left_out;
 mod limits;
