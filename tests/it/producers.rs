@@ -126,11 +126,10 @@ fn a_forgotten_producer_loses_and_reorders_nothing_whatever_max_in_flight_is() {
     }
 }
 
-/// The properties make librdkafka split what it is given, or build several requests at once.
+/// With these properties librdkafka would split what it is given.
 #[apply(test)]
 fn under_load_no_batch_is_sent_before_the_previous_one_of_its_partition_is_answered() {
-    let small =
-        "'batch.size' = 2000\n'batch.num.messages' = 3\n'queue.buffering.backpressure.threshold' = 10";
+    let small = "'batch.size' = 2000\n'batch.num.messages' = 3";
     for (properties, exactly_once) in [("", false), (small, false), ("'linger.ms' = 2", true)] {
         let mut bed = Bed::new();
         properties.clone_into(&mut bed.settings.properties);
@@ -245,16 +244,19 @@ fn a_backfill_continues_with_a_new_epoch_after_a_repeated_end_txn() {
     let mut bed = Bed::new();
     bed.settings.worker = "window_events = 2".to_owned();
     bed.exempt(EVENTS, "the events come from a backfill");
-    let (mut bed, proxy) = behind_proxy(bed, true);
+    let (mut bed, _) = behind_proxy(bed, true);
     let mut worker = bed.delivering(50);
-    worker.stop();
-    let delivered = Flag::default();
+    // Only the backfill goes through this one.
+    let (proxy, delivered) = (KafkaProxy::start(&bed.kafka.brokers()), Flag::default());
+    bed.brokers = proxy.brokers();
+    bed.write_config();
     let epochs = deliver_end_txn_late(&proxy, &bed.topic.name, &delivered);
     bed.does(&["backfill", "--key", "1", "--again"]);
     assert!(delivered.is_raised());
     assert_eq!(bed.topic.wait_for_count(100).len(), 100);
     let epochs = epochs.lock().unwrap();
     assert!(epochs.last() > epochs.first(), "{epochs:?}");
+    worker.stop();
 }
 
 #[apply(test)]

@@ -2,16 +2,17 @@
 //! with sequence numbers, and reports.
 //!
 //! What a partition has only on its leader can be lost with the leader; what is replicated can be
-//! read and is acknowledged. A producer that the leader does not know may begin with any sequence
-//! number (`ProducerAppendInfo.checkSequence`). librdkafka sends batches of a partition in order, up
-//! to five at once, sends them again in order after an error that may pass, and gives up with the
-//! first one that does not (`enable.gapless.guarantee`). Left out: after a local failure (the topic
-//! is unknown for a while) it takes new records before the session has heard of the failure.
+//! read and is acknowledged. A leader may forget a producer at any time, and then accepts any sequence
+//! number (`ProducerAppendInfo.checkSequence`). librdkafka sends the batches that it is given in order, up
+//! to five at once, sends them again in order after a retriable error, and gives up with the first other
+//! error (`enable.gapless.guarantee`). When a batch succeeds, it reports the earlier ones as delivered
+//! without an offset (`rd_kafka_dr_implicit_ack`).
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use fastrand::Rng;
+use outbox_tailer::core::batches::{BatchLimits, Batches, Queued, is_acknowledgement};
 use outbox_tailer::core::line::{DeliveryError, Report};
 use outbox_tailer::core::progress::Seq;
 
@@ -21,6 +22,9 @@ use crate::transactions::{State as Ended, Transactions};
 pub const PARTITIONS: usize = 3;
 /// `max.in.flight.requests.per.connection`.
 const IN_FLIGHT: usize = 5;
+const BATCH_BYTES: usize = 100;
+/// `RD_KAFKA_OFFSET_INVALID`.
+const NO_OFFSET: i64 = -1001;
 /// `producer.id.expiration.ms`.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(24 * 3600);
 
@@ -58,8 +62,10 @@ struct Known {
 }
 
 /// One session's producer.
-#[derive(Default)]
 pub struct Producer {
+    /// The worker's own queues in front of librdkafka, and how many records wait there.
+    batches: Batches<Event>,
+    waiting: usize,
     /// The open one.
     pub transaction: Option<usize>,
     lanes: [Lane; PARTITIONS],
@@ -75,7 +81,8 @@ pub struct Producer {
 /// The queue of one partition.
 #[derive(Default)]
 struct Lane {
-    queue: VecDeque<(Seq, Event)>,
+    /// Batches that librdkafka has not built a request for yet.
+    queue: VecDeque<Vec<(Seq, Event)>>,
     batches: VecDeque<Batch>,
     next_base: u32,
 }
@@ -92,6 +99,8 @@ enum State {
     Sent,
     /// In the leader's log up to there.
     Appended(usize),
+    /// Answered with DUPLICATE_SEQUENCE_NUMBER, although it was never appended.
+    Duplicate,
     Refused(Refused),
 }
 
@@ -105,7 +114,17 @@ enum Refused {
 
 impl Broker {
     pub fn connect(&mut self) -> usize {
-        self.producers.push(Producer::default());
+        let limits = BatchLimits { records: 3, bytes: BATCH_BYTES, in_flight: 3 - self.producers.len() % 3 };
+        self.producers.push(Producer {
+            batches: Batches::new(limits),
+            waiting: 0,
+            transaction: None,
+            lanes: Default::default(),
+            reports: Vec::new(),
+            fatal: false,
+            failed_locally: false,
+            gone: false,
+        });
         self.producers.len() - 1
     }
 
@@ -116,7 +135,12 @@ impl Broker {
         if producer.fatal || producer.gone || producer.failed_locally {
             return Err(());
         }
-        producer.lanes[partition].queue.push_back((seq, event));
+        // One that fills a batch comes into a batch of its own.
+        let fills = event.bytes > 0 && !self.mixes;
+        let record = Queued { seq, bytes: if fills { BATCH_BYTES } else { 1 }, record: event };
+        producer.batches.push("t", partition as i32, record, fills && !event.is_letter());
+        producer.waiting += 1;
+        producer.dispatch();
         Ok(())
     }
 
@@ -127,13 +151,22 @@ impl Broker {
     pub fn take_reports(&mut self, producer: usize) -> Vec<Report> {
         let producer = &mut self.producers[producer];
         producer.failed_locally = false;
-        std::mem::take(&mut producer.reports)
+        let reports = std::mem::take(&mut producer.reports);
+        for report in &reports {
+            match report {
+                Report::Acked(seq) => producer.batches.acknowledged(*seq),
+                Report::Failed { .. } => producer.close(),
+            }
+        }
+        producer.dispatch();
+        reports
     }
 
     /// Drops what is queued; what is on the wire may arrive, but nobody is told.
     pub fn purge(&mut self, producer: usize) {
         let producer = &mut self.producers[producer];
         producer.gone = true;
+        producer.close();
         for lane in &mut producer.lanes {
             lane.queue.clear();
             lane.batches.retain(|batch| batch.state == State::Sent);
@@ -147,7 +180,7 @@ impl Broker {
                 if self.producers[producer].lanes[partition].is_idle() {
                     continue;
                 }
-                self.form(producer, partition, 3);
+                self.form(producer, partition);
                 self.transmit(producer, partition);
                 while self.receive(producer, partition, None, now) {}
                 self.replicate(partition, usize::MAX);
@@ -162,7 +195,7 @@ impl Broker {
         let first = rng.u8(..5);
         for what in first..first + 5 {
             let done = match what % 5 {
-                0 => self.form(producer, partition, rng.usize(1..4)),
+                0 => self.form(producer, partition),
                 1 => self.transmit(producer, partition),
                 2 => self.receive(producer, partition, None, now),
                 3 => self.replicate(partition, rng.usize(1..4)),
@@ -175,17 +208,13 @@ impl Broker {
     }
 
     /// Queued records become a batch. This and what follows give whether there was something to do.
-    fn form(&mut self, producer: usize, partition: usize, records: usize) -> bool {
+    fn form(&mut self, producer: usize, partition: usize) -> bool {
         let producer = &mut self.producers[producer];
         let lane = &mut producer.lanes[partition];
         if producer.fatal || lane.queue.is_empty() || lane.batches.len() >= IN_FLIGHT {
             return false;
         }
-        // One that fills a batch comes into a batch of its own.
-        let fills = |(_, event): &(Seq, Event)| event.bytes > 0 && !self.mixes;
-        let before_large = lane.queue.iter().position(fills).unwrap_or(usize::MAX);
-        let records = records.min(lane.queue.len()).min(before_large.max(1));
-        let records: Vec<_> = lane.queue.drain(..records).collect();
+        let records = lane.queue.pop_front().expect("it is not empty");
         let base = lane.next_base;
         lane.next_base += records.len() as u32;
         lane.batches.push_back(Batch { base, records, state: State::Waiting });
@@ -206,7 +235,7 @@ impl Broker {
     }
 
     /// The leader takes the oldest batch on the wire, or refuses it.
-    fn receive(&mut self, producer: usize, partition: usize, fault: Option<Refused>, now: Duration) -> bool {
+    fn receive(&mut self, producer: usize, partition: usize, fault: Option<State>, now: Duration) -> bool {
         let id = producer;
         let producer = &mut self.producers[producer];
         let batches = &mut producer.lanes[partition].batches;
@@ -216,7 +245,7 @@ impl Broker {
         let is_fenced = transaction.is_some() && self.transactions.state(transaction) != Ended::Open;
         let is_large = |(_, event): &(Seq, Event)| event.bytes > 0 && !event.is_letter();
         batch.state = match fault {
-            Some(fault) => State::Refused(fault),
+            Some(fault) => fault,
             None if is_fenced => State::Refused(Refused::ForGood),
             None if !self.is_mended && batch.records.iter().any(is_large) => {
                 State::Refused(Refused::TooLarge)
@@ -250,13 +279,19 @@ impl Broker {
         match batches[at].state {
             State::Appended(end) if end <= high => {
                 let batch = batches.remove(at).expect("it is there");
-                for (seq, event) in batch.records {
+                let overtaken = batches.drain(..at).flat_map(|batch| batch.records);
+                producer.reports.extend(overtaken.map(|(seq, _)| delivered(seq, NO_OFFSET)));
+                for (offset, (seq, event)) in (end - batch.records.len()..).zip(batch.records) {
                     match producer.transaction {
                         Some(transaction) => self.transactions.stored(transaction, event.id),
                         None => self.acked.push(event.id),
                     }
-                    producer.reports.push(Report::Acked(seq));
+                    producer.reports.push(delivered(seq, offset as i64));
                 }
+            }
+            State::Duplicate => {
+                let batch = batches.remove(at).expect("it is there");
+                producer.reports.extend(batch.records.iter().map(|(seq, _)| delivered(*seq, NO_OFFSET)));
             }
             State::Refused(Refused::ForNow) => batches[at].state = State::Waiting,
             State::Refused(Refused::OutOfOrder) if at > 0 => batches[at].state = State::Waiting,
@@ -284,17 +319,36 @@ impl Broker {
     /// A fault of some kind, at some producer or partition.
     pub fn fault(&mut self, rng: &mut Rng, now: Duration) {
         let Some((producer, partition)) = self.busy(rng) else { return };
-        match rng.u8(..12) {
+        match rng.u8(..16) {
             0..5 => {
-                let _ = self.receive(producer, partition, Some(Refused::ForNow), now);
+                let _ = self.receive(producer, partition, Some(State::Refused(Refused::ForNow)), now);
             }
             5..8 => self.lose_connections(Some(producer), partition, rng, now),
             8 | 9 => self.lose_leader(partition, rng, now),
             10 if rng.u8(..) < 100 => {
-                let _ = self.receive(producer, partition, Some(Refused::ForGood), now);
+                let _ = self.receive(producer, partition, Some(State::Refused(Refused::ForGood)), now);
             }
             10 => self.lose_patience(producer, partition),
-            _ => self.fail_locally(producer, partition),
+            11 => self.fail_locally(producer, partition),
+            12 if rng.u8(..) < 60 => {
+                let _ = self.receive(producer, partition, Some(State::Duplicate), now);
+            }
+            12 => {
+                // A recreated topic. The log stays as the record of what consumers have read.
+                self.lose_leader(partition, rng, now);
+                self.forget_producers(partition);
+            }
+            _ => self.forget_producers(partition),
+        }
+    }
+
+    /// `producer.id.expiration.ms` can be any time, but spares producers with an open transaction
+    /// (`ProducerStateManager.isProducerExpired`).
+    fn forget_producers(&mut self, partition: usize) {
+        let Partition { known, written_in, .. } = &mut self.partitions[partition];
+        let is_open = |transaction: &Option<usize>| self.transactions.state(*transaction) == Ended::Open;
+        if !written_in.iter().rev().any(is_open) {
+            known.clear();
         }
     }
 
@@ -344,7 +398,7 @@ impl Broker {
         let lane = &mut producer.lanes[partition];
         if lane.batches.is_empty() && !lane.queue.is_empty() {
             producer.failed_locally = true;
-            producer.reports.extend(lane.queue.drain(..).map(|(seq, _)| failed(seq)));
+            producer.reports.extend(lane.queue.drain(..).flatten().map(|(seq, _)| failed(seq)));
         }
     }
 
@@ -383,7 +437,20 @@ impl Partition {
 
 impl Producer {
     pub fn is_idle(&self) -> bool {
-        self.lanes.iter().all(Lane::is_idle)
+        self.waiting == 0 && self.lanes.iter().all(Lane::is_idle)
+    }
+
+    fn dispatch(&mut self) {
+        while let Some(batch) = self.batches.next_batch(Duration::ZERO) {
+            self.waiting -= batch.records.len();
+            let records = batch.records.into_iter().map(|queued| (queued.seq, queued.record));
+            self.lanes[batch.partition as usize].queue.push_back(records.collect());
+        }
+    }
+
+    fn close(&mut self) {
+        self.batches.close();
+        (self.waiting, self.fatal) = (0, true);
     }
 
     pub fn has_given_up(&self) -> bool {
@@ -398,7 +465,7 @@ impl Producer {
             for batch in &mut lane.batches {
                 self.reports.extend(batch.records.iter().map(|(seq, _)| failed(*seq)));
             }
-            self.reports.extend(lane.queue.drain(..).map(|(seq, _)| failed(seq)));
+            self.reports.extend(lane.queue.drain(..).flatten().map(|(seq, _)| failed(seq)));
             // On the wire it may arrive; nobody is told a second time.
             lane.batches.retain(|batch| batch.state == State::Sent);
         }
@@ -410,6 +477,10 @@ impl Lane {
     fn is_idle(&self) -> bool {
         self.queue.is_empty() && self.batches.is_empty()
     }
+}
+
+fn delivered(seq: Seq, offset: i64) -> Report {
+    if is_acknowledgement(offset) { Report::Acked(seq) } else { failed(seq) }
 }
 
 fn failed(seq: Seq) -> Report {

@@ -66,8 +66,8 @@ const FOUND: [&str; 8] = [
     "start-behind-the-slot",
     // An epoch that was given twice, on both sides of a failover, was taken for ours.
     "epoch-without-instance",
-    // What was in flight for a day was sent out of order to brokers that had forgotten the producer.
-    "in-flight-for-ever",
+    // A second batch overtook the first at a broker that had forgotten the producer.
+    "two-batches-in-flight",
     // A record written late took the witness back, and a restored copy was not recognised.
     "witness-goes-back",
     // The next worker did not know how far events were set aside. After a failover they were missing, and nobody told.

@@ -12,6 +12,8 @@ pub struct Transactions {
     all: Vec<Transaction>,
     /// Who has the `transactional.id`.
     producer: Option<usize>,
+    /// A producer that has repeated an EndTxn request, whose first copy is still on its way.
+    repeated: Option<usize>,
 }
 
 struct Transaction {
@@ -103,6 +105,18 @@ impl Broker {
         let is_sent = self.producers[producer].is_idle() && !self.producers[producer].has_given_up();
         let transaction = self.producers[producer].transaction.filter(|_| is_sent)?;
         Some(Late { transaction, record })
+    }
+
+    /// Notes that the commit that has just succeeded was a retry. The worker would now replace its producer; the model
+    /// does not, so that safety is shown not to depend on that.
+    pub fn repeat_end_txn(&mut self, producer: usize) {
+        self.transactions.repeated = Some(producer);
+    }
+
+    /// Delivers the first copy, which commits whatever the producer's open transaction holds. Returns the producer if so.
+    pub fn deliver_repeated_end_txn(&mut self) -> Option<usize> {
+        let producer = self.transactions.repeated.take()?;
+        self.take_for_committed(self.producers[producer].transaction?).then_some(producer)
     }
 
     /// It arrives, unless somebody was quicker.

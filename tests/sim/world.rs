@@ -189,6 +189,8 @@ struct Known {
     looked: [usize; PARTITIONS],
     /// Events of aborted transactions.
     aborted: usize,
+    /// A late EndTxn has committed events without their witness record, so they may be duplicated.
+    torn: bool,
     /// The greatest record that the witness has had, and the greatest position.
     best: Option<Held>,
     witnessed: u64,
@@ -415,6 +417,7 @@ impl Env {
                     is_new
                         || !self.settings.exactly_once
                         || self.known.foreign.is_some()
+                        || self.known.torn
                         || self.known.parked.contains(id),
                     "event {id} comes twice"
                 );
@@ -810,6 +813,25 @@ impl World {
             }
             return;
         }
+        if env.faulty(60)
+            && let Some(producer) = env.broker.deliver_repeated_end_txn()
+        {
+            // The witness record is in the transaction from the moment that the worker asks for the commit.
+            let session =
+                self.workers.iter_mut().filter_map(Worker::session).find(|s| s.producer == producer);
+            let record =
+                session.and_then(|session| session.commit.as_ref()).filter(|task| task.result.is_none());
+            note!(
+                env,
+                "a late EndTxn commits the open transaction; with its witness record: {}",
+                record.is_some()
+            );
+            match record {
+                Some(task) => env.write_witness(None, task.request.clone()),
+                None => env.known.torn = true,
+            }
+            return;
+        }
         if env.faulty(3) {
             env.broker.abort();
         }
@@ -820,6 +842,9 @@ impl World {
         if is_committed {
             let at = env.connections[session.connection].server;
             env.write_witness(Some(at), request.clone());
+        }
+        if is_committed && env.faulty(20) {
+            env.broker.repeat_end_txn(session.producer);
         }
         let is_heard = is_committed && !env.faulty(10);
         if let Some(task) = &mut session.commit {

@@ -11,8 +11,10 @@ use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use crate::figures::Figures;
 use crate::load::{self, Load};
 use crate::promotion;
+use crate::requests;
 use crate::support::bed::{self, Bed, Rule};
 use crate::support::eventually;
+use crate::support::kafka_proxy::KafkaProxy;
 use crate::support::oracle::{self, Message};
 use crate::support::servers::{Kafka, Postgres};
 use crate::support::worker::Worker;
@@ -26,18 +28,21 @@ pub enum Kind {
     Postgres,
     /// SIGKILL of one broker of three.
     Broker,
+    /// One of each fault that a single Kafka request can have.
+    Requests,
     /// The standby becomes the primary.
     Promotion,
 }
 
 impl Kind {
-    pub const ALL: [Kind; 4] = [Kind::Kill, Kind::Postgres, Kind::Broker, Kind::Promotion];
+    pub const ALL: [Kind; 5] = [Kind::Kill, Kind::Postgres, Kind::Broker, Kind::Requests, Kind::Promotion];
 
     pub fn name(self) -> &'static str {
         match self {
             Kind::Kill => "kills",
             Kind::Postgres => "pg",
             Kind::Broker => "broker",
+            Kind::Requests => "requests",
             Kind::Promotion => "promotions",
         }
     }
@@ -47,6 +52,7 @@ impl Kind {
             Kind::Kill => "KILLS",
             Kind::Postgres => "PG",
             Kind::Broker => "BROKER",
+            Kind::Requests => "REQUESTS",
             Kind::Promotion => "PROMOTIONS",
         }
     }
@@ -56,7 +62,7 @@ impl Kind {
         match self {
             Kind::Kill => 200,
             Kind::Postgres => 100,
-            Kind::Broker | Kind::Promotion => 20,
+            Kind::Broker | Kind::Requests | Kind::Promotion => 20,
         }
     }
 }
@@ -77,6 +83,8 @@ pub struct Ground<'a> {
     /// Ids of events that are in the topic and went with an old primary.
     pub phantoms: HashSet<String>,
     cluster: Vec<Arc<Kafka>>,
+    /// Between the worker and the brokers, in a round with faults of requests.
+    proxy: Option<KafkaProxy>,
     /// A broker on its way back.
     returning: Option<JoinHandle<()>>,
     /// Ends before the servers do.
@@ -104,13 +112,14 @@ struct Fault {
 impl<'a> Ground<'a> {
     pub fn new(
         cluster: Vec<Arc<Kafka>>,
-        with_standby: bool,
+        faults: &[Kind],
         mixed: bool,
         poison: Option<u32>,
         exactly_once: bool,
         mut random: fastrand::Rng,
         figures: &'a mut Figures,
     ) -> Self {
+        let with_standby = faults.contains(&Kind::Promotion);
         let tables = format!(
             "CREATE TABLE sales_order (order_id bigint PRIMARY KEY, revision bigint NOT NULL DEFAULT 0);
              INSERT INTO sales_order SELECT generate_series(1, {}); {}",
@@ -122,6 +131,11 @@ impl<'a> Ground<'a> {
         let limit = [("max.message.bytes", LIMIT_BYTES)];
         let limits = if poison.is_some() { &limit[..] } else { &[] };
         let mut bed = Bed::with(postgres, Arc::clone(&cluster[0]), &tables, limits);
+        let proxy = faults.contains(&Kind::Requests).then(|| KafkaProxy::start(&bed.brokers));
+        if let Some(proxy) = &proxy {
+            bed.brokers = proxy.brokers();
+            bed.write_config();
+        }
         if poison.is_some() {
             parks(&mut bed);
         }
@@ -148,6 +162,7 @@ impl<'a> Ground<'a> {
             figures,
             phantoms: HashSet::new(),
             cluster,
+            proxy,
             returning: None,
             load,
             watch,
@@ -178,6 +193,7 @@ impl<'a> Ground<'a> {
                 Kind::Kill => self.kill(),
                 Kind::Postgres => self.postgres(),
                 Kind::Broker => self.broker(),
+                Kind::Requests => self.requests(),
                 Kind::Promotion => self.promotion(),
             }
             if told.elapsed() > PROGRESS {
@@ -245,6 +261,14 @@ impl<'a> Ground<'a> {
             self.recovers(true);
             self.catches_up();
         }
+    }
+
+    fn requests(&mut self) {
+        self.fault(Kind::Requests);
+        let proxy = self.proxy.as_ref().expect("this round has one");
+        requests::inject_each(proxy, self.exactly_once, self.random.fork());
+        self.recovers(true);
+        self.catches_up();
     }
 
     /// Waits until every broker is back and has everything.
@@ -356,6 +380,11 @@ impl<'a> Ground<'a> {
         self.figures.add(committed.events.len(), &found);
         if self.exactly_once && found.repeats > 0 {
             self.figures.broken.push(format!("{} events came twice", found.repeats));
+        }
+        if let Some(overlaps @ 1..) = self.proxy.as_ref().map(KafkaProxy::overlaps) {
+            self.figures
+                .broken
+                .push(format!("{overlaps} batches followed an unanswered one of their partition"));
         }
         self.agrees_with_the_table(&committed);
         self.bed.check_samples(&samples, &committed, &messages);

@@ -6,6 +6,7 @@ mod figures;
 mod ground;
 mod load;
 mod promotion;
+mod requests;
 mod rows;
 #[path = "../it/support/mod.rs"]
 #[allow(dead_code)] // the tests use the rest
@@ -23,7 +24,7 @@ use support::servers::{self, Kafka};
 
 /// What was asked for, in the environment.
 struct Plan {
-    /// `KILLS`, `PG`, `BROKER`, `PROMOTIONS`: so many of each kind.
+    /// `KILLS`, `PG`, `BROKER`, `REQUESTS`, `PROMOTIONS`: so many of each kind.
     faults: Vec<(Kind, usize)>,
     /// Every random choice follows from it.
     seed: u64,
@@ -107,14 +108,14 @@ fn torture(plan: &Plan, figures: &mut Figures) -> bool {
     eprintln!("SEED={}", plan.seed);
     let mut random = fastrand::Rng::with_seed(plan.seed);
     let rounds = plan.rounds(&mut random);
-    let cluster: Vec<Arc<Kafka>> = Kafka::cluster(&[]);
+    let has_requests = plan.faults.iter().any(|(kind, count)| *kind == Kind::Requests && *count > 0);
+    let cluster: Vec<Arc<Kafka>> = Kafka::cluster(if has_requests { requests::SHORT_EXPIRY } else { &[] });
     for (number, round) in rounds.iter().enumerate() {
         let ran = catch_unwind(AssertUnwindSafe(|| {
-            let promotes = round.faults.contains(&Kind::Promotion);
             let mixed = round.name == MIXED;
             let mut ground = Ground::new(
                 cluster.clone(),
-                promotes,
+                &round.faults,
                 mixed,
                 plan.poison,
                 plan.exactly_once,
