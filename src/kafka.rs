@@ -30,6 +30,7 @@ pub mod producer;
 pub mod reader;
 pub mod refused;
 pub mod served;
+mod stranded;
 pub mod tools;
 pub mod topic_settings;
 pub mod topics;

@@ -241,10 +241,24 @@ impl Line {
     /// Adds a topic that an event has led to.
     #[doc(hidden)]
     pub fn add_topic(&mut self, topic: TopicName) {
-        if let Some(limit) = topic.limits.topic.filter(|limit| *limit < self.bounds.alone_over_bytes) {
-            self.small_topics.insert(topic.name.clone(), limit);
+        if let Some(limit) = topic.limits.topic {
+            self.limit_batches(&topic.name, limit);
         }
         self.relay.meet(topic);
+    }
+
+    /// Lowers the size above which a record for this topic is sent alone.
+    #[doc(hidden)]
+    pub fn limit_batches(&mut self, topic: &str, bytes: usize) {
+        if bytes < *self.small_topics.get(topic).unwrap_or(&self.bounds.alone_over_bytes) {
+            self.small_topics.insert(topic.to_owned(), bytes);
+        }
+    }
+
+    /// Ends [`Line::go_one_by_one`] early.
+    #[doc(hidden)]
+    pub fn resume_batching(&mut self) {
+        self.one_by_one = 0;
     }
 
     /// Each event is acknowledged before the next one is sent, to find the one that a broker refuses: for as many as may have

@@ -19,7 +19,11 @@ const INTERVAL_MS: u32 = 5000;
 
 /// Whether a client has no broker left, which only its statistics tell.
 #[derive(Debug, Default)]
-pub struct Lost(AtomicBool);
+pub struct Lost {
+    has_no_brokers: AtomicBool,
+    is_disconnected: AtomicBool,
+    is_given_up: AtomicBool,
+}
 
 impl Lost {
     /// Has the client tell; an operator may want that more often, not less.
@@ -33,14 +37,25 @@ impl Lost {
     pub fn hear(&self, statistics: &Statistics) {
         // A transactional producer always lists its coordinator, as a "logical" broker that only borrows the address of a real
         // one (librdkafka, `rd_kafka_txns_init` and `rd_kafka_broker_add_logical`).
-        let has_brokers = statistics.brokers.values().any(|broker| broker.source != "logical");
-        self.0.store(!has_brokers, Ordering::Relaxed);
+        let brokers = || statistics.brokers.values().filter(|broker| broker.source != "logical");
+        self.has_no_brokers.store(brokers().next().is_none(), Ordering::Relaxed);
+        self.is_disconnected.store(brokers().all(|broker| broker.state != "UP"), Ordering::Relaxed);
+    }
+
+    /// Returns whether the last statistics showed no connection to any broker.
+    pub fn is_disconnected(&self) -> bool {
+        self.is_disconnected.load(Ordering::Relaxed)
+    }
+
+    /// Marks the client as lost, whatever its statistics show from now on.
+    pub fn give_up(&self) {
+        self.is_given_up.store(true, Ordering::Relaxed);
     }
 
     /// # Errors
     /// A wait, after which a new client is to be made.
     pub fn check(&self) -> Result<()> {
-        if self.0.load(Ordering::Relaxed) {
+        if self.has_no_brokers.load(Ordering::Relaxed) || self.is_given_up.load(Ordering::Relaxed) {
             return Err(Error::wait(
                 "the Kafka client has lost all brokers for good, as it can when the only one was fenced for a while: a new start brings a new client",
             ));

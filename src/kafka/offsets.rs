@@ -117,7 +117,7 @@ impl Offsets {
     }
 
     /// Takes the offset of a delivery report. The reports of one partition arrive in the order of their offsets.
-    pub fn acknowledged(&self, topic: &str, partition: i32, offset: i64) {
+    pub(super) fn acknowledged(&self, topic: &str, partition: i32, offset: i64) {
         if offset >= 0 {
             self.lock().get(topic).reach(Mark { partition, end: offset + 1 });
         }
@@ -186,7 +186,7 @@ impl Producer {
     /// first record is sent.
     pub fn watch_offsets(&self, marks: &BTreeMap<String, Mark>) -> Arc<Offsets> {
         let client = self.shared();
-        let offsets = Arc::<Offsets>::default();
+        let offsets = Arc::clone(&client.queue().ears.offsets);
         for (name, mark) in marks {
             let mut topics = offsets.lock();
             let topic = topics.get(name);

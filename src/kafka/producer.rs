@@ -14,11 +14,12 @@ use super::batcher::Batcher;
 use super::client::client_config;
 use super::end_txn;
 use super::lost::Lost;
+use super::offsets::HIGH_WATERMARK;
 use super::refused::Known;
 use super::served::{Queue, Served};
-use super::tools;
 use super::topic_settings::Settings;
 use super::topics::{ASK_TIMEOUT, Missing, Preflight, TopicFacts, answers, ask_brokers, has_silent_leader};
+use super::{stranded, tools};
 use crate::config::{Kafka, Worker};
 use crate::core::line::Report;
 use crate::core::progress::Seq;
@@ -128,6 +129,9 @@ impl Producer {
             tokio::task::spawn_blocking(move || drop(unfit));
         }
         reports.ears.heard.speak_up();
+        if transactional_id.is_some() {
+            stranded::watch(&inner, kafka);
+        }
         let max_message_bytes = client_limit_bytes(&config);
         let _ = reports.known.set(Arc::new(Known {
             topics: settings,
@@ -158,6 +162,7 @@ impl Producer {
         tokio::task::spawn_blocking(move || drop(old));
         reports.ears.heard.speak_up();
         let _ = reports.known.set(self.reports.known.get().cloned().unwrap_or_default());
+        stranded::watch(&self.shared(), kafka);
         self.reports = reports;
         self.batcher().new_client();
         Ok(())
@@ -165,10 +170,26 @@ impl Producer {
 
     /// Keeps the batches of a topic that an event has led to within its `max.message.bytes`.
     pub fn add_topic(&mut self, topic: &TopicName) {
-        if let Some(limit) = topic.limits.topic.filter(|limit| *limit < self.alone_over_bytes) {
-            self.batcher().limit_topic(&topic.name, limit);
-            self.topic_limits.insert(topic.name.clone(), limit);
+        if let Some(limit) = topic.limits.topic {
+            self.limit_batches(&topic.name, limit);
         }
+    }
+
+    /// Lowers the size limit of one topic's batches. A larger record is sent alone.
+    pub fn limit_batches(&mut self, topic: &str, bytes: usize) {
+        if bytes < self.batch_limit(topic) {
+            self.batcher().limit_topic(topic, bytes);
+            self.topic_limits.insert(topic.to_owned(), bytes);
+        }
+    }
+
+    fn batch_limit(&self, topic: &str) -> usize {
+        self.topic_limits.get(topic).copied().unwrap_or(self.alone_over_bytes)
+    }
+
+    /// Returns the topic that has rejected a batch for its size, and the limit that its batches had.
+    pub fn rejected_size(&self) -> Option<(&str, usize)> {
+        self.reports.too_large_for.get().map(|topic| (topic.as_str(), self.batch_limit(topic)))
     }
 
     /// What the brokers say of more topics; of those that are there.
@@ -195,8 +216,7 @@ impl Producer {
 
     /// Queues a copy of a record for [`Producer::dispatch`]. Its outcome arrives as a report.
     pub fn send(&self, seq: Seq, record: &Record<'_>) {
-        let limit = self.topic_limits.get(record.topic).unwrap_or(&self.alone_over_bytes);
-        self.batcher().push(seq, record, record.batch_bytes > *limit);
+        self.batcher().push(seq, record, record.batch_bytes > self.batch_limit(record.topic));
     }
 
     /// Passes queued records to librdkafka. Call it after [`Producer::send`] and [`Producer::take_reports`], before
@@ -496,5 +516,6 @@ fn fixed(config: &mut ClientConfig) {
         .set("enable.gapless.guarantee", "true")
         // Never give a message up because of time: the stream waits, and says so.
         .set("message.timeout.ms", "0");
+    config.set(HIGH_WATERMARK.0, HIGH_WATERMARK.1);
     Lost::show(config);
 }

@@ -30,6 +30,8 @@ pub struct Queue {
     pub(super) ready: Notify,
     pub(super) figures: Mutex<KafkaFigures>,
     pub(super) ears: Ears,
+    /// The first topic that has rejected a batch for its size.
+    pub(super) too_large_for: OnceLock<String>,
     /// For the texts about what a broker refuses.
     pub(super) known: OnceLock<Arc<Known>>,
     pub(super) end_txn: EndTxnCounter,
@@ -191,13 +193,20 @@ impl ProducerContext for Reports {
         }
         let (seq, age) = Age::of(opaque);
         let report = match result {
-            Ok(_) => match self.0.without_offset.get() {
-                None => Report::Acked(seq),
+            Ok(message) => match self.0.without_offset.get() {
+                None => {
+                    self.0.ears.offsets.acknowledged(message.topic(), message.partition(), message.offset());
+                    Report::Acked(seq)
+                }
                 Some(why) => Report::Failed { seq, why: Box::new(DeliveryError::Other(why.clone())) },
             },
             Err((error, message)) => {
                 let known = self.0.known.get_or_init(Arc::default);
-                Report::Failed { seq, why: Box::new(delivery_error(error, message, age, known)) }
+                let why = Box::new(delivery_error(error, message, age, known));
+                if matches!(*why, DeliveryError::Rejected { size: true, .. }) {
+                    self.0.too_large_for.get_or_init(|| message.topic().to_owned());
+                }
+                Report::Failed { seq, why }
             }
         };
         self.0.push(report);

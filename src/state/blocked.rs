@@ -17,6 +17,8 @@ use crate::state::refusal::LastRefusal;
 const NAME: &str = "oldest";
 /// A note must fit into an index entry, and the key is only shown.
 const KEY_CHARACTERS: usize = 100;
+/// From this size on, the description mentions the broker's request limit.
+const LARGE_BYTES: u32 = 65_536;
 
 /// Serializes to the detail of a `skip` audit record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,7 +52,13 @@ impl BlockedEvent {
 
     /// Names the event, its size, and the command that skips it.
     pub fn describe(&self) -> String {
-        let size = self.bytes.map_or(String::new(), |bytes| format!(" ({bytes} bytes)"));
+        let size = match self.bytes {
+            None => String::new(),
+            Some(bytes @ ..LARGE_BYTES) => format!(" ({bytes} bytes)"),
+            Some(bytes) => format!(
+                " ({bytes} bytes; a broker closes the connection if a request exceeds socket.request.max.bytes)"
+            ),
+        };
         format!(
             "the oldest blocked event is {} of {}{size}; only if that event is the cause, leave it out with `{}`",
             quote::value(&self.event_id),

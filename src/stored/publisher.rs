@@ -68,7 +68,7 @@ pub struct Publisher {
 
 impl Publisher {
     /// `rate`: events a second at most.
-    pub fn new(config: &Config, mut tables: Sources, producer: Producer, rate: Option<u32>) -> Self {
+    pub fn new(config: &Config, mut tables: Sources, mut producer: Producer, rate: Option<u32>) -> Self {
         // Whoever has asked for it is there to decide.
         tables.tables.iter_mut().for_each(|table| table.outbox.on_poison = OnPoison::Stop);
         let (window_events, window_bytes) = kafka::window(&config.kafka, &config.worker);
@@ -85,8 +85,13 @@ impl Publisher {
             shutdown_timeout: Duration::ZERO,
         };
         let began = Instant::now();
+        let topics = tables.topics.clone();
         let relay = Relay::of(tables, [].into(), Checks::default());
         let mut line = Line::new(relay, Flush::new(Lsn::from(0), None), bounds);
+        for topic in topics {
+            producer.add_topic(&topic);
+            line.add_topic(topic);
+        }
         if config.kafka.exactly_once {
             line.publish_in_transactions(TRANSACTION_MAX);
             line.caught_up(false);
@@ -178,7 +183,11 @@ impl Publisher {
     /// As [`Producer::fence`].
     pub async fn fence(&mut self) -> Result<()> {
         if self.fenced == Some(false) {
-            self.producer.fence().await?;
+            let mut fence = std::pin::pin!(self.producer.fence());
+            while timeout(SILENCE, &mut fence).await.ok().transpose()?.is_none() {
+                self.producer.check()?;
+                note("Kafka's transaction coordinator does not answer (see `outbox-tailer check`); waiting");
+            }
             self.fenced = Some(true);
         }
         Ok(())
@@ -196,7 +205,10 @@ impl Publisher {
         let done = loop {
             match timeout(SILENCE, commit.done()).await {
                 Ok(done) => break done,
-                Err(_) => note("Kafka does not commit the transaction; waiting"),
+                Err(_) => {
+                    self.producer.check()?;
+                    note("Kafka does not commit the transaction; waiting");
+                }
             }
         };
         self.take_reports()?; // what it refuses is told there
@@ -269,9 +281,16 @@ impl Publisher {
     pub async fn meet(&mut self, topics: BTreeSet<String>) -> Result<()> {
         let (config, named) = (&self.config, self.config.topics());
         let is_new = |topic: &String| !named.contains(topic) && !self.placed.contains_key(topic);
-        let topics: Vec<String> = topics.into_iter().filter(is_new).collect();
+        let mut topics: Vec<String> = topics.into_iter().filter(is_new).collect();
         if topics.is_empty() {
             return Ok(());
+        }
+        let existing = kafka::found(&config.kafka, topics.clone()).await?.topics;
+        for topic in topics.clone().into_iter().filter(|topic| !existing.contains_key(topic)) {
+            if let Some(why) = kafka::collision(&config.kafka, &topic).await {
+                topics.retain(|other| *other != topic);
+                self.line.relay.reject_topic(topic, why);
+            }
         }
         let found = ask(config, topics).await?;
         let (slot, mut sql) = (&config.postgres.slot, postgres::connect(&config.postgres).await?);

@@ -1,5 +1,7 @@
 //! What outlives a session.
 
+use std::collections::BTreeMap;
+
 use crate::config::{Config, Witness};
 use crate::core::Place;
 use crate::core::opening::Opening;
@@ -15,6 +17,10 @@ pub struct Memory {
     pub opening: Opening<Error>,
     /// Why the broker took nothing from the last session.
     pub untaken: Option<String>,
+    /// The last event that the broker may have rejected then.
+    pub suspects_until: Option<Place>,
+    /// Batch sizes for topics that have rejected larger batches, because their limit is unknown or was lowered.
+    pub batch_limits: BTreeMap<String, usize>,
     /// The last session ended because the witness could not be written.
     pub unwitnessed: bool,
     /// The last event that was published.
@@ -32,6 +38,8 @@ impl Memory {
             opening: Opening::new(&config.postgres.slot, config.witness != Witness::None)
                 .fencing(config.kafka.exactly_once),
             untaken: None,
+            suspects_until: None,
+            batch_limits: BTreeMap::new(),
             unwitnessed: false,
             published: None,
             silences: 0,
@@ -41,7 +49,15 @@ impl Memory {
     }
 
     pub fn ended(&mut self, outcome: &Outcome) {
-        self.opening.ended(outcome.line);
+        let mut line = outcome.line;
+        if let Some((topic, bytes)) = &outcome.batch_limit {
+            // Halving ends at batches that fit, or at one event that does not. That is much faster than one by one.
+            tracing::info!(topic, bytes, "limiting the size of this topic's batches");
+            self.batch_limits.insert(topic.clone(), *bytes);
+            line.batch_refused = false;
+        }
+        self.opening.ended(line);
+        self.suspects_until = outcome.last_sent.max(self.suspects_until).filter(|_| outcome.untaken);
         self.untaken = outcome.result.as_ref().err().filter(|_| outcome.untaken).map(Error::line);
         self.unwitnessed = outcome.unwitnessed;
         self.published = outcome.published;

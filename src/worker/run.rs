@@ -127,7 +127,7 @@ async fn turns(board: Arc<Board>) -> Result<()> {
 enum Attempt {
     /// Asked to stop before the stream began.
     Stopped,
-    Ended(Outcome),
+    Ended(Box<Outcome>),
 }
 
 async fn attempt(
@@ -146,13 +146,21 @@ async fn attempt(
         let sql = postgres::connect(&config.postgres).await?;
         aside::refuse(&sql.client, &config.postgres.slot, poison).await?;
     }
+    if let Some(event) = &outcome.blocked {
+        let stored = async {
+            event.store(&postgres::connect(&config.postgres).await?.client, &config.postgres.slot).await
+        };
+        if let Err(e) = stored.await {
+            tracing::warn!("`outbox-tailer skip` will not know the blocked event: {}", e.line());
+        }
+    }
     if outcome.result.is_ok() && outcome.undelivered > 0 {
         tracing::warn!(
             undelivered = outcome.undelivered,
             "stopped before Kafka acknowledged everything; the rest follows at the next start"
         );
     }
-    Ok(Attempt::Ended(outcome))
+    Ok(Attempt::Ended(Box::new(outcome)))
 }
 
 /// Logs why the worker waits: at once when the reason changes, else once a minute.

@@ -11,12 +11,13 @@
 //! flight ends with it, and the next one starts from the persisted position. What is decided is
 //! decided in [`crate::core::line`]; here is the I/O.
 
+mod blocked;
 mod health;
 mod publish;
 pub mod transactions;
 
 use crate::core::quote;
-use crate::worker::new_topic::{Meeting, Resolved};
+use crate::worker::new_topic::Meeting;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,8 +32,10 @@ use crate::kafka::witness::Notary;
 use crate::kafka::{Answer, Producer};
 use crate::postgres::encoding::Encoding;
 use crate::postgres::replication::{Received, Stream};
+use crate::state::blocked::BlockedEvent;
 use crate::state::keeper::{Keeper, Moved, Request, SessionNotes};
 use crate::worker::observe::{Board, Counts, State};
+use blocked::Unacknowledged;
 use transactions::Transactions;
 
 /// An unchanged reason why the position does not move, or notice of the server, is told again after this.
@@ -52,6 +55,8 @@ pub struct Session {
     pub published_before: Option<Place>,
     /// Why the broker took nothing from the last session, until it does.
     pub untaken: Option<String>,
+    /// The last event that the broker may have rejected then. Events after it need not go one by one.
+    pub suspects_until: Option<Place>,
     pub keeper: Keeper,
     pub notes: SessionNotes,
     pub meeting: Meeting,
@@ -80,6 +85,12 @@ pub struct Outcome {
     pub untaken: bool,
     /// The last event that was published.
     pub published: Option<Place>,
+    /// The last event that this session gave to the producer.
+    pub last_sent: Option<Place>,
+    /// The oldest event that the broker has not taken, if `untaken` is set.
+    pub blocked: Option<BlockedEvent>,
+    /// A topic that has rejected a batch of several events for its size, and the batch size to try next.
+    pub batch_limit: Option<(String, usize)>,
     /// It ended because the server said nothing.
     pub server_silent: bool,
     /// It ended because the witness could not be written.
@@ -102,6 +113,9 @@ struct Course {
     began: Instant,
     counts: Counts,
     published: Option<Place>,
+    last_sent: Option<Place>,
+    unacknowledged: Unacknowledged,
+    batch_limit: Option<(String, usize)>,
     /// The last event in a committed Kafka transaction.
     committed: Option<Place>,
     /// Events that the status page may still show before the next tick.
@@ -154,6 +168,9 @@ impl Session {
             counts: Counts::default(),
             published: self.published_before,
             committed: self.published_before,
+            last_sent: None,
+            unacknowledged: Unacknowledged::default(),
+            batch_limit: None,
             shown: 0,
             stuck: false,
             stuck_told: false,
@@ -169,7 +186,13 @@ impl Session {
             why: Ok(()),
             waiting: None,
         };
-        let result = self.serve(&mut course, stop).await;
+        let mut result = self.serve(&mut course, stop).await;
+        let blocked = self.line.untaken.then(|| self.oldest_unacknowledged(&course)).flatten();
+        if let (Err(error), Some(event)) = (&mut result, &blocked)
+            && error.kind == Kind::Wait
+        {
+            *error = Error::wait(format!("{}; {}", error.line(), event.describe()));
+        }
         self.log_unexpanded();
         let undelivered = self.line.relay.in_flight_events();
         let in_transactions = self.transactions.is_some();
@@ -211,6 +234,9 @@ impl Session {
             undelivered,
             untaken: self.line.untaken,
             published: if in_transactions { course.committed } else { course.published },
+            last_sent: course.last_sent,
+            blocked,
+            batch_limit: course.batch_limit,
             server_silent: course.server_silent,
             unwitnessed: course.unwitnessed,
             refused: course.refused,
@@ -243,11 +269,7 @@ impl Session {
                 biased;
                 _ = stop.changed(), if !self.line.is_ending() => self.stop(course),
                 moved = self.keeper.results.recv(), if self.line.moves_position() => self.moved(course, moved)?,
-                met = self.meeting.met() => match met {
-                    Ok(Resolved::Rejected { topic, why }) => self.line.relay.reject_topic(topic, why),
-                    Ok(Resolved::Topics(topics)) => self.met(course, Ok(topics))?,
-                    Err(error) => self.met(course, Err(error))?,
-                },
+                met = self.meeting.met() => self.met(course, met)?,
                 written = written(&mut self.notary) => {
                     course.unwitnessed = written.is_err();
                     self.line.witnessed(written?);

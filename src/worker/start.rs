@@ -353,11 +353,20 @@ impl Start<'_> {
 
         board.session(destination.partitions());
         let watched = destination.watched(config);
-        let producer = destination.producer;
+        let mut producer = destination.producer;
         let ask = Ask { config: config.clone(), epoch, client_limit_bytes: producer.max_message_bytes };
         let meeting = Meeting::new(ask, row.met(config).len(), watched.clone());
         let bounds = bounds(config, &producer, found.sender_timeout, memory.silences);
         let mut line = opening.line(relay, taken, bounds);
+        let limits = destination
+            .kafka
+            .topics
+            .iter()
+            .filter_map(|(topic, facts)| Some((topic, facts.max_message_bytes?)));
+        for (topic, bytes) in limits.chain(memory.batch_limits.iter().map(|(topic, bytes)| (topic, *bytes))) {
+            producer.limit_batches(topic, bytes);
+            line.limit_batches(topic, bytes);
+        }
         if transactions.is_some() {
             line.publish_in_transactions(TRANSACTION_MAX);
         }
@@ -366,6 +375,7 @@ impl Start<'_> {
             board: Arc::clone(board),
             published_before: memory.published,
             untaken: memory.untaken.clone(),
+            suspects_until: memory.suspects_until,
             tick_interval: (bounds.status_interval / 2).min(TICK_INTERVAL_MAX),
             line,
             producer,

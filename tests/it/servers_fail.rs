@@ -353,6 +353,34 @@ fn a_kafka_that_its_controller_has_fenced_is_waited_for() {
     worker.stop();
 }
 
+/// Such a client's statistics still list its coordinator.
+#[apply(test)]
+#[before_release]
+fn a_transactional_client_that_has_lost_its_brokers_is_replaced() {
+    let mut bed = own_kafka();
+    bed.exempt(EVENTS, crate::exactly_once::SHOWN_LATER);
+    bed.settings.kafka = "delivery = 'exactly_once'".to_owned();
+    bed.settings.properties =
+        "'metadata.recovery.strategy' = 'none'\n'statistics.interval.ms' = 500".to_owned();
+    bed.write_config();
+    bed.init();
+    let mut worker = bed.streaming();
+    let load = Load::start(&bed, 2, Duration::from_millis(20));
+    flows(&bed, 20);
+    bed.kafka.stop("TERM");
+    start_fenced(&bed.kafka);
+    eventually("the client loses its brokers", || {
+        let said = ["has lost all brokers", "still: Kafka does not answer"];
+        said.iter().any(|text| !worker.logged(text).is_empty()).then_some(())
+    });
+    bed.kafka.stop("TERM");
+    bed.kafka.start_again();
+    flows(&bed, 20);
+    load.stop();
+    all_is_well(&mut bed);
+    worker.stop();
+}
+
 /// It has a client of its own, which the session does not see.
 fn the_witness_is_given_up(bed: &Bed) {
     let config = config::load(Some(&bed.config), [].into_iter(), &config::Overrides::default()).unwrap();

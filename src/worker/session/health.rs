@@ -41,12 +41,14 @@ impl Session {
         }
         let kafka = self.kafka.borrow();
         if let Some(why) = self.meeting.why() {
-            self.board.enter(State::Blocked, &why);
-        } else if let Some(why) = kafka.fault.as_ref().or(self.untaken.as_ref()) {
+            self.board.enter(State::Blocked, &self.with_blocked(&why));
+        } else if let Some(why) = &kafka.fault {
+            self.board.enter(State::Blocked, &self.with_blocked(why));
+        } else if let Some(why) = self.untaken.as_ref().filter(|_| !course.stuck) {
             self.board.enter(State::Blocked, why);
         } else if course.stuck {
             let text = format!("Kafka does not acknowledge the oldest event{}", why(&kafka));
-            self.board.enter(State::Blocked, &text);
+            self.board.enter(State::Blocked, &self.with_blocked(&text));
         } else if course.held_up.is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER) {
             let busy = course.busy_told.as_ref().map(|(_, why)| format!("the position does not move: {why}"));
             self.board.enter(State::Blocked, busy.as_deref().unwrap_or(UNWITNESSED));
@@ -92,6 +94,7 @@ impl Session {
         self.watch_rights(course);
         self.watch_position(course);
         self.watch_kafka(course);
+        self.watch_blocked(course);
         Ok(())
     }
 

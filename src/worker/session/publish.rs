@@ -12,7 +12,7 @@ use crate::postgres::encoding::is_untranslatable;
 use crate::postgres::replication::Received;
 use crate::postgres::time::postgres_micros;
 use crate::state::refusal::publication_refusal;
-use crate::worker::new_topic::NewTopic;
+use crate::worker::new_topic::Resolved;
 use crate::worker::observe::{LastEvent, Partitions};
 
 /// So many events at most are shown on the status page between two ticks.
@@ -48,9 +48,10 @@ impl Session {
     }
 
     /// Takes the topic that an event waits for, and others that may come.
-    pub(super) fn met(&mut self, course: &mut Course, met: Result<Vec<NewTopic>>) -> Result<()> {
+    pub(super) fn met(&mut self, course: &mut Course, met: Result<Resolved>) -> Result<()> {
         match met {
-            Ok(topics) => {
+            Ok(Resolved::Rejected { topic, why }) => self.line.relay.reject_topic(topic, why),
+            Ok(Resolved::Topics(topics)) => {
                 for (topic, there) in topics {
                     self.board.topic(&topic.name, Partitions { there, placed: topic.partitions });
                     self.producer.add_topic(&topic);
@@ -100,6 +101,7 @@ impl Session {
                                 let (id, key) = id_and_key(&record);
                                 (shortened(id), shortened(key))
                             });
+                            course.unacknowledged.push(seq, &record);
                             self.producer.send(seq, &record);
                             self.published(course, seq, shown);
                         }
@@ -144,6 +146,10 @@ impl Session {
     fn published(&mut self, course: &mut Course, seq: Seq, shown: Option<(String, String)>) {
         course.counts.published += 1;
         let Some(event) = self.line.relay.in_flight(seq) else { return };
+        course.last_sent = Some(event.place);
+        if self.suspects_until.take_if(|last| event.place >= *last).is_some() {
+            self.line.resume_batching();
+        }
         if course.published.is_some_and(|last| event.place <= last) {
             course.counts.repeated += 1;
         } else {
@@ -178,7 +184,14 @@ impl Session {
 
     /// After a failed delivery nothing else is sent.
     fn report(&mut self, course: &mut Course, report: Report, now: Duration) {
+        if let Report::Acked(seq) = report {
+            course.unacknowledged.acknowledged(seq);
+        }
         if let Err(fault) = self.line.report(report, now) {
+            if let (Fault::Batch(_), Some((topic, limit))) = (&fault, self.producer.rejected_size()) {
+                let rejected = limit.min(self.line.relay.in_flight_bytes());
+                course.batch_limit = Some((topic.to_owned(), rejected / 2));
+            }
             self.producer.purge();
             if let Fault::ToSetAside(poison) = &fault {
                 self.board.refused(&poison.event_id);

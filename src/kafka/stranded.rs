@@ -1,0 +1,40 @@
+//! Detects a transactional client that has [lost its brokers](super::lost) although its statistics still list one.
+//!
+//! The client keeps a reference to the broker that was its transaction coordinator (librdkafka, `rd_kafka_txn_coord_set`), and a
+//! decommissioned broker stays listed until its last reference is gone (`rd_kafka_broker_terminating`). That looks like an
+//! outage, except that a new client gets an answer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::client::with_properties;
+use super::served::{Queue, Served};
+use super::topics::{ASK_TIMEOUT, answers};
+use crate::config::Kafka;
+
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// Watches the client for as long as it lives, and marks it as lost once only other clients reach Kafka.
+pub(super) fn watch(client: &Arc<Served>, kafka: &Kafka) {
+    let (client, kafka) = (Arc::downgrade(client), kafka.clone());
+    let watch = move || {
+        loop {
+            std::thread::sleep(INTERVAL);
+            let Some(client) = client.upgrade() else { return };
+            if is_stranded(&client, &kafka) {
+                return client.queue().ears.lost.give_up();
+            }
+        }
+    };
+    if let Err(e) = std::thread::Builder::new().name("kafka stranded".to_owned()).spawn(watch) {
+        tracing::warn!(error = %e, "cannot start the thread that detects a Kafka client without brokers");
+    }
+}
+
+fn is_stranded(client: &Served, kafka: &Kafka) -> bool {
+    let is_answered = |client: &Served| answers(client.client(), client.heard(), ASK_TIMEOUT).is_ok();
+    let is_cut_off = || client.queue().ears.lost.is_disconnected() && !is_answered(client);
+    let new_client = || Served::start(&with_properties(kafka)?, kafka, &Queue::of(kafka));
+    // The second attempt gives the client time to reconnect after an outage that has just ended.
+    is_cut_off() && new_client().is_ok_and(|new| is_answered(&new)) && is_cut_off()
+}

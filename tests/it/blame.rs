@@ -1,0 +1,261 @@
+//! A failure is blamed on the party that causes it: the event, the broker, or neither until an operator decides.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use crate::check::{findings, names};
+use crate::set_aside::sets_aside;
+use crate::support::bed::{Bed, EVENTS, unique};
+use crate::support::eventually;
+use crate::support::kafka_proxy::{Action, KafkaProxy, POLICY_VIOLATION};
+use crate::support::oracle::Topic;
+use crate::support::servers::{self, Kafka, free_port};
+use crate::support::worker::Worker;
+
+/// Lets `status` reach the worker.
+fn observed(mut bed: Bed) -> Bed {
+    bed.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
+    bed
+}
+
+/// Waits until `status` names the event as the oldest blocked one, skips it, and returns the first line of `status`.
+fn skip_blocked(bed: &mut Bed, id: &str) -> String {
+    let first = eventually("status names the event", || {
+        let first = bed.run(&["status"]).stdout.lines().next()?.to_owned();
+        first.contains(&format!("oldest blocked event is {id} ")).then_some(first)
+    });
+    assert!(
+        first.starts_with("UNREACHABLE") && first.contains(&format!("outbox-tailer skip {id}")),
+        "{first}"
+    );
+    eventually("skip knows the event", || {
+        let other = bed.run(&["skip", "another"]);
+        assert_eq!(other.code, Some(2), "{other:#?}");
+        other.stderr.contains(&format!("is blocked by event {id}")).then_some(())
+    });
+    bed.given_up.insert(id.to_owned());
+    bed.does(&["skip", id]);
+    first
+}
+
+fn set_aside_count(bed: &mut Bed) -> i64 {
+    bed.value("SELECT count(*) FROM outbox_tailer.set_aside")
+}
+
+/// Inserts one event of key 2 with about so many bytes, and returns its id.
+fn insert_sized(bed: &mut Bed, bytes: usize) -> String {
+    bed.value(&format!(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+         VALUES (2, 1, 'Large', to_jsonb(repeat('x', {bytes}))) RETURNING event_id::text"
+    ))
+}
+
+fn throttling_is_waited_out(on_poison: &str, delivery: &str) {
+    let mut bed = observed(Bed::new());
+    let proxy = KafkaProxy::start(&bed.brokers);
+    (bed.brokers, bed.settings.kafka) = (proxy.brokers(), format!("delivery = '{delivery}'"));
+    sets_aside(&mut bed, on_poison);
+    bed.init();
+    bed.log_in_as_tailer();
+    let mut worker = bed.delivering(5);
+    let (topic, rejected) = (bed.topic.name.clone(), AtomicUsize::new(0));
+    proxy.set_rule(move |request| match request.batch_for(&topic) {
+        Some(_) if rejected.fetch_add(1, Ordering::Relaxed) < 3 => Action::Reject(POLICY_VIOLATION),
+        _ => Action::Forward,
+    });
+    bed.insert(1, 20);
+    worker.says("POLICY_VIOLATION");
+    bed.arrived();
+    bed.confirmed();
+    assert_eq!(set_aside_count(&mut bed), 0);
+
+    // A rule that rejects one event for good looks the same, so only an operator can decide.
+    let topic = bed.topic.name.clone();
+    let partition = outbox_tailer::core::router::partition(b"2", 6);
+    assert_ne!(partition, outbox_tailer::core::router::partition(b"1", 6));
+    proxy.set_rule(move |request| match request.batch_for(&topic) {
+        Some(batch) if batch.partition == partition => Action::Reject(POLICY_VIOLATION),
+        _ => Action::Forward,
+    });
+    bed.insert(1, 3);
+    let id = insert_sized(&mut bed, 10);
+    bed.insert(1, 3);
+    assert!(skip_blocked(&mut bed, &id).contains("POLICY_VIOLATION"));
+    bed.others_arrived();
+    assert_eq!(set_aside_count(&mut bed), 0);
+    worker.stop();
+}
+
+#[apply(test)]
+fn throttling_sets_no_event_aside_and_an_event_that_stays_rejected_can_be_skipped() {
+    throttling_is_waited_out("dead_letter", "at_least_once");
+}
+
+#[apply(test)]
+#[before_release]
+fn throttling_parks_no_event_in_kafka_transactions() {
+    throttling_is_waited_out("park_key", "exactly_once");
+}
+
+/// One broker serves both cases, because starting it takes longer than they do.
+#[apply(test)]
+fn a_broker_that_closes_the_connection_or_has_no_transaction_topic_is_named() {
+    let limits = ["socket.request.max.bytes=200000", "transaction.state.log.replication.factor=3"];
+    let kafka = Arc::new(Kafka::start(&limits));
+    std::thread::scope(|scope| {
+        scope.spawn(|| no_transaction_topic(Arc::clone(&kafka)));
+        let mut bed = observed(Bed::on(servers::shared_postgres(), Arc::clone(&kafka)));
+        sets_aside(&mut bed, "park_key");
+        bed.init();
+        bed.log_in_as_tailer();
+        let mut worker = bed.delivering(3);
+        let id = insert_sized(&mut bed, 300_000);
+        let first = skip_blocked(&mut bed, &id);
+        assert!(first.contains("(3000") && first.contains("socket.request.max.bytes"), "{first}");
+        bed.insert(1, 3);
+        bed.others_arrived();
+        assert_eq!(set_aside_count(&mut bed), 0);
+        worker.stop();
+    });
+}
+
+fn no_transaction_topic(kafka: Arc<Kafka>) {
+    let mut bed = observed(Bed::on(servers::shared_postgres(), kafka));
+    bed.settings.kafka = "delivery = 'exactly_once'".to_owned();
+    bed.write_config();
+    bed.init();
+    let mut worker = bed.start();
+    let found = findings(&bed, &[]);
+    let names = names(&found);
+    assert!(names.contains("transactions_silent") && !names.contains("postgres_unreachable"), "{found:#?}");
+    worker.says("__transaction_state");
+    let status = bed.run(&["status"]);
+    assert!(status.code == Some(4) && status.stdout.contains("__transaction_state"), "{status:#?}");
+    worker.kill();
+}
+
+/// Returns an outbox whose topics are the prefix, a dot, and the event type.
+fn routed(kafka: &str, outbox: &str) -> (Bed, String) {
+    let (mut bed, prefix) = (observed(Bed::new()), unique());
+    bed.exempt(EVENTS, "they are in topics of their own");
+    kafka.clone_into(&mut bed.settings.kafka);
+    bed.settings.outbox =
+        format!("[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{prefix}.{{event_type}}'\n{outbox}\n");
+    bed.write_config();
+    bed.init();
+    (bed, prefix)
+}
+
+fn insert_typed(bed: &mut Bed, key: i64, event_type: &str) -> String {
+    bed.value(&format!(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+         SELECT {key}, count(*) + 1, '{event_type}', '1' FROM outbox_event RETURNING event_id::text"
+    ))
+}
+
+#[apply(test)]
+fn an_event_whose_topic_collides_is_parked_and_stays_parked_until_the_topic_can_exist() {
+    let (mut bed, prefix) =
+        routed("new_topics = { partitions = 1 }\ntopics_max = 2", "on_poison = 'park_key'");
+    let [dotted, underscored] =
+        ["a.b", "a_b"].map(|name| Topic::at(&bed.topic.brokers, &format!("{prefix}.{name}"), 1));
+    let mut worker = bed.streaming();
+    for (key, event_type) in [(1, "a.b"), (2, "a_b"), (3, "a_b"), (1, "a.b")] {
+        insert_typed(&mut bed, key, event_type);
+    }
+    eventually("both are parked", || (set_aside_count(&mut bed) == 2).then_some(()));
+    assert_eq!(dotted.wait_for_count(2).len(), 2);
+    let parked = bed.does(&["parked"]).stdout;
+    assert!(parked.contains(&format!("collides with topic {}", dotted.name)), "{parked}");
+    bed.run(&["parked", "--retry"]);
+    worker.says("still parked: its topic");
+    insert_typed(&mut bed, 1, "a.b");
+    dotted.wait_for_count(3);
+    dotted.delete();
+    eventually("it is deleted", || (!dotted.exists()).then_some(()));
+    bed.run(&["parked", "--retry"]);
+    eventually("both are delivered", || (set_aside_count(&mut bed) == 0).then_some(()));
+    assert_eq!(underscored.wait_for_count(2).len(), 2);
+    worker.stop();
+    underscored.delete();
+}
+
+#[apply(test)]
+fn events_whose_topics_collide_or_are_missing_can_be_skipped() {
+    let (mut bed, prefix) = routed("", "");
+    let topic = Topic::create(&bed.topic.brokers, &format!("{prefix}.a_b"), 1, &[]);
+    let mut worker = bed.streaming();
+    let [colliding, missing, _] =
+        ["a.b", "typo", "a_b"].map(|event_type| insert_typed(&mut bed, 1, event_type));
+    let said = worker.refuses("poison");
+    assert!(said.contains(&format!("collides with topic {}", topic.name)), "{said}");
+    let found = findings(&bed, &[]);
+    assert!(found.iter().any(|finding| finding["found"].to_string().contains("collides")), "{found:#?}");
+    bed.refusal_is_recorded();
+    bed.does(&["skip", &colliding]);
+    assert!(skip_blocked(&mut bed, &missing).contains("does not exist"));
+    assert_eq!(topic.wait_for_count(1).len(), 1);
+    worker.stop();
+    topic.delete();
+}
+
+/// The topic is new to the first session, and known to the second at its start.
+fn small_limit_is_respected(kafka: &str) {
+    let (mut bed, prefix) = routed(kafka, "");
+    let limit = [("max.message.bytes", "20000")];
+    let topic = Topic::create(&bed.topic.brokers, &format!("{prefix}.OrderPaid"), 2, &limit);
+    for batch in 1..=2 {
+        bed.insert_many(batch, 5000);
+        let mut worker = bed.start();
+        let failed = |worker: &Worker| worker.logged("waiting: ");
+        eventually("all are published, or a batch is rejected", || {
+            (topic.count() >= batch * 5000 || !failed(&worker).is_empty()).then_some(())
+        });
+        assert!(failed(&worker).is_empty(), "{:#?}", failed(&worker));
+        assert_eq!(topic.wait_for_count(batch as usize * 5000).len() as i64, batch * 5000);
+        worker.stop();
+        bed.released();
+    }
+    bed.does(&["backfill", "--topic", &topic.name, "--rate", "1000000"]);
+    let mut worker = bed.streaming();
+    bed.does(&["backfill", "--rate", "1000000"]);
+    assert_eq!(topic.wait_for_count(30_000).len(), 30_000);
+    worker.stop();
+    topic.delete();
+}
+
+#[apply(test)]
+fn batches_fit_a_small_limit_of_a_topic_that_a_column_names() {
+    small_limit_is_respected("");
+}
+
+#[apply(test)]
+#[before_release]
+fn batches_fit_a_small_limit_in_kafka_transactions() {
+    small_limit_is_respected("delivery = 'exactly_once'");
+}
+
+/// The proxy stands in for a limit that the worker cannot read.
+#[apply(test)]
+fn batches_shrink_until_a_topic_with_an_unknown_limit_takes_them() {
+    const MESSAGE_TOO_LARGE: i16 = 10;
+    let mut bed = Bed::new();
+    let proxy = KafkaProxy::start(&bed.brokers);
+    bed.brokers = proxy.brokers();
+    bed.write_config();
+    bed.init();
+    let (topic, requests) = (bed.topic.name.clone(), Arc::new(AtomicUsize::new(0)));
+    let counted = Arc::clone(&requests);
+    proxy.set_rule(move |request| {
+        let Some(batch) = request.batch_for(&topic) else { return Action::Forward };
+        counted.fetch_add(1, Ordering::Relaxed);
+        if batch.records > 100 { Action::Reject(MESSAGE_TOO_LARGE) } else { Action::Forward }
+    });
+    proxy.set_round_trip(std::time::Duration::from_millis(20)); // lets batches grow
+    bed.insert_many(1, 6000);
+    let mut worker = bed.start();
+    worker.says("limiting the size of this topic's batches");
+    bed.arrived();
+    assert!(requests.load(Ordering::Relaxed) < 2000, "the events were sent one by one");
+    worker.stop();
+}

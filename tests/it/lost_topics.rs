@@ -1,0 +1,166 @@
+//! A topic that is deleted loses events that Kafka had acknowledged: that is reported, and `prune` keeps their rows.
+
+use serde_json::{Value, json};
+
+use crate::check::{findings, names};
+use crate::prune::{calm, prune, stored, watermark_passed};
+use crate::support::bed::{Bed, EVENTS, unique};
+use crate::support::eventually;
+use crate::support::oracle::Topic;
+use crate::support::worker::Worker;
+
+const LOST: &str = "has lost events that Kafka had acknowledged";
+
+/// Returns a worker that has delivered five events, which `prune` would delete.
+fn delivered(kafka: &str) -> (Bed, Worker) {
+    let mut bed = calm();
+    bed.exempt(EVENTS, "the topic is deleted");
+    kafka.clone_into(&mut bed.settings.kafka);
+    bed.write_config();
+    bed.init();
+    let worker = bed.streaming();
+    bed.insert(1, 5);
+    bed.topic.wait_for_count(5);
+    watermark_passed(&mut bed);
+    assert!(prune(&bed, &["--dry-run"]).stdout.contains("would delete 5 events"));
+    (bed, worker)
+}
+
+fn delete(topic: &Topic) {
+    topic.delete();
+    eventually("the topic is deleted", || (!topic.exists()).then_some(()));
+}
+
+fn recreate(bed: &mut Bed, partitions: i32) {
+    delete(&bed.topic);
+    bed.topic = Topic::create(&bed.topic.brokers, &bed.topic.name, partitions, &[]);
+}
+
+fn status(bed: &Bed) -> Value {
+    serde_json::from_str(&bed.run(&["status", "--json"]).stdout).unwrap()
+}
+
+fn assert_rows_are_kept(bed: &mut Bed) {
+    let before = stored(bed);
+    let pruned = prune(bed, &[]).stdout;
+    assert_eq!(stored(bed), before, "{pruned}");
+    assert!(pruned.contains(&format!("init --accept-lost-topic {}", bed.topic.name)), "{pruned}");
+    let status = status(bed);
+    assert_eq!(status["lost_topics"], json!([bed.topic.name]), "{status:#}");
+    assert!(status["summary"].as_str().unwrap().contains("lost events"), "{status:#}");
+}
+
+#[apply(test)]
+fn a_topic_recreated_under_the_worker_keeps_its_rows_until_the_loss_is_accepted() {
+    let (mut bed, mut worker) = delivered("");
+    let name = bed.topic.name.clone();
+    bed.mistakes(&["init", "--accept-lost-topic", &name], &["is not known to have lost events"]);
+    recreate(&mut bed, 6);
+    // The new topic outgrows the old one at once, so only the offsets of the acknowledgements show the loss.
+    bed.insert(1, 20);
+    bed.topic.wait_for_count(20);
+    assert_eq!(worker.says(LOST)["topic"], name);
+    watermark_passed(&mut bed);
+    assert_rows_are_kept(&mut bed);
+    assert!(names(&findings(&bed, &[])).contains(&"topic_lost_events"));
+    worker.kill();
+    let mut worker = bed.streaming();
+    let has_lost = |worker: &mut Worker, count: u8| {
+        let line = format!("outbox_tailer_lost_topics {count}");
+        eventually(&line, || worker.get("/metrics").1.contains(&line).then_some(()));
+    };
+    has_lost(&mut worker, 1);
+
+    bed.does(&["backfill"]);
+    let rows = stored(&mut bed);
+    bed.topic.wait_for(&rows);
+    bed.does(&["init", "--accept-lost-topic", &name, "--dry-run"]);
+    assert_rows_are_kept(&mut bed);
+    bed.does(&["init", "--accept-lost-topic", &name]);
+    has_lost(&mut worker, 0);
+    assert_eq!(status(&bed)["lost_topics"], json!([]));
+    prune(&bed, &[]);
+    assert!(stored(&mut bed).is_empty());
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_topic_recreated_while_no_worker_runs_is_found_by_prune_and_by_the_next_worker() {
+    let (mut bed, mut worker) = delivered("");
+    worker.kill();
+    delete(&bed.topic);
+    assert_rows_are_kept(&mut bed);
+    recreate(&mut bed, 6);
+    assert_rows_are_kept(&mut bed);
+    let mut worker = bed.streaming();
+    worker.says(LOST); // without a new event
+    bed.insert(1, 20);
+    watermark_passed(&mut bed);
+    assert_rows_are_kept(&mut bed);
+    worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
+fn accepting_fewer_partitions_does_not_accept_the_lost_events() {
+    let (mut bed, mut worker) = delivered("delivery = 'exactly_once'");
+    worker.stop();
+    recreate(&mut bed, 1);
+    bed.released();
+    bed.does(&["init", "--accept-kafka"]);
+    let mut worker = bed.streaming();
+    worker.says(LOST);
+    assert_rows_are_kept(&mut bed);
+    worker.stop();
+}
+
+/// The last stable offset of a partition is below its acknowledged offsets for as long as the transaction is open.
+#[apply(test)]
+fn an_open_transaction_of_another_producer_is_not_a_loss() {
+    use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
+
+    let mut bed = calm();
+    bed.exempt(EVENTS, "the topic has another producer's records");
+    bed.init();
+    let mut config = rdkafka::ClientConfig::new();
+    config.set("bootstrap.servers", &bed.topic.brokers).set("transactional.id", unique());
+    let other: BaseProducer = config.set("transaction.timeout.ms", "600000").create().unwrap();
+    let limit = std::time::Duration::from_secs(120);
+    other.init_transactions(limit).unwrap();
+    other.begin_transaction().unwrap();
+    for partition in 0..6 {
+        other.send(BaseRecord::<(), str>::to(&bed.topic.name).partition(partition).payload("open")).unwrap();
+    }
+    other.flush(limit).unwrap();
+    let mut worker = bed.streaming();
+    bed.insert(1, 5);
+    watermark_passed(&mut bed);
+    worker.stop();
+    let mut worker = bed.streaming(); // polls the offsets at once
+    watermark_passed(&mut bed);
+    assert_eq!(status(&bed)["lost_topics"], json!([]));
+    prune(&bed, &[]);
+    assert!(stored(&mut bed).is_empty() && worker.logged(LOST).is_empty());
+    other.abort_transaction(limit).unwrap();
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_witness_topic_that_expires_or_is_deleted_is_reported() {
+    let mut bed = Bed::new();
+    let policy = [("cleanup.policy", "compact,delete")];
+    let witness = Topic::create(&bed.topic.brokers, &unique(), 1, &policy);
+    bed.settings.witness = format!("topic = '{}'", witness.name);
+    bed.write_config();
+    bed.init();
+    let found = findings(&bed, &[]);
+    let warning = found.iter().find(|finding| finding["name"] == "witness_topic");
+    assert!(warning.is_some_and(|warning| warning["found"].to_string().contains("can expire")), "{found:#?}");
+    delete(&witness);
+    let ended = bed.run(&["status"]);
+    let first = ended.stdout.lines().next().unwrap();
+    assert!(ended.code == Some(4) && first.contains("the witness, does not exist"), "{ended:#?}");
+    bed.does(&["init"]);
+    eventually("status is fine again", || (bed.run(&["status"]).code == Some(0)).then_some(()));
+    witness.delete();
+}
