@@ -27,6 +27,7 @@ const REPEAT_REASON: Duration = Duration::from_secs(60);
 /// A mistake found before the first session, or, with `exit_on_refusal`, a refusal.
 pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()> {
     announce(config);
+    postgres::login::limit_retries();
     let board = Board::new();
     observe::start(config, &board)?;
     let _turns = AbortOnDrop(tokio::spawn(turns(Arc::clone(&board))));
