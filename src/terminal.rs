@@ -50,7 +50,7 @@ macro_rules! tell_sql {
 pub(crate) use tell_sql;
 
 pub fn tell_line(text: std::fmt::Arguments<'_>) {
-    tell_lines(&text.to_string());
+    tell_lines(&visible(&text.to_string()));
 }
 
 pub fn tell_lines(text: &str) {

@@ -26,6 +26,7 @@ use tokio_postgres::Client;
 use self::flag_values::FlagValues;
 use crate::cli::{CutoverArgs, InitArgs};
 use crate::config::{Config, qualified};
+use crate::core::quote;
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::{self, sql_error};
 use crate::setup::fence::{Fenced, Flag, function, is_stamped, removal};
@@ -40,7 +41,7 @@ use crate::state::slot::read_slot;
 use crate::stored::reading::unreadable;
 use crate::stored::rows::Stored;
 use crate::stored::slot_changes;
-use crate::terminal::{Progress, Waiting, interruptible, note, tell, visible};
+use crate::terminal::{Progress, Waiting, interruptible, note, tell, tell_sql, visible};
 
 /// Pollers that deliver nothing for so long may not be running.
 const IDLE_POLLERS: Duration = Duration::from_secs(30);
@@ -198,7 +199,10 @@ async fn begun(init: &Init<'_>, tables: &[Fenced]) -> Result<Option<Ownership>> 
                 |table: &&Fenced| ownership.columns.get(&table.oid).is_some_and(|c| *c != table.column);
             if let Some(table) = tables.iter().find(differs) {
                 let column = ownership.columns[&table.oid].name();
-                return Err(Error::mistake(format!("this cutover was begun with --column {column}")));
+                return Err(Error::mistake(format!(
+                    "this cutover was begun with {}",
+                    quote::option("--column", column)
+                )));
             }
             let streamed = |oid| {
                 let mut tables = row.iter().flat_map(|row| row.descriptor.tables.values().flatten());
@@ -398,10 +402,10 @@ async fn boundary(init: &Init<'_>, ownership: &Ownership) -> Result<String> {
 
 async fn tell_plan(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
     for timing in tables.iter().filter_map(flagged::timing) {
-        tell!("-- before the slot and after the trigger, a few pages at a time:\n{timing};");
+        tell_sql!("-- before the slot and after the trigger, a few pages at a time:\n{timing};");
     }
-    tell!("BEGIN;\n{};", crate::setup::locks::lock_command(&init.config.tables));
-    tell!(
+    tell_sql!("BEGIN;\n{};", crate::setup::locks::lock_command(&init.config.tables));
+    tell_sql!(
         "{};\n-- the place in the log from which every event is this worker's\nCOMMIT;",
         trial::statements(tables)
     );
@@ -446,7 +450,7 @@ async fn for_good(init: &Init<'_>, args: &CutoverArgs) -> Result<()> {
     let statements = statements.join(";\n");
     preflight::privileges(init, true).await?;
     if args.dry_run {
-        tell!("BEGIN;\n{statements};\nCOMMIT;");
+        tell_sql!("BEGIN;\n{statements};\nCOMMIT;");
         return Ok(());
     }
     let wait = Duration::from_secs(args.wait);
