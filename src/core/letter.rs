@@ -3,6 +3,7 @@
 use crate::core::aside::Aside;
 use crate::core::convert::{Form, Written, write};
 use crate::core::outbox::OutboxEvent;
+use crate::core::pgoutput::texts::unmarked;
 use crate::core::plan::{Bound, Plan};
 use crate::core::router::{Placement, Record, TopicName, partition, record};
 
@@ -47,16 +48,16 @@ pub(super) fn letter<'a>(
         made.extend_from_slice(bytes);
         from..made.len()
     };
-    let id = append(aside.event_id.as_bytes());
+    let (key, payload) = (event.key.map(unmarked), event.payload.map(unmarked));
+    let id = append(event.id.map_or(aside.event_id.as_bytes(), unmarked));
     let told = [
         (REASON, aside.why.as_ref().map(|why| append(why.as_bytes()))),
         (TABLE, Some(append(aside.table_name.as_bytes()))),
         (LSN, Some(append(aside.place.to_string().as_bytes()))),
         (TOPIC, meant.map(|topic| append(topic.as_bytes()))),
-        (KEY, event.key.map(&mut append)),
+        (KEY, key.map(&mut append)),
     ];
     let kept = append(b"outbox_tailer.set_aside");
-    let (key, payload) = (event.key.map(stored), event.payload.map(stored));
     let from = made.len();
     let is_made = bound
         .payload()
@@ -67,7 +68,7 @@ pub(super) fn letter<'a>(
         let mut headers = vec![(plan.id_header(), Some(&made[id.clone()]))];
         headers.extend(told.iter().filter_map(|(name, at)| Some((*name, Some(&made[at.clone()?])))));
         if is_whole {
-            headers.extend(plan.own_headers(event));
+            headers.extend(plan.own_headers(event).map(|(name, value)| (name, value.map(unmarked))));
         } else {
             headers.push((KEPT, Some(&made[kept.clone()])));
         }
@@ -77,9 +78,4 @@ pub(super) fn letter<'a>(
         Some(Letter { record, bytes, is_whole })
     };
     may_be_whole.then(|| of_size(true)).flatten().or_else(|| of_size(false))
-}
-
-/// A text that has no form in UTF-8 is marked by a byte before it.
-fn stored(value: &[u8]) -> &[u8] {
-    value.strip_prefix(&[0xff]).unwrap_or(value)
 }

@@ -672,5 +672,5 @@ fn event_id(id: Option<&[u8]>, place: Place) -> String {
 }
 
 fn lossy(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
+    pgoutput::texts::display(bytes).into_owned()
 }

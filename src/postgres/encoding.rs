@@ -9,7 +9,7 @@
 use bytes::Bytes;
 
 use crate::config::Postgres;
-use crate::core::pgoutput::texts::{Text, replace, texts};
+use crate::core::pgoutput::texts::{Text, marked, replace, texts};
 use crate::error::{Error, Result};
 use crate::postgres::replication::Session;
 use crate::postgres::{self, Sql, sql_error};
@@ -79,7 +79,7 @@ impl Encoding {
                 None if matches!(text, Text::Name(_)) => {
                     String::from_utf8_lossy(stored).into_owned().into_bytes()
                 }
-                None => [&[NEVER_UTF8], stored].concat(),
+                None => marked(stored),
             };
             turned.push((text, new));
         }
@@ -103,6 +103,3 @@ impl Encoding {
         }
     }
 }
-
-/// In no text.
-const NEVER_UTF8: u8 = 0xff;

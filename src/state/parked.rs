@@ -5,6 +5,7 @@ use std::time::SystemTime;
 use serde_json::Value;
 use tokio_postgres::{Client, GenericClient, Row};
 
+use crate::core::pgoutput::texts;
 use crate::core::quote;
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
@@ -148,12 +149,16 @@ pub struct Listed {
     pub is_asked_for: bool,
 }
 
+fn key_text(key: Option<&[u8]>) -> Option<String> {
+    key.map(|key| texts::display(key).into_owned())
+}
+
 /// What is parked, and the dead letters that are still known, oldest first.
 ///
 /// # Errors
 /// By SQLSTATE.
 pub async fn list(client: &Client, slot: &str) -> Result<Vec<Listed>> {
-    let sql = "SELECT coalesce(n.nspname || '.' || c.relname, a.table_oid::oid::text), a.event_id, convert_from(a.key, 'UTF8'),
+    let sql = "SELECT coalesce(n.nspname || '.' || c.relname, a.table_oid::oid::text), a.event_id, a.key,
                       a.way = 'parked', a.why, to_char(a.committed_at AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS'),
                       extract(epoch FROM now() - a.committed_at)::float8, a.bytes, a.wanted IS NOT NULL, a.message IS NOT NULL
                FROM outbox_tailer.set_aside a
@@ -163,7 +168,7 @@ pub async fn list(client: &Client, slot: &str) -> Result<Vec<Listed>> {
     let listed = |row: &Row| Listed {
         table: row.get(0),
         event_id: row.get(1),
-        key: row.get(2),
+        key: key_text(row.get(2)),
         is_parked: row.get(3),
         why: row.get(4),
         committed_at: row.get(5),
@@ -180,9 +185,14 @@ pub async fn list(client: &Client, slot: &str) -> Result<Vec<Listed>> {
 /// # Errors
 /// By SQLSTATE.
 pub async fn retry(client: &impl GenericClient, slot: &str, key: Option<&str>) -> Result<u64> {
+    // Only here can a key that is not UTF-8 be compared with the text that is listed for it.
+    let parked = "SELECT DISTINCT key FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked' AND key IS NOT NULL";
+    let parked = client.query(parked, &[&slot]).await.map_err(not_asked)?;
+    let is_meant = |stored: &&[u8]| key.is_some_and(|key| texts::display(stored) == key);
+    let keys: Vec<&[u8]> = parked.iter().map(|row| row.get(0)).filter(is_meant).collect();
     let sql = "UPDATE outbox_tailer.set_aside SET wanted = coalesce(wanted, 'retry')
-               WHERE slot = $1 AND way = 'parked' AND ($2::text IS NULL OR key = convert_to($2, 'UTF8') OR event_id = $2)";
-    client.execute(sql, &[&slot, &key]).await.map_err(not_asked)
+               WHERE slot = $1 AND way = 'parked' AND ($2::text IS NULL OR key = ANY ($3) OR event_id = $2)";
+    client.execute(sql, &[&slot, &key, &keys]).await.map_err(not_asked)
 }
 
 /// Asks the worker to leave an event out, and to deliver the others of its key. Gives what is left out, for the audit record.
@@ -214,11 +224,14 @@ pub async fn give_up(client: &impl GenericClient, slot: &str, event_id: &str) ->
                  UPDATE outbox_tailer.set_aside a SET wanted = coalesce(a.wanted, 'retry') FROM given_up g
                  WHERE a.slot = $1 AND a.way = 'parked' AND a.table_oid = g.table_oid AND a.key = g.key AND a.id <> g.id)
                SELECT jsonb_build_object('event_id', g.event_id, 'table', n.nspname || '.' || c.relname,
-                                         'key', convert_from(g.key, 'UTF8'), 'commit_lsn', g.commit_lsn::text,
-                                         'ordinal', g.ordinal, 'why', g.why)
+                                         'commit_lsn', g.commit_lsn::text, 'ordinal', g.ordinal, 'why', g.why), g.key
                FROM given_up g LEFT JOIN pg_class c ON c.oid = g.table_oid LEFT JOIN pg_namespace n ON n.oid = c.relnamespace";
     let found = client.query_opt(sql, &[&slot, &id]).await.map_err(not_asked)?;
-    Ok(found.map(|row| row.get(0)))
+    Ok(found.map(|row| {
+        let mut detail: Value = row.get(0);
+        detail["key"] = key_text(row.get(1)).into();
+        detail
+    }))
 }
 
 fn not_asked(e: tokio_postgres::Error) -> Error {

@@ -86,7 +86,8 @@ impl Publisher {
         };
         let began = Instant::now();
         let topics = tables.topics.clone();
-        let relay = Relay::of(tables, [].into(), Checks::default());
+        // A parked event can hold a value that could not be converted to UTF-8.
+        let relay = Relay::of(tables, [].into(), Checks { texts: true, ..Checks::default() });
         let mut line = Line::new(relay, Flush::new(Lsn::from(0), None), bounds);
         for topic in topics {
             producer.add_topic(&topic);

@@ -4,6 +4,7 @@
 use tokio_postgres::Client;
 
 use crate::config::{Config, Witness};
+use crate::core::pgoutput::texts;
 use crate::core::{Lsn, Sources};
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::postgres::replication::Stream;
@@ -101,7 +102,7 @@ impl Delivery<'_> {
             (self.one_by_one, self.publisher) = (true, None);
             return Ok(true);
         }
-        let key_text = key.key.as_deref().map(String::from_utf8_lossy);
+        let key_text = key.key.as_deref().map(texts::display);
         match (result, events.get(delivered)) {
             (Err(error), Some(event)) if error.kind == Kind::Refusal(Refusal::Poison) => {
                 let why = error.detail["why"].as_str().map_or_else(|| error.line(), str::to_owned);

@@ -1,6 +1,11 @@
 //! Databases in other encodings than UTF-8.
 
+use serde_json::Value;
+
+use crate::set_aside::sets_aside;
 use crate::support::bed::{Bed, EVENTS, POSITIONS};
+use crate::support::eventually;
+use crate::support::oracle::Topic;
 
 const TABLE: &str =
     "CREATE TABLE outbox_event (event_id uuid PRIMARY KEY DEFAULT gen_random_uuid(), order_id text NOT NULL,
@@ -103,4 +108,89 @@ fn what_reads_stored_events_names_the_one_without_a_form_in_utf8() {
         assert_eq!(bed.topic.wait_for_count(4).len(), 4, "{encoding}");
         worker.stop();
     }
+}
+
+/// A database whose ids are text, too, with `on_poison`.
+fn setting_aside(encoding: &str, on_poison: &str) -> Bed {
+    let mut bed = bed(encoding);
+    bed.sql("ALTER TABLE outbox_event ALTER event_id DROP DEFAULT, ALTER event_id TYPE text");
+    sets_aside(&mut bed, on_poison);
+    bed.does(&["init", "--wait", "100"]);
+    bed
+}
+
+/// Inserts an event whose id, key, type and payload are given as hexadecimal bytes.
+fn insert_bytes(bed: &mut Bed, values: [&str; 4]) {
+    let values = values.map(|hex| format!("convert_from('\\x{hex}', getdatabaseencoding())")).join(", ");
+    bed.sql(&format!("INSERT INTO outbox_event (event_id, order_id, event_type, payload) VALUES ({values})"));
+}
+
+/// Returns the id and the key of each parked event, once there are `count` of them.
+fn parked(bed: &mut Bed, count: i64) -> Vec<String> {
+    let stored = "SELECT count(*) FROM outbox_tailer.set_aside WHERE way = 'parked'";
+    eventually("the events are parked", || (bed.value::<i64>(stored) == count).then_some(()));
+    let name =
+        |event: Value| format!("{} {}", event["event_id"].as_str().unwrap(), event["key"].as_str().unwrap());
+    bed.does(&["parked", "--json"])
+        .stdout
+        .lines()
+        .map(|line| name(serde_json::from_str(line).unwrap()))
+        .collect()
+}
+
+#[apply(test)]
+fn parked_events_that_are_not_utf8_are_listed_stay_parked_and_can_be_given_up() {
+    for encoding in ["SQL_ASCII", "WIN1252"] {
+        let mut bed = setting_aside(encoding, "park_key");
+        let mut worker = bed.streaming();
+        insert_bytes(&mut bed, ["31", "61", "45", "6381"]);
+        assert_eq!(parked(&mut bed, 1), ["1 a"]);
+        assert_eq!(bed.run(&["parked", "--retry", "--wait", "100"]).code, Some(3), "{encoding}");
+        insert_bytes(&mut bed, ["32", "6281", "45", "78"]);
+        insert_bytes(&mut bed, ["33", "63", "4581", "78"]);
+        insert_bytes(&mut bed, ["3481", "64", "45", "78"]);
+        let all = ["1 a", r"2 b\x81", "3 c", r"4\x81 d"];
+        assert_eq!(parked(&mut bed, 4), all, "{encoding}");
+        for key in [&[][..], &[r"b\x81"]] {
+            let retried = bed.run(&[&["parked", "--wait", "100", "--retry"], key].concat());
+            assert_eq!(retried.code, Some(3), "{encoding}: {retried:#?}");
+        }
+        assert_eq!(parked(&mut bed, 4), all, "{encoding}");
+        for id in ["2", r"4\x81"] {
+            bed.does(&["parked", "--give-up", id, "--wait", "100"]);
+        }
+        assert_eq!(parked(&mut bed, 2), ["1 a", "3 c"], "{encoding}");
+        assert_eq!(bed.topic.count(), 0, "{encoding}");
+        worker.stop();
+    }
+}
+
+#[apply(test)]
+fn a_dead_letter_has_exactly_the_bytes_of_its_row() {
+    let mut bed = setting_aside("SQL_ASCII", "dead_letter");
+    let mut worker = bed.streaming();
+    // The key's own first byte equals the internal marker.
+    insert_bytes(&mut bed, ["3181", "ff6181", "4581", "7881"]);
+    let letter = Topic::at(&bed.brokers, &format!("{}.dead", bed.topic.name), 1).wait_for_count(1).remove(0);
+    let header =
+        |name: &str| letter.headers.iter().find(|(key, _)| key == name).unwrap().1.as_deref().unwrap();
+    let key = &b"\xffa\x81"[..];
+    assert_eq!((letter.key.as_deref(), letter.value.as_deref()), (Some(key), Some(&b"x\x81"[..])));
+    assert_eq!([header("id"), header("dead_letter_key"), header("eventType")], [b"1\x81", key, b"E\x81"]);
+    worker.stop();
+}
+
+/// The refusal is stored in the database, whose encoding has no replacement character.
+#[apply(test)]
+#[before_release]
+fn an_event_whose_key_is_not_utf8_can_be_skipped() {
+    let mut bed = setting_aside("WIN1252", "stop");
+    let mut worker = bed.streaming();
+    insert_bytes(&mut bed, ["31", "6181", "45", "78"]);
+    insert_bytes(&mut bed, ["32", "62", "45", "78"]);
+    assert!(worker.refuses("poison").contains("x81"));
+    bed.refusal_is_recorded();
+    bed.does(&["skip", "1"]);
+    assert_eq!(bed.topic.wait_for_count(1)[0].id(), "2");
+    worker.stop();
 }

@@ -1,5 +1,6 @@
 //! The texts in a message, for a stream whose server did not turn them into UTF-8.
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 use crate::core::pgoutput::{Cursor, DecodeError};
@@ -83,6 +84,31 @@ pub fn replace(message: &[u8], with: &[(Text, Vec<u8>)]) -> Vec<u8> {
     }
     out.extend_from_slice(&message[copied..]);
     out
+}
+
+/// Precedes a value that cannot be converted to UTF-8, whose bytes might otherwise happen to be valid UTF-8. It is internal:
+/// whatever is published or shown goes through [`unmarked`] or [`display`].
+const MARKER: u8 = 0xff;
+
+/// Marks the bytes of a value that cannot be converted to UTF-8.
+#[doc(hidden)]
+pub fn marked(stored: &[u8]) -> Vec<u8> {
+    [&[MARKER], stored].concat()
+}
+
+/// Returns the bytes that the row has.
+pub(crate) fn unmarked(value: &[u8]) -> &[u8] {
+    value.strip_prefix(&[MARKER]).unwrap_or(value)
+}
+
+/// Returns a key or an id as text. In a marked value, each byte outside of ASCII becomes `\xNN`: unlike U+FFFD, that keeps values
+/// distinct and can be stored in a database of any encoding.
+#[doc(hidden)]
+pub fn display(value: &[u8]) -> Cow<'_, str> {
+    let Some(stored) = value.strip_prefix(&[MARKER]) else { return String::from_utf8_lossy(value) };
+    let text =
+        |byte: &u8| if byte.is_ascii() { char::from(*byte).to_string() } else { format!("\\x{byte:02x}") };
+    Cow::Owned(stored.iter().map(text).collect())
 }
 
 struct Finder<'a> {

@@ -1,7 +1,7 @@
 //! What a committed Kafka transaction has published already: see [`crate::core::published`].
 
 use super::set_aside::Why;
-use super::{Relay, RelayError, lossy, protocol};
+use super::{Relay, RelayError, protocol};
 use crate::core::aside::Way;
 use crate::core::pgoutput::{Begin, Tuple};
 use crate::core::place::{Lsn, Place, RowAt};
@@ -124,7 +124,7 @@ impl Relay {
         if passing.left.is_none() && at >= published.at {
             let id = outbox.and_then(|(table, bound)| {
                 let event = bound.binding.event(&self.tables[usize::from(table)].mapping, row)?;
-                event.id.map(lossy)
+                event.id.map(|id| String::from_utf8_lossy(id).into_owned())
             });
             let is_same = at == published.at
                 && transaction.begin.xid == published.xid

@@ -8,6 +8,7 @@ use tokio_postgres::types::{Json, ToSql};
 use crate::core::Lsn;
 use crate::core::aside::{Aside, Way};
 use crate::core::line::Advance;
+use crate::core::pgoutput::texts;
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::sql_error;
 use crate::postgres::time::system_time;
@@ -211,7 +212,7 @@ fn tell(aside: &Aside) {
         Way::Parked => "it is parked, and so are the later ones of its key: see `outbox-tailer parked`",
         Way::DeadLetter => "it is among the dead letters",
     };
-    let key = aside.key.as_deref().map(String::from_utf8_lossy);
+    let key = aside.key.as_deref().map(texts::display);
     tracing::warn!(
         table = aside.table_name,
         event_id = aside.event_id,
