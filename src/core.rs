@@ -4,6 +4,7 @@
 //! - [`opening`]: the way to a stream. [`start_check`]: may it start here?
 //! - [`relay`]: one stream of messages to records and confirmable positions: [`pgoutput`], [`outbox`], [`router`],
 //!   [`progress`].
+//! - `fork`: whether a record in a topic proves that a stored row was published.
 //! - [`aside`]: events that are set aside, so that the others go on. [`letter`]: what is published of one instead.
 //! - [`mod@line`]: what a session does next. [`flush`]: how far the slot may be told.
 
@@ -15,6 +16,8 @@ pub mod convert;
 pub mod event;
 mod first;
 pub mod flush;
+#[doc(hidden)]
+pub mod fork;
 pub mod letter;
 pub mod line;
 pub mod opening;

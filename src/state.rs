@@ -9,6 +9,7 @@ pub mod carrier;
 pub mod columns;
 pub mod descriptor;
 pub mod facts;
+pub mod forks;
 pub mod heap;
 pub mod keeper;
 pub mod lost_topics;

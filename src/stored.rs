@@ -3,11 +3,13 @@
 pub mod catch_up;
 pub mod gaps;
 pub mod labels;
+pub mod offsets;
 pub mod order;
 mod order_check;
 pub mod prune;
 pub mod publisher;
 pub mod reading;
+pub mod reused_ids;
 pub mod rows;
 pub mod slot_changes;
 mod texts;

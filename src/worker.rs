@@ -3,6 +3,7 @@
 //! - [`run`]: the loop around all of it. `refused`: waiting for an operator's decision.
 //! - `start`: the way to a stream. `publication` and `settle`: has a change of the publication left rows out?
 //!   `destination`: the producer, and where the keys are placed. `parked`: what is delivered first, `retried` what was. `standby`: could this worker take over?
+//!   `reused_ids`: warns when a sequence repeats published ids.
 //! - [`session`]: one stream, from its first byte to its end. `memory`: what outlives it.
 //! - [`observe`]: metrics, health, the status page.
 
@@ -14,6 +15,7 @@ mod parked;
 mod publication;
 mod refused;
 mod retried;
+mod reused_ids;
 pub mod run;
 pub mod session;
 mod settle;

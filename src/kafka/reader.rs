@@ -88,6 +88,9 @@ pub fn consumer(kafka: &Kafka, settings: &[(&str, &str)]) -> Result<Reader> {
     config.set("group.id", "outbox-tailer").set("enable.auto.commit", "false");
     // The end is told by an answer without records, which the broker holds back for so long.
     config.set("enable.partition.eof", "true").set("fetch.wait.max.ms", "10");
+    // Retention can delete the segment that is being read. librdkafka's default, `largest`, would then jump to the end and skip
+    // every record that is left (CONFIGURATION.md). An offset beyond the end, after a truncation, also restarts at the beginning.
+    config.set("auto.offset.reset", "earliest");
     for (name, value) in settings {
         config.set(*name, *value);
     }

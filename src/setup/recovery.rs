@@ -12,6 +12,7 @@
 //! because the slot is gone, then because it is ahead of the position. A kill at any moment leaves nothing
 //! behind but events in the topic, where the next run finds them. The order of a key holds through all of
 //! this, because every run goes through its events in order and leaves out only what is in the topic.
+//! A record of a history that the database has lost does not count: see [`crate::core::fork`].
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -35,6 +36,7 @@ use crate::setup::recovery::report::Report;
 use crate::state::aside;
 use crate::state::audit::Action;
 use crate::state::descriptor::{Descriptor, check_table_kinds};
+use crate::state::forks::Forks;
 use crate::state::ownership;
 use crate::state::position::{self, Seal};
 use crate::state::row_filters::RowFilters;
@@ -49,6 +51,7 @@ use crate::terminal::{interruptible, note};
 
 mod checks;
 mod ground;
+mod history;
 mod missing;
 mod publish;
 mod report;
@@ -104,20 +107,22 @@ pub async fn bring_back(
         recovery.look_into_slot(&mut reader.client, &now, ground, position).await?;
     }
 
+    interruptible(recovery.find_forks(&init.sql, ground)).await?;
     let transaction = in_one_snapshot(&mut reader.client).start().await.map_err(reading::unreadable)?;
     without_limits(&transaction).await?;
     interruptible(recovery.look_for_missing(&transaction)).await?;
     interruptible(recovery.check_order(&transaction)).await?;
     interruptible(recovery.check_texts()).await?;
+    let is_other_identity =
+        ground.why.as_ref().is_some_and(|why| why.kind == Kind::Refusal(Refusal::Identity));
+    interruptible(recovery.report_reused_ids(&init.sql.client, is_other_identity)).await?;
     if args.dry_run {
         return recovery.report.print(args);
     }
     if let Some(why) = &ground.why {
         note(&format!("recovering: {}", why.line()));
-        if why.kind == Kind::Refusal(Refusal::Identity) {
-            recovery.warn_of_reused_ids();
-        }
     }
+    interruptible(recovery.store_forks(&init.sql.client)).await?;
     interruptible(recovery.publish(&transaction)).await?;
     transaction.rollback().await.map_err(reading::unreadable)?;
 
@@ -175,6 +180,7 @@ struct Recovery<'a> {
     astray: bool,
     /// What each table held when the position was sealed was delivered.
     seal: Option<Seal>,
+    forks: Forks,
     events: Events,
     /// Those that the events lead to.
     topics: BTreeSet<String>,
@@ -221,6 +227,7 @@ impl<'a> Recovery<'a> {
             behind: None,
             astray: false,
             seal: ground.row.as_ref().and_then(|row| row.seal.clone()),
+            forks: Forks::default(),
             events: Events::default(),
             topics: BTreeSet::new(),
             publisher: Publisher::new(config, bound, producer, args.rate),
@@ -233,16 +240,6 @@ impl<'a> Recovery<'a> {
             config,
             args,
         })
-    }
-
-    /// An event is found by its key and its id.
-    fn warn_of_reused_ids(&self) {
-        for table in self.tables.iter().filter(|table| table.has_numbers_for_ids) {
-            note(&format!(
-                "table {} has numbers for ids: where this is a restored copy, an event that was written since may have the id of one that the original has published, and counts as delivered; set the sequence above all ids in the topic, and give such rows new ones",
-                table.name
-            ));
-        }
     }
 
     /// In the transaction whose snapshot was published: what is written past the trigger later, the stream

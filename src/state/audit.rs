@@ -34,6 +34,8 @@ pub enum Action {
     Skip,
     AcceptGap,
     Recover,
+    /// `recover` has found that published events might be lost: see [`crate::state::forks`].
+    Fork,
     Seal,
     Unseal,
     Handover,
@@ -84,6 +86,7 @@ impl Action {
             Action::Skip => "skip",
             Action::AcceptGap => "accept-gap",
             Action::Recover => "recover",
+            Action::Fork => "fork",
             Action::Seal => "seal",
             Action::Unseal => "unseal",
             Action::Handover => "handover",
@@ -169,7 +172,7 @@ pub fn is_skipped(slot: &str, id: &str) -> String {
 pub async fn last_decision(client: &Client, slot: &str, since: i64) -> Result<(i64, bool)> {
     let sql = format!(
         "SELECT coalesce(max(id), 0), coalesce(bool_or(action = {} AND id > $2), false)
-         FROM outbox_tailer.audit WHERE slot = $1",
+         FROM outbox_tailer.audit WHERE slot = $1 AND action <> 'fork'",
         any_of(BEGINS_ANEW)
     );
     let row = client.query_one(&sql, &[&slot, &since]).await.map_err(unreadable)?;

@@ -222,15 +222,23 @@ pub async fn flush_log(client: &Client, slot: &str) -> Result<(), tokio_postgres
     client.execute(lock, &[&slot]).await.map(drop)
 }
 
+/// An expression for the transaction that last wrote the position row, other than to record a refusal. After a failover it
+/// shows which outbox rows are older: see [`crate::state::forks`]. NULL if an earlier release recorded the refusal.
+pub const WRITTEN_BY_SQL: &str =
+    "CASE WHEN position.refusal IS NULL THEN position.xmin::text ELSE position.refusal->>'row_xmin' END";
+
 /// Leaves word of a refusal in the row, where operators and commands find it; not while another
 /// worker streams, whose row it is. Gives whether it was written.
 ///
 /// # Errors
 /// By SQLSTATE.
 pub async fn record_refusal(client: &Client, slot: &str, refusal: &LastRefusal, again: bool) -> Result<bool> {
-    let sql = "UPDATE outbox_tailer.position SET refusal = $2 WHERE slot = $1 AND (refusal IS NULL OR NOT $3)
-               AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $1 AND active)";
-    let written = client.execute(sql, &[&slot, &Json(refusal), &again]).await;
+    let sql = format!(
+        "UPDATE outbox_tailer.position SET refusal = $2::jsonb || jsonb_build_object('row_xmin', {WRITTEN_BY_SQL})
+         WHERE slot = $1 AND (refusal IS NULL OR NOT $3)
+           AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $1 AND active)"
+    );
+    let written = client.execute(&sql, &[&slot, &Json(refusal), &again]).await;
     Ok(written.map_err(|e| sql_error("cannot record the refusal", e))? > 0)
 }
 

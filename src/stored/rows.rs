@@ -46,8 +46,6 @@ pub struct Stored {
     pub table: String,
     pub columns: Vec<Column>,
     pub id_at: usize,
-    /// Whoever has written to a copy of the table may have given out the same ids.
-    pub has_numbers_for_ids: bool,
     pub key_at: usize,
     /// What the column without a name holds in every row.
     pub mark: Option<String>,
@@ -139,7 +137,6 @@ impl Stored {
             from: format!("{} r", qualified(table)),
             id: quoted(id),
             id_type: found[id].get(3),
-            has_numbers_for_ids: INTEGERS.contains(&found[id].get(1)),
             key: quoted(key),
             order,
             known_by,
@@ -282,7 +279,6 @@ mod tests {
             from: "\"public\".\"o\" r".into(),
             id: "r.\"id\"".into(),
             id_type: "uuid".into(),
-            has_numbers_for_ids: false,
             key: "r.\"k\"".into(),
             order: vec!["r.\"n\"".into()],
             known_by: Order::Configured("n".into()),

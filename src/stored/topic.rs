@@ -9,6 +9,7 @@ use rdkafka::message::{BorrowedMessage, Message as _};
 use rdkafka::{Offset, TopicPartitionList};
 
 use crate::config::Kafka;
+use crate::core::fork::RecordOrigin;
 use crate::error::{Error, Result};
 use crate::kafka;
 use crate::terminal::Progress;
@@ -17,8 +18,7 @@ use crate::terminal::Progress;
 const ASK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Kafka may say nothing for so long while a topic is read.
 const SILENCE: Duration = Duration::from_secs(70);
-/// The clocks of producers, brokers and PostgreSQL may differ by so much.
-pub const CLOCKS: Duration = Duration::from_secs(3600);
+pub use crate::state::forks::CLOCK_SKEW as CLOCKS;
 
 /// From where a topic is read.
 #[derive(Debug, Clone, Copy)]
@@ -60,6 +60,43 @@ impl TopicReader {
         kafka::consumer(kafka, &settings).map(TopicReader)
     }
 
+    /// Creates a reader that also sees the records of open and aborted transactions.
+    ///
+    /// # Errors
+    /// Fails if librdkafka rejects a property.
+    pub fn uncommitted(kafka: &Kafka) -> Result<Self> {
+        kafka::consumer(kafka, &[("isolation.level", "read_uncommitted")]).map(TopicReader)
+    }
+
+    /// Returns the offset up to which this reader can read each partition: the last stable offset, or the high watermark for
+    /// [`TopicReader::uncommitted`]. A topic that does not exist has no partitions.
+    ///
+    /// # Errors
+    /// As [`read_topic`].
+    pub fn end_offsets(&self, topic: &str) -> Result<Vec<i64>> {
+        self.partitions(topic)?
+            .map_or(Ok(Vec::new()), |partitions| self.offsets(topic, partitions, Offset::End))
+    }
+
+    /// Resolves `Offset::Beginning` or `Offset::End` in each partition, with one request per broker: ListOffsets takes their
+    /// values, -2 and -1, as timestamps.
+    fn offsets(&self, topic: &str, partitions: i32, which: Offset) -> Result<Vec<i64>> {
+        let failed = |e| failed(topic, e);
+        let mut wanted = TopicPartitionList::new();
+        for partition in 0..partitions {
+            wanted.add_partition_offset(topic, partition, which).map_err(failed)?;
+        }
+        let found = self.0.offsets_for_times(wanted, ASK_TIMEOUT).map_err(failed)?;
+        let offsets = found.elements().into_iter().map(|element| match (element.error(), element.offset()) {
+            (Err(e), _) => Err(failed(e)),
+            (Ok(()), Offset::Offset(offset)) => Ok(offset),
+            (Ok(()), _) => {
+                Err(Error::wait(format!("topic {topic} cannot be read: the broker returned no offset")))
+            }
+        });
+        offsets.collect()
+    }
+
     /// How many a topic has; `None`: there is no such topic.
     ///
     /// # Errors
@@ -91,11 +128,9 @@ impl TopicReader {
     ) -> Result<bool> {
         let failed = |e| failed(topic, e);
         let mut from = TopicPartitionList::new();
-        // Retention takes messages away at the beginning, compaction anywhere.
-        let (mut trimmed, mut published) = (false, 0);
+        let mut published = 0;
         for partition in 0..partitions {
             let (low, high) = self.0.fetch_watermarks(topic, partition, ASK_TIMEOUT).map_err(failed)?;
-            trimmed |= low > 0;
             published += high;
             let at = match start {
                 Since::Beginning => low,
@@ -124,6 +159,8 @@ impl TopicReader {
             }
             e => failed(e),
         })?;
+        // Retention deletes records at the beginning, also while they are being read; compaction deletes them anywhere.
+        let trimmed = self.offsets(topic, partitions, Offset::Beginning)?.iter().any(|start| *start > 0);
         let has_all = keeps_middle && matches!(start, Since::Beginning)
             || i64::try_from(read).is_ok_and(|read| read >= published);
         Ok(!trimmed && has_all)
@@ -136,6 +173,16 @@ fn failed(topic: &str, e: KafkaError) -> Error {
             "Kafka does not let this user read topic {topic}, which tells what is delivered (Read is needed)"
         )),
         _ => Error::wait(format!("topic {topic} cannot be read")).because(e),
+    }
+}
+
+/// Returns where and when a record was written. `has_column_timestamps`: its timestamp does not say when.
+pub fn origin<'a>(message: &'a BorrowedMessage<'_>, has_column_timestamps: bool) -> RecordOrigin<'a> {
+    RecordOrigin {
+        topic: message.topic(),
+        partition: message.partition(),
+        offset: message.offset(),
+        timestamp_ms: message.timestamp().to_millis().filter(|_| !has_column_timestamps),
     }
 }
 

@@ -5,6 +5,8 @@ use std::collections::hash_map::Entry;
 
 use sha2::{Digest as _, Sha256};
 
+use crate::core::fork::{Fork, RecordOrigin, RowOrigin, proves};
+
 /// Half of a SHA-256: two things that share it are not to be expected.
 pub type Digest = [u8; 16];
 
@@ -44,6 +46,8 @@ enum Delivery {
     Missing,
     /// The same: the record of another row would be found by the same, so that the topic proves nothing.
     Ambiguous,
+    /// Missing too: the only records that match might be from a history that the database has lost.
+    Unproven,
     Delivered,
 }
 
@@ -53,14 +57,26 @@ pub struct Events {
     rows: HashMap<Digest, Delivery>,
     /// What their records are found by in the topics; while those are read.
     labels: HashMap<Digest, Digest>,
+    forks: Vec<Fork>,
+    /// The rows that a fork affects, by label.
+    origins: HashMap<Digest, RowOrigin>,
 }
 
 impl Events {
+    pub fn new(forks: &[Fork]) -> Self {
+        Events { forks: forks.to_vec(), ..Events::default() }
+    }
+
     /// `label`: what its record is found by; `None` where that is not known.
-    pub fn add(&mut self, event: Name<'_>, label: Option<Digest>) {
+    pub fn add(&mut self, event: Name<'_>, label: Option<Digest>, origin: RowOrigin) {
         let event = event.digest();
         self.rows.entry(event).or_insert(Delivery::Missing);
         let Some(label) = label else { return };
+        if self.forks.iter().any(|fork| fork.affects(origin)) {
+            // Of two rows with the same key and id, the newer one is harder to prove.
+            let known = self.origins.entry(label).or_insert(origin);
+            known.xid = known.xid.max(origin.xid);
+        }
         match self.labels.entry(label) {
             Entry::Vacant(free) => drop(free.insert(event)),
             Entry::Occupied(taken) if *taken.get() == event => {}
@@ -86,16 +102,17 @@ impl Events {
     }
 
     /// A record that is found by this is in its topic.
-    pub fn found(&mut self, label: Digest) {
-        let event = self.labels.get(&label);
-        if let Some(state @ Delivery::Missing) = event.and_then(|event| self.rows.get_mut(event)) {
-            *state = Delivery::Delivered;
+    pub fn found(&mut self, label: Digest, record: RecordOrigin<'_>) {
+        let state = self.labels.get(&label).and_then(|event| self.rows.get_mut(event));
+        if let Some(state @ (Delivery::Missing | Delivery::Unproven)) = state {
+            let is_proof = self.origins.get(&label).is_none_or(|row| proves(&self.forks, *row, record));
+            *state = if is_proof { Delivery::Delivered } else { Delivery::Unproven };
         }
     }
 
     /// Nothing more will be found.
     pub fn all_found(&mut self) {
-        self.labels = HashMap::new();
+        (self.labels, self.origins) = Default::default();
     }
 
     pub fn published(&mut self, event: Name<'_>) {
@@ -110,6 +127,11 @@ impl Events {
         self.rows.values().filter(|state| (**state == Delivery::Delivered) == delivered).count() as u64
     }
 
+    /// Returns the number of events whose only matching records might be from a lost history.
+    pub fn unproven(&self) -> u64 {
+        self.rows.values().filter(|state| **state == Delivery::Unproven).count() as u64
+    }
+
     pub fn ambiguous(&self) -> u64 {
         self.rows.values().filter(|state| **state == Delivery::Ambiguous).count() as u64
     }
@@ -118,6 +140,10 @@ impl Events {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const ROW: RowOrigin = RowOrigin { xid: 1, has_random_id: false };
+    const RECORD: RecordOrigin<'static> =
+        RecordOrigin { topic: "t", partition: 0, offset: 0, timestamp_ms: None };
 
     fn event(table: u32, id: &str) -> Name<'_> {
         Name { table, key: b"k", id: id.as_bytes() }
@@ -131,13 +157,13 @@ mod tests {
     fn an_event_is_delivered_when_its_record_is_in_its_topic_or_was_published_here() {
         let mut events = Events::default();
         for id in ["a", "b"] {
-            events.add(event(1, id), Some(found_by("t", id)));
+            events.add(event(1, id), Some(found_by("t", id)), ROW);
         }
-        events.add(event(1, "x"), None);
-        events.found(found_by("t", "a"));
-        events.found(found_by("elsewhere", "b"));
-        events.found(found_by("t", "other"));
-        events.add(event(1, "a"), Some(found_by("t", "a")));
+        events.add(event(1, "x"), None, ROW);
+        events.found(found_by("t", "a"), RECORD);
+        events.found(found_by("elsewhere", "b"), RECORD);
+        events.found(found_by("t", "other"), RECORD);
+        events.add(event(1, "a"), Some(found_by("t", "a")), ROW);
         assert!(events.is_delivered(event(1, "a")));
         assert!(["b", "c", "x"].iter().all(|id| !events.is_delivered(event(1, id))));
         assert_eq!((events.count(true), events.count(false), events.ambiguous()), (1, 2, 0));
@@ -148,13 +174,13 @@ mod tests {
     #[test]
     fn a_record_that_may_be_another_rows_proves_nothing() {
         let mut events = Events::default();
-        events.add(event(1, "a"), Some(found_by("t", "a")));
-        events.add(event(2, "a"), Some(found_by("t", "a")));
-        events.add(event(1, "b"), Some(found_by("t", "b")));
+        events.add(event(1, "a"), Some(found_by("t", "a")), ROW);
+        events.add(event(2, "a"), Some(found_by("t", "a")), ROW);
+        events.add(event(1, "b"), Some(found_by("t", "b")), ROW);
         events.beside(event(1, "b"), found_by("t", "b"));
-        events.add(event(1, "c"), Some(found_by("t", "c")));
+        events.add(event(1, "c"), Some(found_by("t", "c")), ROW);
         events.beside(event(2, "c"), found_by("t", "c"));
-        ["a", "b", "c"].iter().for_each(|id| events.found(found_by("t", id)));
+        ["a", "b", "c"].iter().for_each(|id| events.found(found_by("t", id), RECORD));
         assert!(events.is_delivered(event(1, "b")));
         assert_eq!((events.count(true), events.ambiguous()), (1, 3));
     }

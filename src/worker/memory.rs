@@ -7,6 +7,7 @@ use crate::core::Place;
 use crate::core::opening::Opening;
 use crate::error::Error;
 use crate::postgres::encoding::is_untranslatable;
+use crate::worker::reused_ids::ReusedIdsCheck;
 use crate::worker::session::Outcome;
 use crate::worker::standby::Standby;
 
@@ -30,6 +31,7 @@ pub struct Memory {
     /// The server has met a text that it cannot turn into UTF-8.
     pub as_stored: bool,
     pub standby: Standby,
+    pub reused_ids: ReusedIdsCheck,
 }
 
 impl Memory {
@@ -45,6 +47,7 @@ impl Memory {
             silences: 0,
             as_stored: false,
             standby: Standby::default(),
+            reused_ids: ReusedIdsCheck::default(),
         }
     }
 

@@ -67,7 +67,12 @@ pub async fn start(config: &Config, board: &Arc<Board>, memory: &mut Memory) -> 
                 bounded(start.go(step)).await??;
             }
             Err(in_use @ NoStart::InUse(_)) => return Err(bounded(start.stand_by(in_use)).await?),
-            Err(why) => return Err(Error::no_start(why)),
+            Err(why) => {
+                if matches!(why, NoStart::Gap(_) | NoStart::Ahead(_) | NoStart::Identity(_)) {
+                    bounded(start.check_reused_ids(matches!(why, NoStart::Identity(_)))).await?;
+                }
+                return Err(Error::no_start(why));
+            }
         }
     }
 }
@@ -227,6 +232,13 @@ impl Start<'_> {
         Ok(())
     }
 
+    async fn check_reused_ids(&mut self, is_older_copy: bool) {
+        let Memory { opening, reused_ids, .. } = &mut *self.memory;
+        if let Some(row) = &self.found.row {
+            reused_ids.start(self.config, &self.sql.client, opening.here(), row, is_older_copy).await;
+        }
+    }
+
     async fn stream(&mut self) -> Result<()> {
         let start = self.memory.opening.start().clone();
         if let Some((from, to)) = start.phantom {
@@ -235,6 +247,9 @@ impl Start<'_> {
                 phantom_to = %to,
                 "the promoted standby had not received WAL that was published already: events in ({from}, {to}] are in Kafka and no longer in the database"
             );
+        }
+        if brought(self.found.row.as_ref())?.timeline < self.memory.opening.here().system.timeline {
+            self.check_reused_ids(start.phantom.is_some()).await;
         }
         let mut replication = brought(self.found.replication.take())?;
         self.found.sender_timeout = replication.wal_sender_timeout().await?;

@@ -6,8 +6,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio_postgres::Transaction;
 
+use crate::core::fork::{RowOrigin, is_random_id};
 use crate::error::{Error, Result};
 use crate::setup::recovery::{Behind, Recovery};
+use crate::state::forks::full_xid;
 use crate::stored::gaps::Gaps;
 use crate::stored::reading;
 use crate::stored::rows::Stored;
@@ -50,6 +52,7 @@ impl Recovery<'_> {
         for (table, gaps) in self.tables.iter().zip(rows.gaps) {
             self.report.missing.extend(gaps.missing(&table.name, is_whole));
         }
+        self.report.unproven = self.events.unproven();
         self.report.delivered = self.events.count(true);
         if self.args.dry_run {
             self.report.published = self.events.count(false);
@@ -85,10 +88,11 @@ impl Recovery<'_> {
         let given_up = self.given_up(stored);
         let labels = &mut self.labels[table];
         let (is_sealed, columns) = (sealed.as_deref().unwrap_or("false"), labels.columns(stored));
-        let sql = format!("SELECT {is_sealed}, {columns} FROM {} WHERE {condition}", stored.from);
+        let xid = full_xid("r.xmin");
+        let sql = format!("SELECT {is_sealed}, {xid}, {columns} FROM {} WHERE {condition}", stored.from);
         let (mut rows, mut nameless) = (pin!(reading::rows(transaction, &sql).await?), 0);
         while let Some(row) = reading::next(&mut rows).await? {
-            let event = stored.name_in(&row, 1).filter(|event| !stored.is_skipped(event.id));
+            let event = stored.name_in(&row, 2).filter(|event| !stored.is_skipped(event.id));
             let Some(event) = event else { continue };
             if row.get(0) {
                 self.events.published(event);
@@ -96,7 +100,7 @@ impl Recovery<'_> {
             }
             // Its topic need not be there.
             let is_given_up = given_up.iter().any(|id| id.as_bytes() == event.id);
-            let label = labels.read(&row, 1).filter(|_| !is_given_up);
+            let label = labels.read(&row, 2).filter(|_| !is_given_up);
             if let Some((topic, _)) = &label
                 && !found.topics.contains(&**topic)
             {
@@ -105,7 +109,8 @@ impl Recovery<'_> {
             }
             let label = label.map(|(_, label)| label);
             nameless += u64::from(label.is_some() && !labels.has_ids());
-            self.events.add(event, label.filter(|_| labels.has_ids()));
+            let origin = RowOrigin { xid: row.get(1), has_random_id: is_random_id(event.id) };
+            self.events.add(event, label.filter(|_| labels.has_ids()), origin);
         }
         if nameless > 0 && is_judged {
             found.nameless.push(format!(

@@ -7,6 +7,7 @@ use serde::Serialize;
 use crate::cli::RecoverArgs;
 use crate::error::{Error, Result};
 use crate::stored::gaps::Missing;
+use crate::stored::reused_ids::ReusedIds;
 use crate::terminal::{print, visible};
 
 /// So many gaps are printed; all of them with `--json`.
@@ -23,6 +24,8 @@ pub struct Report {
     pub delivered: u64,
     /// Events that were published, or would be.
     pub published: u64,
+    /// Those of them whose key and id are in the topic, but in a record that might be from a history that the database has lost.
+    pub unproven: u64,
     /// Events that wait now, because an earlier one of their key is parked.
     pub parked: u64,
     /// Events that cannot be published, and wait.
@@ -32,6 +35,7 @@ pub struct Report {
     /// Table and id of what was left out because of `--skip`.
     pub left_out: BTreeSet<(String, String)>,
     pub missing: Vec<Missing>,
+    pub reused_ids: Vec<ReusedIds>,
 }
 
 impl Report {
@@ -59,6 +63,12 @@ impl Report {
         let verb = if self.dry_run { "would publish" } else { "published" };
         let mut text =
             format!("{verb} {published} events that were missing in the topic; {delivered} were there\n");
+        if self.unproven > 0 {
+            text.push_str(&format!(
+                "{} of the missing events had the key and id of a record that might belong to an event which the database has lost\n",
+                self.unproven
+            ));
+        }
         if *unpublishable > 0 {
             text.push_str(&format!(
                 "parked {unpublishable} events that cannot be published: see `outbox-tailer parked`\n"

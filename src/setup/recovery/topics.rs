@@ -8,13 +8,13 @@ use rdkafka::message::BorrowedMessage;
 
 use crate::config::Kafka;
 use crate::core::Outbox;
-use crate::core::event::Time;
 use crate::error::{Error, Result};
 use crate::kafka::{self, TopicFacts};
 use crate::setup::recovery::Recovery;
 use crate::setup::recovery::missing::Rows;
 use crate::stored::gaps::Gaps;
-use crate::stored::topic::{Since, TopicReader, header};
+use crate::stored::reused_ids::has_column_timestamps;
+use crate::stored::topic::{Since, TopicReader, header, origin};
 use crate::stored::topic_events::{Events, label};
 use crate::terminal::note;
 
@@ -25,6 +25,7 @@ struct Wanted {
     /// It was published to.
     is_met: bool,
     keeps_middle: bool,
+    has_column_timestamps: bool,
     /// The headers in which ids are.
     ids: BTreeSet<String>,
     /// Of each table: the header that numbers the events of a key, where they may be here.
@@ -40,6 +41,7 @@ impl Recovery<'_> {
             let met = self.recorded.keys().cloned().chain(self.config.topics());
             topics.extend(met.filter(|topic| table.topic.may_be(topic)));
         }
+        self.wait_for_transactions(&topics).await?;
         let known = self.passed.as_ref().map_or(rows.since, |passed| passed.since);
         let facts = kafka::found(&self.config.kafka, topics.iter().cloned().collect()).await?.topics;
         let wanted: Vec<Wanted> = topics.into_iter().map(|topic| self.wanted(topic, known, &facts)).collect();
@@ -62,7 +64,7 @@ impl Recovery<'_> {
     ) -> Wanted {
         let tables = || self.config.tables.iter().filter(|table| table.topic.may_be(&topic));
         // A column may hold any time, and what was published today may say that it is of last year.
-        let has_times = tables().any(|table| matches!(table.timestamp, Time::Column(..)));
+        let has_times = has_column_timestamps(self.config, &topic);
         let start = known.filter(|_| !self.args.whole_topic && !has_times);
         let numbers = self.tables.iter().zip(&self.config.tables).map(|(stored, table)| {
             let header = stored.number_header.clone().filter(|_| table.topic.may_be(&topic));
@@ -71,6 +73,7 @@ impl Recovery<'_> {
         Wanted {
             start: start.map_or(Since::Beginning, Since::Time),
             keeps_middle: facts.get(&topic).is_some_and(|facts| facts.keeps_middle),
+            has_column_timestamps: has_times,
             is_met: self.recorded.contains_key(&topic),
             ids: tables().map(|table| table.id_header.clone()).collect(),
             numbers: numbers.collect(),
@@ -90,7 +93,8 @@ fn read(kafka: &Kafka, wanted: &[Wanted], events: &mut Events, gaps: &mut [Gaps]
         is_whole &= reader.read(&wanted.topic, partitions, wanted.start, wanted.keeps_middle, |message| {
             for name in &wanted.ids {
                 if let Some(id) = header(message, name) {
-                    events.found(label(&wanted.topic, message.key(), Some(id)));
+                    let record = origin(message, wanted.has_column_timestamps);
+                    events.found(label(&wanted.topic, message.key(), Some(id)), record);
                 }
             }
             for (gaps, numbered) in gaps.iter_mut().zip(&wanted.numbers) {

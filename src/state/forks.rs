@@ -1,0 +1,306 @@
+//! Finds the points at which the database might have lost published events. See [`crate::core::fork`].
+//!
+//! `recover` stores what it finds in the audit table before it publishes. A rerun can then tell its own records from those of the
+//! lost history, and the forks outlive the position row and the watermarks from which they were derived.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio_postgres::Client;
+use tokio_postgres::types::Json;
+
+use crate::core::Lsn;
+use crate::core::fork::{Evidence, Fork, Loss, PositionUpdate};
+use crate::core::start_check::{Held, Server};
+use crate::error::{Error, Refusal, Result};
+use crate::kafka::witness::Record;
+use crate::postgres::sql_error;
+use crate::state::audit::Action;
+use crate::state::position::{PositionRow, WRITTEN_BY_SQL};
+
+/// The clocks of producers, brokers and PostgreSQL may differ by this much.
+pub const CLOCK_SKEW: Duration = Duration::from_secs(3600);
+
+/// The forks of one slot.
+#[derive(Debug, Default)]
+pub struct Forks {
+    /// The stored forks, followed by the new ones.
+    all: Vec<Fork>,
+    stored: usize,
+    discovery: Discovery,
+}
+
+/// The state of the server when forks were found. While it is unchanged, no further history can have been lost.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Discovery {
+    system_identifier: String,
+    timeline: u32,
+    server_started_ms: i64,
+    /// A dump can be restored without a restart; that changes this OID.
+    position_table: u32,
+    /// A worker on another copy of the database increases it.
+    witness_epoch: i64,
+}
+
+/// The detail of an audit record.
+#[derive(Serialize, Deserialize)]
+struct Detail {
+    #[serde(flatten)]
+    discovery: Discovery,
+    forks: Vec<StoredFork>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredFork {
+    is_certain: bool,
+    shared_below_xid: i64,
+    last_update: Option<(i64, i64)>,
+    end_offsets: BTreeMap<String, Vec<i64>>,
+    settled_ms: i64,
+}
+
+/// Returns an SQL expression that widens the 32-bit id of a committed transaction to 64 bits.
+///
+/// The result is the newest transaction with these low bits, so a row that is more than 2^32 transactions old seems younger.
+pub fn full_xid(xid: &str) -> String {
+    let last = "(SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint - 1)";
+    format!("({last} - ({last} - ({xid})::text::bigint + 4294967296) % 4294967296)")
+}
+
+fn milliseconds(time: &str) -> String {
+    format!("floor(extract(epoch FROM {time}) * 1000)::bigint")
+}
+
+fn unreadable(e: tokio_postgres::Error) -> Error {
+    sql_error("cannot determine whether the database has lost published events", e)
+}
+
+/// What the database itself shows.
+struct Traces {
+    now_ms: i64,
+    server_started_ms: i64,
+    position_table: u32,
+    /// The transaction that created the primary key of the position table.
+    schema_xid: i64,
+    /// The last write to the position row, other than a refusal.
+    update: Option<PositionUpdate>,
+    /// A command has run since the position moved, and might have made that write.
+    is_update_doubtful: bool,
+    /// Where the stream last began. Earlier forks are either stored or irrelevant.
+    began_at: Option<Lsn>,
+    /// When `init --start-over` discarded the position, if no fork was stored for that.
+    started_over_ms: Option<i64>,
+}
+
+impl Traces {
+    async fn read(client: &Client, slot: &str) -> Result<Self> {
+        let sql = format!(
+            "SELECT {now}, {started}, k.conrelid, {schema_xid}, {update_xid}, {updated},
+                    EXISTS (SELECT FROM outbox_tailer.audit a WHERE a.slot = $1 AND a.at >= updated_at
+                              AND a.action NOT IN ('init', 'init-done', 'recover', 'fork', 'prune')),
+                    (SELECT coalesce(detail->>'lsn', detail->>'position')::pg_lsn FROM outbox_tailer.audit
+                     WHERE slot = $1 AND action IN ('init-done', 'recover', 'handover') ORDER BY id DESC LIMIT 1),
+                    (SELECT CASE WHEN action = 'start-over' THEN {at} END FROM outbox_tailer.audit
+                     WHERE slot = $1 AND action IN ('start-over', 'recover', 'fork') ORDER BY id DESC LIMIT 1)
+             FROM pg_constraint k LEFT JOIN outbox_tailer.position ON slot = $1
+             WHERE k.conrelid = 'outbox_tailer.position'::regclass AND k.contype = 'p'",
+            now = milliseconds("now()"),
+            started = milliseconds("pg_postmaster_start_time()"),
+            schema_xid = full_xid("k.xmin"),
+            update_xid = full_xid(WRITTEN_BY_SQL),
+            updated = milliseconds("updated_at"),
+            at = milliseconds("at"),
+        );
+        let row = client.query_one(&sql, &[&slot]).await.map_err(unreadable)?;
+        let (xid, at_ms): (Option<i64>, Option<i64>) = (row.get(4), row.get(5));
+        Ok(Traces {
+            now_ms: row.get(0),
+            server_started_ms: row.get(1),
+            position_table: row.get(2),
+            schema_xid: row.get(3),
+            // An older release did not keep the transaction id in its refusal.
+            update: at_ms.map(|at_ms| PositionUpdate { xid: xid.unwrap_or(0), at_ms }),
+            is_update_doubtful: row.get(6),
+            began_at: row.get(7),
+            started_over_ms: row.get(8),
+        })
+    }
+
+    /// `pg_dump` restores all data before it adds constraints (its manual, `--section`), and `pg_upgrade` recreates the catalogs.
+    /// Otherwise the position row is always newer than the primary key of its table.
+    fn is_restored_dump(&self) -> bool {
+        self.update.is_some_and(|update| (1..=self.schema_xid).contains(&update.xid))
+    }
+}
+
+/// Returns a fork at `lsn`, bounded by the watermarks on either side of it.
+async fn between_watermarks(client: &Client, slot: &str, lsn: Lsn, now_ms: i64) -> Result<Fork> {
+    let sql = format!(
+        "SELECT coalesce(max(pg_snapshot_xmax(snapshot)::text::bigint) FILTER (WHERE lsn <= $2), 0), {}
+         FROM outbox_tailer.watermark WHERE slot = $1",
+        milliseconds("min(taken_at) FILTER (WHERE lsn > $2)")
+    );
+    let row = client.query_one(&sql, &[&slot, &lsn]).await.map_err(unreadable)?;
+    Ok(Fork { shared_below_xid: row.get(0), ..before(row.get::<_, Option<i64>>(1).unwrap_or(now_ms)) })
+}
+
+/// Returns a fork of which only an upper bound of its time is known.
+fn before(time_ms: i64) -> Fork {
+    Fork { settled_ms: time_ms + CLOCK_SKEW.as_secs().cast_signed() * 1000, ..Fork::default() }
+}
+
+impl Forks {
+    /// Reads the stored forks and derives new ones. Needs only the worker's privileges.
+    ///
+    /// `is_older_copy`: the start check has found that this server lacks something that was published.
+    ///
+    /// # Errors
+    /// Fails if a query fails, or if a stored fork cannot be parsed.
+    pub async fn find(
+        client: &Client,
+        slot: &str,
+        server: &Server,
+        row: Option<&PositionRow>,
+        witness: Option<&Record>,
+        is_older_copy: bool,
+    ) -> Result<Self> {
+        let traces = Traces::read(client, slot).await?;
+        let (system, stored) = (&server.system, stored(client, slot).await?);
+        let now = Discovery {
+            system_identifier: system.identifier.clone(),
+            timeline: system.timeline,
+            server_started_ms: traces.server_started_ms,
+            position_table: traces.position_table,
+            // `recover --accept-identity` itself writes a record without an instance.
+            witness_epoch: witness
+                .filter(|record| !record.instance.is_empty())
+                .map_or(0, |record| record.epoch),
+        };
+        let is_here = |then: &Discovery| {
+            (&then.system_identifier, then.position_table) == (&now.system_identifier, now.position_table)
+        };
+        let last = stored.last().map(|detail| &detail.discovery).filter(|then| is_here(then));
+        let known_timeline = last.map_or(0, |then| then.timeline);
+        let is_unchanged = last.is_some_and(|then| {
+            (then.timeline, then.server_started_ms) == (now.timeline, now.server_started_ms)
+                && then.witness_epoch >= now.witness_epoch
+        });
+        let mut all = Vec::new();
+        for Detail { discovery, forks } in stored {
+            all.extend(forks.into_iter().map(|fork| fork.into_fork(is_here(&discovery))));
+        }
+        let stored = all.len();
+
+        // Promotions and start-overs after which the worker has continued.
+        let is_other_server = row.is_some_and(|row| row.system_identifier != system.identifier);
+        let row_timeline = row.map_or(system.timeline, |row| row.timeline);
+        for (left, switch) in server.history.iter().filter(|_| !is_other_server) {
+            if (known_timeline..row_timeline).contains(left) && traces.began_at.is_none_or(|at| at <= *switch)
+            {
+                all.push(between_watermarks(client, slot, *switch, traces.now_ms).await?);
+            }
+        }
+        all.extend(traces.started_over_ms.map(before));
+
+        // Whatever has happened since the position last moved.
+        let held = witness.cloned().map(Held::from);
+        let evidence = Evidence {
+            server,
+            row: row.map(PositionRow::persisted),
+            witness: held.as_ref(),
+            is_witness_exact: witness.is_some_and(|record| record.in_transaction),
+            was_restarted: traces.update.is_some_and(|update| update.at_ms < traces.server_started_ms),
+            is_logical_copy: is_other_server || traces.is_restored_dump(),
+        };
+        let refusal = row.and_then(|row| row.refusal.as_ref());
+        let is_older_copy = is_older_copy || refusal.is_some_and(|refusal| refusal.is(Refusal::Identity));
+        // Nothing is published after a complete seal.
+        let is_sealed = row.and_then(|row| row.seal.as_ref()).is_some_and(|seal| seal.held.is_some());
+        let loss = match evidence.loss() {
+            _ if is_unchanged => Loss::RuledOut,
+            _ if is_older_copy && !is_other_server => Loss::Certain,
+            _ if is_sealed && row.is_some_and(|row| row.epoch >= now.witness_epoch) => Loss::RuledOut,
+            loss => loss,
+        };
+        if loss != Loss::RuledOut {
+            let mut fork = Fork { is_certain: loss == Loss::Certain, ..before(traces.now_ms) };
+            if evidence.is_logical_copy {
+                fork.shared_below_xid = traces.schema_xid + 1;
+            } else if let Some(row) = row {
+                let switch = server.history.iter().find(|(left, _)| *left >= row.timeline);
+                let shared = switch.map_or(row.confirmed, |(_, switch)| *switch);
+                fork.shared_below_xid = between_watermarks(client, slot, shared, 0).await?.shared_below_xid;
+                fork.last_update = traces.update.filter(|_| !traces.is_update_doubtful);
+            }
+            all.push(fork);
+        }
+        Ok(Forks { all, stored, discovery: now })
+    }
+
+    pub fn all(&self) -> &[Fork] {
+        &self.all
+    }
+
+    /// Returns the forks whose lost history can have records from `since` on.
+    pub fn recent(&self, since: Option<SystemTime>) -> Vec<Fork> {
+        let settled = |fork: &Fork| UNIX_EPOCH + Duration::from_millis(fork.settled_ms.unsigned_abs());
+        self.all.iter().filter(|fork| since.is_none_or(|since| settled(fork) >= since)).cloned().collect()
+    }
+
+    /// Returns whether some forks are not stored yet.
+    pub fn has_new(&self) -> bool {
+        self.all.len() > self.stored
+    }
+
+    /// Sets the end offsets of the new forks. They must have been read before anything is published from this history.
+    pub fn set_end_offsets(&mut self, end_offsets: &BTreeMap<String, Vec<i64>>) {
+        self.all[self.stored..].iter_mut().for_each(|fork| fork.end_offsets.clone_from(end_offsets));
+    }
+
+    /// Stores the new forks, if there are any.
+    ///
+    /// # Errors
+    /// Fails if the audit record cannot be written.
+    pub async fn store(&self, client: &Client, slot: &str) -> Result<()> {
+        if !self.has_new() {
+            return Ok(());
+        }
+        let mut detail = json!(self.discovery);
+        detail["forks"] = json!(self.all[self.stored..].iter().map(StoredFork::from).collect::<Vec<_>>());
+        Action::Fork.record(client, slot, &detail).await
+    }
+}
+
+async fn stored(client: &Client, slot: &str) -> Result<Vec<Detail>> {
+    let sql = "SELECT detail FROM outbox_tailer.audit WHERE slot = $1 AND action = 'fork' ORDER BY id";
+    let rows = client.query(sql, &[&slot]).await.map_err(unreadable)?;
+    rows.iter().map(|row| row.try_get(0).map(|Json(detail)| detail).map_err(unreadable)).collect()
+}
+
+impl StoredFork {
+    /// `same_xids`: transaction ids mean what they meant when the fork was stored, which is not so in a logical copy.
+    fn into_fork(self, same_xids: bool) -> Fork {
+        let StoredFork { is_certain, shared_below_xid, last_update, end_offsets, settled_ms } = self;
+        Fork {
+            is_certain,
+            shared_below_xid: if same_xids { shared_below_xid } else { 0 },
+            last_update: last_update.filter(|_| same_xids).map(|(xid, at_ms)| PositionUpdate { xid, at_ms }),
+            end_offsets,
+            settled_ms,
+        }
+    }
+}
+
+impl From<&Fork> for StoredFork {
+    fn from(fork: &Fork) -> Self {
+        StoredFork {
+            is_certain: fork.is_certain,
+            shared_below_xid: fork.shared_below_xid,
+            last_update: fork.last_update.map(|update| (update.xid, update.at_ms)),
+            end_offsets: fork.end_offsets.clone(),
+            settled_ms: fork.settled_ms,
+        }
+    }
+}

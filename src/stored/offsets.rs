@@ -1,0 +1,87 @@
+//! Reads the end offsets of topics, and finds open Kafka transactions that hide records from a `read_committed` consumer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::task::spawn_blocking;
+
+use crate::config::Kafka;
+use crate::error::{Error, Result};
+use crate::stored::topic::TopicReader;
+use crate::terminal::Waiting;
+
+/// The end offset of each partition, by topic. A topic that does not exist has no partitions.
+pub type EndOffsets = BTreeMap<String, Vec<i64>>;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Returns the high watermarks of `required` topics, and of those `optional` ones that can be described.
+///
+/// # Errors
+/// Fails if the offsets of a required topic cannot be read.
+pub async fn high_watermarks(
+    kafka: &Kafka,
+    required: BTreeSet<String>,
+    optional: BTreeSet<String>,
+) -> Result<EndOffsets> {
+    let kafka = kafka.clone();
+    let read = spawn_blocking(move || {
+        let (reader, mut ends) = (TopicReader::uncommitted(&kafka)?, EndOffsets::new());
+        for topic in required.union(&optional) {
+            match reader.end_offsets(topic) {
+                Ok(offsets) => drop(ends.insert(topic.clone(), offsets)),
+                Err(e) if required.contains(topic) => return Err(e),
+                Err(e) => tracing::debug!("{}", e.line()),
+            }
+        }
+        Ok(ends)
+    });
+    read.await.map_err(|e| Error::bug("reading end offsets").because(e))?
+}
+
+/// Waits until every record below `ends` is committed or aborted. If that takes longer than `limit`, returns a description of a
+/// partition in which a transaction is still open.
+///
+/// A `read_committed` consumer reads only up to the last stable offset: the first offset of the oldest open transaction of any
+/// producer (Kafka's manual, consumer setting `isolation.level`). Committed records after it are hidden, too.
+///
+/// # Errors
+/// Fails if the offsets cannot be read.
+pub async fn wait_until_stable(
+    kafka: &Kafka,
+    mut ends: EndOffsets,
+    limit: Duration,
+) -> Result<Option<String>> {
+    let (mut waiting, mut reader) = (Waiting::new(limit), TopicReader::new(kafka)?);
+    let open = loop {
+        let polled = spawn_blocking(move || (first_unstable(&reader, &mut ends), reader, ends)).await;
+        let open;
+        (open, reader, ends) = polled.map_err(|e| Error::bug("reading stable offsets").because(e))?;
+        match open {
+            Ok(Some(open)) if !waiting.is_over() => {
+                if waiting.is_long(Duration::from_secs(2)) {
+                    waiting.say("transaction", || format!("waiting: {open}"));
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            open => break open,
+        }
+    };
+    spawn_blocking(move || drop(reader)); // destroying a client blocks
+    open
+}
+
+/// Removes the topics that are stable from `ends`, and describes the first partition that is not.
+fn first_unstable(reader: &TopicReader, ends: &mut EndOffsets) -> Result<Option<String>> {
+    while let Some(entry) = ends.first_entry() {
+        let (topic, stable) = (entry.key(), reader.end_offsets(entry.key())?);
+        if let Some(partition) = stable.iter().zip(entry.get()).position(|(stable, end)| stable < end) {
+            return Ok(Some(format!(
+                "an open Kafka transaction hides the records from offset {} in partition {partition} of topic {topic}",
+                stable[partition]
+            )));
+        }
+        entry.remove();
+    }
+    Ok(None)
+}

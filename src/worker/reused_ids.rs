@@ -1,0 +1,94 @@
+//! Warns that a sequence issues ids again after the database has lost published events.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, SystemTime};
+
+use tokio::time::timeout;
+use tokio_postgres::Client;
+
+use crate::config::{Config, Witness};
+use crate::core::start_check::Server;
+use crate::error::Result;
+use crate::kafka::witness;
+use crate::state::forks::Forks;
+use crate::state::position::PositionRow;
+use crate::stored::offsets::high_watermarks;
+use crate::stored::reused_ids::numbered_tables;
+use crate::stored::unproven::Passed;
+use crate::worker::task::AbortOnDrop;
+
+/// The longest that one request to Kafka may delay a start.
+const KAFKA_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Searches for reused ids in the background, once for each state of the position row.
+#[derive(Default)]
+pub struct ReusedIdsCheck {
+    /// The server's timeline and the row's epoch at the last check.
+    checked: Option<(u32, i64)>,
+    search: Option<AbortOnDrop<()>>,
+}
+
+impl ReusedIdsCheck {
+    /// Starts a search if the database might have lost published events. Call it before the position row is taken.
+    ///
+    /// `is_older_copy`: the start check has found that this server lacks something that was published.
+    pub async fn start(
+        &mut self,
+        config: &Config,
+        client: &Client,
+        server: &Server,
+        row: &PositionRow,
+        is_older_copy: bool,
+    ) {
+        let state = Some((server.system.timeline, row.epoch));
+        // Another system identifier most often means a wrong postgres.url.
+        if self.checked == state || row.system_identifier != server.system.identifier {
+            return;
+        }
+        match search(config, client, server, row, is_older_copy).await {
+            Ok(search) => (self.checked, self.search) = (state, search),
+            Err(e) => tracing::warn!("cannot check whether event ids are reused: {}", e.line()),
+        }
+    }
+}
+
+async fn search(
+    config: &Config,
+    client: &Client,
+    server: &Server,
+    row: &PositionRow,
+    is_older_copy: bool,
+) -> Result<Option<AbortOnDrop<()>>> {
+    let tables = numbered_tables(client, config).await?;
+    if tables.is_empty() {
+        return Ok(None);
+    }
+    let slot = &config.postgres.slot;
+    let witness = timeout(KAFKA_TIMEOUT, witness::read(config, &server.system.identifier)).await;
+    let witness = witness.ok().and_then(Result::ok).flatten();
+    let mut forks = Forks::find(client, slot, server, Some(row), witness.as_ref(), is_older_copy).await?;
+    let since: Option<SystemTime> =
+        Passed::by(client, slot, row.confirmed, Vec::new()).await?.and_then(|passed| passed.since);
+    if forks.recent(since).is_empty() {
+        return Ok(None);
+    }
+    // What this worker is about to publish must not count as an older record.
+    let topics: BTreeSet<String> = config.topics().into_iter().chain(row.met(config)).collect();
+    let ends = high_watermarks(&config.kafka, BTreeSet::new(), topics.clone());
+    if let Ok(Ok(ends)) = timeout(KAFKA_TIMEOUT, ends).await {
+        forks.set_end_offsets(&ends);
+    }
+    let (config, forks) = (config.clone(), forks.recent(since));
+    Ok(Some(AbortOnDrop(tokio::spawn(async move {
+        for table in tables {
+            let found = table.reused_ids(&config, &forks, &topics, since).await;
+            if found.is_certain || found.is_sequence_behind {
+                tracing::error!(table = found.table, setval = found.setval, "{}", found.warning());
+            } else if found.is_suspected() || (found.incomplete.is_some() && config.witness == Witness::None)
+            {
+                tracing::warn!(table = found.table, setval = found.setval, "{}", found.warning());
+            }
+        }
+        Ok(())
+    }))))
+}
