@@ -12,7 +12,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
-use crate::config::{Tls, TlsMode};
+use crate::config::{Tls, TlsMode, check_size, read_limited};
 use crate::error::{Error, Result};
 use crate::postgres::tls::verifier::{Checks, Verifier};
 
@@ -61,7 +61,8 @@ pub fn client_config(tls: &Tls, mode: TlsMode) -> Result<ClientConfig> {
         return Ok(builder.with_no_client_auth());
     };
     let chain = certificates(certificate)?;
-    let der = PrivateKeyDer::from_pem_file(key).map_err(|e| unreadable(key, "private key", e))?;
+    let pem = read_limited(key).map_err(|e| unreadable(key, "private key", e))?;
+    let der = PrivateKeyDer::from_pem_slice(&pem).map_err(|e| unreadable(key, "private key", e))?;
     // rustls would compare them by webpki, which reads no certificate of version 1.
     let own = PKey::private_key_from_der(der.secret_der()).map_err(|e| unreadable(key, "private key", e))?;
     let certified =
@@ -79,6 +80,10 @@ fn authorities(file: Option<&Path>) -> Result<Vec<X509>> {
     if let Some(path) = file {
         return certificates(path)?.iter().map(|certificate| parse(path, certificate)).collect();
     }
+    // rustls-native-certs reads this file instead of the system's store.
+    if let Some(path) = std::env::var_os("SSL_CERT_FILE") {
+        check_size(path.as_ref()).map_err(|e| unreadable(path.as_ref(), "certificate", e))?;
+    }
     let system = rustls_native_certs::load_native_certs().certs;
     let system: Vec<X509> =
         system.iter().filter_map(|certificate| X509::from_der(certificate).ok()).collect();
@@ -91,7 +96,8 @@ fn authorities(file: Option<&Path>) -> Result<Vec<X509>> {
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let pem = read_limited(path).map_err(|e| unreadable(path, "certificate", e))?;
+    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
     let certificates = read.map_err(|e| unreadable(path, "certificate", e))?;
     if certificates.is_empty() {
         return Err(Error::mistake(format!("{} holds no PEM certificate", path.display())));

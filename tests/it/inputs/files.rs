@@ -1,0 +1,91 @@
+//! The size limit of files, topic templates, and a JSON `null` in a column of headers.
+
+use crate::support::bed::Bed;
+use crate::support::{servers, worker};
+
+/// A configuration for servers that do not exist. `postgres` and `rest` are more lines of TOML.
+fn refusal(postgres: &str, rest: &str, arguments: &[&str]) -> String {
+    let file = servers::folder("config").join("outbox-tailer.toml");
+    let text = format!(
+        "[postgres]\nurl = 'postgres://u@127.0.0.1:1/d'\n{postgres}\n[kafka]\nbrokers = '127.0.0.1:1'\n{rest}\n"
+    );
+    std::fs::write(&file, text).unwrap();
+    let ended = worker::run(&file, arguments);
+    assert_eq!(ended.code, Some(2), "{postgres} {rest}: {ended:#?}");
+    ended.stderr
+}
+
+#[apply(test)]
+fn every_file_has_a_size_limit() {
+    let folder = servers::folder("large");
+    let (large, connector) = (folder.join("large"), folder.join("connector.properties"));
+    std::fs::write(&large, "# comment\n".repeat(500_000)).unwrap();
+    std::fs::write(&connector, super::connectors::PROPERTIES).unwrap();
+    let (large, connector) = (large.to_str().unwrap(), connector.to_str().unwrap());
+    let outbox = "[[outbox]]\ntable = 'o'\ntopic = 't'";
+    for file in [large, "/dev/zero"] {
+        let mut errors = Vec::new();
+        for arguments in
+            [&["--config", file, "init"][..], &["adopt", file], &["adopt", connector, "--worker", file]]
+        {
+            let ended = worker::run_in(&[], arguments);
+            assert_eq!(ended.code, Some(2), "{arguments:?}: {ended:#?}");
+            errors.push(ended.stderr);
+        }
+        for keys in
+            ["password_file = 'F'", "tls_ca_file = 'F'", "tls_certificate_file = 'F'\ntls_key_file = 'F'"]
+        {
+            errors.push(refusal(&keys.replace('F', file), outbox, &["init"]));
+        }
+        errors.push(refusal(
+            "",
+            &format!("[kafka.properties]\n'ssl.ca.location' = '{file}'\n{outbox}"),
+            &["init"],
+        ));
+        for error in errors {
+            assert!(error.contains(file) && error.contains("size limit of 4 MiB"), "{error}");
+        }
+    }
+}
+
+#[apply(test)]
+fn a_topic_template_that_no_event_can_complete_is_refused_at_start() {
+    let long = format!("topic = '{}{{kind}}'", "x".repeat(250));
+    for (topic, says) in [
+        ("topic = 'events.{kind} '", "U+0020"),
+        ("topic = '{kind}\u{a0}v1'", "U+00A0"),
+        ("topic = 'events.${kind}'", "'$'"),
+        ("topic = '{kind}'\ntopic_regex = '(.*)'\ntopic_replacement = 'a/$1'", "topic_replacement: \"a/$1\""),
+        (&long, "longer than the 249"),
+    ] {
+        let error = refusal("", &format!("[[outbox]]\ntable = 'o'\n{topic}"), &["init"]);
+        assert!(error.contains(says), "{topic}: {error}");
+    }
+}
+
+#[apply(test)]
+fn a_json_null_in_a_spread_column_gives_no_headers() {
+    let mut bed = Bed::new();
+    bed.sql("ALTER TABLE outbox_event ADD more json");
+    // The expression removes the colon, so the template is valid.
+    bed.settings.outbox = format!(
+        "[[outbox]]\ntable = 'outbox_event'\nheaders = [{{ column = 'more', spread = true }}]\n\
+         topic = '{}:{{event_type}}'\ntopic_regex = '(.*):.*'\ntopic_replacement = '$1'\n",
+        bed.topic.name
+    );
+    bed.exempt(crate::support::bed::EVENTS, "the events have other headers");
+    bed.write_config();
+    bed.init();
+    let mut worker = bed.streaming();
+    bed.sql(
+        r#"INSERT INTO outbox_event (order_id, revision, event_type, payload, more)
+           VALUES (1, 1, 'x', '{}', 'null'), (1, 2, 'x', '{}', E' null\n'), (1, 3, 'x', '{}', NULL), (1, 4, 'x', '{}', '{"a": "b"}')"#,
+    );
+    crate::support::eventually("the events are published", || {
+        assert_eq!(worker.logged("refused: ").first(), None);
+        (bed.topic.count() == 4).then_some(())
+    });
+    let headers: Vec<usize> = bed.topic.read().iter().map(|message| message.headers.len()).collect();
+    assert_eq!(headers, [1, 1, 1, 2], "each has its id");
+    worker.stop();
+}

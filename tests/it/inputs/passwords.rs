@@ -1,0 +1,105 @@
+//! Empty password files, and how often the worker retries a rejected login.
+
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
+
+use crate::mistakes::server_with_passwords;
+use crate::support::bed::Bed;
+use crate::support::users::Guarded;
+use crate::support::{eventually, servers};
+
+/// Asserts that `count` grows by less than one a second, after it has reached `from`.
+fn assert_slow(from: usize, more: usize, count: impl Fn() -> usize) {
+    let first = eventually("logins are rejected", || Some(count()).filter(|count| *count >= from));
+    let began = Instant::now();
+    let last = eventually("logins are retried", || Some(count()).filter(|count| *count >= first + more));
+    let seconds = began.elapsed().as_secs_f64();
+    assert!(((last - first) as f64) < seconds, "{} logins in {seconds} s", last - first);
+}
+
+#[apply(test)]
+fn an_empty_password_file_is_mentioned_only_when_a_login_fails() {
+    let server = server_with_passwords("18", &[]);
+    server.start_again();
+    let mut bed = Bed::on(Arc::new(server), servers::shared_kafka());
+    let file = bed.config.with_file_name("password");
+    bed.settings.postgres = format!("password_file = {file:?}");
+    bed.settings.kafka = format!("sasl_password_file = {file:?}");
+    bed.write_config();
+    for empty in ["", "\n", "\r\n"] {
+        std::fs::write(&file, empty).unwrap();
+        assert!(!bed.does(&["init", "--dry-run"]).stderr.contains("empty"));
+    }
+    bed.init();
+    let mut worker = bed.delivering(1);
+    assert!(worker.logged("empty").is_empty());
+    worker.stop();
+
+    bed.sql("CREATE ROLE app LOGIN SUPERUSER PASSWORD 'S3cr3t'");
+    bed.log_in_as("app");
+    bed.mistakes(&["run"], &["password authentication failed", "is empty: write the password into it"]);
+    std::fs::write(&file, "wrong").unwrap();
+    assert!(!bed.mistakes(&["run"], &["password authentication failed"]).line().contains("empty"));
+}
+
+#[apply(test)]
+fn postgres_gets_fewer_than_one_rejected_login_a_second() {
+    let server = server_with_passwords("18", &[]);
+    server.start_again();
+    let mut bed = Bed::on(Arc::new(server), servers::shared_kafka());
+    bed.init();
+    bed.sql("CREATE ROLE app LOGIN SUPERUSER PASSWORD 'S3cr3t'");
+    bed.settings.postgres = "password = 'S3cr3t'".to_owned();
+    // Pruning is one more task that logs in, once a second.
+    bed.settings.worker = "[prune]\nretention = '1s'".to_owned();
+    bed.log_in_as("app");
+    let mut worker = bed.streaming();
+    bed.sql("ALTER ROLE app PASSWORD 'rotated'");
+    bed.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'");
+    assert_slow(3, 3, || bed.postgres.log().matches("password authentication failed").count());
+    worker.says("password authentication failed");
+    bed.sql("ALTER ROLE app PASSWORD 'S3cr3t'");
+    worker.streams_again(2);
+}
+
+/// Forwards connections to a local port. Returns its own port and the number of connections so far.
+fn counting_proxy(upstream: u16) -> (u16, Arc<AtomicUsize>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (port, count) = (listener.local_addr().unwrap().port(), Arc::new(AtomicUsize::new(0)));
+    let counted = Arc::clone(&count);
+    std::thread::spawn(move || {
+        for near in listener.incoming().map_while(Result::ok) {
+            counted.fetch_add(1, Ordering::Relaxed);
+            let Ok(far) = TcpStream::connect(("127.0.0.1", upstream)) else { continue };
+            for (mut from, mut to) in [(near.try_clone().unwrap(), far.try_clone().unwrap()), (far, near)] {
+                std::thread::spawn(move || {
+                    let _ = std::io::copy(&mut from, &mut to);
+                    let _ = to.shutdown(Shutdown::Both);
+                });
+            }
+        }
+    });
+    (port, count)
+}
+
+#[apply(test)]
+#[before_release]
+fn kafka_gets_fewer_than_one_rejected_login_a_second() {
+    let guarded = Guarded::start(&["tailer"], &[]);
+    let mut bed = Bed::on(servers::shared_postgres(), Arc::clone(&guarded.kafka));
+    bed.init();
+    guarded.log_in(&mut bed, "tailer");
+    let file = bed.config.with_file_name("password");
+    std::fs::write(&file, "wrong").unwrap();
+    let (port, logins) = counting_proxy(guarded.port);
+    bed.settings.kafka = format!("sasl_password_file = {file:?}");
+    bed.brokers = format!("127.0.0.1:{port}");
+    bed.write_config();
+    let mut worker = bed.start();
+    worker.says("refuses the login");
+    assert_slow(1, 8, || logins.load(Ordering::Relaxed));
+    std::fs::write(&file, "").unwrap();
+    worker.says("is empty: write the password into it");
+}

@@ -1,0 +1,47 @@
+//! The catalogs of PostgreSQL 19, imitated in one database of an older server.
+
+use crate::check::{findings, names};
+use crate::support::bed::{Bed, EVENTS};
+
+#[apply(test)]
+fn a_table_in_the_except_list_of_a_publication_is_not_published() {
+    let mut bed = Bed::new();
+    bed.exempt(EVENTS, "nothing is streamed");
+    let publication = bed.publication.clone();
+    bed.sql(&format!(
+        "CREATE PUBLICATION {publication} FOR ALL TABLES WITH (publish = 'insert'); CREATE TABLE other (id int);
+         SET allow_system_table_mods = on; ALTER TABLE pg_catalog.pg_publication_rel ADD prexcept boolean"
+    ));
+    let exclude = |bed: &mut Bed, table: &str| {
+        bed.sql(&format!(
+            "DELETE FROM pg_publication_rel; INSERT INTO pg_publication_rel (oid, prpubid, prrelid, prexcept)
+             SELECT 4000000000, oid, '{table}'::regclass, true FROM pg_publication"
+        ));
+    };
+    exclude(&mut bed, "outbox_event");
+    bed.mistakes(&["init"], &["public.outbox_event is in the EXCEPT list"]);
+    assert!(names(&findings(&bed, &[])).contains("publication_except"));
+
+    exclude(&mut bed, "other");
+    bed.init();
+    let mut worker = bed.streaming();
+    exclude(&mut bed, "outbox_event");
+    let refusal = worker.refuses("publication");
+    assert!(refusal.contains("EXCEPT list"), "{refusal}");
+    bed.mistakes(&["recover"], &["EXCEPT list"]);
+}
+
+#[apply(test)]
+fn check_warns_of_a_major_version_that_was_not_tested() {
+    let mut bed = Bed::new();
+    assert!(!names(&findings(&bed, &[])).contains("untested_version"));
+    bed.sql(
+        "SET allow_system_table_mods = on;
+         DO $$ BEGIN EXECUTE 'CREATE OR REPLACE VIEW pg_catalog.pg_settings AS ' || regexp_replace(pg_get_viewdef('pg_settings'),
+           'setting,', 'CASE name WHEN ''server_version_num'' THEN ''190000'' ELSE setting END AS setting,'); END $$",
+    );
+    let found = findings(&bed, &[]);
+    let warning = found.iter().find(|found| found["name"] == "untested_version").unwrap();
+    assert_eq!(warning["severity"], "warning");
+    assert!(warning["found"].as_str().unwrap().contains("PostgreSQL 19"), "{warning}");
+}
