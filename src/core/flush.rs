@@ -113,9 +113,12 @@ impl Flush {
 
     /// Whether everything acknowledged has gone all the way to what may be told.
     pub fn is_settled(&self, acknowledged: Option<Position>) -> bool {
-        !self.persisted.writing
-            && acknowledged.is_none_or(|p| p.lsn <= self.persisted.done)
-            && self.tellable() == self.persisted.done
+        self.is_persisted(acknowledged) && self.tellable() == self.persisted.done
+    }
+
+    /// Returns whether the position row has everything that is acknowledged.
+    pub(super) fn is_persisted(&self, acknowledged: Option<Position>) -> bool {
+        !self.persisted.writing && acknowledged.is_none_or(|p| p.lsn <= self.persisted.done)
     }
 }
 

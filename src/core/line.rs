@@ -575,7 +575,10 @@ impl Line {
     pub fn is_over(&self, now: Duration) -> bool {
         self.ending.as_ref().is_some_and(|ending| {
             let waits = (ending.in_flight && self.relay.in_flight_events() > 0) || self.is_finishing(now);
-            let drained = !waits && (!ending.position || self.flush.is_settled(self.relay.confirmable()));
+            // A producer that has failed commits nothing more, so the witness cannot follow the row.
+            let without_witness = self.failed && self.transactions.is_some();
+            let is_settled = if without_witness { Flush::is_persisted } else { Flush::is_settled };
+            let drained = !waits && (!ending.position || is_settled(&self.flush, self.relay.confirmable()));
             drained || now >= ending.deadline
         })
     }
