@@ -33,6 +33,8 @@ pub struct BatchLimits {
     /// Unresolved batches in all partitions together. More than the connections can carry would only wait in the
     /// client, where they no longer grow.
     pub in_flight: usize,
+    /// How long a batch that is not full waits for more records.
+    pub linger: Duration,
 }
 
 /// A record that waits for its partition.
@@ -41,6 +43,8 @@ pub struct Queued<T> {
     pub seq: Seq,
     /// An upper bound of its size in a batch.
     pub bytes: usize,
+    /// When it was queued.
+    pub since: Duration,
     pub record: T,
 }
 
@@ -80,6 +84,7 @@ struct Queue<T> {
     topic: usize,
     partition: i32,
     records: VecDeque<Queued<T>>,
+    bytes: usize,
     has_unresolved: bool,
     /// Until the first acknowledgement a batch holds one record: librdkafka may not know the partition yet, and would
     /// then assign the records to it one at a time (`rd_kafka_topic_assign_uas`), splitting the batch.
@@ -126,7 +131,7 @@ impl<T> Batches<T> {
         if self.ready.is_empty() && self.unresolved.is_empty() {
             self.enqueue_oversized();
         }
-        if self.ready.is_empty() || self.is_saturated(now) {
+        if self.due()? > now || self.is_saturated(now) {
             return None;
         }
         let index = self.ready.pop_front()?;
@@ -140,11 +145,21 @@ impl<T> Batches<T> {
         });
         let count = fitting.count().max(1);
         let records: Vec<_> = queue.records.drain(..count).collect();
+        queue.bytes -= records.iter().map(|record| record.bytes).sum::<usize>();
         // Otherwise every partition would keep a buffer for the longest queue that it has ever had.
         queue.records.shrink_to(2 * (queue.records.len() + count));
         queue.has_unresolved = true;
         self.unresolved.insert(records[count - 1].seq, (index, now));
         Some(Batch { topic: topic.name.clone(), partition: queue.partition, records })
+    }
+
+    /// Returns when the next batch has lingered enough, or `None` if every queue is empty or waits for an acknowledgement.
+    pub fn due(&self) -> Option<Duration> {
+        let queue = &self.queues[*self.ready.front()?];
+        let is_full = !queue.was_acknowledged
+            || queue.records.len() >= self.limits.records
+            || queue.bytes >= self.topics[queue.topic].batch_bytes;
+        Some(if is_full { Duration::ZERO } else { queue.records.front()?.since + self.limits.linger })
     }
 
     /// Records that the broker has appended a record. A broker appends a batch whole or not at all.
@@ -185,6 +200,7 @@ impl<T> Batches<T> {
         if queue.records.is_empty() && !queue.has_unresolved {
             self.ready.push_back(index);
         }
+        queue.bytes += record.bytes;
         queue.records.push_back(record);
     }
 
@@ -213,6 +229,7 @@ impl<T> Batches<T> {
                 topic,
                 partition,
                 records,
+                bytes: 0,
                 has_unresolved: false,
                 was_acknowledged: false,
             });
@@ -229,7 +246,8 @@ mod tests {
 
     /// Returns queues whose partitions 0 to 3 of topic `t` have each had an acknowledgement.
     fn warmed_up(in_flight: usize) -> Batches<()> {
-        let mut batches = Batches::new(BatchLimits { records: 4, bytes: 100, in_flight });
+        let mut batches =
+            Batches::new(BatchLimits { records: 4, bytes: 100, in_flight, linger: Duration::ZERO });
         for partition in 0..4 {
             push(&mut batches, partition, [0], 1);
             assert_eq!(sent(&mut batches, START), [[0]]);
@@ -240,7 +258,7 @@ mod tests {
 
     fn push(batches: &mut Batches<()>, partition: i32, seqs: impl IntoIterator<Item = Seq>, bytes: usize) {
         for seq in seqs {
-            batches.push("t", partition, Queued { seq, bytes, record: () }, bytes > 100);
+            batches.push("t", partition, Queued { seq, bytes, since: START, record: () }, bytes > 100);
         }
     }
 
@@ -277,6 +295,18 @@ mod tests {
         push(&mut batches, 0, 1..=3, 25);
         push(&mut batches, 1, 4..=5, 60);
         assert_eq!(sent(&mut batches, START), [vec![1, 2], vec![4]]);
+    }
+
+    #[test]
+    fn a_batch_lingers_unless_it_is_full() {
+        let (mut batches, linger) = (warmed_up(10), Duration::from_millis(50));
+        batches.limits.linger = linger;
+        push(&mut batches, 0, 1..=4, 1);
+        push(&mut batches, 1, 5..=6, 50);
+        push(&mut batches, 2, [7], 1);
+        assert_eq!(sent(&mut batches, START), [vec![1, 2, 3, 4], vec![5, 6]]);
+        assert_eq!(batches.due(), Some(linger));
+        assert_eq!(sent(&mut batches, linger), [[7]]);
     }
 
     #[test]

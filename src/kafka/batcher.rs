@@ -1,6 +1,6 @@
 //! Passes records to librdkafka one batch per partition at a time; [`crate::core::batches`] explains why.
 
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rdkafka::TopicPartitionList;
 use rdkafka::config::ClientConfig;
@@ -11,6 +11,7 @@ use rdkafka::producer::BaseRecord;
 use super::pause::Paused;
 use super::refused::Age;
 use super::served::Served;
+use crate::config::Kafka;
 use crate::core::batches::{Batch, BatchLimits, Batches, Queued};
 use crate::core::line::{DeliveryError, Report};
 use crate::core::progress::Seq;
@@ -24,6 +25,9 @@ const SPARE_BATCHES: usize = 4;
 pub(super) struct Batcher {
     batches: Batches<OwnedRecord>,
     began: Instant,
+    /// The time of the last dispatch, since `began`.
+    dispatched: Duration,
+    lingers: bool,
     times_from_rows: bool,
 }
 
@@ -39,22 +43,35 @@ struct OwnedRecord {
 impl Batcher {
     /// Creates a batcher whose batches librdkafka, with this configuration, never has to split
     /// (`rd_kafka_msgset_writer_write_msgq`).
-    pub fn new(config: &ClientConfig, brokers: usize, times_from_rows: bool) -> Self {
+    pub fn new(config: &ClientConfig, brokers: usize, kafka: &Kafka) -> Self {
         let native = config.create_native_config().ok();
         // librdkafka accepts other notations of a number than Rust does.
         let number = |name: &str| native.as_ref()?.get(name).ok()?.parse::<usize>().ok();
         let number = |name| number(name).unwrap_or(1);
         let length = |name| config.get(name).map_or(0, str::len);
         let overhead = REQUEST_OVERHEAD_BYTES + length("client.id") + length("transactional.id");
+        let is_transactional = config.get("transactional.id").is_some();
+        // A commit waits for nothing, and a transaction gathers records by itself.
+        let linger = kafka.properties.get("linger.ms").filter(|_| !is_transactional);
+        let linger =
+            linger.and_then(|ms| Duration::try_from_secs_f64(ms.trim().parse::<f64>().ok()? / 1e3).ok());
+        let linger = linger.unwrap_or_default();
         // In a transaction a batch may first have to wait for AddPartitionsToTxn.
-        let round_trips = if config.get("transactional.id").is_some() { 3 } else { 1 };
+        let round_trips = if is_transactional { 3 } else { 1 };
         let per_broker = number("max.in.flight.requests.per.connection") * round_trips + SPARE_BATCHES;
         let limits = BatchLimits {
             records: number("batch.num.messages"),
             bytes: number("batch.size").min(number("message.max.bytes")).saturating_sub(overhead),
             in_flight: per_broker * brokers.max(1),
+            linger,
         };
-        Batcher { batches: Batches::new(limits), began: Instant::now(), times_from_rows }
+        Batcher {
+            batches: Batches::new(limits),
+            began: Instant::now(),
+            dispatched: Duration::ZERO,
+            lingers: !linger.is_zero(),
+            times_from_rows: kafka.times_from_rows,
+        }
     }
 
     pub fn limit_topic(&mut self, topic: &str, bytes: usize) {
@@ -74,8 +91,9 @@ impl Batcher {
             headers,
             timestamp_ms: record.timestamp_ms,
         };
+        let since = if self.lingers { self.began.elapsed() } else { Duration::ZERO }; // saves reading the clock
         // The batch header, which `batch_bytes` includes, is larger than the offset and timestamp deltas can get.
-        let queued = Queued { seq, bytes: record.batch_bytes, record: owned };
+        let queued = Queued { seq, bytes: record.batch_bytes, since, record: owned };
         self.batches.push(record.topic, record.partition, queued, oversized);
     }
 
@@ -95,9 +113,15 @@ impl Batcher {
         self.batches.close();
     }
 
+    /// Returns the time at which a batch that lingered at the last dispatch is due.
+    pub fn lingers_until(&self) -> Option<Instant> {
+        self.batches.due().filter(|due| *due > self.dispatched).map(|due| self.began + due)
+    }
+
     /// Sends every batch that may be sent now. Returns the failure of a record that librdkafka did not accept.
     pub fn dispatch(&mut self, served: &Served) -> Option<Report> {
         let now = self.began.elapsed();
+        self.dispatched = now;
         let batches: Vec<_> = std::iter::from_fn(|| self.batches.next_batch(now)).collect();
         let (seq, why) = self.send(served, batches).err()?;
         self.close();

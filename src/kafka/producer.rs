@@ -144,7 +144,7 @@ impl Producer {
             max_message_bytes,
             alone_over_bytes: limits.smallest,
             knows_limits: limits.are_known,
-            batcher: Mutex::new(Batcher::new(&config, brokers, kafka.times_from_rows)),
+            batcher: Mutex::new(Batcher::new(&config, brokers, kafka)),
             retry_backoff: end_txn::retry_backoff(&config),
             config,
             topic_limits: BTreeMap::new(),
@@ -279,9 +279,13 @@ impl Producer {
         self.served().let_session(often);
     }
 
-    /// Waits until there are reports; cancel-safe.
+    /// Waits until there are reports, or a lingering batch is due for [`Producer::dispatch`]; cancel-safe.
     pub async fn reported(&self) {
-        self.reports.ready.notified().await;
+        let (reported, due) = (self.reports.ready.notified(), self.batcher().lingers_until());
+        match due {
+            Some(due) => drop(tokio::time::timeout_at(due.into(), reported).await),
+            None => reported.await,
+        }
     }
 
     /// Takes all reports that are there, in the order in which they came.
@@ -490,8 +494,6 @@ pub fn max_message_bytes(
 fn defaults(config: &mut ClientConfig, worker: &Worker, limits: Limits) {
     let largest = limits.largest.max(CLIENT_LIMIT_BYTES);
     config
-        // What has gathered comes together anyway; else waiting for more is nothing but a delay.
-        .set("linger.ms", "0")
         // Room for the key and headers beside the value that the broker's limit is about.
         .set("message.max.bytes", (largest + 4096).min(1_000_000_000).to_string())
         .set("batch.size", limits.smallest.min(CLIENT_LIMIT_BYTES).to_string())
@@ -515,7 +517,9 @@ fn fixed(config: &mut ClientConfig) {
         // Without it librdkafka goes on after a permanent failure, and a replay inverts a key.
         .set("enable.gapless.guarantee", "true")
         // Never give a message up because of time: the stream waits, and says so.
-        .set("message.timeout.ms", "0");
+        .set("message.timeout.ms", "0")
+        // Records linger in the batcher; a batch that reaches librdkafka is complete.
+        .set("linger.ms", "0");
     config.set(HIGH_WATERMARK.0, HIGH_WATERMARK.1);
     Lost::show(config);
 }

@@ -130,7 +130,7 @@ fn a_forgotten_producer_loses_and_reorders_nothing_whatever_max_in_flight_is() {
 #[apply(test)]
 fn under_load_no_batch_is_sent_before_the_previous_one_of_its_partition_is_answered() {
     let small = "'batch.size' = 2000\n'batch.num.messages' = 3";
-    for (properties, exactly_once) in [("", false), (small, false), ("'linger.ms' = 2", true)] {
+    for (properties, exactly_once) in [("", false), (small, false), ("'linger.ms' = 2", false), ("", true)] {
         let mut bed = Bed::new();
         properties.clone_into(&mut bed.settings.properties);
         let (mut bed, proxy) = behind_proxy(bed, exactly_once);

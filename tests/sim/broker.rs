@@ -114,7 +114,12 @@ enum Refused {
 
 impl Broker {
     pub fn connect(&mut self) -> usize {
-        let limits = BatchLimits { records: 3, bytes: BATCH_BYTES, in_flight: 3 - self.producers.len() % 3 };
+        let limits = BatchLimits {
+            records: 3,
+            bytes: BATCH_BYTES,
+            in_flight: 3 - self.producers.len() % 3,
+            linger: Duration::ZERO,
+        };
         self.producers.push(Producer {
             batches: Batches::new(limits),
             waiting: 0,
@@ -137,7 +142,8 @@ impl Broker {
         }
         // One that fills a batch comes into a batch of its own.
         let fills = event.bytes > 0 && !self.mixes;
-        let record = Queued { seq, bytes: if fills { BATCH_BYTES } else { 1 }, record: event };
+        let record =
+            Queued { seq, bytes: if fills { BATCH_BYTES } else { 1 }, since: Duration::ZERO, record: event };
         producer.batches.push("t", partition as i32, record, fills && !event.is_letter());
         producer.waiting += 1;
         producer.dispatch();
