@@ -31,11 +31,27 @@ pub fn client_config(kafka: &Kafka) -> Result<ClientConfig> {
     let (first_ms, max_ms) = if is_login_rejected() { ("8000", "8000") } else { ("50", "2000") };
     config.set("reconnect.backoff.ms", first_ms).set("reconnect.backoff.max.ms", max_ms);
     if let Some(password) = kafka.sasl_password()? {
+        // librdkafka would refuse to create the client, without naming the file.
+        if let Some(file) = kafka.empty_password_file().filter(|_| needs_password(kafka)) {
+            return Err(Error::mistake(format!(
+                "cannot log in to Kafka: kafka.sasl_password_file {} is empty: write the password into it",
+                file.display()
+            )));
+        }
         config.set("sasl.password", password.reveal());
     }
     // That a broker hangs up, which a wrong protocol looks like, is said in passing.
     config.set_log_level(RDKafkaLogLevel::Info);
     Ok(config)
+}
+
+/// Returns whether the login uses SASL with PLAIN or SCRAM.
+fn needs_password(kafka: &Kafka) -> bool {
+    let starts = |name: &str, prefix: &str| {
+        kafka.properties.get(name).is_some_and(|value| value.to_ascii_uppercase().starts_with(prefix))
+    };
+    starts("security.protocol", "SASL")
+        && (starts("sasl.mechanism", "PLAIN") || starts("sasl.mechanism", "SCRAM"))
 }
 
 /// With the operator's properties.
@@ -80,8 +96,7 @@ pub struct Ears {
 
 impl Ears {
     pub fn of(kafka: &Kafka) -> Self {
-        let heard = Heard::of(&kafka.brokers).with_empty_password_file(kafka.empty_password_file());
-        Ears { heard, tokens: kafka.tokens.clone(), ..Ears::default() }
+        Ears { heard: Heard::of(&kafka.brokers), tokens: kafka.tokens.clone(), ..Ears::default() }
     }
 
     /// For librdkafka, which asks whenever most of the last token's time is over.

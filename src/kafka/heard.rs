@@ -2,7 +2,6 @@
 //! whoever asks.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -19,8 +18,6 @@ const CURRENT: Duration = Duration::from_secs(35);
 pub struct Heard {
     /// `kafka.brokers`: where the clients begin.
     pub brokers: String,
-    /// `kafka.sasl_password_file`, if it was empty when the client was created.
-    empty_password_file: Option<PathBuf>,
     lines: Mutex<BTreeMap<String, (Instant, String)>>,
     /// When a broker has last said how long it takes nothing from this client, by a quota.
     held_back: Mutex<Option<(Instant, Duration)>>,
@@ -71,12 +68,6 @@ impl std::fmt::Display for Cause {
 impl Heard {
     pub fn of(brokers: &str) -> Self {
         Heard { brokers: brokers.to_owned(), ..Heard::default() }
-    }
-
-    /// Sets the empty file that a failed login is to mention.
-    #[must_use]
-    pub fn with_empty_password_file(self, file: Option<&Path>) -> Self {
-        Heard { empty_password_file: file.map(Path::to_owned), ..self }
     }
 
     /// From now on: until then, and from clients of which only the results count, whoever asks tells it.
@@ -173,14 +164,11 @@ impl Heard {
         let current = lines.iter().filter(|(_, (at, _))| at.elapsed() < CURRENT);
         let causes = current.map(|(broker, (_, reason))| judge(&self.brokers, broker, reason));
         let first = |cause: &Cause| ((cause.kind == Trouble::Advertised) != told, cause.kind);
-        let mut cause = causes.min_by_key(first).unwrap_or_else(|| Cause {
+        let cause = causes.min_by_key(first).unwrap_or_else(|| Cause {
             kind: Trouble::Silence,
             found: "it says nothing in time".to_owned(),
             remedy: "see whether it is overloaded or frozen, and whether a firewall is between",
         });
-        if let Some(file) = self.empty_password_file.as_ref().filter(|_| cause.kind == Trouble::Login) {
-            cause.found += &format!(", and kafka.sasl_password_file {} is empty", file.display());
-        }
         match self.held_back() {
             Some(pause) if cause.kind == Trouble::Silence => Cause {
                 kind: Trouble::Silence,
