@@ -11,6 +11,7 @@ use tokio_postgres::{Client, SimpleQueryMessage};
 
 use crate::cli::CutoverArgs;
 use crate::error::{Error, Kind, Result};
+use crate::postgres::errors::server_text;
 use crate::postgres::sql_error;
 use crate::setup::fence::dependents::dependents;
 use crate::setup::fence::{Fenced, Stamp, is_stamped};
@@ -185,7 +186,7 @@ fn is_transient(e: &tokio_postgres::Error) -> bool {
 
 /// Omits the server's DETAIL, which would quote the event's payload.
 fn rejected(what: &str, e: &tokio_postgres::Error) -> Error {
-    let why = e.as_db_error().map_or_else(|| e.to_string(), |e| e.message().to_owned());
+    let why = e.as_db_error().map_or_else(|| e.to_string(), |e| server_text(e.message()));
     Error::mistake(format!("{what}: {why}; change the table, or correct --column and --flag"))
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 
 use crate::cli::RecoverArgs;
+use crate::core::quote;
 use crate::error::{Error, Result};
 use crate::stored::gaps::Missing;
 use crate::stored::reused_ids::ReusedIds;
@@ -83,13 +84,14 @@ impl Report {
             ));
         }
         for (table, id) in left_out {
-            text.push_str(&format!("left out for good: event {} of {table}\n", visible(id)));
+            text.push_str(&format!("left out for good: event {} of {}\n", quote::value(id), visible(table)));
         }
         for Missing { table, key, from, to } in missing.iter().take(SHOWN_GAPS) {
             let numbers = if from == to { from.to_string() } else { format!("{from} to {to}") };
             text.push_str(&format!(
-                "missing: {table}, key {}, {numbers}: neither in the table nor in the topic\n",
-                visible(key)
+                "missing: {}, key {}, {numbers}: neither in the table nor in the topic\n",
+                visible(table),
+                quote::value(key)
             ));
         }
         if missing.len() > SHOWN_GAPS {
