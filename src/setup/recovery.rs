@@ -110,9 +110,10 @@ pub async fn bring_back(
     interruptible(recovery.find_forks(&init.sql, ground)).await?;
     let transaction = in_one_snapshot(&mut reader.client).start().await.map_err(reading::unreadable)?;
     without_limits(&transaction).await?;
+    // First, because a key or an id that is not UTF-8 would end the other reads.
+    interruptible(recovery.check_texts()).await?;
     interruptible(recovery.look_for_missing(&transaction)).await?;
     interruptible(recovery.check_order(&transaction)).await?;
-    interruptible(recovery.check_texts()).await?;
     let is_other_identity =
         ground.why.as_ref().is_some_and(|why| why.kind == Kind::Refusal(Refusal::Identity));
     interruptible(recovery.report_reused_ids(&init.sql.client, is_other_identity)).await?;

@@ -55,8 +55,8 @@ pub struct Stored {
     pub shared: Option<OwnerColumn>,
     /// Ids of events that are not for us to publish: an operator has left them out, or they are set aside.
     pub skipped: HashSet<String>,
-    /// Ids of events that the server cannot send.
-    pub left_out: Vec<String>,
+    /// Ids of events that the server cannot send, in the database's encoding.
+    pub left_out: Vec<Vec<u8>>,
 }
 
 /// `pg_type.dat`: int8, int2, int4.
@@ -184,12 +184,18 @@ impl Stored {
     /// Selects the rows that meet a condition: the events of one key after those of the other, in order.
     pub fn select(&self, condition: &str) -> String {
         let columns = self.columns.iter().map(|c| text(&format!("r.{}", escape_identifier(&c.name))));
-        let left_out = self
-            .left_out
-            .iter()
-            .map(|id| format!(" AND format('%s', {}) <> {}", self.id, escape_literal(id)));
-        let condition = format!("{condition}{}", left_out.collect::<String>());
-        self.in_order(&columns.collect::<Vec<_>>().join(", "), &condition)
+        self.in_order(&columns.collect::<Vec<_>>().join(", "), &self.without_left_out(condition))
+    }
+
+    /// Extends a condition so that it excludes the rows that the server cannot send.
+    pub fn without_left_out(&self, condition: &str) -> String {
+        if self.left_out.is_empty() {
+            return condition.to_owned();
+        }
+        let hex = |id: &Vec<u8>| id.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        let ids: Vec<String> = self.left_out.iter().map(|id| format!("'{}'", hex(id))).collect();
+        let stored = format!("encode(convert_to(format('%s', {}), getdatabaseencoding()), 'hex')", self.id);
+        format!("{condition} AND {stored} NOT IN ({})", ids.join(", "))
     }
 
     /// The same with these columns.

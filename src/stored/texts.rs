@@ -6,6 +6,7 @@ use std::pin::pin;
 use serde_json::json;
 
 use crate::config::Config;
+use crate::core::pgoutput::texts::{display, marked};
 use crate::core::quote;
 use crate::error::{Error, Refusal, Result};
 use crate::postgres;
@@ -16,13 +17,15 @@ use crate::stored::rows::Stored;
 /// An event that cannot be published for one of its columns.
 pub struct Odd {
     pub id: String,
+    /// The id in the database's encoding.
+    stored_id: Vec<u8>,
     key: String,
     column: String,
 }
 
 impl Odd {
     pub fn refusal(&self, table: &str) -> Error {
-        let Odd { id, key, column } = self;
+        let Odd { id, key, column, .. } = self;
         let text = format!(
             "event {} of {}, key {}, cannot be published: column {column:?} holds bytes that have no form in UTF-8",
             quote::value(id),
@@ -51,11 +54,10 @@ impl Stored {
                     continue;
                 };
                 if encoding.text(value).await?.is_none() {
-                    let text = |value: Option<&[u8]>| {
-                        String::from_utf8_lossy(value.unwrap_or_default()).into_owned()
-                    };
-                    let (id, key) = (text(self.id_of(&row)), text(self.key_of(&row)));
-                    odd.push(Odd { id, key, column: column.name.clone() });
+                    let stored_id = self.id_of(&row).unwrap_or_default().to_vec();
+                    let id = name(encoding, &stored_id).await?;
+                    let key = name(encoding, self.key_of(&row).unwrap_or_default()).await?;
+                    odd.push(Odd { id, stored_id, key, column: column.name.clone() });
                     break;
                 }
             }
@@ -65,6 +67,11 @@ impl Stored {
 
     /// The event is not read any more.
     pub fn leave_out(&mut self, odd: Odd) {
-        self.left_out.push(odd.id);
+        self.left_out.push(odd.stored_id);
     }
+}
+
+/// Returns a stored key or id as the worker shows it, so that `skip` and `parked` name the same event.
+async fn name(encoding: &Encoding, stored: &[u8]) -> Result<String> {
+    Ok(encoding.text(stored).await?.unwrap_or_else(|| display(&marked(stored)).into_owned()))
 }

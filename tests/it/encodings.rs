@@ -194,3 +194,30 @@ fn an_event_whose_key_is_not_utf8_can_be_skipped() {
     assert_eq!(bed.topic.wait_for_count(1)[0].id(), "2");
     worker.stop();
 }
+
+#[apply(test)]
+#[before_release]
+fn recover_gets_past_keys_and_ids_that_are_not_utf8() {
+    for encoding in ["SQL_ASCII", "WIN1252"] {
+        let mut bed = setting_aside(encoding, "park_key");
+        bed.exempt(POSITIONS, "recover creates a slot, and then writes the position");
+        let mut worker = bed.streaming();
+        insert_bytes(&mut bed, ["3181", "6181", "45", "78"]);
+        assert_eq!(parked(&mut bed, 1), [r"1\x81 a\x81"]);
+        worker.stop();
+        bed.released();
+        bed.sql(&format!(
+            "SELECT pg_drop_replication_slot('{}'); DELETE FROM outbox_tailer.watermark",
+            bed.slot
+        ));
+        insert_bytes(&mut bed, ["3281", "6281", "45", "78"]);
+        insert_bytes(&mut bed, ["33", "63", "45", "78"]);
+        let refused = bed.run(&["recover", "--wait", "100"]);
+        assert!(
+            refused.code == Some(3) && refused.line().contains(r"--skip '2\x81'"),
+            "{encoding}: {refused:#?}"
+        );
+        bed.does(&["recover", "--wait", "100", "--skip", r"2\x81"]);
+        assert_eq!(bed.topic.read().iter().map(|message| message.id()).collect::<Vec<_>>(), ["3"]);
+    }
+}

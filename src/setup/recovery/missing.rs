@@ -33,7 +33,7 @@ pub(super) struct Rows {
 
 impl Recovery<'_> {
     pub(super) fn condition(&self, table: &Stored) -> String {
-        let unproven = unproven(table, self.passed.as_ref(), self.astray);
+        let unproven = table.without_left_out(&unproven(table, self.passed.as_ref(), self.astray));
         match &self.behind {
             Some(Behind { rows, .. }) => format!("{unproven} AND {rows}"),
             None => unproven,
