@@ -78,14 +78,15 @@ async fn search(
     if let Ok(Ok(ends)) = timeout(KAFKA_TIMEOUT, ends).await {
         forks.set_end_offsets(&ends);
     }
+    // Nothing else would show that a promoted standby was behind.
+    let warns_if_unknown = config.witness == Witness::None && row.timeline < server.system.timeline;
     let (config, forks) = (config.clone(), forks.recent(since));
     Ok(Some(AbortOnDrop(tokio::spawn(async move {
         for table in tables {
             let found = table.reused_ids(&config, &forks, &topics, since).await;
             if found.is_certain || found.is_sequence_behind {
                 tracing::error!(table = found.table, setval = found.setval, "{}", found.warning());
-            } else if found.is_suspected() || (found.incomplete.is_some() && config.witness == Witness::None)
-            {
+            } else if found.is_suspected() || (warns_if_unknown && found.incomplete.is_some()) {
                 tracing::warn!(table = found.table, setval = found.setval, "{}", found.warning());
             }
         }

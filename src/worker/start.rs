@@ -248,7 +248,10 @@ impl Start<'_> {
                 "the promoted standby had not received WAL that was published already: events in ({from}, {to}] are in Kafka and no longer in the database"
             );
         }
-        if brought(self.found.row.as_ref())?.timeline < self.memory.opening.here().system.timeline {
+        let is_promoted =
+            brought(self.found.row.as_ref())?.timeline < self.memory.opening.here().system.timeline;
+        // Without a witness, a restored snapshot that has its slot passes the start check.
+        if is_promoted || self.config.witness == Witness::None {
             self.check_reused_ids(start.phantom.is_some()).await;
         }
         let mut replication = brought(self.found.replication.take())?;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
+use crate::handover::restored;
 use crate::support::bed::{Bed, EVENTS, POSITIONS};
 use crate::support::eventually;
 use crate::support::servers::{self, Postgres};
@@ -173,6 +174,7 @@ fn recover_publishes_them_after_a_restore_without_a_witness() {
 }
 
 #[apply(test)]
+#[before_release]
 fn recover_publishes_them_after_a_point_in_time_recovery_with_exactly_once() {
     check_recovery(Failure::PointInTime, "", "exactly_once", &[]);
 }
@@ -285,4 +287,46 @@ fn a_worker_that_may_not_read_the_outbox_still_prints_the_setval() {
     assert!(logged["message"].as_str().unwrap().contains("permission denied"), "{logged}");
     assert!(logged["setval"].as_str().unwrap().contains(&format!("greatest({}, ", KEPT + LOST)), "{logged}");
     worker.kill();
+}
+
+/// Transaction ids and LSNs mean nothing on the other server.
+#[apply(test)]
+#[before_release]
+fn recover_publishes_them_but_not_the_restored_rows_after_a_dump_is_restored() {
+    let mut bed = environment(IDENTITY, "", "at_least_once");
+    let mut worker = bed.streaming();
+    publish(&mut bed, KEPT);
+    let copy = restored(&bed, "--create");
+    publish(&mut bed, LOST);
+    worker.stop();
+    bed.move_to(Arc::new(copy));
+    let first = reissue(&mut bed, 20);
+    let (ended, report) = recover(&bed, &["--accept-identity"]);
+    assert_eq!(report["published"], 20, "{ended:#?}");
+    check_warning(&mut bed, &ended.stderr, first, 20);
+}
+
+#[apply(test)]
+#[before_release]
+fn without_a_witness_the_worker_warns_on_a_snapshot_that_has_its_slot() {
+    let mut bed = environment(IDENTITY, NO_WITNESS, "at_least_once");
+    let deliver = |bed: &mut Bed, events| {
+        let mut worker = bed.streaming();
+        publish(bed, events);
+        worker.stop();
+        assert!(worker.logged(WARNING).is_empty(), "{:#?}", worker.log());
+        bed.postgres.stop("fast");
+    };
+    deliver(&mut bed, KEPT);
+    let copy = Postgres::copy_of(&bed.postgres);
+    bed.postgres.start_again();
+    bed.client = bed.connect();
+    deliver(&mut bed, LOST);
+    copy.start_again();
+    bed.move_to(Arc::new(copy));
+    let first = reissue(&mut bed, 20);
+    let mut worker = bed.streaming();
+    let logged = worker.says(WARNING);
+    check_warning(&mut bed, logged["message"].as_str().unwrap(), first, 20);
+    worker.stop();
 }
