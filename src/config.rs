@@ -162,12 +162,6 @@ fn validate(raw: Raw, has_file: bool) -> Result<Config> {
             raw.outbox.into_iter().map(outbox::table).collect::<Result<_>>()?
         },
     };
-    if config.tables.iter().any(|table| table.timestamp != Time::Produce) {
-        // A broker goes by the records' times when it forgets a producer (`producer.id.expiration.ms`), and then takes
-        // a batch although the one before it has failed.
-        let one = ("max.in.flight.requests.per.connection".to_owned(), "1".to_owned());
-        config.kafka.properties.extend([one]);
-    }
     if config.kafka.exactly_once && !matches!(config.witness, Witness::Kafka { .. }) {
         return Err(Error::mistake(
             "kafka.delivery = \"exactly_once\" needs witness.kind = \"kafka\": the witness is written in the transactions of the events",
@@ -216,15 +210,6 @@ pub(crate) mod tests {
 
     pub fn refused(file: &str, env: &[(&str, &str)]) -> String {
         with(file, env).expect_err("should be refused").line()
-    }
-
-    #[test]
-    fn with_commit_times_one_request_is_in_flight() {
-        let key = "max.in.flight.requests.per.connection";
-        let outbox = "[[outbox]]\ntable = 'o'\ntopic = 't'\n";
-        let of = |file: &str| with(&format!("{BASE}{file}"), &[]).unwrap().kafka.properties.get(key).cloned();
-        assert_eq!(of(outbox), None);
-        assert_eq!(of(&format!("{outbox}timestamp = 'commit'\n")).as_deref(), Some("1"));
     }
 
     #[test]

@@ -184,7 +184,7 @@ pub(super) fn validate(raw: Raw) -> Result<Kafka> {
         && !value.parse::<u32>().is_ok_and(|n| (1..=5).contains(&n))
     {
         return Err(Error::mistake(format!(
-            "kafka.properties: max.in.flight.requests.per.connection = {value}: idempotence keeps the order for 1 to 5 requests in flight"
+            "kafka.properties: max.in.flight.requests.per.connection = {value}: an idempotent producer allows 1 to 5 requests in flight"
         )));
     }
     let is_none = |count: i32| count < 1 && count != brokers_default();

@@ -110,6 +110,7 @@ impl Plan {
             },
             small("one", "one transaction", events),
             Workload { types: 100, ..small("types", "transactions of 1,000, events of 100 types", 1_000) },
+            Workload { types: 200, ..small("wide", "transactions of 1,000, 200 partitions", 1_000) },
         ]
     }
 
@@ -118,7 +119,9 @@ impl Plan {
         use Contender::{Debezium, Floor, Tailer, TailerMock, TailerOnce, TailerScraped, TailerTopics};
         let of_small = ["single", "batched"].contains(&workload.name);
         let mut all = vec![(Transport::Tcp, Floor), (Transport::Tcp, Tailer)];
-        if workload.types > 1 {
+        if workload.name == "wide" {
+            all = vec![(Transport::Remote, Tailer), (Transport::Remote, TailerOnce)];
+        } else if workload.types > 1 {
             all.push((Transport::Tcp, TailerTopics));
         } else if site.connect.is_ok() {
             all.push((Transport::Tcp, Debezium));

@@ -53,6 +53,8 @@ pub enum Transport {
     Veth,
     /// Loopback, with a server that has TLS.
     Tls,
+    /// Loopback, with a proxy that makes the round trip to Kafka 5 ms.
+    Remote,
 }
 
 impl Transport {
@@ -62,6 +64,7 @@ impl Transport {
             Transport::Unix => "unix",
             Transport::Veth => "veth",
             Transport::Tls => "tls",
+            Transport::Remote => "remote",
         }
     }
 }

@@ -10,6 +10,7 @@ use crate::mock::MockBroker;
 use crate::processes::{self, Host};
 use crate::scrape::Scraper;
 use crate::site::Site;
+use crate::support::kafka_proxy::KafkaProxy;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka};
 use crate::support::tally::Tally;
@@ -17,6 +18,7 @@ use crate::support::within;
 
 /// A drain that makes no progress for so long has failed.
 const PATIENCE: Duration = Duration::from_secs(120);
+const REMOTE_ROUND_TRIP: Duration = Duration::from_millis(5);
 /// The part of a drain that is shown apart where a contender starts cold.
 const COLD_EVENTS: u64 = 100_000;
 
@@ -70,9 +72,14 @@ pub fn drain(contender: Contender, transport: Transport, backlog: &mut Backlog, 
                 let partitions = arrivals::PARTITIONS.max(types.try_into().unwrap());
                 arrivals::create_topics(&plain, std::slice::from_ref(&topic), partitions)
             };
+            let remote = (transport == Transport::Remote).then(|| {
+                let proxy = KafkaProxy::start(&plain);
+                proxy.set_round_trip(REMOTE_ROUND_TRIP);
+                proxy.brokers()
+            });
             let brokers = match (transport, &site.brokers_for_veth) {
                 (Transport::Veth, Some(brokers)) => brokers,
-                _ => &plain,
+                _ => remote.as_ref().unwrap_or(&plain),
             };
             let job = Job { site, backlog, transport, slot: &slot, brokers, topic: &topic, linger_ms: 5 };
             let command = job.prepare(contender, &folder);
