@@ -280,3 +280,57 @@ fn a_copy_that_becomes_consistent_before_the_position_streams_on() {
     assert!(worker.logged("PostgreSQL says").is_empty(), "{:#?}", worker.log());
     worker.stop();
 }
+
+/// The walsender reads no WAL then, so it cannot report its consistent point either.
+#[apply(test)]
+fn a_start_waits_for_a_synchronized_standby_and_is_no_gap() {
+    let mut bed = Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
+    bed.settings.observe = format!("listen = '127.0.0.1:{}'", servers::free_port());
+    bed.write_config();
+    bed.init();
+    bed.sql("SELECT pg_create_physical_replication_slot('standby', true)");
+    bed.reload("SET synchronized_standby_slots = 'standby'");
+    eventually("the setting is in force", || {
+        (bed.value::<String>("SHOW synchronized_standby_slots") == "standby").then_some(())
+    });
+    bed.insert(1, 5);
+    let mut worker = bed.start();
+    worker.says("PostgreSQL says");
+    let (code, body) = eventually("it is not ready", || {
+        Some(worker.get("/readyz")).filter(|(_, body)| body.contains("blocked"))
+    });
+    assert!(code == 503 && body.contains("standby"), "{body}");
+    let status = bed.run(&["status"]);
+    assert!(!status.stdout.starts_with("FINE"), "{status:#?}");
+    bed.reload("RESET synchronized_standby_slots");
+    assert_eq!(bed.arrived().0.len(), 5);
+    assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
+    worker.stop();
+}
+
+/// The first start of such a slot passes both "initial" points, or restores the snapshot of another slot.
+#[apply(test)]
+#[before_release]
+fn a_slot_that_was_created_under_load_starts_after_a_crash() {
+    let mut bed = Bed::on(Arc::new(Postgres::start_version("14", &[])), servers::shared_kafka());
+    bed.exempt(POSITIONS, "a crash makes a slot forget what it had not saved yet");
+    bed.sql("CREATE TABLE other (n integer)");
+    let mut open = open_transaction(&bed);
+    let mut init = crate::support::worker::spawn(&bed.config, &["init", "--wait", "100"]);
+    let waited = eventually("the slot is created", || {
+        let next = open_transaction(&bed);
+        std::mem::replace(&mut open, next).batch_execute("COMMIT").unwrap();
+        init.try_wait().unwrap()
+    });
+    assert!(waited.success());
+    open.batch_execute("COMMIT").unwrap();
+    bed.observe();
+    bed.insert(1, 5);
+    bed.postgres.stop("immediate");
+    bed.postgres.start_again();
+    bed.client = bed.connect();
+    let mut worker = bed.streaming();
+    assert_eq!(bed.arrived().0.len(), 5);
+    assert_eq!(bed.postgres.log().matches("initial consistent point").count().min(2), 2);
+    worker.stop();
+}

@@ -221,3 +221,114 @@ fn who_never_will_be_a_server_for_us_is_told_at_once() {
         assert!(ended.line().contains(text) && ended.stderr.lines().count() == 1, "{text}: {ended:#?}");
     }
 }
+
+/// What the replication connection meets.
+#[derive(Clone)]
+enum Route {
+    /// The real server, which sees the connection come from this address.
+    From(&'static str),
+    /// A server without TLS that answers the startup message with these bytes.
+    Mock(Vec<u8>),
+}
+
+/// Forwards the two SQL connections of `accept-gap` unchanged, and routes the third. Returns the port, and a receiver for
+/// what a mock was sent after its answer.
+fn route_replication(server: u16, route: Route) -> (u16, std::sync::mpsc::Receiver<Vec<u8>>) {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let (sender, received) = std::sync::mpsc::channel();
+    let serve = move |mut client: tokio::net::TcpStream, route: Route| async move {
+        match route {
+            Route::From(address) => {
+                let socket = tokio::net::TcpSocket::new_v4()?;
+                socket.bind((address.parse::<std::net::IpAddr>().unwrap(), 0).into())?;
+                let mut upstream = socket.connect(([127, 0, 0, 1], server).into()).await?;
+                tokio::io::copy_bidirectional(&mut client, &mut upstream).await.map(|_| Vec::new())
+            }
+            Route::Mock(answer) => {
+                for reply in [&b"N"[..], &answer] {
+                    let length = client.read_u32().await?;
+                    client.read_exact(&mut vec![0; length as usize - 4]).await?;
+                    client.write_all(reply).await?;
+                }
+                let mut sent = vec![0; 1000];
+                let length = client.read(&mut sent).await?;
+                Ok(sent[..length].to_vec())
+            }
+        }
+    };
+    let accept = async move {
+        let listener = tokio::net::TcpListener::from_std(listener).unwrap();
+        let mut tasks = Vec::new();
+        for route in [Route::From("127.0.0.1"), Route::From("127.0.0.1"), route] {
+            tasks.push(tokio::spawn(serve(listener.accept().await.unwrap().0, route)));
+        }
+        let mut last = Vec::new();
+        for task in tasks {
+            last = task.await.unwrap().unwrap_or_default();
+        }
+        let _ = sender.send(last);
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    std::thread::spawn(move || runtime.block_on(accept));
+    (port, received)
+}
+
+#[apply(test)]
+fn the_replication_connection_enforces_channel_binding() {
+    let mut bed = bed(&certify("root.example", None));
+    let rules = "local all all trust\nhost all postgres 127.0.0.1/32 trust\nhostssl all app 127.0.0.1/32 scram-sha-256\n\
+                 hostssl all app 127.0.0.2/32 password\nhostssl all app 127.0.0.3/32 trust\n";
+    std::fs::write(bed.postgres.data.join("pg_hba.conf"), rules).unwrap();
+    reload(&mut bed);
+    // Authentication requests, as in the PostgreSQL manual's "Message Formats".
+    let request =
+        |kind: u8, data: &[u8]| [&[b'R', 0, 0, 0, 8 + data.len() as u8, 0, 0, 0, kind], data].concat();
+    let cases = [
+        (Route::From("127.0.0.2"), "asks the replication connection for a cleartext password"),
+        (Route::From("127.0.0.3"), "accepts the replication connection without SCRAM"),
+        (Route::Mock(request(3, b"")), "asks the replication connection for a cleartext password"),
+        (Route::Mock(request(5, b"salt")), "asks the replication connection for an MD5 password"),
+        (Route::Mock(request(0, b"")), "accepts the replication connection without SCRAM"),
+        (Route::Mock(request(10, b"SCRAM-SHA-256\0\0")), "does not offer channel binding"),
+        (Route::Mock(request(10, b"SCRAM-SHA-256-PLUS\0\0")), "does not offer channel binding"),
+        (Route::Mock(b"Z\0\0\0\x05I".to_vec()), "the login was skipped"),
+    ];
+    for (route, says) in cases {
+        let (port, received) = route_replication(bed.postgres.port, route);
+        bed.settings.url = format!(
+            "postgres://app:right@127.0.0.1:{port}/{}?sslmode=prefer&channel_binding=require",
+            bed.database
+        );
+        bed.write_config();
+        let ended = bed.run(&["accept-gap"]);
+        assert!(ended.code != Some(0) && ended.stderr.contains(says), "{says}: {ended:#?}");
+        assert_eq!(received.recv().unwrap(), b"", "{says}");
+    }
+
+    let port = bed.postgres.port;
+    bed.settings.url =
+        format!("postgres://app:right@127.0.0.1:{port}/{}?channel_binding=require", bed.database);
+    bed.write_config();
+    bed.init();
+    bed.delivering(1).stop();
+}
+
+#[apply(test)]
+fn verify_ca_without_a_ca_file_is_reported() {
+    let mut bed = Bed::new();
+    bed.settings.postgres = "tls_mode = 'verify-ca'".to_owned();
+    bed.write_config();
+    let checked = bed.run(&["check"]);
+    assert!(checked.stdout.contains("note  tls_verify_ca"), "{checked:#?}");
+    let mut worker = worker::Worker::start(&bed.config, &[]);
+    worker.says("outbox-tailer starts");
+    eventually("the worker has tried to connect", || {
+        (worker.has_ended().is_some() || !worker.logged("waiting: ").is_empty()).then_some(())
+    });
+    let warnings = worker.logged("verify-ca without a CA file");
+    assert!(warnings.len() == 1 && warnings[0]["level"] == "WARN", "{:#?}", worker.log());
+}
