@@ -7,6 +7,7 @@ use std::rc::Rc;
 use fastrand::Rng;
 use outbox_tailer::core::Lsn;
 use outbox_tailer::core::line::Status;
+use outbox_tailer::core::start_check::consistent_point::Signal;
 use outbox_tailer::core::start_check::{self, Persisted, System};
 
 use crate::aside::{Parked, Refused};
@@ -45,6 +46,8 @@ pub struct Slot {
     pub saved: u64,
     /// The connection whose walsender has it.
     pub active: Option<usize>,
+    /// For a copy without a saved snapshot: where decoding becomes consistent. It skips every commit before that.
+    pub consistent_point: Option<u64>,
 }
 
 #[derive(Debug, Clone)]
@@ -77,6 +80,8 @@ pub struct Server {
     pub incarnation: u32,
     /// Version 14 streams a Begin and a Commit for a transaction without a published row.
     pub streams_empty: bool,
+    /// Standbys get the slot as a copy of its state file, as under Patroni.
+    pub copies_slots: bool,
 }
 
 impl Server {
@@ -90,12 +95,13 @@ impl Server {
             open: vec![],
             committed: vec![],
             awaited: start,
-            slot: Some(Slot { confirmed: start, saved: start, active: None }),
+            slot: Some(Slot { confirmed: start, saved: start, active: None, consistent_point: None }),
             row: Row { timeline: 1, position: start, epoch: 0, instance: String::new(), sealed: false },
             parked: vec![],
             refused: vec![],
             incarnation: 0,
             streams_empty,
+            copies_slots: false,
         }
     }
 
@@ -147,6 +153,33 @@ impl Server {
         self.end += 100;
         self.restart(false);
         self.incarnation = incarnation;
+        if let Some(slot) = self.slot.as_mut().filter(|_| self.copies_slots) {
+            // Any record between two commits can be the one, from shortly before the confirmed LSN to the end of the WAL.
+            let ends = self.committed.iter().map(|t| t.end_lsn).chain([slot.confirmed, self.end]);
+            let candidates: Vec<u64> = ends.filter(|lsn| lsn + 500 >= slot.confirmed).collect();
+            slot.consistent_point = slot.consistent_point.max(Rng::with_seed(self.end).choice(candidates));
+        }
+    }
+
+    /// Returns whether a stream would begin after both the position and the confirmed LSN.
+    pub fn skips_commits(&self) -> bool {
+        self.slot
+            .as_ref()
+            .is_some_and(|slot| slot.consistent_point > Some(slot.confirmed.max(self.row.position)))
+    }
+
+    /// Returns what a new walsender reveals about its consistent point, in order.
+    pub fn signals(&self) -> Vec<Signal> {
+        let slot = self.slot.as_ref().expect("a walsender has a slot");
+        let confirmed = Lsn::from(slot.confirmed);
+        let Some(point) = slot.consistent_point else {
+            return vec![Signal::ReadUpTo(confirmed), Signal::Restored { at: confirmed, restart: confirmed }];
+        };
+        let mut rng = Rng::with_seed(self.end);
+        let mut steps: Vec<u64> = (0..rng.usize(..4)).map(|_| point - rng.u64(1..500)).collect();
+        steps.sort_unstable();
+        let step = |lsn| if rng.bool() { Signal::Searching(lsn) } else { Signal::ReadUpTo(lsn) };
+        steps.into_iter().map(Lsn::from).map(step).chain([Signal::Built(Lsn::from(point))]).collect()
     }
 
     pub fn system(&self) -> System {
@@ -213,6 +246,8 @@ pub struct Connection {
     pub black_hole: bool,
     /// Where the stream began.
     pub start: u64,
+    /// What the walsender sends before the first transaction.
+    pub signals: Vec<Signal>,
     /// What may be confirmed by this connection: ends of commits and keepalives between them.
     pub confirmable: BTreeSet<u64>,
     /// The most that was sent.
@@ -224,9 +259,12 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// `START_REPLICATION`: at what is requested or what is confirmed, whichever is greater.
+    /// `START_REPLICATION`: at the requested LSN, the confirmed one or the consistent point, whichever is greatest.
     pub fn start(server: &Server, index: usize, requested: u64) -> Self {
-        let start = server.slot.as_ref().map_or(requested, |slot| slot.confirmed.max(requested));
+        let start = server
+            .slot
+            .as_ref()
+            .map_or(requested, |slot| slot.confirmed.max(requested).max(slot.consistent_point.unwrap_or(0)));
         Connection {
             server: index,
             socket: VecDeque::new(),
@@ -235,6 +273,7 @@ impl Connection {
             abandoned: false,
             black_hole: false,
             start,
+            signals: server.signals(),
             confirmable: BTreeSet::new(),
             sent: start,
             next: server.committed.partition_point(|t| t.commit_lsn < start),

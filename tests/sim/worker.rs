@@ -11,6 +11,7 @@ use outbox_tailer::core::line::{Act, Advance, Bounds, DeliveryError, Fault, Line
 use outbox_tailer::core::opening::{Opening, Step, Taken};
 use outbox_tailer::core::outbox::ColumnName;
 use outbox_tailer::core::router::{Limits, Record, TopicName};
+use outbox_tailer::core::start_check::consistent_point::{ConsistencyCheck, Verdict};
 use outbox_tailer::core::start_check::{Held, NoStart, Server};
 use outbox_tailer::core::topics::TopicPattern;
 use outbox_tailer::core::{Checks, Lsn, Outbox, Output, Poison, Relay, RelayError, Source, Sources};
@@ -339,6 +340,11 @@ impl Start {
             panic!("the row is taken before it was read, or before the slot is ours");
         };
         let (position, phantom) = (opening.start().from, opening.start().phantom);
+        let check = ConsistencyCheck::new(position, seen.timeline, opening.here().system.timeline);
+        let verdict = env.connections[connection].signals.iter().find_map(|signal| check.judge(*signal));
+        if let Verdict::Gap(gap) = verdict.expect("the last signal is the consistent point") {
+            return Err(NoStart::Gap(gap.why("s", position)));
+        }
         let (instance, unseen) = (env.instance(), env.faulty(4));
         let kept = env.servers[at].last_kept(position);
         let row = &mut env.servers[at].row;

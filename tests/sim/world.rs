@@ -281,6 +281,7 @@ impl Env {
         // After a promotion nothing else proves that a slot ahead of the row was confirmed by us.
         let unproven = self.known.promoted && !self.settings.witness && matches!(why, NoStart::Ahead(_));
         let unproven = unproven || (self.known.lost_aside && matches!(why, NoStart::Gap(_)));
+        let unproven = unproven || (self.servers[at].skips_commits() && matches!(why, NoStart::Gap(_)));
         let expected = self.known.foreign.is_some() || self.known.must_refuse[at].is_some() || unproven;
         assert!(expected, "refused without a cause: {why}");
     }
@@ -626,7 +627,7 @@ impl World {
         // Not by the same draws, so that older seeds go on meaning what they meant.
         let standby = Rng::with_seed(!seed).u8(..4) == 3;
         let settings = Settings::new(seed, &mut rng, standby, exactly_once);
-        let servers = vec![Server::new(rng.bool())];
+        let servers = vec![Server { copies_slots: seed % 16 == 14, ..Server::new(rng.bool()) }];
         let worker = |name| Worker::new(name, 0, &settings);
         let workers = ['A', 'B'].into_iter().take(settings.workers).map(worker).collect();
         let broker = Broker { mixes: !settings.bounds.knows_limits, ..Broker::default() };
