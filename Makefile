@@ -9,7 +9,7 @@ help:
 	@echo 'make differential [ROWS=n] [SEED=n]  generated rows and connectors: Debezium beside the worker'
 	@echo 'make sim [SEEDS=n] [SEED=first]  n histories in the simulator; TRACE=1 tells them step by step'
 	@echo 'make fuzz [TARGET=t] [SECONDS=n]  libFuzzer on what reads bytes of others; a minute for each target'
-	@echo 'make torture [KILLS=n] [PG=n] [BROKER=n] [REQUESTS=n] [PROMOTIONS=n] [POISON=n] [EXACTLY_ONCE=1] [SEED=n]'
+	@echo 'make torture [KILLS=n] [PG=n] [BROKER=n] [REQUESTS=n] [PROMOTIONS=n] [COPIED_SLOTS=n] [POISON=n] [EXACTLY_ONCE=1] [SEED=n]'
 	@echo '                                kill the worker and its servers under load; nothing may be lost'
 	@echo 'make torture ROWS=n | BACKLOG=n [AS_MB=n]   memory: one transaction, or a backlog of Kafka'
 	@echo 'make bench [QUICK=1] [ONLY=path]  measure against pg_recvlogical and Debezium (about an hour)'
@@ -38,7 +38,7 @@ fuzz:
 
 torture:
 	@KILLS='$(KILLS)' PG='$(PG)' BROKER='$(BROKER)' REQUESTS='$(REQUESTS)' PROMOTIONS='$(PROMOTIONS)' POISON='$(POISON)' EXACTLY_ONCE='$(EXACTLY_ONCE)' SEED='$(SEED)' \
-		ROWS='$(ROWS)' BACKLOG='$(BACKLOG)' AS_MB='$(AS_MB)' scripts/torture.sh
+		COPIED_SLOTS='$(COPIED_SLOTS)' ROWS='$(ROWS)' BACKLOG='$(BACKLOG)' AS_MB='$(AS_MB)' scripts/torture.sh
 
 bench:
 	@QUICK='$(QUICK)' ONLY='$(ONLY)' EVENTS='$(EVENTS)' ROUNDS='$(ROUNDS)' scripts/bench.sh

@@ -2,6 +2,7 @@
 # make torture: builds the worker as it is released, then kills it and its servers under load.
 #   KILLS=n PG=n BROKER=n PROMOTIONS=n   so many faults of each kind; of several kinds, a quarter of them mixed
 #   REQUESTS=n                           n times each fault of a single Kafka request, with short producer expiry
+#   COPIED_SLOTS=n                       so many failovers with a slot that is copied as by Patroni
 #   POISON=n                             one of n events cannot be published at first: their keys are parked
 #   SEED=n                               repeats the random choices of an earlier run
 #   ROWS=n                               instead: one transaction of n rows, and the memory that it takes

@@ -20,6 +20,9 @@ pub struct Figures {
     pub seconds: f64,
     /// Times that an operator had parked events delivered.
     pub retries: usize,
+    /// Failovers with a copied slot, and how many of them needed `recover`.
+    pub copied_slots: usize,
+    pub gaps: usize,
     /// Samples of the positions.
     pub samples: usize,
     /// What else was wrong, in words.
@@ -74,6 +77,9 @@ impl fmt::Display for Figures {
         write!(f, " events_per_s={:.0}", self.events as f64 / self.seconds.max(1.0))?;
         if self.retries > 0 {
             write!(f, " retries={}", self.retries)?;
+        }
+        if self.copied_slots > 0 {
+            write!(f, " copied_slots={} gaps={}", self.copied_slots, self.gaps)?;
         }
         if self.phantoms > 0 {
             write!(f, " phantoms={} unnamed={}", self.phantoms, self.unnamed)?;

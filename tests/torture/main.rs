@@ -2,6 +2,7 @@
 //! standbys are promoted, and the promise is checked to the last event. See `Plan` for what can be asked
 //! for; run by `cargo test` it is a few faults of each kind.
 
+mod copied_slot;
 mod figures;
 mod ground;
 mod load;
@@ -26,6 +27,8 @@ use support::servers::{self, Kafka};
 struct Plan {
     /// `KILLS`, `PG`, `BROKER`, `REQUESTS`, `PROMOTIONS`: so many of each kind.
     faults: Vec<(Kind, usize)>,
+    /// `COPIED_SLOTS`: so many failovers with a copied slot, in a round of their own.
+    copied_slots: usize,
     /// Every random choice follows from it.
     seed: u64,
     /// `POISON`: one of so many events cannot be published until an operator has raised the topic's limit.
@@ -45,10 +48,12 @@ impl Plan {
             Some(text.parse::<u64>().unwrap_or_else(|_| panic!("{name}={text}: not a number")))
         };
         let asked: Vec<Option<u64>> = Kind::ALL.iter().map(|kind| number(kind.variable())).collect();
-        let some = asked.iter().any(Option::is_some);
+        let copied_slots = number("COPIED_SLOTS");
+        let some = copied_slots.is_some() || asked.iter().any(Option::is_some);
         let count = |asked: &Option<u64>| asked.unwrap_or(if some { 0 } else { 2 }) as usize;
         Plan {
             faults: Kind::ALL.into_iter().zip(asked.iter().map(count)).collect(),
+            copied_slots: count(&copied_slots),
             seed: number("SEED").unwrap_or_else(|| fastrand::u64(..)),
             poison: number("POISON").map(|one_of| one_of.try_into().expect("POISON is small")),
             exactly_once: number("EXACTLY_ONCE").is_some_and(|n| n != 0),
@@ -138,6 +143,13 @@ fn torture(plan: &Plan, figures: &mut Figures) -> bool {
         );
         if !figures.kept_the_promise() {
             break;
+        }
+    }
+    if plan.copied_slots > 0 && figures.kept_the_promise() {
+        let kafka = Arc::clone(&cluster[0]);
+        let run = || copied_slot::run(kafka, plan.copied_slots, plan.exactly_once, random.fork(), figures);
+        if let Err(why) = catch_unwind(AssertUnwindSafe(run)) {
+            figures.broken.push(words(&*why));
         }
     }
     for why in &figures.broken {
