@@ -20,6 +20,7 @@ use crate::core::quote;
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::inspect::{self, standbys::Danger};
 use crate::kafka::Preflight;
+use crate::kafka::topics::is_other_cluster;
 use crate::state::ownership::{HELD_BACK, Phase};
 use crate::state::refusal;
 use crate::terminal::{bytes, print_verbatim, seconds, visible};
@@ -119,17 +120,24 @@ struct Look<'a> {
 
 impl<'a> Look<'a> {
     async fn take(config: &'a Config, args: &StatusArgs) -> Self {
-        let (server, kafka, worker, dangers, missing_witness) = tokio::join!(
-            ask::postgres(config),
+        let server = async {
+            let server = ask::postgres(config).await;
+            let notes = server.as_ref().map(|server| server.topic_notes.clone()).unwrap_or_default();
+            (server, ask::lost_topics(config, notes).await)
+        };
+        let ((server, mut lost_topics), kafka, worker, dangers, missing_witness) = tokio::join!(
+            server,
             ask::kafka(config),
             inspect::worker::ask(config),
             ask::standbys(config),
             ask::missing_witness(config)
         );
-        let lost_topics = match &server {
-            Ok(server) => ask::lost_topics(config, server, kafka.as_ref().ok()).await,
-            Err(_) => BTreeSet::new(),
-        };
+        // Offsets of another cluster prove nothing.
+        if let (Ok(server), Ok(kafka)) = (&server, &kafka)
+            && is_other_cluster(server.cluster.as_deref().unwrap_or_default(), &kafka.cluster)
+        {
+            lost_topics.clone_from(&server.topic_notes.lost);
+        }
         let has_slot = server.as_ref().is_ok_and(|server| server.sample.slot.is_some());
         let dangers = if has_slot { dangers } else { Vec::new() };
         Look {

@@ -236,7 +236,7 @@ fn judge(config: &Config, name: &str, topic: &Topic, settings: &ConfigResource) 
     }
     let compacted = text("cleanup.policy").contains("compact");
     if witness_topic(config) == Some(name) {
-        if let Some(found) = witness_expires(name, &text) {
+        if let Some(found) = witness_expires(name, text("cleanup.policy")) {
             findings.push(Finding::warning(
                 "witness_topic",
                 found,
@@ -266,18 +266,13 @@ fn judge(config: &Config, name: &str, topic: &Topic, settings: &ConfigResource) 
 
 /// Returns why the witness can lose its last record. With `compact,delete`, retention applies to compacted segments too
 /// (Kafka, "Topic Configs", `cleanup.policy`).
-fn witness_expires<'a>(name: &str, text: &dyn Fn(&str) -> &'a str) -> Option<String> {
-    let policy = text("cleanup.policy");
+fn witness_expires(name: &str, policy: &str) -> Option<String> {
     if !policy.contains("compact") {
         return Some(format!("topic {name}, the witness, is not compacted: what it knows goes with its age"));
     }
-    let limit =
-        ["retention.ms", "retention.bytes"].into_iter().find(|setting| !text(setting).starts_with('-'));
-    let limit = limit.filter(|_| policy.contains("delete"))?;
-    Some(format!(
-        "topic {name}, the witness, has cleanup.policy={policy} and {limit}={}: its last record can expire, and a restored database then goes unnoticed",
-        text(limit)
-    ))
+    policy.contains("delete").then(|| {
+        format!("topic {name}, the witness, has cleanup.policy={policy}: its last record can expire, and a restored database then goes unnoticed")
+    })
 }
 
 /// Nobody may have looked at a dead letter when its time is over.

@@ -158,11 +158,28 @@ impl Heard {
         held_back.filter(|(at, pause)| at.elapsed() < *pause + CURRENT).map(|(_, pause)| pause)
     }
 
+    fn explain(&self, broker: &str, reason: &str) -> Cause {
+        let cause = judge(&self.brokers, broker, reason);
+        // A client speaks up only after the brokers have answered it, so its protocol is the right one.
+        if cause.kind == Trouble::Protocol
+            && self.aloud.load(Ordering::Relaxed)
+            && reason.contains("in state UP")
+        {
+            let address = broker.rsplit_once('/').map_or(broker, |(address, _)| address);
+            return Cause {
+                kind: Trouble::Protocol,
+                found: format!("{address} closes the connection"),
+                remedy: "see the broker's log, and whether a request exceeds its socket.request.max.bytes",
+            };
+        }
+        cause
+    }
+
     /// Why nobody has answered; `told`: somebody has told which brokers there are, and one of those does not answer.
     pub fn cause(&self, told: bool) -> Cause {
         let lines = self.said();
         let current = lines.iter().filter(|(_, (at, _))| at.elapsed() < CURRENT);
-        let causes = current.map(|(broker, (_, reason))| judge(&self.brokers, broker, reason));
+        let causes = current.map(|(broker, (_, reason))| self.explain(broker, reason));
         let first = |cause: &Cause| ((cause.kind == Trouble::Advertised) != told, cause.kind);
         let cause = causes.min_by_key(first).unwrap_or_else(|| Cause {
             kind: Trouble::Silence,

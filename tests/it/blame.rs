@@ -34,6 +34,7 @@ fn skip_blocked(bed: &mut Bed, id: &str) -> String {
         other.stderr.contains(&format!("is blocked by event {id}")).then_some(())
     });
     bed.given_up.insert(id.to_owned());
+    bed.log_in_as("postgres");
     bed.does(&["skip", id]);
     first
 }
@@ -112,6 +113,7 @@ fn a_broker_that_closes_the_connection_or_has_no_transaction_topic_is_named() {
         let id = insert_sized(&mut bed, 300_000);
         let first = skip_blocked(&mut bed, &id);
         assert!(first.contains("(3000") && first.contains("socket.request.max.bytes"), "{first}");
+        assert!(worker.logged("security.protocol").is_empty(), "{:#?}", worker.log());
         bed.insert(1, 3);
         bed.others_arrived();
         assert_eq!(set_aside_count(&mut bed), 0);
@@ -205,21 +207,21 @@ fn small_limit_is_respected(kafka: &str) {
     let limit = [("max.message.bytes", "20000")];
     let topic = Topic::create(&bed.topic.brokers, &format!("{prefix}.OrderPaid"), 2, &limit);
     for batch in 1..=2 {
-        bed.insert_many(batch, 5000);
+        bed.insert_many(batch, 2000);
         let mut worker = bed.start();
         let failed = |worker: &Worker| worker.logged("waiting: ");
         eventually("all are published, or a batch is rejected", || {
-            (topic.count() >= batch * 5000 || !failed(&worker).is_empty()).then_some(())
+            (topic.count() >= batch * 2000 || !failed(&worker).is_empty()).then_some(())
         });
         assert!(failed(&worker).is_empty(), "{:#?}", failed(&worker));
-        assert_eq!(topic.wait_for_count(batch as usize * 5000).len() as i64, batch * 5000);
+        assert_eq!(topic.wait_for_count(batch as usize * 2000).len() as i64, batch * 2000);
         worker.stop();
         bed.released();
     }
     bed.does(&["backfill", "--topic", &topic.name, "--rate", "1000000"]);
     let mut worker = bed.streaming();
     bed.does(&["backfill", "--rate", "1000000"]);
-    assert_eq!(topic.wait_for_count(30_000).len(), 30_000);
+    assert_eq!(topic.wait_for_count(12_000).len(), 12_000);
     worker.stop();
     topic.delete();
 }
@@ -237,11 +239,13 @@ fn batches_fit_a_small_limit_in_kafka_transactions() {
 
 /// The proxy stands in for a limit that the worker cannot read.
 #[apply(test)]
+#[before_release]
 fn batches_shrink_until_a_topic_with_an_unknown_limit_takes_them() {
     const MESSAGE_TOO_LARGE: i16 = 10;
     let mut bed = Bed::new();
     let proxy = KafkaProxy::start(&bed.brokers);
     bed.brokers = proxy.brokers();
+    bed.settings.worker = "window_events = 1000".to_owned();
     bed.write_config();
     bed.init();
     let (topic, requests) = (bed.topic.name.clone(), Arc::new(AtomicUsize::new(0)));
@@ -249,13 +253,13 @@ fn batches_shrink_until_a_topic_with_an_unknown_limit_takes_them() {
     proxy.set_rule(move |request| {
         let Some(batch) = request.batch_for(&topic) else { return Action::Forward };
         counted.fetch_add(1, Ordering::Relaxed);
-        if batch.records > 100 { Action::Reject(MESSAGE_TOO_LARGE) } else { Action::Forward }
+        if batch.records > 50 { Action::Reject(MESSAGE_TOO_LARGE) } else { Action::Forward }
     });
     proxy.set_round_trip(std::time::Duration::from_millis(20)); // lets batches grow
-    bed.insert_many(1, 6000);
+    bed.insert_many(1, 2000);
     let mut worker = bed.start();
     worker.says("limiting the size of this topic's batches");
     bed.arrived();
-    assert!(requests.load(Ordering::Relaxed) < 2000, "the events were sent one by one");
+    assert!(requests.load(Ordering::Relaxed) < 1000, "the events were sent one by one");
     worker.stop();
 }

@@ -12,7 +12,6 @@ use crate::config::{Config, Witness};
 use crate::core::Lsn;
 use crate::error::{Error, Result};
 use crate::inspect::standbys::Danger;
-use crate::kafka::topics::is_other_cluster;
 use crate::kafka::{self, Preflight};
 use crate::state::descriptor::{Descriptor, Difference};
 use crate::state::facts::slot_and_row;
@@ -240,13 +239,9 @@ pub async fn missing_witness(config: &Config) -> Option<&str> {
     (!exists).then_some(topic)
 }
 
-/// Returns the topics that have lost acknowledged events. `kafka` is `None` if the brokers did not answer.
-pub async fn lost_topics(config: &Config, server: &Server, kafka: Option<&Preflight>) -> BTreeSet<String> {
-    let recorded = server.cluster.as_deref().unwrap_or_default();
-    if kafka.is_none_or(|kafka| is_other_cluster(recorded, &kafka.cluster)) {
-        return server.topic_notes.lost.clone();
-    }
-    server.topic_notes.clone().compare(config, KAFKA_ASK_LIMIT).await.lost
+/// Returns the topics that have lost acknowledged events.
+pub async fn lost_topics(config: &Config, notes: TopicNotes) -> BTreeSet<String> {
+    notes.compare(config, KAFKA_ASK_LIMIT).await.lost
 }
 
 #[cfg(test)]
