@@ -156,6 +156,8 @@ pub async fn find_gap(config: &Config, from: Lsn) -> Result<Option<Error>> {
     let slot = &config.postgres.slot;
     let sql = postgres::connect(&config.postgres).await?;
     let row = position::read(&sql.client, slot).await?;
+    // A seal confirms the slot beyond the position. The stream starts there, and so does its first keepalive.
+    let from = read_slot(&sql.client, slot).await?.and_then(|slot| slot.confirmed).unwrap_or(from).max(from);
     let (mut stream, timeline) = start(config, &sql).await?;
     let check = ConsistencyCheck::new(from, row.map_or(timeline, |row| row.timeline), timeline);
     let gap = Search { stream: &mut stream, client: &sql.client, config }.verify(check, print_warning).await;
