@@ -242,7 +242,7 @@ fn a_late_end_txn_is_fenced_and_neither_loses_nor_duplicates() {
 #[apply(test)]
 fn a_backfill_continues_with_a_new_epoch_after_a_repeated_end_txn() {
     let mut bed = Bed::new();
-    bed.settings.worker = "window_events = 2".to_owned();
+    bed.settings.worker = "window_events = 2\nidle_interval_ms = 200".to_owned();
     bed.exempt(EVENTS, "the events come from a backfill");
     let (mut bed, _) = behind_proxy(bed, true);
     let mut worker = bed.delivering(50);
