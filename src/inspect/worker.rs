@@ -18,7 +18,11 @@ const WORKER_ANSWER_MAX_BYTES: u64 = 8 << 20;
 pub async fn blocked(config: &Config) -> Option<Finding> {
     let said = ask(config).await.ok()?;
     let reason = said["reason"].as_str()?;
-    let remedy = reason.split_once("` puts that right)").and_then(|(text, _)| text.rsplit_once(" (`"));
+    // The fix is one of the worker's typed commands, never a part of the reason, which may contain data.
+    let mut commands = said["commands"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    let remedy = commands.find_map(|command| {
+        Some((reason.split_once(&format!(" (`{command}` puts that right)"))?.0, command))
+    });
     let (found, fix) = match (said["state"].as_str()?, remedy) {
         ("blocked" | "disconnected", Some(told)) => told,
         ("blocked", None) => (reason, "see `outbox-tailer status`"),
