@@ -6,6 +6,7 @@
 //! - [`transactions`]: those of Kafka, in histories of their own.
 //! - [`worker`]: a process that does what the real `Opening` and `Line` say.
 //! - [`aside`]: events that cannot be published, and who has them delivered.
+//! - [`recovery`]: ids that are issued again, and `recover` at the end of each history.
 //! - [`world`]: what happens next, other hands, and what must hold at each step and in the end.
 //!
 //! ```text
@@ -15,6 +16,7 @@
 
 mod aside;
 mod broker;
+mod recovery;
 mod server;
 mod transactions;
 #[path = "../core/wire.rs"]

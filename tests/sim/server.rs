@@ -11,6 +11,7 @@ use outbox_tailer::core::start_check::consistent_point::Signal;
 use outbox_tailer::core::start_check::{self, Persisted, System};
 
 use crate::aside::{Parked, Refused};
+use crate::recovery::Counters;
 use crate::wire::{self, OTHER_OID, OUTBOX_OID};
 
 /// Room that a commit record takes, and after it the next record begins.
@@ -82,6 +83,7 @@ pub struct Server {
     pub streams_empty: bool,
     /// Standbys get the slot as a copy of its state file, as under Patroni.
     pub copies_slots: bool,
+    pub counters: Counters,
 }
 
 impl Server {
@@ -102,6 +104,7 @@ impl Server {
             incarnation: 0,
             streams_empty,
             copies_slots: false,
+            counters: Counters::default(),
         }
     }
 
@@ -127,6 +130,7 @@ impl Server {
         let moves = self.row.epoch == epoch && self.row.position == from;
         if moves {
             self.row.position = to;
+            self.position_moves();
             self.end += 100;
             self.commit_rows(vec![]);
         }

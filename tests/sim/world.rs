@@ -13,6 +13,7 @@ use outbox_tailer::core::start_check::{Held, NoStart};
 
 use crate::aside::Poisoning;
 use crate::broker::{Broker, PARTITIONS};
+use crate::recovery::recover;
 use crate::server::{Connection, Event, Server};
 use crate::transactions::{Late, State};
 use crate::worker::{self, Outcome, Phase, Task, Worker};
@@ -163,6 +164,8 @@ pub struct Env {
     pub left: Vec<Statement>,
     pub late_witness: Vec<Held>,
     pub late_commits: Vec<Late>,
+    /// Each event's key, and the value that it got from its server's sequence.
+    pub issued: HashMap<u32, (u8, u32)>,
     healing: bool,
     instances: u32,
     standby: Option<Server>,
@@ -453,6 +456,7 @@ impl Env {
                     if bytes > 0 && self.settings.becomes_letter() {
                         self.known.letters.insert(event.id);
                     }
+                    self.issued.insert(event.id, (key, server.nextval()));
                     server.insert(transaction, (self.rng.u8(..8) > 0).then_some(event));
                 }
             }
@@ -643,6 +647,7 @@ impl World {
             left: vec![],
             late_witness: vec![],
             late_commits: vec![],
+            issued: HashMap::new(),
             healing: false,
             instances: 0,
             standby: None,
@@ -684,6 +689,10 @@ impl World {
             self.env.look();
         }
         let healed = self.heal();
+        // A clone that publishes beside the original is no lost history.
+        if self.env.servers.len() == 1 {
+            recover(&self.env, self.env.known.torn);
+        }
         Ended {
             steps: (steps + healed) as u64,
             events: self.env.known.visible.len() as u64,

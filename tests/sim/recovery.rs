@@ -1,0 +1,126 @@
+//! Ids that a sequence issues again after the server has lost history, and a `recover` that has to cope with them.
+//!
+//! [`Event::id`] identifies an event across all histories, and only the oracle may use it. `recover` sees the key and the value
+//! of the sequence. A transaction's id is the LSN of its first row: like a real one it grows, and recurs after a failover.
+
+use std::collections::{HashMap, HashSet};
+
+use outbox_tailer::core::fork::{Evidence, Fork, Loss, PositionUpdate, RecordOrigin, RowOrigin, proves};
+use outbox_tailer::core::start_check;
+
+use crate::server::{Event, Server};
+use crate::transactions::State;
+use crate::world::{Env, note};
+
+const TOPIC: &str = "events";
+
+/// The part of a server's state that `recover` depends on. A standby or a backup has it as it was when it was copied.
+#[derive(Debug, Clone, Default)]
+pub struct Counters {
+    sequence: u32,
+    /// The transaction that last moved the position, and the server's incarnation then.
+    position_update: (u64, u32),
+}
+
+impl Server {
+    pub fn nextval(&mut self) -> u32 {
+        self.counters.sequence += 1;
+        self.counters.sequence
+    }
+
+    /// Notes that the next transaction moves the position.
+    pub fn position_moves(&mut self) {
+        self.counters.position_update = (self.end, self.incarnation);
+    }
+}
+
+/// Derives the forks as `state::forks` does, with a watermark just before each promotion that a worker has followed.
+fn forks(env: &Env, is_torn: bool) -> Vec<Fork> {
+    let server = &env.servers[0];
+    let unbounded = Fork { settled_ms: i64::MAX, ..Fork::default() };
+    let followed = server.history.iter().filter(|(left, _)| *left < server.row.timeline);
+    let mut forks: Vec<Fork> = followed
+        .map(|(_, switch)| Fork { shared_below_xid: u64::from(*switch).cast_signed(), ..unbounded.clone() })
+        .collect();
+    let (xid, incarnation) = server.counters.position_update;
+    let evidence = Evidence {
+        server: &start_check::Server::new("db".to_owned(), server.system(), server.history.clone()),
+        row: Some(server.row.facts()),
+        witness: env.witness.as_ref(),
+        is_witness_exact: env.settings.exactly_once && !is_torn,
+        was_restarted: incarnation != server.incarnation,
+        is_logical_copy: false,
+    };
+    let held: Vec<_> = env.witness.iter().cloned().collect();
+    let judged = evidence.server.judge("slot", None, evidence.row, &held);
+    let loss = if matches!(judged, Err(start_check::NoStart::Identity(_))) {
+        Loss::Certain
+    } else {
+        evidence.loss()
+    };
+    if loss != Loss::RuledOut {
+        let last_update = Some(PositionUpdate { xid: xid.cast_signed(), at_ms: 0 });
+        forks.push(Fork { is_certain: loss == Loss::Certain, last_update, ..unbounded });
+    }
+    forks
+}
+
+/// Returns the stored events that no record in `topic` proves.
+fn unproven(env: &Env, forks: &[Fork], topic: &[Event]) -> Vec<Event> {
+    let label = |event: &Event| env.issued[&event.id];
+    let mut offsets: HashMap<_, Vec<i64>> = HashMap::new();
+    for (offset, event) in (0..).zip(topic) {
+        offsets.entry(label(event)).or_default().push(offset);
+    }
+    let mut missing = Vec::new();
+    for transaction in &env.servers[0].committed {
+        let Some((first_lsn, _)) = transaction.rows.first() else { continue };
+        let row = RowOrigin { xid: first_lsn.cast_signed(), has_random_id: false };
+        let is_proof = |offset: &i64| {
+            proves(
+                forks,
+                row,
+                RecordOrigin { topic: TOPIC, partition: 0, offset: *offset, timestamp_ms: None },
+            )
+        };
+        let is_proven =
+            |event: &Event| offsets.get(&label(event)).is_some_and(|found| found.iter().any(is_proof));
+        missing.extend(transaction.events().filter(|event| !is_proven(event)));
+    }
+    missing
+}
+
+/// Runs `recover` on a copy of the topic as it is at the end of a history.
+///
+/// `is_torn`: a late EndTxn has committed events without their witness record. The real producer prevents that (`kafka::end_txn`),
+/// and the real `recover` relies on it.
+///
+/// # Panics
+/// If it skips an event that was never published, duplicates one although no history can be lost, or repeats itself in a rerun.
+pub fn recover(env: &Env, is_torn: bool) {
+    let mut topic: Vec<Event> = Vec::new();
+    for partition in &env.broker.partitions {
+        let is_committed =
+            |at: &usize| matches!(env.broker.transactions.state(partition.written_in[*at]), State::Committed);
+        topic.extend((0..partition.high).filter(is_committed).map(|at| partition.log[at]));
+    }
+    let before: HashSet<u32> = topic.iter().map(|event| event.id).collect();
+    let mut forks = forks(env, is_torn);
+    for fork in &mut forks {
+        fork.end_offsets.insert(TOPIC.to_owned(), vec![topic.len().try_into().unwrap()]);
+    }
+    let published = unproven(env, &forks, &topic);
+    note!(env, "recover publishes {} events, with {forks:?}", published.len());
+    let after: HashSet<u32> = published.iter().map(|event| event.id).collect();
+    for Event { id, .. } in env.servers[0].committed.iter().flat_map(|transaction| transaction.events()) {
+        let (was_published, is_published) = (before.contains(&id), after.contains(&id));
+        assert!(
+            was_published || is_published,
+            "recover skips event {id}: a lost event had its id, {}",
+            env.issued[&id].1
+        );
+        assert!(!(was_published && is_published && forks.is_empty()), "recover duplicates event {id}");
+    }
+    topic.extend(published);
+    assert_eq!(unproven(env, &forks, &topic), [], "a second recover publishes events again");
+}
