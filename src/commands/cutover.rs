@@ -15,6 +15,7 @@ mod flag_values;
 mod flagged;
 mod keys;
 mod preflight;
+mod publishable;
 mod trial;
 
 use std::time::Duration;

@@ -1,11 +1,16 @@
 //! Checks for the later steps of a cutover. They run before its first change, and in a dry run too.
 
+use std::collections::BTreeMap;
+
+use super::publishable;
 use crate::config::{TableConfig, Witness};
 use crate::error::{Error, Result};
-use crate::kafka::{self, witness};
+use crate::kafka::{self, Producer, witness};
+use crate::postgres::encoding::Encoding;
 use crate::postgres::{self, replication, sql_error};
 use crate::setup::init::Init;
 use crate::state::descriptor::table_parameters;
+use crate::state::tables::{tables, topic};
 use crate::stored::reading::{unreadable, without_limits};
 use crate::stored::rows::Stored;
 use crate::stored::topics::led_to;
@@ -55,11 +60,12 @@ pub async fn witness(init: &Init<'_>) -> Result<()> {
     witness::read(config, &session.identify_system().await?.identifier).await.map(drop)
 }
 
-/// Refuses rows that the command is to publish itself if their order is unknown or a topic is missing. `condition`
-/// selects them from the table as `r`.
+/// Refuses rows that the command is to publish itself if their order is unknown, a topic is missing, or one cannot be
+/// published. `condition` selects them from the table as `r`.
 pub async fn stored_events(init: &Init<'_>, table: &TableConfig, condition: &str) -> Result<()> {
     let config = init.config;
-    let Some(oid) = init.describe().await?.table(&table.name()).map(|found| found.oid) else {
+    let now = init.describe().await?;
+    let Some(oid) = now.table(&table.name()).map(|found| found.oid) else {
         return Err(Error::mistake(format!("table {} does not exist", table.name())));
     };
     let mut reader = postgres::connect(&config.postgres).await?;
@@ -67,11 +73,22 @@ pub async fn stored_events(init: &Init<'_>, table: &TableConfig, condition: &str
     let transaction = reader.client.transaction().await.map_err(unreadable)?;
     without_limits(&transaction).await?;
     stored.check_order(config, &transaction, condition, |_, _| true).await?;
-    let mut topics = led_to(&transaction, config, &stored.topic, &stored.from, condition).await?;
-    transaction.rollback().await.map_err(unreadable)?;
-    if config.kafka.new_topics.is_some() {
-        topics.clear(); // the publisher creates those that the configuration does not name
+    let topics = led_to(&transaction, config, &stored.topic, &stored.from, condition).await?;
+    // Without a transactional id, so that it can never fence a running worker.
+    let (producer, mut facts) =
+        Producer::with_transactions(&config.kafka, &config.worker, config.topics(), None).await?;
+    let found = match config.kafka.new_topics {
+        Some(_) => kafka::found(&config.kafka, topics.into_iter().collect()).await?,
+        None => kafka::preflight(&config.kafka, topics.into_iter().collect()).await?,
+    };
+    facts.topics.extend(found.topics);
+    // In another encoding, a row without a UTF-8 form would fail the query instead of being named.
+    if Encoding::of(&config.postgres).await?.is_none() {
+        let limit = producer.max_message_bytes;
+        let sources = tables(&init.sql.client, config, &now, &facts, &BTreeMap::new(), limit).await?;
+        // The brokers decide the partitions and the size limit of a topic that is yet to be created.
+        let new_topic = |name: &str| topic(config, name, i32::MAX, None, limit);
+        publishable::check(&transaction, &stored, condition, sources, new_topic).await?;
     }
-    topics.extend(config.topics());
-    kafka::preflight(&config.kafka, topics.into_iter().collect()).await.map(drop)
+    transaction.rollback().await.map_err(unreadable)
 }

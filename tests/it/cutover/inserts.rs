@@ -120,6 +120,23 @@ fn a_cutover_and_its_dry_run_refuse_before_anything_is_created() {
     bed.write_config();
     both_refuse(&mut bed, FLAG, "does not have a replica identity");
 
+    // An event without a key is a refusal, with exit code 3.
+    bed.sql("ALTER TABLE outbox_event ALTER order_id DROP NOT NULL; INSERT INTO outbox_event (order_id) VALUES (2), (NULL)");
+    bed.sql("ALTER TABLE outbox_event REPLICA IDENTITY FULL");
+    let before = bed.inventory();
+    for arguments in [FLAG, &after_id] {
+        for dry_run in [&["--dry-run"][..], &[]] {
+            let ended = bed.is_answered(&[arguments, dry_run].concat());
+            assert_eq!(ended.code, Some(3), "{arguments:?} {dry_run:?}: {ended:#?}");
+            assert!(
+                ended.line().contains("event 3 of public.outbox_event cannot be published"),
+                "{}",
+                ended.line()
+            );
+        }
+    }
+    assert_eq!((bed.inventory(), bed.topic.count()), (before, 0));
+
     let role = format!("stranger_{}", bed.database);
     bed.sql(&format!(
         "DROP PUBLICATION updates; CREATE ROLE {role} LOGIN REPLICATION; GRANT ALL ON DATABASE {} TO {role};
