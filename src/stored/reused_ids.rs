@@ -8,18 +8,21 @@ use std::pin::pin;
 use std::time::SystemTime;
 
 use postgres_protocol::escape::escape_identifier;
+use rdkafka::Message as _;
 use serde::Serialize;
 use tokio_postgres::Client;
 
-use crate::config::{Config, Kafka, TableConfig, qualified};
+use crate::config::{Config, Kafka, TableConfig, Witness, qualified};
+use crate::core::convert::Form;
 use crate::core::event::Time;
 use crate::core::fork::{Fork, RowOrigin, proves};
 use crate::core::quote;
-use crate::error::{Error, Result};
+use crate::error::{Error, Kind, Result};
 use crate::postgres::{self, sql_error};
 use crate::state::forks::full_xid;
 use crate::stored::reading;
 use crate::stored::topic::{Since, TopicReader, header, origin};
+use crate::stored::topic_events::{Digest, digest};
 
 /// At most this many rows are compared with the topics, which bounds memory.
 const ROWS_MAX: usize = 1_000_000;
@@ -31,7 +34,32 @@ const RANGES_SHOWN: usize = 50;
 pub struct NumberedTable {
     table: TableConfig,
     id_column: String,
+    /// The columns of key and payload, if a record has their text unchanged.
+    content_columns: Option<[String; 2]>,
     sequence: Option<Sequence>,
+}
+
+/// A row that might be newer than a fork.
+struct NewRow {
+    xid: i64,
+    /// `None` if it cannot be compared with a record.
+    content: Option<Digest>,
+}
+
+fn content(key: Option<&[u8]>, payload: Option<&[u8]>) -> Digest {
+    digest([key.or(Some(b"")), payload.or(Some(b""))])
+}
+
+/// What the topics hold of the ids of new rows.
+#[derive(Default)]
+struct Scan {
+    matching: BTreeSet<i64>,
+    /// The matching ids for which a record has another key or payload than the row.
+    differing: BTreeSet<i64>,
+    /// The last id of all records that are older than a fork.
+    last: Option<i64>,
+    /// A topic that could not be read.
+    error: Option<Error>,
 }
 
 #[derive(Clone)]
@@ -49,7 +77,9 @@ struct Sequence {
 pub async fn numbered_tables(client: &Client, config: &Config) -> Result<Vec<NumberedTable>> {
     // The sequence of an identity column depends on the column; a default depends on the sequence that it calls (`pg_depend`).
     let sql = "SELECT a.attname::text, a.atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype, 'numeric'::regtype),
-                      s.seqrelid, s.name, s.seqincrement > 0
+                      s.seqrelid, s.name, s.seqincrement > 0,
+                      ARRAY(SELECT o.attname::text FROM pg_attribute o
+                            WHERE o.attrelid = c.oid AND o.attnum > 0 AND o.atttypid <> 'bytea'::regtype)
                FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid JOIN pg_namespace n ON n.oid = c.relnamespace
                LEFT JOIN LATERAL (
                  SELECT q.seqrelid, q.seqincrement, format('%I.%I', qn.nspname, qc.relname) AS name
@@ -72,20 +102,55 @@ pub async fn numbered_tables(client: &Client, config: &Config) -> Result<Vec<Num
         let sequence =
             row.get::<_, Option<u32>>(2).map(|oid| Sequence { oid, name: row.get(3), ascends: row.get(4) });
         if sequence.is_some() || row.get(1) {
-            numbered.push(NumberedTable { table: table.clone(), id_column: row.get(0), sequence });
+            let columns: Vec<String> = row.get(5);
+            let [key, payload] = [&table.key, &table.payload]
+                .map(|names| names.0.iter().find(|name| columns.contains(name)).cloned());
+            let is_plain =
+                table.key_form == Form::Text && table.payload_form == Form::Text && table.envelope.is_empty();
+            let content_columns = key.zip(payload).filter(|_| is_plain).map(<[String; 2]>::from);
+            numbered.push(NumberedTable {
+                table: table.clone(),
+                id_column: row.get(0),
+                content_columns,
+                sequence,
+            });
         }
     }
     Ok(numbered)
+}
+
+/// Returns the topics of the cluster that a column can lead to. The database does not know those that only the lost history used.
+///
+/// # Errors
+/// Fails if Kafka does not list its topics.
+pub async fn routed_topics(config: &Config) -> Result<BTreeSet<String>> {
+    let patterns: Vec<_> =
+        config.tables.iter().map(|table| &table.topic).filter(|topic| topic.fixed().is_none()).collect();
+    if patterns.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let kafka = config.kafka.clone();
+    let all = tokio::task::spawn_blocking(move || TopicReader::new(&kafka)?.topics()).await;
+    let is_internal = |name: &String| {
+        name.starts_with("__") || matches!(&config.witness, Witness::Kafka { topic } if topic == name)
+    };
+    let all = all.map_err(|e| Error::bug("listing topics").because(e))??;
+    Ok(all
+        .into_iter()
+        .filter(|name| !is_internal(name) && patterns.iter().any(|pattern| pattern.may_be(name)))
+        .collect())
 }
 
 /// What was found for one table.
 #[derive(Debug, Default, Serialize)]
 pub struct ReusedIds {
     pub table: String,
-    /// Published events are known to be lost. Otherwise `ids` might only be events that were published just before the failure.
+    /// Published events are known to be lost.
     pub is_certain: bool,
-    /// Ids of new rows that an older record has, too, as inclusive ranges.
+    /// Ids of new rows that an older record with another key or payload has, too, as inclusive ranges.
     pub ids: Vec<(i64, i64)>,
+    /// The same where no difference is known. The record might be the row's own, published just before the failure.
+    pub possible_ids: Vec<(i64, i64)>,
     /// The id that the sequence must pass.
     pub last_published_id: Option<i64>,
     /// The sequence has not reached that id yet.
@@ -125,7 +190,11 @@ impl NumberedTable {
         let (table, kafka, forks) = (self.clone(), config.kafka.clone(), forks.to_vec());
         let scan = tokio::task::spawn_blocking(move || table.scan(&kafka, &topics, since, &forks, &rows));
         match scan.await.unwrap_or_else(|e| Err(Error::bug("reading topics").because(e))) {
-            Ok((ids, last)) => (found.ids, found.last_published_id) = (ranges(ids), last),
+            Ok(Scan { matching, differing, last, error }) => {
+                found.possible_ids = ranges(&matching - &differing);
+                (found.ids, found.last_published_id) = (ranges(differing), last);
+                found.incomplete = error.map(|e| e.line()).or(found.incomplete);
+            }
             Err(e) => found.incomplete = Some(e.line()),
         }
         if let Some(sequence) = &self.sequence {
@@ -137,53 +206,66 @@ impl NumberedTable {
         found
     }
 
-    /// Returns the id and the transaction of each row that might be newer than a fork.
-    async fn new_rows(&self, config: &Config, forks: &[Fork]) -> Result<HashMap<i64, i64>> {
+    /// Returns the rows that might be newer than a fork, by id.
+    async fn new_rows(&self, config: &Config, forks: &[Fork]) -> Result<HashMap<i64, NewRow>> {
         let first_new = |fork: &Fork| fork.last_update.map_or(0, |last| last.xid).max(fork.shared_below_xid);
         let first = forks.iter().map(first_new).min().unwrap_or(i64::MAX);
-        let (id, xid) =
-            (reading::text(&format!("r.{}", escape_identifier(&self.id_column))), full_xid("r.xmin"));
+        let columns = [&self.id_column].into_iter().chain(self.content_columns.iter().flatten());
+        let columns: Vec<String> =
+            columns.map(|name| reading::text(&format!("r.{}", escape_identifier(name)))).collect();
+        let (columns, xid) = (columns.join(", "), full_xid("r.xmin"));
         let table = qualified(&self.table);
-        let query = format!("SELECT {id}, {xid} FROM {table} r WHERE {xid} >= {first} LIMIT {ROWS_MAX}");
+        let query = format!("SELECT {xid}, {columns} FROM {table} r WHERE {xid} >= {first} LIMIT {ROWS_MAX}");
         let mut sql = postgres::connect(&config.postgres).await?;
         let transaction = sql.client.transaction().await.map_err(reading::unreadable)?;
         reading::without_limits(&transaction).await?;
         let (mut rows, mut new) = (pin!(reading::rows(&transaction, &query).await?), HashMap::new());
         while let Some(row) = reading::next(&mut rows).await? {
-            new.extend(row.get::<_, Option<&[u8]>>(0).and_then(number).map(|id| (id, row.get::<_, i64>(1))));
+            let content = self.content_columns.is_some().then(|| content(row.get(2), row.get(3)));
+            let id = row.get::<_, Option<&[u8]>>(1).and_then(number);
+            new.extend(id.map(|id| (id, NewRow { xid: row.get(0), content })));
         }
         Ok(new)
     }
 
-    /// Returns the ids of `rows` that an older record has, and the last id of all older records. Blocks.
+    /// Compares `rows` with the records that are older than a fork. Blocks.
     fn scan(
         &self,
         kafka: &Kafka,
         topics: &[(String, bool)],
         since: Option<SystemTime>,
         forks: &[Fork],
-        rows: &HashMap<i64, i64>,
-    ) -> Result<(BTreeSet<i64>, Option<i64>)> {
+        rows: &HashMap<i64, NewRow>,
+    ) -> Result<Scan> {
         let later =
             if self.sequence.as_ref().is_none_or(|sequence| sequence.ascends) { i64::max } else { i64::min };
-        let (reader, mut reused, mut last) = (TopicReader::new(kafka)?, BTreeSet::new(), None);
+        let (reader, mut scan) = (TopicReader::new(kafka)?, Scan::default());
         for (topic, has_column_timestamps) in topics {
             let Some(partitions) = reader.partitions(topic)? else { continue };
             let start = since.filter(|_| !has_column_timestamps).map_or(Since::Beginning, Since::Time);
-            reader.read(topic, partitions, start, false, |message| {
+            let read = reader.read(topic, partitions, start, false, |message| {
                 let record = origin(message, *has_column_timestamps);
                 let id = header(message, &self.table.id_header);
                 let Some(id) = id.and_then(|id| number(&self.table.outbox.plain_header(id))) else { return };
                 if !forks.iter().all(|fork| fork.precedes(record)) {
-                    last = Some(last.map_or(id, |last| later(last, id)));
+                    scan.last = Some(scan.last.map_or(id, |last| later(last, id)));
                 }
-                let row = rows.get(&id).map(|xid| RowOrigin { xid: *xid, has_random_id: false });
-                if row.is_some_and(|row| !proves(forks, row, record)) {
-                    reused.insert(id);
+                let Some(row) = rows.get(&id) else { return };
+                if !proves(forks, RowOrigin { xid: row.xid, has_random_id: false }, record) {
+                    scan.matching.insert(id);
+                    if row.content.is_some_and(|row| row != content(message.key(), message.payload())) {
+                        scan.differing.insert(id);
+                    }
                 }
-            })?;
+            });
+            match read {
+                // A pattern can match a topic of another application, which this user may not read.
+                Err(e) if e.kind == Kind::Mistake => scan.error = Some(e),
+                Err(e) => return Err(e),
+                Ok(_) => {}
+            }
         }
-        Ok((reused, last))
+        Ok(scan)
     }
 }
 
@@ -213,7 +295,7 @@ impl Sequence {
 impl ReusedIds {
     /// Returns whether anything suggests that ids were reused, or will be.
     pub fn is_suspected(&self) -> bool {
-        self.is_certain || self.is_sequence_behind || !self.ids.is_empty()
+        self.is_certain || self.is_sequence_behind || !self.ids.is_empty() || !self.possible_ids.is_empty()
     }
 
     /// Returns the warning for an operator, as one line.
@@ -224,16 +306,15 @@ impl ReusedIds {
             quote::text(&self.table)
         );
         if !self.ids.is_empty() {
-            let range = |(from, to): &(i64, i64)| {
-                if from == to { from.to_string() } else { format!("{from} to {to}") }
-            };
-            let shown: Vec<String> = self.ids.iter().take(RANGES_SHOWN).map(range).collect();
-            let which = if self.is_certain { "Reused ids" } else { "Possibly reused ids" };
-            let _ = write!(text, " {which}: {}", shown.join(", "));
-            let hidden =
-                self.ids.iter().skip(RANGES_SHOWN).map(|(from, to)| to.abs_diff(*from) + 1).sum::<u64>();
-            text.push_str(&if hidden > 0 { format!(" and {hidden} more.") } else { ".".to_owned() });
-        } else if self.incomplete.is_none() {
+            let _ = write!(text, " Reused ids: {}.", list(&self.ids));
+        }
+        if !self.possible_ids.is_empty() {
+            let _ = write!(
+                text,
+                " Possibly reused ids: {}. Each of these might instead be one event that was published just before the failure.",
+                list(&self.possible_ids)
+            );
+        } else if self.ids.is_empty() && self.incomplete.is_none() {
             text.push_str(" No id has been reused so far.");
         }
         if let Some(why) = &self.incomplete {
@@ -248,6 +329,16 @@ impl ReusedIds {
                 text + " To stop further reuse, advance whatever generates the ids past those in Kafka, with setval if it is a sequence."
             }
         }
+    }
+}
+
+fn list(ids: &[(i64, i64)]) -> String {
+    let range =
+        |(from, to): &(i64, i64)| if from == to { from.to_string() } else { format!("{from} to {to}") };
+    let shown = ids.iter().take(RANGES_SHOWN).map(range).collect::<Vec<_>>().join(", ");
+    match ids.iter().skip(RANGES_SHOWN).map(|(from, to)| to.abs_diff(*from) + 1).sum::<u64>() {
+        0 => shown,
+        hidden => format!("{shown} and {hidden} more"),
     }
 }
 

@@ -97,6 +97,16 @@ impl TopicReader {
         offsets.collect()
     }
 
+    /// Returns the names of all topics that this user may describe.
+    ///
+    /// # Errors
+    /// Fails if Kafka does not answer.
+    pub fn topics(&self) -> Result<Vec<String>> {
+        let metadata = self.0.fetch_metadata(None, ASK_TIMEOUT);
+        let metadata = metadata.map_err(|e| Error::wait("Kafka does not list its topics").because(e))?;
+        Ok(metadata.topics().iter().map(|topic| topic.name().to_owned()).collect())
+    }
+
     /// How many a topic has; `None`: there is no such topic.
     ///
     /// # Errors

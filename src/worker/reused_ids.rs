@@ -8,12 +8,12 @@ use tokio_postgres::Client;
 
 use crate::config::{Config, Witness};
 use crate::core::start_check::Server;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::kafka::witness;
 use crate::state::forks::Forks;
 use crate::state::position::PositionRow;
 use crate::stored::offsets::high_watermarks;
-use crate::stored::reused_ids::numbered_tables;
+use crate::stored::reused_ids::{numbered_tables, routed_topics};
 use crate::stored::unproven::Passed;
 use crate::worker::task::AbortOnDrop;
 
@@ -72,8 +72,10 @@ async fn search(
     if forks.recent(since).is_empty() {
         return Ok(None);
     }
+    let routed = timeout(KAFKA_TIMEOUT, routed_topics(config)).await;
+    let mut topics = routed.map_err(|_| Error::wait("Kafka does not list its topics"))??;
+    topics.extend(config.topics().into_iter().chain(row.met(config)));
     // What this worker is about to publish must not count as an older record.
-    let topics: BTreeSet<String> = config.topics().into_iter().chain(row.met(config)).collect();
     let ends = high_watermarks(&config.kafka, BTreeSet::new(), topics.clone());
     if let Ok(Ok(ends)) = timeout(KAFKA_TIMEOUT, ends).await {
         forks.set_end_offsets(&ends);

@@ -158,6 +158,7 @@ fn check_recovery(failure: Failure, witness: &str, delivery: &str, arguments: &[
     assert_eq!(bed.topic.wait_for_count(before + 20).len(), before + 20);
     let logged = worker.says(WARNING);
     assert!(logged["message"].as_str().unwrap().contains(&format!("eused ids: {first} to ")), "{logged}");
+    assert!(ended.stderr.contains("Possibly reused ids: "), "equal contents are no evidence: {ended:#?}");
     check_warning(&mut bed, &ended.stderr, first, 20);
     worker.streams();
     worker.stop();
@@ -301,7 +302,9 @@ fn recover_publishes_them_but_not_the_restored_rows_after_a_dump_is_restored() {
     worker.stop();
     bed.move_to(Arc::new(copy));
     let first = reissue(&mut bed, 20);
+    bed.sql(&format!("UPDATE outbox_event SET payload = '[]' WHERE event_id >= {first}"));
     let (ended, report) = recover(&bed, &["--accept-identity"]);
+    assert!(ended.stderr.contains(" Reused ids: ") && !ended.stderr.contains("Possibly"), "{ended:#?}");
     assert_eq!(report["published"], 20, "{ended:#?}");
     check_warning(&mut bed, &ended.stderr, first, 20);
 }

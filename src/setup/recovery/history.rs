@@ -14,7 +14,7 @@ use crate::state::facts;
 use crate::state::forks::Forks;
 use crate::state::slot::database;
 use crate::stored::offsets::{high_watermarks, wait_until_stable};
-use crate::stored::reused_ids::numbered_tables;
+use crate::stored::reused_ids::{numbered_tables, routed_topics};
 use crate::stored::topic_events::Events;
 use crate::terminal::note;
 
@@ -62,10 +62,11 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Returns the topics that the outbox tables are known to have led to.
-    fn known_topics(&self) -> BTreeSet<String> {
+    /// Returns the topics that the outbox tables might have led to.
+    async fn event_topics(&self) -> Result<BTreeSet<String>> {
         let all = self.recorded.keys().chain(&self.topics).cloned().chain(self.config.topics());
-        all.filter(|topic| self.tables.iter().any(|table| table.topic.may_be(topic))).collect()
+        let known = all.filter(|topic| self.tables.iter().any(|table| table.topic.may_be(topic)));
+        Ok(routed_topics(self.config).await?.into_iter().chain(known).collect())
     }
 
     /// Warns about ids that a sequence has issued again, or will.
@@ -76,7 +77,7 @@ impl Recovery<'_> {
             return Ok(());
         }
         for table in numbered_tables(client, self.config).await? {
-            let found = table.reused_ids(self.config, &forks, &self.known_topics(), since).await;
+            let found = table.reused_ids(self.config, &forks, &self.event_topics().await?, since).await;
             if found.is_suspected() || found.incomplete.is_some() || is_other_identity {
                 note(&found.warning());
                 self.report.reused_ids.push(found);
@@ -88,7 +89,8 @@ impl Recovery<'_> {
     /// Stores the new forks with the current end offsets. Call it before anything is published.
     pub(super) async fn store_forks(&mut self, client: &Client) -> Result<()> {
         if self.forks.has_new() {
-            let ends = high_watermarks(&self.config.kafka, self.topics.clone(), self.known_topics()).await?;
+            let ends =
+                high_watermarks(&self.config.kafka, self.topics.clone(), self.event_topics().await?).await?;
             self.forks.set_end_offsets(&ends);
         }
         self.forks.store(client, &self.config.postgres.slot).await
