@@ -29,6 +29,8 @@ pub struct Forks {
     /// The stored forks, followed by the new ones.
     all: Vec<Fork>,
     stored: usize,
+    /// The last fork is newer than the last move of the position.
+    has_current: bool,
     discovery: Discovery,
 }
 
@@ -236,11 +238,16 @@ impl Forks {
             }
             all.push(fork);
         }
-        Ok(Forks { all, stored, discovery: now })
+        Ok(Forks { all, stored, has_current: loss != Loss::RuledOut, discovery: now })
     }
 
     pub fn all(&self) -> &[Fork] {
         &self.all
+    }
+
+    /// Returns the fork that no worker has continued from yet, if there is one.
+    pub fn current(&self) -> Option<&Fork> {
+        self.all.last().filter(|_| self.has_current)
     }
 
     /// Returns the forks whose lost history can have records from `since` on.

@@ -69,7 +69,8 @@ async fn search(
     let mut forks = Forks::find(client, slot, server, Some(row), witness.as_ref(), is_older_copy).await?;
     let since: Option<SystemTime> =
         Passed::by(client, slot, row.confirmed, Vec::new()).await?.and_then(|passed| passed.since);
-    if forks.recent(since).is_empty() {
+    // Earlier forks were reported when they were current, and the worker's own records since would look like reuse.
+    if forks.current().is_none() {
         return Ok(None);
     }
     let routed = timeout(KAFKA_TIMEOUT, routed_topics(config)).await;
@@ -82,7 +83,7 @@ async fn search(
     }
     // Nothing else would show that a promoted standby was behind.
     let warns_if_unknown = config.witness == Witness::None && row.timeline < server.system.timeline;
-    let (config, forks) = (config.clone(), forks.recent(since));
+    let (config, forks) = (config.clone(), Vec::from_iter(forks.current().cloned()));
     Ok(Some(AbortOnDrop(tokio::spawn(async move {
         for table in tables {
             let found = table.reused_ids(&config, &forks, &topics, since).await;
