@@ -166,9 +166,13 @@ const RELEASED: [(&str, &str); 8] = [
 
 #[test]
 fn a_new_type_of_the_core_can_grow_without_breaking_a_program() {
+    let hidden = fs::read_to_string("src/core.rs").unwrap().replace('\n', " ");
     for (path, text) in files_outside("-") {
         let module = module(&path);
         let Some(file) = module.strip_prefix("core::") else { continue };
+        if hidden.contains(&format!("#[doc(hidden)] pub mod {file};")) {
+            continue; // not offered to other programs
+        }
         let released = RELEASED.iter().find(|(name, _)| *name == file).map_or("", |(_, types)| types);
         for (at, kind) in text.match_indices("pub enum ").chain(text.match_indices("pub struct ")) {
             let rest = &text[at + kind.len()..];

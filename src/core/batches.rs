@@ -128,10 +128,15 @@ impl<T> Batches<T> {
 
     /// Returns the next batch that may be sent now. It is unresolved until its last record is acknowledged.
     pub fn next_batch(&mut self, now: Duration) -> Option<Batch<T>> {
+        if self.is_saturated(now) { None } else { self.next_batch_of_burst(now) }
+    }
+
+    /// Like [`Batches::next_batch`], but ignores [`BatchLimits::in_flight`].
+    pub fn next_batch_of_burst(&mut self, now: Duration) -> Option<Batch<T>> {
         if self.ready.is_empty() && self.unresolved.is_empty() {
             self.enqueue_oversized();
         }
-        if self.due()? > now || self.is_saturated(now) {
+        if self.due()? > now {
             return None;
         }
         let index = self.ready.pop_front()?;

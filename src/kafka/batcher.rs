@@ -28,6 +28,8 @@ pub(super) struct Batcher {
     /// The time of the last dispatch, since `began`.
     dispatched: Duration,
     lingers: bool,
+    /// Whether a Kafka transaction is open in which nothing was sent yet.
+    is_opening: bool,
     times_from_rows: bool,
 }
 
@@ -56,9 +58,7 @@ impl Batcher {
         let linger =
             linger.and_then(|ms| Duration::try_from_secs_f64(ms.trim().parse::<f64>().ok()? / 1e3).ok());
         let linger = linger.unwrap_or_default();
-        // In a transaction a batch may first have to wait for AddPartitionsToTxn.
-        let round_trips = if is_transactional { 3 } else { 1 };
-        let per_broker = number("max.in.flight.requests.per.connection") * round_trips + SPARE_BATCHES;
+        let per_broker = number("max.in.flight.requests.per.connection") + SPARE_BATCHES;
         let limits = BatchLimits {
             records: number("batch.num.messages"),
             bytes: number("batch.size").min(number("message.max.bytes")).saturating_sub(overhead),
@@ -70,6 +70,7 @@ impl Batcher {
             began: Instant::now(),
             dispatched: Duration::ZERO,
             lingers: !linger.is_zero(),
+            is_opening: is_transactional,
             times_from_rows: kafka.times_from_rows,
         }
     }
@@ -109,6 +110,10 @@ impl Batcher {
         self.batches.forget_acknowledgements();
     }
 
+    pub fn next_transaction(&mut self) {
+        self.is_opening = true;
+    }
+
     pub fn close(&mut self) {
         self.batches.close();
     }
@@ -119,10 +124,18 @@ impl Batcher {
     }
 
     /// Sends every batch that may be sent now. Returns the failure of a record that librdkafka did not accept.
-    pub fn dispatch(&mut self, served: &Served) -> Option<Report> {
+    ///
+    /// The first batches of a transaction wait while `more_follow`, and then go all at once: each new partition costs an
+    /// AddPartitionsToTxn request, unless librdkafka can combine them.
+    pub fn dispatch(&mut self, served: &Served, more_follow: bool) -> Option<Report> {
+        if self.is_opening && more_follow {
+            return None;
+        }
+        let next = if self.is_opening { Batches::next_batch_of_burst } else { Batches::next_batch };
         let now = self.began.elapsed();
         self.dispatched = now;
-        let batches: Vec<_> = std::iter::from_fn(|| self.batches.next_batch(now)).collect();
+        let batches: Vec<_> = std::iter::from_fn(|| next(&mut self.batches, now)).collect();
+        self.is_opening &= batches.is_empty();
         let (seq, why) = self.send(served, batches).err()?;
         self.close();
         Some(Report::Failed { seq, why: Box::new(why) })

@@ -206,7 +206,7 @@ impl Producer {
         Arc::clone(self.inner.as_ref().expect("there until it is dropped"))
     }
 
-    fn batcher(&self) -> MutexGuard<'_, Batcher> {
+    pub(super) fn batcher(&self) -> MutexGuard<'_, Batcher> {
         self.batcher.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -220,9 +220,9 @@ impl Producer {
     }
 
     /// Passes queued records to librdkafka. Call it after [`Producer::send`] and [`Producer::take_reports`], before
-    /// waiting for anything.
-    pub fn dispatch(&self) {
-        if let Some(failure) = self.batcher().dispatch(self.served()) {
+    /// waiting for anything. `more_follow`: the caller is about to send more records and to call this again.
+    pub fn dispatch(&self, more_follow: bool) {
+        if let Some(failure) = self.batcher().dispatch(self.served(), more_follow) {
             self.reports.push(failure);
         }
     }

@@ -84,6 +84,7 @@ impl Producer {
     /// Writes the witness record and commits the transaction. Every event in it must have been acknowledged, and nothing
     /// may be sent meanwhile.
     pub fn commit(&self, witness: Option<WitnessRecord>) -> Commit {
+        self.batcher().next_transaction();
         let retry_backoff = self.retry_backoff;
         self.in_thread(move |served, wanted| {
             if let Some(WitnessRecord { topic, key, value }) = &witness {

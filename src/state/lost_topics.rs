@@ -14,7 +14,8 @@ use crate::core::Why;
 use crate::core::event::OnPoison;
 use crate::core::quote::Command;
 use crate::error::Result;
-use crate::kafka::offsets::{Compared, Mark, Unstored, compare_all};
+use crate::kafka::offsets::checks::{Compared, compare_all};
+use crate::kafka::offsets::{Mark, Unstored};
 use crate::postgres::sql_error;
 use crate::state::notes::NoteKind;
 

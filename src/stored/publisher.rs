@@ -271,7 +271,7 @@ impl Publisher {
             }
         };
         self.producer.send(seq, &record);
-        self.producer.dispatch();
+        self.producer.dispatch(true);
         Ok(None)
     }
 
@@ -359,6 +359,7 @@ impl Publisher {
     }
 
     async fn reported(&mut self) -> Result<()> {
+        self.producer.dispatch(false);
         if timeout(SILENCE, self.producer.reported()).await.is_err() {
             self.producer.check()?;
             note("Kafka does not acknowledge; waiting");
@@ -368,7 +369,7 @@ impl Publisher {
 
     fn take_reports(&mut self) -> Result<()> {
         self.producer.take_reports(&mut self.reports);
-        self.producer.dispatch();
+        self.producer.dispatch(true);
         let now = self.began.elapsed();
         self.reports.drain(..).try_for_each(|report| self.line.report(report, now).map_err(failed))
     }

@@ -261,6 +261,9 @@ impl Session {
                 reads = false;
                 self.heard(course); // silence of our own making
             }
+            if self.transactions.is_some() {
+                self.producer.dispatch(reads && (more || behind));
+            }
             // A reader that is behind is awake anyway: to be woken for each report costs more than to look.
             let looks = behind && !course.stuck && !self.line.is_committing();
             self.producer.look_often(looks);

@@ -27,7 +27,7 @@ impl Session {
     /// Publishes what is there; gives whether more of it is left for the next turn.
     pub(super) async fn publish(&mut self, course: &mut Course) -> Result<bool> {
         let published = self.publish_buffered(course).await;
-        self.producer.dispatch();
+        self.producer.dispatch(true);
         match published {
             Ok(more) => {
                 if more {

@@ -1,0 +1,145 @@
+//! Asks the brokers whether topics still reach the offsets that they have acknowledged.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use rdkafka::error::RDKafkaErrorCode;
+
+use super::{HIGH_WATERMARK, Mark, Offsets, Topic};
+use crate::config::Kafka;
+use crate::error::{Error, Result};
+use crate::kafka::client::with_properties;
+use crate::kafka::producer::Producer;
+use crate::kafka::served::{Queue, Served};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const POLL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How a topic compares with its [`Mark`] now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Comparison {
+    Intact,
+    Missing,
+    Shorter,
+    /// The broker answered with an error, for example during a leader election.
+    Unknown,
+}
+
+impl Offsets {
+    /// Compares every topic with its mark, and returns the missing ones. Blocks.
+    ///
+    /// A broker may learn of a new topic late, so a topic counts as deleted only if it was also in `missing_before`.
+    fn poll(&self, client: &Weak<Served>, missing_before: &BTreeSet<String>) -> BTreeSet<String> {
+        // Read first: a mark that was acknowledged after the broker's answer would be ahead of it.
+        let marked = |topic: &Topic| Some((topic.name.clone(), topic.mark()?, topic.losses));
+        let marks: Vec<_> = self.lock().all.iter().filter_map(marked).collect();
+        let mut missing = BTreeSet::new();
+        for (name, mark, losses) in marks {
+            let is_lost =
+                match client.upgrade().and_then(|client| compare(&client, &name, mark, POLL_TIMEOUT)) {
+                    None => break,
+                    Some(Comparison::Intact | Comparison::Unknown) => false,
+                    Some(Comparison::Shorter) => true,
+                    Some(Comparison::Missing) => {
+                        missing.insert(name.clone());
+                        missing_before.contains(&name)
+                    }
+                };
+            let mut topics = self.lock();
+            let topic = topics.get(&name);
+            if is_lost && topic.losses == losses {
+                topic.lose();
+            }
+        }
+        missing
+    }
+}
+
+impl Producer {
+    /// Starts from the marks of earlier sessions, and polls the topics for as long as the producer lives. Call this before the
+    /// first record is sent.
+    pub fn watch_offsets(&self, marks: &BTreeMap<String, Mark>) -> Arc<Offsets> {
+        let client = self.shared();
+        let offsets = Arc::clone(&client.queue().ears.offsets);
+        for (name, mark) in marks {
+            let mut topics = offsets.lock();
+            let topic = topics.get(name);
+            topic.reach(*mark);
+            topic.stored = Some((mark.end, Instant::now()));
+        }
+        let (client, polled) = (Arc::downgrade(&client), Arc::clone(&offsets));
+        tokio::spawn(async move {
+            let mut missing = BTreeSet::new();
+            while client.strong_count() > 0 {
+                let (client, polled) = (client.clone(), Arc::clone(&polled));
+                let poll = tokio::task::spawn_blocking(move || polled.poll(&client, &missing));
+                missing = poll.await.unwrap_or_default();
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        });
+        offsets
+    }
+}
+
+/// Returns `None` if no broker answers. Blocks. Needs only the Describe ACL.
+fn compare(client: &Served, topic: &str, mark: Mark, timeout: Duration) -> Option<Comparison> {
+    let metadata = client.client().fetch_metadata(Some(topic), timeout).ok()?;
+    let Some(found) = metadata.topics().iter().find(|found| found.name() == topic) else {
+        return Some(Comparison::Unknown);
+    };
+    let partition = found.partitions().iter().find(|partition| partition.id() == mark.partition);
+    Some(match (found.error().map(RDKafkaErrorCode::from), partition) {
+        (Some(RDKafkaErrorCode::UnknownTopicOrPartition), _) => Comparison::Missing,
+        // Partitions cannot be removed from a topic.
+        (None, None) if !found.partitions().is_empty() => Comparison::Shorter,
+        // A new leader answers with an error until its high watermark has caught up (KIP-207).
+        (None, Some(partition)) if partition.leader() >= 0 => {
+            match client.client().fetch_watermarks(topic, mark.partition, timeout) {
+                Ok((_, end)) if end < mark.end => Comparison::Shorter,
+                Ok(_) => Comparison::Intact,
+                Err(_) => Comparison::Unknown,
+            }
+        }
+        _ => Comparison::Unknown,
+    })
+}
+
+/// The result of comparing topics with their marks once.
+#[derive(Debug, Default)]
+pub struct Compared {
+    /// The topics that are missing, or shorter than their marks.
+    pub lost: BTreeSet<String>,
+    /// The topics for which Kafka gave no offset in time.
+    pub unknown: BTreeSet<String>,
+}
+
+/// Compares topics with their marks, for a command, and gives up after about `limit`.
+///
+/// # Errors
+/// A configuration error for a property that librdkafka rejects.
+pub async fn compare_all(kafka: &Kafka, marks: BTreeMap<String, Mark>, limit: Duration) -> Result<Compared> {
+    if marks.is_empty() {
+        return Ok(Compared::default());
+    }
+    let mut config = with_properties(kafka)?;
+    config.set(HIGH_WATERMARK.0, HIGH_WATERMARK.1);
+    let client = Served::start(&config, kafka, &Queue::of(kafka))?;
+    let deadline = Instant::now() + limit;
+    let compared = tokio::task::spawn_blocking(move || {
+        let (mut compared, mut answers) = (Compared::default(), true);
+        for (topic, mark) in marks {
+            let left = deadline.checked_duration_since(Instant::now()).filter(|_| answers);
+            let comparison = left.and_then(|left| compare(&client, &topic, mark, left.min(POLL_INTERVAL)));
+            answers = comparison.is_some();
+            match comparison {
+                Some(Comparison::Intact) => {}
+                Some(Comparison::Missing | Comparison::Shorter) => drop(compared.lost.insert(topic)),
+                Some(Comparison::Unknown) | None => drop(compared.unknown.insert(topic)),
+            }
+        }
+        std::thread::spawn(move || drop(client)); // destroying a client blocks
+        compared
+    });
+    compared.await.map_err(|e| Error::bug("comparing the offsets of topics").because(e))
+}
