@@ -29,7 +29,7 @@ struct Sent {
 }
 
 impl Unacknowledged {
-    /// Adds an event. Sequence numbers are consecutive.
+    /// Adds an event. Sequence numbers increase, with gaps: commits have them, too.
     pub fn push(&mut self, seq: Seq, record: &Record<'_>) {
         let id = record.headers.first().and_then(|(_, value)| *value).unwrap_or_default();
         let key = &record.key[..record.key.len().min(KEY_BYTES)];
@@ -40,9 +40,8 @@ impl Unacknowledged {
     }
 
     pub fn acknowledged(&mut self, seq: Seq) {
-        let at = self.events.front().and_then(|first| usize::try_from(seq.checked_sub(first.seq)?).ok());
-        let Some(event) = at.and_then(|at| self.events.get_mut(at)) else { return };
-        event.is_acknowledged = true;
+        let Ok(at) = self.events.binary_search_by_key(&seq, |event| event.seq) else { return };
+        self.events[at].is_acknowledged = true;
         while let Some(first) = self.events.front().filter(|first| first.is_acknowledged) {
             self.bytes.drain(..first.id_len + first.key_len.unwrap_or(0));
             self.events.pop_front();
@@ -98,7 +97,7 @@ mod tests {
     #[test]
     fn the_oldest_event_is_the_first_without_an_acknowledgement() {
         let mut events = Unacknowledged::default();
-        for (seq, id, key) in [(7, "a", Some("k")), (8, "bb", None), (9, "ccc", Some(""))] {
+        for (seq, id, key) in [(7, "a", Some("k")), (9, "bb", None), (12, "ccc", Some(""))] {
             let record = Record {
                 topic: "t",
                 partition: 0,
@@ -111,11 +110,11 @@ mod tests {
             };
             events.push(seq, &record);
         }
-        events.acknowledged(8);
+        events.acknowledged(9);
         assert_eq!(events.oldest(), Some((7, "a".to_owned(), Some("k".to_owned()))));
         events.acknowledged(7);
-        assert_eq!(events.oldest(), Some((9, "ccc".to_owned(), Some(String::new()))));
-        events.acknowledged(9);
+        assert_eq!(events.oldest(), Some((12, "ccc".to_owned(), Some(String::new()))));
+        events.acknowledged(12);
         assert!(events.oldest().is_none() && events.bytes.is_empty());
     }
 }
