@@ -4,6 +4,7 @@ pub mod catch_up;
 pub mod gaps;
 pub mod labels;
 pub mod offsets;
+pub mod omitted;
 pub mod order;
 mod order_check;
 pub mod prune;

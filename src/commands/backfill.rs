@@ -32,6 +32,7 @@ use crate::state::row_filters::RowFilters;
 use crate::state::tables::tables;
 use crate::state::{not_streamed, position};
 use crate::stored::coming;
+use crate::stored::omitted::Counts;
 use crate::stored::publisher::{Publisher, producer};
 use crate::stored::reading::{self, unreadable, without_limits};
 use crate::stored::rows::Stored;
@@ -61,7 +62,7 @@ pub async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()> {
     check_columns(client, &config.tables).await?;
     let now = position::describe(client, &config).await?;
     let mut selected = select(client, &config, args, &now).await?;
-    let mut total = count(client, &selected).await?;
+    let mut counts = count(client, slot, &selected).await?;
     let mut reader = postgres::connect(&config.postgres).await?;
     let look = reader.client.transaction().await.map_err(unreadable)?;
     without_limits(&look).await?;
@@ -69,9 +70,17 @@ pub async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()> {
         part.check_order(&config, &look).await?;
     }
     look.rollback().await.map_err(unreadable)?;
+    check_texts(&config, &mut selected).await?;
+    if selected.iter().any(|part| !part.stored.left_out.is_empty()) {
+        counts = count(client, slot, &selected).await?;
+    }
     if args.dry_run {
-        let text = if args.json { json!({ "events": total }).to_string() } else { format!("{total} events") };
-        return print(&format!("{text}\n")).map(drop);
+        let text = if args.json {
+            format!("{}\n", json!({ "events": counts.events, "omitted": counts.omitted_json() }))
+        } else {
+            format!("{} events\n{}", counts.events, counts.omitted_lines())
+        };
+        return print(&text).map(drop);
     }
     // The worker goes on beside it.
     let (producer, facts) = producer(&config, client, "/backfill").await?;
@@ -87,11 +96,9 @@ pub async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()> {
         keep_rows(client, args.wait).await?; // what is on record is not pruned
     }
     let run = Run::begin(client, slot, &selection(&config, args), args.again).await?;
-    if go_on(&run, &mut selected) {
-        total = count(client, &selected).await?;
-    }
+    let total =
+        if go_on(&run, &mut selected) { count(client, slot, &selected).await?.events } else { counts.events };
     selected.iter_mut().for_each(|part| part.stored.mark(run.id.to_string()));
-    check_texts(&config, &mut selected).await?;
     let mut publisher = Publisher::new(&config, bound, producer, Some(args.rate));
     for Part { stored, condition, .. } in &selected {
         publisher.meet(led_to(client, &config, &stored.topic, &stored.from, condition).await?).await?;
@@ -109,7 +116,7 @@ pub async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()> {
         run,
     };
     interruptible(backfill.publish(&mut reader.client, &mut selected)).await?;
-    backfill.report()
+    backfill.report(&counts)
 }
 
 /// The rows that the arguments are about.
@@ -130,15 +137,21 @@ async fn select(
                 continue;
             }
             let stored = Stored::read(client, &config.postgres.slot, table, oid).await?.carried(&filters);
-            let mut condition = condition(client, args, &stored, keyless).await?;
+            let mut selection = condition(client, args, &stored).await?;
+            if args.not_streamed {
+                selection = format!("{selection} AND {}", stored.on_record);
+            }
+            let has_key = format!("{} IS {}NULL", stored.key, if keyless { "" } else { "NOT " });
+            // Without an id an event was never published.
+            let mut condition = format!("{} IS NOT NULL AND {has_key} AND {selection}", stored.id);
             if let Some(column) = &stored.shared {
                 condition = format!("{condition} AND {}", column.is_settled());
             }
-            if args.not_streamed {
-                condition = format!("{condition} AND {}", stored.on_record);
+            if table.null_key == NullKey::Spread {
+                selection = format!("{selection} AND {has_key}");
             }
             let stored = if keyless { stored.keyless() } else { stored };
-            selected.push(Part { stored, condition, keyless, from: None });
+            selected.push(Part { stored, selection, condition, keyless, from: None });
         }
     }
     Ok(selected)
@@ -234,11 +247,9 @@ fn selection(config: &Config, args: &BackfillArgs) -> Value {
 }
 
 /// The rows of one table that are selected. Values are compared as the column's type does it.
-async fn condition(client: &Client, args: &BackfillArgs, table: &Stored, keyless: bool) -> Result<String> {
+async fn condition(client: &Client, args: &BackfillArgs, table: &Stored) -> Result<String> {
     let (key, id) = (&table.key, &table.id);
-    // Without an id an event was never published.
-    let mut all =
-        vec![format!("{id} IS NOT NULL"), format!("{key} IS {}NULL", if keyless { "" } else { "NOT " })];
+    let mut all = vec!["true".to_owned()];
     let one_of = |column: &str, values: &[String]| {
         let values: Vec<String> = values.iter().map(|value| escape_literal(value)).collect();
         (!values.is_empty()).then(|| format!("{column} IN ({})", values.join(", ")))
@@ -285,6 +296,8 @@ async fn commit_time(client: &Client) -> Result<String> {
 /// What is selected of one table: the events with a key, or those without one, which come last.
 struct Part {
     stored: Stored,
+    /// The rows that the arguments select, including those that are omitted.
+    selection: String,
     condition: String,
     keyless: bool,
     /// The key, or the id, to go on from.
@@ -293,9 +306,14 @@ struct Part {
 
 impl Part {
     fn condition(&self) -> String {
-        let (condition, key) = (&self.condition, &self.stored.key);
+        self.remaining(&self.condition)
+    }
+
+    /// Restricts a condition to the rows that earlier processes have not published.
+    fn remaining(&self, condition: &str) -> String {
+        let key = &self.stored.key;
         match &self.from {
-            None => condition.clone(),
+            None => condition.to_owned(),
             Some(from) => format!("{condition} AND {key} >= {}", escape_literal(from)),
         }
     }
@@ -306,21 +324,13 @@ impl Part {
     }
 }
 
-async fn count(client: &Client, selected: &[Part]) -> Result<u64> {
+async fn count(client: &Client, slot: &str, selected: &[Part]) -> Result<Counts> {
     client.batch_execute("SET statement_timeout = 0").await.map_err(unreadable)?;
-    let mut total = 0;
+    let mut counts = Counts::default();
     for part in selected {
-        let sql = format!("SELECT count(*) FROM {} WHERE {}", part.stored.from, part.condition());
-        total += match client.query_one(&sql, &[]).await {
-            Ok(row) => row.get::<_, i64>(0).unsigned_abs(),
-            // Class 22, data exception: a value that is none of the column's type.
-            Err(e) if e.code().is_some_and(|code| code.code().starts_with("22")) => {
-                return Err(Error::mistake(sql_error("what is selected", e).line()));
-            }
-            Err(e) => return Err(unreadable(e)),
-        };
+        counts.add(client, slot, &part.stored, &part.remaining(&part.selection)).await?;
     }
-    Ok(total)
+    Ok(counts)
 }
 
 struct Backfill<'a> {
@@ -464,17 +474,21 @@ impl Backfill<'_> {
         taken.map(drop).map_err(|e| sql_error("cannot take events off the record", e))
     }
 
-    fn report(&self) -> Result<()> {
+    fn report(&self, counts: &Counts) -> Result<()> {
         let (published, run) = (self.published(), &self.run);
         let boundary = run.boundary.as_deref().unwrap_or("the beginning");
         let text = if self.args.json {
-            json!({ "backfill": run.id, "published": published, "boundary": run.boundary }).to_string()
+            let omitted = counts.omitted_json();
+            let report = json!({ "backfill": run.id, "published": published, "boundary": run.boundary, "omitted": omitted });
+            format!("{report}\n")
         } else {
+            let omitted = counts.omitted_lines();
+            let except = if omitted.is_empty() { "" } else { " except for the omitted rows" };
             format!(
-                "published {published} stored events once more, with header {HEADER}: {}; all that was selected and committed before {boundary} is among them, what came later is in the stream",
+                "published {published} stored events once more, with header {HEADER}: {}; all that was selected and committed before {boundary} is among them{except}, what came later is in the stream\n{omitted}",
                 run.id
             )
         };
-        print(&format!("{text}\n")).map(drop)
+        print(&text).map(drop)
     }
 }

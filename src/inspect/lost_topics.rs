@@ -19,7 +19,7 @@ pub async fn check(config: &Config) -> Vec<Finding> {
     };
     let Ok(Ok(notes)) = timeout(TIME_LIMIT, read).await else { return Vec::new() };
     let warning = |topic: &String| {
-        let why = describe(topic);
+        let why = describe(&config.tables, topic);
         let needed = "a topic that keeps its events";
         Finding::warning("topic_lost_events", why.cause(), needed, why.remedy().unwrap_or_default())
     };

@@ -10,9 +10,18 @@ use crate::postgres::sql_error;
 use crate::setup::init::Init;
 use crate::state::audit::Action;
 use crate::state::lost_topics::{self, TopicNotes};
-use crate::terminal::tell;
+use crate::terminal::{Waiting, note, tell};
 
 const KAFKA_LIMIT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Loss {
+    /// The topic is missing or shorter than its mark. A worker deletes the mark when it records the loss.
+    Unrecorded,
+    /// A worker has recorded the loss. `keep_mark`: a stored mark belongs to the recreated topic.
+    Recorded { keep_mark: bool },
+}
 
 impl Init<'_> {
     /// Lets `prune` delete the topic's rows again. The worker may keep running.
@@ -21,31 +30,80 @@ impl Init<'_> {
         if self.row().await?.is_none() {
             return Err(Error::mistake(format!("slot {slot} has no position row: run `outbox-tailer init`")));
         }
-        let mut notes = TopicNotes::read(&self.sql.client, config, slot).await?;
+        let given_up = if lost_topics::has_dead_letters(&config.tables, topic) {
+            "the rows of its dead letters, which are their last copy: backfill does not republish dead letters"
+        } else {
+            "their rows, which are the last copy of any event that was not republished"
+        };
+        let mut loss = self.find_loss(topic).await?;
+        if self.args.dry_run {
+            tell!("-- accept that topic {topic} has lost events; prune could then delete {given_up}");
+            return Ok(());
+        }
+        let (waiting, mut is_announced) = (Waiting::new(Duration::from_secs(self.args.wait)), false);
+        while !self.try_accept(topic, loss).await? {
+            if !std::mem::replace(&mut is_announced, true) {
+                note("waiting for the running worker to record the loss");
+            }
+            let timed_out = || {
+                format!(
+                    "the running worker has not recorded the loss of topic {topic}, so nothing was accepted; run this again, if necessary with the worker stopped"
+                )
+            };
+            waiting.pause(RETRY_INTERVAL, timed_out).await?;
+            loss = self.find_loss(topic).await?;
+        }
+        tell!("accepted that topic {topic} has lost events; prune can now delete {given_up}");
+        Ok(())
+    }
+
+    /// Compares the topic with its mark, even if a loss is recorded: it may have been recreated again.
+    async fn find_loss(&self, topic: &str) -> Result<Loss> {
+        let config = self.config;
+        let mut notes = TopicNotes::read(&self.sql.client, config, &config.postgres.slot).await?;
         notes.marks.retain(|name, _| name == topic);
+        let is_recorded = std::mem::take(&mut notes.lost).contains(topic);
+        let has_mark = !notes.marks.is_empty();
         let compared = notes.compare(config, KAFKA_LIMIT).await;
+        if compared.lost.contains(topic) {
+            return Ok(Loss::Unrecorded);
+        }
+        if is_recorded {
+            // Without a mark there is nothing to delete, and the worker may be storing a new one.
+            return Ok(Loss::Recorded { keep_mark: !has_mark || compared.unknown.is_empty() });
+        }
         if compared.unknown.contains(topic) {
             return Err(Error::wait(format!(
                 "no answer from Kafka at {} about the offsets of topic {topic}",
                 config.kafka.brokers
             )));
         }
-        if !compared.lost.contains(topic) {
-            return Err(Error::mistake(format!(
-                "--accept-lost-topic: topic {} is not known to have lost events; `outbox-tailer status` lists those that have",
-                quote::text(topic)
-            )));
-        }
-        if self.args.dry_run {
-            tell!("-- accept that topic {topic} has lost events");
-            return Ok(());
-        }
+        Err(Error::mistake(format!(
+            "--accept-lost-topic: topic {} is not known to have lost events; `outbox-tailer status` lists those that have",
+            quote::text(topic)
+        )))
+    }
+
+    /// Returns `false`, and changes nothing, if a running worker has yet to notice the loss. That worker has the old offsets in
+    /// memory, and would record the loss after it was accepted.
+    async fn try_accept(&mut self, topic: &str, loss: Loss) -> Result<bool> {
+        let slot = &self.config.postgres.slot;
         let failed = |e| sql_error("cannot accept the lost topic", e);
         let transaction = self.sql.client.transaction().await.map_err(failed)?;
-        lost_topics::accept(&transaction, slot, topic).await.map_err(failed)?;
+        if loss == Loss::Unrecorded {
+            // A starting worker acquires the slot, updates this row, and only then reads the marks.
+            let lock = "SELECT FROM outbox_tailer.position WHERE slot = $1 FOR SHARE";
+            transaction.execute(lock, &[slot]).await.map_err(failed)?;
+            let active = "SELECT FROM pg_replication_slots WHERE slot_name = $1 AND active";
+            if transaction.query_opt(active, &[slot]).await.map_err(failed)?.is_some() {
+                transaction.rollback().await.map_err(failed)?;
+                return Ok(false);
+            }
+        }
+        let keep_mark = loss == Loss::Recorded { keep_mark: true };
+        lost_topics::accept(&transaction, slot, topic, keep_mark).await.map_err(failed)?;
         Action::AcceptLostTopic.record(&transaction, slot, &json!({ "topic": topic })).await?;
         transaction.commit().await.map_err(failed)?;
-        tell!("accepted that topic {topic} has lost events; prune deletes their rows again");
-        Ok(())
+        Ok(true)
     }
 }

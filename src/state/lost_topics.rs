@@ -62,17 +62,29 @@ impl TopicNotes {
 
 /// Returns whether events or dead letters of the table can go to the topic.
 pub fn publishes_to(table: &TableConfig, topic: &str) -> bool {
-    table.topic.may_be(topic) || matches!(&table.on_poison, OnPoison::DeadLetter(letters) if letters == topic)
+    table.topic.may_be(topic) || has_dead_letters(std::slice::from_ref(table), topic)
+}
+
+/// Returns whether the topic is the dead-letter topic of one of the tables.
+pub fn has_dead_letters(tables: &[TableConfig], topic: &str) -> bool {
+    tables.iter().any(|table| matches!(&table.on_poison, OnPoison::DeadLetter(letters) if letters == topic))
 }
 
 /// Describes the loss and the operator's two choices.
-pub fn describe(topic: &str) -> Why {
+pub fn describe(tables: &[TableConfig], topic: &str) -> Why {
     let accept = Command::tailer("init").option("--accept-lost-topic", topic);
+    let remedy = if has_dead_letters(tables, topic) {
+        format!(
+            "; backfill does not republish dead letters, so their rows are the last copy: list them with `outbox-tailer parked` and save those that are needed, then let prune delete them with `{accept}`"
+        )
+    } else {
+        format!("; republish them with `outbox-tailer backfill` if they are needed, then run `{accept}`")
+    };
     Why::new(
         format!(
             "topic {topic} has lost events that Kafka had acknowledged (it was deleted, recreated or truncated), so prune keeps their rows"
         ),
-        &format!("; republish them with `outbox-tailer backfill` if they are needed, then run `{accept}`"),
+        &remedy,
     )
 }
 
@@ -91,13 +103,16 @@ pub async fn store(client: &Client, slot: &str, new: &Unstored) -> Result<(), to
     NoteKind::Offset.write(client, slot, marks).await
 }
 
-/// Deletes the loss and the mark of a topic.
+/// Deletes the loss of a topic, and its mark unless that is known to belong to the topic as it is now.
 pub async fn accept(
     client: &impl GenericClient,
     slot: &str,
     topic: &str,
+    keep_mark: bool,
 ) -> Result<(), tokio_postgres::Error> {
-    NoteKind::Offset.delete(client, slot, &[topic]).await?;
+    if !keep_mark {
+        NoteKind::Offset.delete(client, slot, &[topic]).await?;
+    }
     NoteKind::Lost.delete(client, slot, &[topic]).await
 }
 

@@ -218,7 +218,7 @@ async fn lost_topics(
 fn keeps_table(table: &TableConfig, lost: &BTreeSet<String>, report: &mut Report) -> bool {
     let before = report.left.len();
     for topic in lost.iter().filter(|topic| publishes_to(table, topic)) {
-        let text = format!("{}: {}", table.name(), lost_topics::describe(topic));
+        let text = format!("{}: {}", table.name(), lost_topics::describe(std::slice::from_ref(table), topic));
         report.kept.insert(text.clone());
         report.left.push(text);
         report.has_lost_topics = true;

@@ -359,7 +359,8 @@ impl Start<'_> {
         let notary = writer.map(|writer| Notary::start(writer, slot.clone()));
         let host = sql.endpoint.to_string();
         let TopicNotes { marks, lost } = TopicNotes::read(&sql.client, config, slot).await?;
-        let (writer, notes) = NoteWriter::new(destination.producer.watch_offsets(&marks), lost);
+        let (writer, notes) =
+            NoteWriter::new(&config.tables, destination.producer.watch_offsets(&marks), lost);
         let shared = found.ownership.is_some();
         let keeper = Keeper::start(sql, config, epoch, position, accepted, shared, writer).await?;
         match &memory.untaken {

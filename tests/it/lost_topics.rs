@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use crate::check::{findings, names};
 use crate::prune::{calm, prune, stored, watermark_passed};
+use crate::set_aside::sets_aside;
 use crate::support::bed::{Bed, EVENTS, unique};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
@@ -98,6 +99,106 @@ fn a_topic_recreated_while_no_worker_runs_is_found_by_prune_and_by_the_next_work
     watermark_passed(&mut bed);
     assert_rows_are_kept(&mut bed);
     worker.stop();
+}
+
+#[apply(test)]
+fn a_loss_that_is_accepted_before_the_worker_notices_it_stays_accepted() {
+    let (mut bed, mut worker) = delivered("");
+    let name = bed.topic.name.clone();
+    worker.signal("STOP");
+    recreate(&mut bed, 6);
+    assert_eq!(status(&bed)["lost_topics"], json!([name]));
+    eventually("init gives up on the worker", || {
+        let ended = bed.run(&["init", "--accept-lost-topic", &name, "--wait", "1"]);
+        assert_eq!(ended.code, Some(4), "{ended:#?}");
+        ended.stderr.contains("nothing was accepted").then_some(())
+    });
+    worker.signal("CONT");
+    bed.does(&["init", "--accept-lost-topic", &name, "--wait", "120"]);
+    // At the latest, these acknowledgements show the loss to the worker.
+    bed.insert(1, 20);
+    bed.topic.wait_for_count(20);
+    watermark_passed(&mut bed);
+    assert_eq!(status(&bed)["lost_topics"], json!([]));
+    prune(&bed, &[]);
+    assert!(stored(&mut bed).is_empty());
+
+    // The next loss is a new one, and without a worker there is nothing to wait for.
+    worker.stop();
+    bed.released();
+    recreate(&mut bed, 6);
+    assert_eq!(status(&bed)["lost_topics"], json!([name]));
+    bed.does(&["init", "--accept-lost-topic", &name, "--wait", "1"]);
+    assert_eq!(status(&bed)["lost_topics"], json!([]));
+}
+
+#[apply(test)]
+fn lost_dead_letters_are_counted_by_backfill_and_named_as_the_last_copy() {
+    let mut bed = calm();
+    bed.exempt(EVENTS, "the dead letters are lost");
+    sets_aside(&mut bed, "dead_letter");
+    bed.init();
+    let mut worker = bed.streaming();
+    bed.insert(1, 5);
+    bed.sql(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+         SELECT 2, n, 'OrderPaid', jsonb_build_object('large', repeat('x', 1100000)) FROM generate_series(1, 2) n",
+    );
+    let name = format!("{}.dead", bed.topic.name);
+    let letters = Topic::at(&bed.brokers, &name, 1);
+    letters.wait_for_count(2);
+    watermark_passed(&mut bed);
+    delete(&letters);
+    let _letters = Topic::create(&bed.brokers, &name, 1, &[]);
+
+    let advice = "backfill does not republish dead letters, so their rows are the last copy";
+    worker.says(advice);
+    for said in [prune(&bed, &[]).stdout, bed.run(&["status"]).stdout, bed.run(&["check"]).stdout] {
+        assert!(said.contains("last copy") && !said.contains("republish them"), "{said}");
+    }
+    assert_eq!(stored(&mut bed).len(), 7);
+
+    let dry = bed.does(&["backfill", "--dry-run"]).stdout;
+    assert!(dry.starts_with("5 events\nomitted 2: dead letters"), "{dry}");
+    assert_eq!(bed.does(&["backfill", "--dry-run", "--key", "1"]).stdout, "5 events\n");
+    let real = bed.does(&["backfill"]).stdout;
+    assert!(real.starts_with("published 5 ") && real.contains("except for the omitted rows"), "{real}");
+    assert!(real.contains("\nomitted 2: dead letters"), "{real}");
+    for (arguments, key) in
+        [(&["backfill", "--json"][..], "published"), (&["backfill", "--json", "--dry-run"], "events")]
+    {
+        let report: Value = serde_json::from_str(&bed.does(arguments).stdout).unwrap();
+        assert!(report[key] == 5 && report["omitted"]["dead_letter"] == 2, "{report}");
+    }
+
+    // The manual's query finds the rows.
+    let found: i64 = bed.value(
+        "SELECT count(*) FROM outbox_event WHERE event_id::text IN (SELECT event_id FROM outbox_tailer.set_aside
+         WHERE way = 'dead_letter' AND table_oid = 'outbox_event'::regclass)",
+    );
+    assert_eq!(found, 2);
+    for dry_run in [&["--dry-run"][..], &[]] {
+        let said = bed.does(&[&["init", "--accept-lost-topic", &name], dry_run].concat()).stdout;
+        assert!(said.contains("the rows of its dead letters, which are their last copy"), "{said}");
+    }
+    prune(&bed, &[]);
+    assert!(stored(&mut bed).is_empty());
+    worker.stop();
+
+    // Rows are omitted for other reasons too.
+    bed.insert(3, 1);
+    let slot = bed.slot.clone();
+    bed.sql(&format!(
+        "INSERT INTO outbox_tailer.audit (slot, action, detail)
+         SELECT '{slot}', 'skip', jsonb_build_object('table', 'public.outbox_event', 'event_id', event_id) FROM outbox_event;
+         ALTER TABLE outbox_event ALTER order_id DROP NOT NULL;
+         INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (NULL, 1, 'OrderPaid', '{{}}')"
+    ));
+    let dry = bed.does(&["backfill", "--dry-run"]).stdout;
+    assert!(
+        dry.starts_with("0 events\nomitted 1: skipped") && dry.contains("\nomitted 1: the id or the key"),
+        "{dry}"
+    );
 }
 
 #[apply(test)]

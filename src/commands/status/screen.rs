@@ -106,7 +106,7 @@ impl Look<'_> {
             Err(e) => screen.line("kafka", e.line()),
         }
         for topic in &self.lost_topics {
-            screen.line("kafka", lost_topics::describe(topic));
+            screen.line("kafka", lost_topics::describe(&self.config.tables, topic));
         }
         match &self.worker {
             Ok(worker) => show_worker(worker, &mut screen),

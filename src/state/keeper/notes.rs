@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio_postgres::Client;
 
+use crate::config::TableConfig;
 use crate::error::Result;
 use crate::kafka::offsets::Offsets;
 use crate::postgres::sql_error;
@@ -26,6 +27,7 @@ pub struct SessionNotes {
 }
 
 pub struct NoteWriter {
+    tables: Vec<TableConfig>,
     offsets: Arc<Offsets>,
     lost: watch::Sender<BTreeSet<String>>,
     blocked: watch::Receiver<Option<BlockedEvent>>,
@@ -36,13 +38,24 @@ pub struct NoteWriter {
 
 impl NoteWriter {
     /// `lost` has the losses that earlier sessions recorded.
-    pub fn new(offsets: Arc<Offsets>, lost: BTreeSet<String>) -> (Self, SessionNotes) {
+    pub fn new(
+        tables: &[TableConfig],
+        offsets: Arc<Offsets>,
+        lost: BTreeSet<String>,
+    ) -> (Self, SessionNotes) {
         for topic in &lost {
-            tracing::warn!(topic, "{}", lost_topics::describe(topic));
+            tracing::warn!(topic, "{}", lost_topics::describe(tables, topic));
         }
         let (lost, lost_receiver) = watch::channel(lost);
         let (blocked_sender, blocked) = watch::channel(None);
-        let writer = NoteWriter { offsets, lost, blocked, stored_blocked: None, failed_at: None };
+        let writer = NoteWriter {
+            tables: tables.to_vec(),
+            offsets,
+            lost,
+            blocked,
+            stored_blocked: None,
+            failed_at: None,
+        };
         (writer, SessionNotes { lost: lost_receiver, blocked: blocked_sender })
     }
 
@@ -97,7 +110,7 @@ impl NoteWriter {
         for topic in new.lost.keys() {
             let is_new = self.lost.send_if_modified(|lost| lost.insert(topic.clone()));
             if is_new || stored.is_ok() {
-                tracing::error!(topic, "{}", lost_topics::describe(topic));
+                tracing::error!(topic, "{}", lost_topics::describe(&self.tables, topic));
             }
         }
         stored.map_err(|e| sql_error("cannot store the offsets of the topics", e))?;

@@ -1,0 +1,89 @@
+//! Counts the selected rows that `backfill` publishes, and those that it omits because the stream did not publish them either.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+use tokio_postgres::Client;
+
+use crate::error::{Error, Result};
+use crate::postgres::sql_error;
+use crate::state::aside;
+use crate::stored::reading::unreadable;
+use crate::stored::rows::Stored;
+
+/// The JSON key and the description of each reason to omit a row. The first two keys are values of `set_aside.way`.
+const REASONS: [(&str, &str); 6] = [
+    (
+        "dead_letter",
+        "dead letters, which backfill does not republish; if their topic has lost them, the rows are the last copy (`outbox-tailer parked` lists them)",
+    ),
+    ("parked", "parked; `outbox-tailer parked --retry` publishes them"),
+    ("skipped", "skipped by an operator; outbox_tailer.audit has their ids"),
+    ("no_id_or_key", "the id or the key is NULL"),
+    ("not_utf8", "the id cannot be converted to UTF-8"),
+    ("pollers", "left to the pollers, which have not published them yet"),
+];
+
+#[derive(Debug, Default)]
+pub struct Counts {
+    /// The number of rows to publish.
+    pub events: u64,
+    omitted: BTreeMap<String, u64>,
+}
+
+impl Counts {
+    /// Adds the rows of a table that meet a condition.
+    ///
+    /// # Errors
+    /// A usage error if the condition compares a column with a value of another type.
+    pub async fn add(&mut self, client: &Client, slot: &str, table: &Stored, condition: &str) -> Result<()> {
+        let Stored { id, key, from, oid, .. } = table;
+        let mut recorded = "SELECT detail->>'event_id', 'skipped' FROM outbox_tailer.audit
+                            WHERE slot = $1 AND action = 'skip' AND detail->>'table' = $2"
+            .to_owned();
+        if aside::is_there(client).await? {
+            recorded += &format!(
+                " UNION ALL SELECT event_id, way FROM outbox_tailer.set_aside
+                  WHERE slot = $1 AND table_oid = {oid}::oid AND way <> 'refused'"
+            );
+        }
+        let is_settled = table.shared.as_ref().map_or("true".to_owned(), |column| column.is_settled());
+        let is_readable = table.without_left_out("true");
+        let sql = format!(
+            "SELECT CASE WHEN o.reason IS NOT NULL THEN o.reason
+                         WHEN {id} IS NULL OR {key} IS NULL THEN 'no_id_or_key'
+                         WHEN NOT ({is_readable}) THEN 'not_utf8'
+                         WHEN NOT {is_settled} THEN 'pollers' END, count(*)
+             FROM {from} LEFT JOIN (SELECT id, min(reason) FROM ({recorded}) a (id, reason) GROUP BY id) o (id, reason)
+               ON o.id = format('%s', {id})
+             WHERE {condition} GROUP BY 1"
+        );
+        let groups = client.query(&sql, &[&slot, &table.name]).await.map_err(|e| {
+            // Class 22, data exception.
+            if e.code().is_some_and(|code| code.code().starts_with("22")) {
+                Error::mistake(sql_error("what is selected", e).line())
+            } else {
+                unreadable(e)
+            }
+        })?;
+        for group in groups {
+            let count = match group.get(0) {
+                None => &mut self.events,
+                Some(reason) => self.omitted.entry(reason).or_default(),
+            };
+            *count += group.get::<_, i64>(1).unsigned_abs();
+        }
+        Ok(())
+    }
+
+    /// Returns the number of omitted rows for every reason.
+    pub fn omitted_json(&self) -> Value {
+        REASONS.iter().map(|(key, _)| (*key, self.omitted.get(*key).copied().unwrap_or(0))).collect()
+    }
+
+    /// Returns a line for each reason that applies.
+    pub fn omitted_lines(&self) -> String {
+        let line = |(key, why): &(&str, &str)| Some(format!("omitted {}: {why}\n", self.omitted.get(*key)?));
+        REASONS.iter().filter_map(line).collect()
+    }
+}
