@@ -476,7 +476,7 @@ impl Slot {
             let reason = self.invalidation_reason.as_deref();
             let cause = format!(
                 "slot {name} is lost ({}): the server has removed WAL that was not streamed yet",
-                reason.unwrap_or("it fell behind max_slot_wal_keep_size")
+                reason.unwrap_or("it fell behind max_slot_wal_keep_size, or was invalidated on a standby")
             );
             NoStart::Gap(Why::new(cause, RECOVER))
         })

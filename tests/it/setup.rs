@@ -203,10 +203,10 @@ fn a_publication_for_all_tables_is_accepted_with_a_note() {
     assert!(lines.len() < 20, "{lines:#?}");
     let ended = &worker.logged("session ended")[0];
     assert!(ended["ignored_other_tables"].as_i64().unwrap() >= 10_000, "{ended}");
-    assert!(
-        ended["ignored_updates"].as_i64().unwrap() >= 10_000 && ended["ignored_deletes"] == 10_000,
-        "{ended}"
-    );
+    // The publication includes the worker's own tables.
+    for counter in ["ignored_updates", "ignored_deletes"] {
+        assert!(ended[counter].as_i64().unwrap() >= 10_000, "{ended}");
+    }
 }
 
 #[apply(test)]
