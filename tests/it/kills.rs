@@ -57,6 +57,11 @@ fn killed(bed: &mut Bed, proxy: &Proxy, worker: &mut Worker, repeats: usize) {
     next.stop();
 }
 
+/// Returns bytes of the statement that moves the position: the slot name, followed by the length of the epoch.
+fn position_write(bed: &Bed) -> String {
+    format!("{}\0\0\0\x08", bed.slot)
+}
+
 fn last_end(bed: &mut Bed) -> u64 {
     bed.committed().events.last().unwrap().end_lsn
 }
@@ -132,7 +137,7 @@ fn a_kill_while_the_position_write_is_on_its_way_repeats_what_it_was_about() {
     bed.init();
     let proxy = postgres_through_a_proxy(&mut bed);
     let mut worker = delivering(&mut bed);
-    proxy.when(ToServer, &bed.slot, Hold(ToServer));
+    proxy.when(ToServer, &position_write(&bed), Hold(ToServer));
     bed.insert(1, 10);
     bed.arrived();
     proxy.happened(1);
@@ -145,7 +150,7 @@ fn a_kill_before_the_position_write_is_answered_repeats_nothing() {
     bed.init();
     let proxy = postgres_through_a_proxy(&mut bed);
     let mut worker = delivering(&mut bed);
-    proxy.when(ToServer, &bed.slot, Hold(ToClient));
+    proxy.when(ToServer, &position_write(&bed), Hold(ToClient));
     bed.insert(1, 10);
     let end = last_end(&mut bed);
     eventually("the position is written", || (bed.positions().1 >= end).then_some(()));
@@ -169,7 +174,7 @@ fn position_write_cut_off(cut: crate::support::proxy::Fault, repeats: usize) {
     bed.init();
     let proxy = postgres_through_a_proxy(&mut bed);
     let mut worker = delivering(&mut bed);
-    proxy.when(ToServer, &bed.slot, cut);
+    proxy.when(ToServer, &position_write(&bed), cut);
     bed.insert(1, 10);
     proxy.happened(1);
     worker.streams_again(2);

@@ -21,6 +21,8 @@ use crate::terminal::{note, visible};
 
 /// The limit for each statement of a trial. Producers wait for the table lock meanwhile.
 const STATEMENT_TIMEOUT_MS: u32 = 2000;
+/// Well below the default `deadlock_timeout`, so that the trial gives way rather than one of the application's transactions.
+const LOCK_TIMEOUT_MS: u32 = 100;
 /// The limit for the search for a pending row, which can be a scan of the whole table.
 const SEARCH_TIMEOUT_MS: u32 = 200;
 
@@ -112,15 +114,23 @@ async fn try_update(client: &Client, fenced: &Fenced) -> Result<()> {
 async fn working_insert(client: &Client, fenced: &Fenced) -> Result<Option<String>> {
     let table = &fenced.table;
     let (columns, values) = pending_columns(client, fenced).await?;
-    for (condition, timeout_ms) in
-        [(fenced.is_pending(), SEARCH_TIMEOUT_MS), ("true".to_owned(), STATEMENT_TIMEOUT_MS)]
-    {
+    let (pending, any) =
+        ((fenced.is_pending(), SEARCH_TIMEOUT_MS), ("true".to_owned(), STATEMENT_TIMEOUT_MS));
+    for (condition, timeout_ms) in [&pending, &any, &any] {
         let find = format!(
             "SELECT tableoid, ctid, ROW(r.*) FROM {table} r WHERE {condition} LIMIT 1 FOR UPDATE SKIP LOCKED"
         );
-        let Ok(found) = attempt(client, timeout_ms, &find).await? else { continue };
+        let Ok(found) = attempt(client, *timeout_ms, &find).await? else { continue };
         let [partition, ctid, row] = &*found else { continue };
         let [partition, ctid, row] = [partition, ctid, row].map(|value| escape_literal(value));
+        // The search has released the row again. A poller that locks it next would wait for our table lock while the
+        // DELETE waits for the poller.
+        let lock = format!(
+            "SELECT FROM {table} WHERE ctid = {ctid} AND tableoid = {partition} FOR UPDATE SKIP LOCKED"
+        );
+        if client.execute(&lock, &[]).await.map_err(|e| sql_error("cannot lock an event", e))? == 0 {
+            continue;
+        }
         // The application's own triggers expect the default path, so these statements qualify every name.
         let path = "SET LOCAL search_path = \"$user\", public";
         let delete = format!(
@@ -166,7 +176,9 @@ async fn attempt(
     statements: &str,
 ) -> Result<Result<Vec<String>, tokio_postgres::Error>> {
     let failed = |e| sql_error("cannot test the cutover trigger", e);
-    let begin = format!("SAVEPOINT trial; SET LOCAL statement_timeout = {timeout_ms}");
+    let begin = format!(
+        "SAVEPOINT trial; SET LOCAL statement_timeout = {timeout_ms}; SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}"
+    );
     client.batch_execute(&begin).await.map_err(failed)?;
     let answers = client.simple_query(&format!("{statements}; SET CONSTRAINTS ALL IMMEDIATE")).await;
     client.batch_execute("ROLLBACK TO trial; RELEASE trial").await.map_err(failed)?;
