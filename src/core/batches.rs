@@ -179,6 +179,10 @@ impl<T> Batches<T> {
         }
     }
 
+    pub fn has_unresolved(&self, topic: &str) -> bool {
+        self.unresolved.values().any(|(queue, _)| self.topics[self.queues[*queue].topic].name == topic)
+    }
+
     /// Makes the next batch of every partition a first one again.
     pub fn forget_acknowledgements(&mut self) {
         self.queues.iter_mut().for_each(|queue| queue.was_acknowledged = false);

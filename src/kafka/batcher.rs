@@ -110,6 +110,10 @@ impl Batcher {
         self.batches.forget_acknowledgements();
     }
 
+    pub fn has_unresolved(&self, topic: &str) -> bool {
+        self.batches.has_unresolved(topic)
+    }
+
     pub fn next_transaction(&mut self) {
         self.is_opening = true;
     }

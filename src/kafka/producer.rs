@@ -273,6 +273,18 @@ impl Producer {
         self.reports.ears.lost.check()
     }
 
+    /// Fails if a batch waits for a topic that does not exist. librdkafka would keep it for ever: pausing a partition
+    /// marks it as desired, and then it outlives its topic (`rd_kafka_topic_partition_cnt_update`).
+    ///
+    /// # Errors
+    /// A wait, after which the topic is to be resolved or created again.
+    pub fn check_topics(&self, answer: &Answer) -> Result<()> {
+        match answer.gone.iter().chain(&answer.missing).find(|topic| self.batcher().has_unresolved(topic)) {
+            Some(topic) => Err(Error::wait(format!("Kafka does not know topic {topic}: was it deleted?"))),
+            None => Ok(()),
+        }
+    }
+
     /// Whether [`Producer::take_reports`] looks for them itself, again and again. Else somebody waits for
     /// [`Producer::reported`].
     pub fn look_often(&self, often: bool) {
@@ -354,6 +366,8 @@ pub struct Answer {
     pub partitions: Vec<(String, i32)>,
     /// Topics that have been there, and need not be until the next event leads to them.
     pub gone: Vec<String>,
+    /// Topics that have to exist, and do not.
+    pub missing: Vec<String>,
     /// By a quota, for so long at a time.
     pub held_back: Option<Duration>,
 }
@@ -390,7 +404,10 @@ impl Answer {
                 {
                     answer.fault = Some(format!("topic {topic}: {}", RDKafkaErrorCode::from(error)));
                 }
-                _ => answer.fault = Some(format!("topic {topic} does not exist any more: make it again")),
+                _ => {
+                    answer.fault = Some(format!("topic {topic} does not exist any more: make it again"));
+                    answer.missing.push(topic.clone());
+                }
             }
         }
         answer

@@ -559,9 +559,9 @@ fn the_same_table_in_two_schemas_is_told_apart() {
     assert_eq!(messages.len(), 10);
     assert!(messages.iter().all(|m| m.key() == "tenant2"));
     worker.stop();
-    // Beside the ten rows, what `init` wrote to its own tables.
+    // Beside the ten rows, what `init` and the worker wrote to their own tables.
     let ignored = worker.logged("session ended")[0]["ignored_other_tables"].as_i64().unwrap();
-    assert!((10..15).contains(&ignored), "{ignored}");
+    assert!((10..20).contains(&ignored), "{ignored}");
 }
 
 #[apply(test)]

@@ -423,7 +423,6 @@ fn a_deleted_topic_is_waited_for_until_it_is_made_again() {
     assert_eq!(after.events.len(), 50);
     assert!(bed.positions().0 < after.events[0].end_lsn);
     bed.topic = Topic::create(&bed.topic.brokers, &bed.topic.name, 6, &[]);
-    worker.streams_again(2);
     let messages = bed.topic.wait_for(after.ids());
     oracle::check(&after, &messages);
     bed.confirmed();

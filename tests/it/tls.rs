@@ -236,9 +236,10 @@ enum Route {
 fn route_replication(server: u16, route: Route) -> (u16, std::sync::mpsc::Receiver<Vec<u8>>) {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    // Not an ephemeral port: another test may still be polling a process that had it, and connections are counted here.
+    let port = crate::support::servers::free_port();
+    let listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
     listener.set_nonblocking(true).unwrap();
-    let port = listener.local_addr().unwrap().port();
     let (sender, received) = std::sync::mpsc::channel();
     let serve = move |mut client: tokio::net::TcpStream, route: Route| async move {
         match route {

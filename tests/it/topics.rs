@@ -119,6 +119,24 @@ fn missing_topics_are_made_where_that_is_asked_for_and_only_so_many() {
     }
 }
 
+/// librdkafka keeps a batch for a partition that was ever paused, instead of failing it when the topic disappears.
+#[apply(test)]
+fn a_topic_that_is_deleted_under_the_worker_is_created_again() {
+    let (mut bed, prefix) = bed("new_topics = { partitions = 1 }");
+    let mut worker = bed.streaming();
+    let topic = Topic::at(&bed.topic.brokers, &format!("{prefix}.a"), 1);
+    insert(&mut bed, "a", 0..100);
+    topic.wait_for_count(100);
+    bed.confirmed();
+    topic.delete();
+    eventually("the topic is gone", || (!topic.exists()).then_some(()));
+    insert(&mut bed, "a", 100..110);
+    eventually("the topic is created again", || topic.exists().then_some(()));
+    assert_eq!(topic.wait_for_count(10).len(), 10);
+    worker.stop();
+    topic.delete();
+}
+
 #[apply(test)]
 fn init_makes_the_topics_that_the_configuration_names_where_it_says_how() {
     let mut bed = Bed::new();

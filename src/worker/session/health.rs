@@ -13,6 +13,8 @@ use crate::worker::observe::{Counts, Flow, State};
 
 /// Without an acknowledgement, a position or a witness for so long the worker is not ready.
 const STUCK_AFTER: Duration = Duration::from_secs(8);
+/// A broker may report a topic as missing for a while, before it has caught up with the cluster's metadata.
+const MISSING_TOPIC_AFTER: Duration = Duration::from_secs(20);
 
 const UNWITNESSED: &str = "the witness does not take the position: `outbox-tailer check` looks for the cause";
 
@@ -63,6 +65,9 @@ impl Session {
     /// When the server or Kafka has been silent for too long.
     pub(super) async fn tick(&mut self, course: &mut Course) -> Result<()> {
         self.producer.check()?;
+        if self.line.stuck(course.now()) >= MISSING_TOPIC_AFTER {
+            self.producer.check_topics(&self.kafka.borrow())?;
+        }
         self.meeting.tick();
         if self.meeting.rejections_expired() {
             self.line.relay.forget_rejected_topics();
