@@ -24,7 +24,7 @@ use crate::config::{Kafka, Worker};
 use crate::core::line::Report;
 use crate::core::progress::Seq;
 use crate::core::router::{Record, TopicName};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::kafka::figures::KafkaFigures;
 
 /// How often a broker is asked whether it is there, how long it may take, and how often it is asked
@@ -112,7 +112,7 @@ impl Producer {
                 }
                 end_txn::configure(&mut config);
             }
-            Ok::<_, crate::error::Error>(config)
+            Ok::<_, Error>(config)
         };
         let mut config = of_limits(Limits::USUAL)?;
         let mut reports = Queue::of(kafka);
