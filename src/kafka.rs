@@ -8,7 +8,7 @@
 //! - `batcher`, `pause`: one unresolved batch per partition. `end_txn`: commits that were sent twice.
 //! - [`topics`]: what is asked of the brokers before a start; [`inquiry`]: one question after another. [`topic_settings`]: what
 //!   a topic's settings forbid.
-//! - [`offsets`]: topics that have lost acknowledged records. [`collision`]: names that Kafka will not create.
+//! - [`offsets`]: topics that have lost acknowledged records. [`mod@collision`]: names that Kafka will not create.
 //! - [`served`]: the client below them, and the thread that takes its events.
 //! - [`reader`]: reading topics from given offsets.
 //! - [`tools`]: Kafka's own programs, for those who put something right.

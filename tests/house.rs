@@ -166,11 +166,11 @@ const RELEASED: [(&str, &str); 8] = [
 
 #[test]
 fn a_new_type_of_the_core_can_grow_without_breaking_a_program() {
-    let hidden = fs::read_to_string("src/core.rs").unwrap().replace('\n', " ");
     for (path, text) in files_outside("-") {
         let module = module(&path);
         let Some(file) = module.strip_prefix("core::") else { continue };
-        if hidden.contains(&format!("#[doc(hidden)] pub mod {file};")) {
+        let parent = fs::read_to_string(path.parent().unwrap().with_extension("rs")).unwrap();
+        if parent.contains(&format!("#[doc(hidden)]\npub mod {};", path.file_stem().unwrap().display())) {
             continue; // not offered to other programs
         }
         let released = RELEASED.iter().find(|(name, _)| *name == file).map_or("", |(_, types)| types);

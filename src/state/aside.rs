@@ -25,6 +25,14 @@ fn name(way: Way) -> &'static str {
     }
 }
 
+/// Returns a query for the id and `way` of each parked event and dead letter of slot `$1` in a table.
+pub fn ids_with_way(table_oid: u32) -> String {
+    format!(
+        "SELECT event_id, way FROM outbox_tailer.set_aside
+         WHERE slot = $1 AND table_oid = {table_oid}::oid AND way <> 'refused'"
+    )
+}
+
 fn unreadable(e: tokio_postgres::Error) -> Error {
     sql_error("cannot read outbox_tailer.set_aside", e)
 }

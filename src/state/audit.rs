@@ -117,6 +117,10 @@ impl Action {
     }
 }
 
+/// A query for the id of each skipped event of slot `$1` and table `$2`, with the constant `skipped`.
+pub const SKIPPED_WITH_REASON: &str = "SELECT detail->>'event_id', 'skipped' FROM outbox_tailer.audit
+                                       WHERE slot = $1 AND action = 'skip' AND detail->>'table' = $2";
+
 /// A list for a statement.
 fn any_of(actions: &[Action]) -> String {
     let names: Vec<&str> = actions.iter().map(|action| action.name()).collect();

@@ -7,7 +7,7 @@ use tokio_postgres::Client;
 
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
-use crate::state::aside;
+use crate::state::{aside, audit};
 use crate::stored::reading::unreadable;
 use crate::stored::rows::Stored;
 
@@ -38,14 +38,9 @@ impl Counts {
     /// A usage error if the condition compares a column with a value of another type.
     pub async fn add(&mut self, client: &Client, slot: &str, table: &Stored, condition: &str) -> Result<()> {
         let Stored { id, key, from, oid, .. } = table;
-        let mut recorded = "SELECT detail->>'event_id', 'skipped' FROM outbox_tailer.audit
-                            WHERE slot = $1 AND action = 'skip' AND detail->>'table' = $2"
-            .to_owned();
+        let mut recorded = audit::SKIPPED_WITH_REASON.to_owned();
         if aside::is_there(client).await? {
-            recorded += &format!(
-                " UNION ALL SELECT event_id, way FROM outbox_tailer.set_aside
-                  WHERE slot = $1 AND table_oid = {oid}::oid AND way <> 'refused'"
-            );
+            recorded = format!("{recorded} UNION ALL {}", aside::ids_with_way(*oid));
         }
         let is_settled = table.shared.as_ref().map_or("true".to_owned(), |column| column.is_settled());
         let is_readable = table.without_left_out("true");
