@@ -90,15 +90,9 @@ impl Init<'_> {
         let slot = &self.config.postgres.slot;
         let failed = |e| sql_error("cannot accept the lost topic", e);
         let transaction = self.sql.client.transaction().await.map_err(failed)?;
-        if loss == Loss::Unrecorded {
-            // A starting worker acquires the slot, updates this row, and only then reads the marks.
-            let lock = "SELECT FROM outbox_tailer.position WHERE slot = $1 FOR SHARE";
-            transaction.execute(lock, &[slot]).await.map_err(failed)?;
-            let active = "SELECT FROM pg_replication_slots WHERE slot_name = $1 AND active";
-            if transaction.query_opt(active, &[slot]).await.map_err(failed)?.is_some() {
-                transaction.rollback().await.map_err(failed)?;
-                return Ok(false);
-            }
+        if loss == Loss::Unrecorded && lost_topics::has_worker(&transaction, slot).await.map_err(failed)? {
+            transaction.rollback().await.map_err(failed)?;
+            return Ok(false);
         }
         let keep_mark = loss == Loss::Recorded { keep_mark: true };
         lost_topics::accept(&transaction, slot, topic, keep_mark).await.map_err(failed)?;

@@ -123,3 +123,11 @@ pub async fn forget_marks(client: &Client, slot: &str) -> Result<()> {
     let topics: Vec<&str> = marks.keys().map(String::as_str).collect();
     NoteKind::Offset.delete(client, slot, &topics).await.map_err(failed)
 }
+
+/// Returns whether a worker may have read the marks. If not, none can until the caller's transaction ends: a starting worker
+/// acquires the slot, updates the position row, and only then reads them.
+pub async fn has_worker(transaction: &impl GenericClient, slot: &str) -> Result<bool, tokio_postgres::Error> {
+    transaction.execute("SELECT FROM outbox_tailer.position WHERE slot = $1 FOR SHARE", &[&slot]).await?;
+    let active = "SELECT FROM pg_replication_slots WHERE slot_name = $1 AND active";
+    Ok(transaction.query_opt(active, &[&slot]).await?.is_some())
+}
