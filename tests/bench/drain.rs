@@ -170,6 +170,12 @@ pub fn publish(
     }
     figure.broker_cpu_us_per_event = per_event(broker, broker_before);
     figure.rss_peak_bytes = processes::rss_peak_bytes(process.pid());
+    if figure.contender == Contender::TailerOnce.name() {
+        // Transaction markers have offsets too, so the count is reached early.
+        within(PATIENCE, "the rest is confirmed", &mut || {
+            (backlog.confirmed(slot) >= backlog.end).then_some(())
+        });
+    }
     if let Err(e) = process.stop() {
         figure.fail(&e);
     }

@@ -265,7 +265,14 @@ fn route_replication(server: u16, route: Route) -> (u16, std::sync::mpsc::Receiv
         let listener = tokio::net::TcpListener::from_std(listener).unwrap();
         let mut tasks = Vec::new();
         for route in [Route::From("127.0.0.1"), Route::From("127.0.0.1"), route] {
-            tasks.push(tokio::spawn(serve(listener.accept().await.unwrap().0, route)));
+            // To a nearby server, the program may close a connection unused and open one with a smaller buffer.
+            let client = loop {
+                let (client, _) = listener.accept().await.unwrap();
+                if client.peek(&mut [0]).await.is_ok_and(|bytes| bytes > 0) {
+                    break client;
+                }
+            };
+            tasks.push(tokio::spawn(serve(client, route)));
         }
         let mut last = Vec::new();
         for task in tasks {

@@ -114,7 +114,8 @@ fn torture(plan: &Plan, figures: &mut Figures) -> bool {
     let mut random = fastrand::Rng::with_seed(plan.seed);
     let rounds = plan.rounds(&mut random);
     let has_requests = plan.faults.iter().any(|(kind, count)| *kind == Kind::Requests && *count > 0);
-    let cluster: Vec<Arc<Kafka>> = Kafka::cluster(if has_requests { requests::SHORT_EXPIRY } else { &[] });
+    let short_expiry = requests::short_expiry(plan.exactly_once);
+    let cluster: Vec<Arc<Kafka>> = Kafka::cluster(if has_requests { &short_expiry } else { &[] });
     for (number, round) in rounds.iter().enumerate() {
         let ran = catch_unwind(AssertUnwindSafe(|| {
             let mixed = round.name == MIXED;

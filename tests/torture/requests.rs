@@ -9,9 +9,14 @@ use crate::support::kafka_proxy::{
     Action, DUPLICATE_SEQUENCE_NUMBER, END_TXN, KafkaProxy, PRODUCE, RETRIABLE, UNKNOWN_PRODUCER_ID,
 };
 
-/// With these, brokers forget a producer between almost any two of its batches.
-pub const SHORT_EXPIRY: &[&str] =
-    &["producer.id.expiration.ms=1", "producer.id.expiration.check.interval.ms=20"];
+/// Returns properties with which brokers forget a producer between two of its batches.
+///
+/// The same expiry applies to the verification of a transactional batch, which must survive until the batch is appended
+/// (`ProducerStateManager.removeExpiredProducers`).
+pub fn short_expiry(exactly_once: bool) -> [&'static str; 2] {
+    let expiry = if exactly_once { "producer.id.expiration.ms=300" } else { "producer.id.expiration.ms=1" };
+    [expiry, "producer.id.expiration.check.interval.ms=20"]
+}
 
 const REQUEST_TIMED_OUT: i16 = 7;
 const NOT_ENOUGH_REPLICAS_AFTER_APPEND: i16 = 20;
