@@ -76,10 +76,11 @@ impl Fork {
 
     /// Returns whether both the row and the record are older than the last surviving update of the position.
     ///
-    /// Either would suffice in theory. But any other write to the position row advances its `xmin`, and clocks differ.
+    /// Both are needed: any other write to the position row advances its `xmin`, clocks differ, and a sibling timeline that
+    /// branched off before the update reissues the ids of older rows. After a known loss, a record of unknown age is in doubt.
     fn follows(&self, row: RowOrigin, record: RecordOrigin<'_>) -> bool {
         self.last_update.is_some_and(|update| {
-            row.xid < update.xid && record.timestamp_ms.is_none_or(|at| at <= update.at_ms)
+            row.xid < update.xid && record.timestamp_ms.map_or(!self.is_certain, |at| at <= update.at_ms)
         })
     }
 }

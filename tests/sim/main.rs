@@ -59,7 +59,9 @@ fn history(seed: u64, exactly_once: bool, trace: bool) -> Result<Ended, String> 
 
 /// What the simulator has found in the real code, by the mutant that brings it back. The patch names a history that shows
 /// it, for as long as core and models make the same choices; `scripts/mutants.sh` sees whether it still does.
-const FOUND: [&str; 8] = [
+const FOUND: [&str; 9] = [
+    // `recover` took a record of a sibling timeline for a row that was older than the last position update.
+    "record-of-unknown-age-is-old",
     // The row was read before the witness: a worker that was slower than another one took it for a clone.
     "row-before-witness",
     // A slot synchronised ahead of the row was refused before the witness was asked.
