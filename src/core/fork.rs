@@ -182,7 +182,8 @@ mod tests {
         assert!(proves(&forks, row(99), lost));
         assert!(!proves(&forks, row(100), lost));
         assert!(proves(&forks, row(199), record(49, Some(1000))));
-        assert!(proves(&forks, row(199), record(49, None)));
+        assert!(!proves(&forks, row(199), record(49, None)));
+        assert!(proves(&[Fork { is_certain: false, ..fork() }], row(199), record(49, None)));
         assert!(!proves(&forks, row(200), record(49, Some(1000))));
         assert!(proves(&forks, row(300), record(50, None)));
         assert!(proves(&forks, row(300), record(0, Some(9001))));
