@@ -219,7 +219,7 @@ pub struct ParkedArgs {
 }
 
 /// A batch job may take so long.
-pub const OLD_TRANSACTION_SECONDS: u64 = 300;
+pub(crate) const OLD_TRANSACTION_SECONDS: u64 = 300;
 
 #[derive(Debug, Args)]
 pub struct CheckArgs {

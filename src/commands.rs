@@ -1,19 +1,19 @@
 //! The commands, one file each.
 
-pub mod accept_gap;
-pub mod adopt;
-pub mod backfill;
-pub mod check;
-pub mod cutover;
-pub mod demo;
-pub mod drop;
-pub mod handback;
-pub mod handover;
-pub mod init;
-pub mod manual;
-pub mod parked;
-pub mod peek;
-pub mod prune;
-pub mod recover;
-pub mod skip;
-pub mod status;
+pub(crate) mod accept_gap;
+pub(crate) mod adopt;
+pub(crate) mod backfill;
+pub(crate) mod check;
+pub(crate) mod cutover;
+pub(crate) mod demo;
+pub(crate) mod drop;
+pub(crate) mod handback;
+pub(crate) mod handover;
+pub(crate) mod init;
+pub(crate) mod manual;
+pub(crate) mod parked;
+pub(crate) mod peek;
+pub(crate) mod prune;
+pub(crate) mod recover;
+pub(crate) mod skip;
+pub(crate) mod status;

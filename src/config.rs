@@ -20,7 +20,7 @@ mod secret;
 mod size;
 mod text;
 mod tls_mode;
-pub mod token;
+pub(crate) mod token;
 mod witness;
 mod worker;
 
@@ -32,18 +32,18 @@ use serde::Deserialize;
 use crate::core::event::{OnPoison, Time};
 use crate::error::{Error, Result};
 
-pub use file::{FOLDERS, file_in};
-pub use kafka::{Kafka, NewTopics};
-pub use layers::{Overrides, environment};
-pub use logs::log_filter;
-pub use outbox::{TableConfig, qualified, split_name};
-pub use postgres::{Postgres, Tls};
-pub use secret::Secret;
-pub use size::{check_size, read_limited};
-pub use text::{decode, read as read_text};
+pub(crate) use file::{FOLDERS, file_in};
+pub(crate) use kafka::Kafka;
+pub use layers::Overrides;
+pub(crate) use layers::environment;
+pub(crate) use logs::log_filter;
+pub(crate) use outbox::{TableConfig, qualified, split_name};
+pub(crate) use postgres::{Postgres, Tls};
+pub(crate) use size::{check_size, read_limited};
+pub(crate) use text::decode;
 pub use tls_mode::TlsMode;
-pub use witness::Witness;
-pub use worker::{Observe, Prune, Worker, duration};
+pub(crate) use witness::Witness;
+pub(crate) use worker::{Observe, Prune, Worker, duration};
 
 #[derive(Debug, Clone)]
 pub struct Config {

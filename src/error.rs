@@ -105,7 +105,7 @@ const CONSTANT_REMEDIES: [&str; 8] = [
 ];
 
 /// Precedes the `skip` command at the end of a refusal's message.
-pub const TO_SKIP: &str = "; to go past it: ";
+pub(crate) const TO_SKIP: &str = "; to go past it: ";
 
 /// A longer id is impractical to paste, and Linux rejects an argument above 128 KiB (`MAX_ARG_STRLEN`, execve(2)).
 const SKIP_ID_MAX_BYTES: usize = 1024;
@@ -113,7 +113,7 @@ const SKIP_ID_MAX_BYTES: usize = 1024;
 /// Returns the command that skips an event. It names the event by `place` if the id is too long.
 ///
 /// The id is escaped before it is quoted, because not every shell has a syntax for control characters. `skip` accepts that form.
-pub fn skip_command(event_id: &str, place: Option<Place>) -> Command {
+pub(crate) fn skip_command(event_id: &str, place: Option<Place>) -> Command {
     match place.filter(|_| event_id.len() > SKIP_ID_MAX_BYTES) {
         Some(place) => Command::tailer("skip").operand(place),
         None => Command::tailer("skip").operand(quote::text(event_id)),
@@ -265,13 +265,13 @@ impl std::error::Error for Error {
 }
 
 /// In the detail of a refusal: the commit of a transaction that has written under another name.
-pub const RENAMED_AT: &str = "renamed_at";
+pub(crate) const RENAMED_AT: &str = "renamed_at";
 
 /// The same: the stream has not shown what was published last.
-pub const UNMET: &str = "unmet";
+pub(crate) const UNMET: &str = "unmet";
 
 /// An error of the core, by what the operator can do about it.
-pub fn stopped(error: RelayError) -> Error {
+pub(crate) fn stopped(error: RelayError) -> Error {
     let text = error.to_string();
     match error {
         RelayError::Decode { .. } | RelayError::Protocol(_) => Error::wait(text),

@@ -2,16 +2,16 @@
 //! setting that mends it. It changes nothing.
 
 mod brokers;
-pub mod default_partition;
+pub(crate) mod default_partition;
 mod finding;
 mod grants;
-pub mod kafka;
+pub(crate) mod kafka;
 mod login;
-pub mod lost_topics;
-pub mod missing_topics;
+pub(crate) mod lost_topics;
+pub(crate) mod missing_topics;
 mod not_streamed;
 mod partitioner;
-pub mod postgres;
+pub(crate) mod postgres;
 mod publication;
 mod replication;
 mod rows;
@@ -20,12 +20,12 @@ mod set_aside;
 mod settings;
 mod setup;
 mod slot;
-pub mod standbys;
-pub mod subscription;
-pub mod topics;
-pub mod transactions;
-pub mod worker;
+pub(crate) mod standbys;
+pub(crate) mod subscription;
+pub(crate) mod topics;
+pub(crate) mod transactions;
+pub(crate) mod worker;
 
-pub use finding::{Finding, Severity};
-pub use publication::changes;
-pub use slot::NOT_SET_UP;
+pub(crate) use finding::{Finding, Severity};
+pub(crate) use publication::changes;
+pub(crate) use slot::NOT_SET_UP;

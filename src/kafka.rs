@@ -16,32 +16,32 @@
 //! - [`witness`]: the record that tells a later start how far the slot was told.
 
 mod batcher;
-pub mod client;
-pub mod collision;
+pub(crate) mod client;
+pub(crate) mod collision;
 mod end_txn;
-pub mod figures;
-pub mod heard;
-pub mod inquiry;
-pub mod lost;
-pub mod make;
-pub mod offsets;
+pub(crate) mod figures;
+pub(crate) mod heard;
+pub(crate) mod inquiry;
+pub(crate) mod lost;
+pub(crate) mod make;
+pub(crate) mod offsets;
 mod pause;
-pub mod producer;
-pub mod reader;
-pub mod refused;
-pub mod served;
+pub(crate) mod producer;
+pub(crate) mod reader;
+pub(crate) mod refused;
+pub(crate) mod served;
 mod stranded;
-pub mod tools;
-pub mod topic_settings;
-pub mod topics;
-pub mod transactions;
-pub mod witness;
+pub(crate) mod tools;
+pub(crate) mod topic_settings;
+pub(crate) mod topics;
+pub(crate) mod transactions;
+pub(crate) mod witness;
 
-pub use client::{admin, check_properties, client_config, property_error};
-pub use inquiry::Inquiry;
-pub use make::{
+pub(crate) use client::{admin, check_properties, property_error};
+pub(crate) use inquiry::Inquiry;
+pub(crate) use make::{
     become_known, collision, make_dead_letters, make_topic, try_dead_letters, try_new_topics, try_topic,
 };
-pub use producer::{Answer, Producer, Watched, max_message_bytes, window};
-pub use reader::{Reader, consumer};
-pub use topics::{Preflight, TopicFacts, check_placement, exists, found, preflight, preflight_within};
+pub(crate) use producer::{Answer, Producer, Watched, max_message_bytes, window};
+pub(crate) use reader::{Reader, consumer};
+pub(crate) use topics::{Preflight, TopicFacts, check_placement, exists, found, preflight, preflight_within};

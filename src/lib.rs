@@ -21,10 +21,10 @@
 //! - A session owns relay, producer, keeper and stream. What was in flight ends with it.
 //! - Whatever may mean lost history stops the stream until an operator's command clears it.
 //!
-//! # The house
+//! # Modules
 //!
-//! Each room uses only those above it, and in a room no two files need each other (`tests/house` keeps it so). Other programs
-//! may build on [`core`] and [`relay`]; the rest is public for this program and its tests alone.
+//! Each module uses only those above it, and no two files need each other (`tests/house.rs` checks both). Other programs
+//! may build on [`core`] and [`relay`].
 //!
 //! - [`core`]: what is decided. No I/O, no clock, no tasks; builds without the `worker` feature. `opening` has the order of looks
 //!   at a start, `start_check` whether the stream may start, `line` what a session does next, `flush` how far the slot may be told.
@@ -32,57 +32,69 @@
 //!   aside, `letter` what is published of it instead.
 //!   Of an event `event` says what can be asked for, `topics` and `plan` decide topic, partition and whether it can be published,
 //!   `convert::value` how a value is written, `router` has partitions and sizes.
-#![cfg_attr(
-    feature = "worker",
-    doc = "
-- [`error`], [`terminal`]: what went wrong and what to do about it; what is printed for people.
-- [`config`]: file, environment and flags to settings, and which wins. [`cli`]: the command line.
-- [`postgres`]: SQL sessions, and the replication session that streams.
-- [`kafka`]: the idempotent producer, what is asked of the brokers, and the witness: the record outside the database that
-  shows what a failover or a restore has lost.
-- [`state`]: what is kept in the database: position and who may move it (epoch), audit, whether pollers or the stream deliver a
-  row, which rows are acknowledged and may be pruned.
-- [`stored`]: the rows that an outbox still holds: read in order, published again, found in a topic, pruned.
-- [`setup`]: publication, slot, position row and fence: made, changed, removed.
-- [`inspect`]: what does not hold, and what mends it.
-- [`worker`]: one stream after another, topics that are new to it, and what is told of it: metrics, health, the status page.
-- [`commands`]: one file for each command.
-"
-)]
+//! - `compat`: old paths and deprecated entry points of the library. Nothing else in this crate uses them.
+//! - `error`, `terminal`: what went wrong and what to do about it; what is printed for people.
+//! - `config`: file, environment and flags to settings, and which wins.
+//! - `postgres`: SQL sessions, and the replication session that streams.
+//! - `kafka`: the idempotent producer, what is asked of the brokers, and the witness: the record outside the database that
+//!   shows what a failover or a restore has lost.
+//! - `catalog`: what the system catalogs say about the publication, its tables, the slot and the server.
+//! - `ownership`: whether pollers or the stream deliver a row.
+//! - `state`: the worker's own tables: the position and who may move it (epoch), audit, parked events.
+//! - `stored`: the rows that an outbox still holds: read in order, published again, found in a topic.
+//! - `prune`: deletes the rows that are known to be in Kafka.
+//! - `cli`: the command line.
+//! - `setup`: publication, slot, position row and fence: made, changed, removed.
+//! - `recovery`: a new slot for a lost one, after publishing what the topics lack.
+//! - `debezium`: translates a connector's configuration.
+//! - `inspect`: what does not hold, and what mends it.
+//! - `worker`: one stream after another, topics that are new to it, and what is told of it: metrics, health, the status page.
+//! - `commands`: one file for each command. `program`: logs, signals, exit codes.
+//! - `internal`: what the binary and the tests in `tests/` use beyond the library.
+#![warn(unreachable_pub)]
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::print_stdout, clippy::print_stderr))]
 
+mod compat;
 pub mod core;
 
-#[cfg(feature = "worker")]
-pub mod cli;
-#[cfg(feature = "worker")]
-pub mod commands;
-#[cfg(feature = "worker")]
-pub mod config;
-#[cfg(feature = "worker")]
-pub mod error;
-#[cfg(feature = "worker")]
-pub mod inspect;
-#[cfg(feature = "worker")]
-pub mod kafka;
-#[cfg(feature = "worker")]
-pub mod postgres;
-#[cfg(feature = "worker")]
-pub mod setup;
-#[cfg(feature = "worker")]
-pub mod state;
-#[cfg(feature = "worker")]
-pub mod stored;
-#[cfg(feature = "worker")]
-pub mod terminal;
-#[cfg(feature = "worker")]
-pub mod worker;
+pub use compat::relay;
 
-/// The core by the paths of the first release, for programs written against it.
-pub mod relay {
-    pub use crate::core::{Checks, Ignored, Input, Lsn, Output, Place, Poison, Relay, RelayError, Table};
-    pub use crate::core::{line, outbox, pgoutput, progress, router};
-    pub mod truth {
-        pub use crate::core::flush::Flush as Truth;
-    }
-}
+#[cfg(feature = "worker")]
+mod catalog;
+#[cfg(feature = "worker")]
+mod cli;
+#[cfg(feature = "worker")]
+mod commands;
+#[cfg(feature = "worker")]
+mod config;
+#[cfg(feature = "worker")]
+mod debezium;
+#[cfg(feature = "worker")]
+mod error;
+#[cfg(feature = "worker")]
+mod inspect;
+#[doc(hidden)]
+#[cfg(feature = "worker")]
+pub mod internal;
+#[cfg(feature = "worker")]
+mod kafka;
+#[cfg(feature = "worker")]
+mod ownership;
+#[cfg(feature = "worker")]
+mod postgres;
+#[cfg(feature = "worker")]
+mod program;
+#[cfg(feature = "worker")]
+mod prune;
+#[cfg(feature = "worker")]
+mod recovery;
+#[cfg(feature = "worker")]
+mod setup;
+#[cfg(feature = "worker")]
+mod state;
+#[cfg(feature = "worker")]
+mod stored;
+#[cfg(feature = "worker")]
+mod terminal;
+#[cfg(feature = "worker")]
+mod worker;

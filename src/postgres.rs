@@ -1,15 +1,15 @@
 //! Everything that talks to PostgreSQL goes through here.
 
-pub mod encoding;
-pub mod endpoint;
-pub mod errors;
-pub mod login;
-pub mod replication;
-pub mod socket;
-pub mod sql;
-pub mod time;
-pub mod tls;
+pub(crate) mod encoding;
+pub(crate) mod endpoint;
+pub(crate) mod errors;
+pub(crate) mod login;
+pub(crate) mod replication;
+pub(crate) mod socket;
+pub(crate) mod sql;
+pub(crate) mod time;
+pub(crate) mod tls;
 
-pub use endpoint::{AFTER_LOGIN, Endpoint, endpoints, options, plain_is_left};
-pub use errors::{login_kind, sql_error, sqlstate_kind, tls_error};
-pub use sql::*;
+pub(crate) use endpoint::{AFTER_LOGIN, Endpoint, endpoints, options, plain_is_left};
+pub(crate) use errors::{login_kind, sql_error, sqlstate_kind, tls_error};
+pub(crate) use sql::*;

@@ -2,18 +2,17 @@
 
 mod exclusion;
 mod existing;
-pub mod fence;
-pub mod first_position;
-pub mod forget;
-pub mod fresh;
-pub mod init;
+pub(crate) mod fence;
+pub(crate) mod first_position;
+pub(crate) mod forget;
+pub(crate) mod fresh;
+pub(crate) mod init;
 mod kafka;
-pub mod locks;
+pub(crate) mod locks;
 mod lost_topic;
 mod migrations;
 mod new_slot;
-pub mod open_transactions;
-pub mod preconditions;
-pub mod publication;
-pub mod recovery;
+pub(crate) mod open_transactions;
+pub(crate) mod preconditions;
+pub(crate) mod publication;
 mod tables;

@@ -1,22 +1,21 @@
-//! The rows that the outbox tables still hold: read in their order, published again, found in a topic, pruned.
+//! The rows that the outbox tables still hold: read in their order, published again, found in a topic.
 
-pub mod catch_up;
-pub mod gaps;
-pub mod labels;
-pub mod offsets;
-pub mod omitted;
-pub mod order;
+pub(crate) mod catch_up;
+pub(crate) mod gaps;
+pub(crate) mod labels;
+pub(crate) mod offsets;
+pub(crate) mod omitted;
+pub(crate) mod order;
 mod order_check;
-pub mod prune;
-pub mod publisher;
-pub mod reading;
-pub mod reused_ids;
-pub mod rows;
-pub mod slot_changes;
+pub(crate) mod publisher;
+pub(crate) mod reading;
+pub(crate) mod reused_ids;
+pub(crate) mod rows;
+pub(crate) mod slot_changes;
 mod texts;
-pub mod topic;
-pub mod topic_events;
-pub mod topics;
-pub mod unproven;
+pub(crate) mod topic;
+pub(crate) mod topic_events;
+pub(crate) mod topics;
+pub(crate) mod unproven;
 
-pub use slot_changes as coming;
+pub(crate) use slot_changes as coming;

@@ -1,6 +1,6 @@
 //! What commands print for people.
 
-pub mod logs;
+pub(crate) mod logs;
 mod signals;
 mod waiting;
 
@@ -12,15 +12,15 @@ use tokio::time::Instant;
 use crate::core::quote;
 use crate::error::{Error, Result};
 
-pub use crate::core::quote::visible;
-pub use signals::{end_when_interrupted, interrupt_who_waits, interrupted, interruptible};
-pub use waiting::Waiting;
+pub(crate) use crate::core::quote::visible;
+pub(crate) use signals::{end_when_interrupted, interrupt_who_waits, interrupted, interruptible};
+pub(crate) use waiting::Waiting;
 
 /// Prints lines of text or JSON with hidden characters escaped. Returns `false` if the pipe is closed, as by `| head`.
 ///
 /// # Errors
 /// When it cannot be written.
-pub fn print(text: &str) -> Result<bool> {
+pub(crate) fn print(text: &str) -> Result<bool> {
     print_verbatim(&quote::lines(text))
 }
 
@@ -28,7 +28,7 @@ pub fn print(text: &str) -> Result<bool> {
 ///
 /// # Errors
 /// When it cannot be written.
-pub fn print_verbatim(text: &str) -> Result<bool> {
+pub(crate) fn print_verbatim(text: &str) -> Result<bool> {
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
@@ -49,18 +49,18 @@ macro_rules! tell_sql {
 }
 pub(crate) use tell_sql;
 
-pub fn tell_line(text: std::fmt::Arguments<'_>) {
+pub(crate) fn tell_line(text: std::fmt::Arguments<'_>) {
     tell_lines(&visible(&text.to_string()));
 }
 
-pub fn tell_lines(text: &str) {
+pub(crate) fn tell_lines(text: &str) {
     if let Err(e) = print(&format!("{text}\n")) {
         note(&e.line());
     }
 }
 
 /// `1.5 GiB`
-pub fn bytes(count: u64) -> String {
+pub(crate) fn bytes(count: u64) -> String {
     let units = ["KiB", "MiB", "GiB", "TiB"];
     let Some(power) = (1..=units.len()).rev().find(|power| count >> (10 * power) > 0) else {
         return format!("{count} B");
@@ -69,7 +69,7 @@ pub fn bytes(count: u64) -> String {
 }
 
 /// `3.2 s`, `45 min`
-pub fn seconds(seconds: f64) -> String {
+pub(crate) fn seconds(seconds: f64) -> String {
     match seconds {
         s if s < 10.0 => format!("{s:.1} s"),
         s if s < 120.0 => format!("{s:.0} s"),
@@ -83,12 +83,12 @@ pub fn seconds(seconds: f64) -> String {
 const TELL: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(10)];
 
 /// What somebody may want to know while it goes on; said beside the output.
-pub fn note(text: &str) {
+pub(crate) fn note(text: &str) {
     let _ = writeln!(std::io::stderr(), "{}", visible(text));
 }
 
 /// Tells now and then how far it is.
-pub struct Progress {
+pub(crate) struct Progress {
     what: String,
     total: Option<u64>,
     began: Instant,
@@ -97,12 +97,12 @@ pub struct Progress {
 }
 
 impl Progress {
-    pub fn new(what: impl Into<String>, total: Option<u64>) -> Self {
+    pub(crate) fn new(what: impl Into<String>, total: Option<u64>) -> Self {
         let (now, on_terminal) = (Instant::now(), std::io::stderr().is_terminal());
         Progress { what: what.into(), total, began: now, told: now, on_terminal }
     }
 
-    pub fn tell(&mut self, done: u64) {
+    pub(crate) fn tell(&mut self, done: u64) {
         if self.told.elapsed() < TELL[usize::from(!self.on_terminal)] {
             return;
         }

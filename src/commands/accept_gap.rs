@@ -11,6 +11,8 @@ use serde_json::json;
 use tokio_postgres::IsolationLevel;
 use tokio_postgres::error::SqlState;
 
+use crate::catalog::descriptor::{Descriptor, Difference, is_made_anew};
+use crate::catalog::slot::{database, read_slot};
 use crate::cli::AcceptGapArgs;
 use crate::config::Config;
 use crate::core::Lsn;
@@ -18,17 +20,16 @@ use crate::core::start_check::consistent_point::{self as point, ConsistencyCheck
 use crate::core::start_check::{Held, NoStart, Server, Slot};
 use crate::error::{Error, Result};
 use crate::kafka::witness;
+use crate::ownership::{Ownership, Phase};
 use crate::postgres::{self, sql_error};
 use crate::setup::locks::lock_out_writers;
 use crate::state::acknowledged::Proof;
 use crate::state::audit::Action;
 use crate::state::carrier::Carrier;
-use crate::state::descriptor::{Descriptor, Difference, is_made_anew};
+use crate::state::consistent_point;
 use crate::state::facts;
-use crate::state::ownership::{Ownership, Phase};
 use crate::state::position::{self, PositionRow};
 use crate::state::refusal::{self, LastRefusal};
-use crate::state::slot::{consistent_point, database, read_slot};
 use crate::state::start::no_start;
 use crate::stored::slot_changes;
 use crate::terminal::print;
@@ -49,7 +50,7 @@ struct Gap {
 ///
 /// # Errors
 /// A mistake when there is no gap; a refusal when the slot is lost or gone, or the server is another one.
-pub async fn accept_gap(config: &Config, args: &AcceptGapArgs) -> Result<()> {
+pub(crate) async fn accept_gap(config: &Config, args: &AcceptGapArgs) -> Result<()> {
     // The worker may write into its row that it is refused, after our snapshot of it: then everything anew.
     while !accept(config, args).await? {}
     Ok(())

@@ -9,49 +9,32 @@
 //!
 //! Before the last step nothing has changed for Debezium, and every step can be run again.
 
-mod alike;
-mod columns;
-mod compare;
-mod connector;
-mod converters;
-mod database;
-mod delivery;
-mod event_router;
-mod file;
-mod ledger;
-mod new_topics;
-mod outbox;
-mod plan;
-mod predicates;
-mod server;
-mod tables;
-mod transforms;
-
 use std::io::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
-use alike::Noticed;
-use compare::Compared;
-use plan::Plan;
 use serde::Deserialize as _;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use crate::catalog::columns::check_columns;
+use crate::catalog::descriptor::{Descriptor, Difference, check_table_kinds};
+use crate::catalog::slot::{database, read_slot};
 use crate::cli::{AdoptArgs, Common, InitArgs};
 use crate::config::{self, Config, TableConfig};
 use crate::core::Lsn;
 use crate::core::quote::Command;
 use crate::core::start_check::{Slot, WORKER_NAME};
+use crate::debezium::alike::Noticed;
+use crate::debezium::compare::Compared;
+use crate::debezium::plan::Plan;
+use crate::debezium::{alike, compare, connector};
 use crate::error::{Error, Kind, Result};
 use crate::postgres::{self, sql_error};
 use crate::setup::fresh::open_transactions;
 use crate::setup::init::Init;
 use crate::setup::publication;
 use crate::state::audit::{self, Action};
-use crate::state::columns::check_columns;
-use crate::state::descriptor::{Descriptor, Difference, check_table_kinds};
-use crate::state::slot::{database, read_slot};
 use crate::terminal::{interruptible, print, print_verbatim, tell, visible};
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
@@ -61,7 +44,7 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 /// # Errors
 /// A mistake in the connector's or in our configuration, when nothing has changed; a wait when Debezium
 /// does not come to the fence, or is not stopped, in time.
-pub async fn adopt(common: &Common, args: &AdoptArgs) -> Result<()> {
+pub(crate) async fn adopt(common: &Common, args: &AdoptArgs) -> Result<()> {
     let config = common.config.as_deref().map(|path| {
         if args.write.is_some() {
             return Err(Error::mistake("--write makes a configuration file, and --config already names one"));

@@ -14,6 +14,10 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 use tokio_postgres::{Client, IsolationLevel, Portal, Transaction};
 
+use crate::catalog::columns::check_columns;
+use crate::catalog::descriptor::Descriptor;
+use crate::catalog::row_filters::RowFilters;
+use crate::catalog::tables::tables;
 use crate::cli::BackfillArgs;
 use crate::config::{Config, TableConfig, split_name};
 use crate::core::Lsn;
@@ -26,10 +30,6 @@ use crate::kafka;
 use crate::postgres::encoding::Encoding;
 use crate::postgres::{self, sql_error, write_as_streamed};
 use crate::state::backfill::{Place, Run};
-use crate::state::columns::check_columns;
-use crate::state::descriptor::Descriptor;
-use crate::state::row_filters::RowFilters;
-use crate::state::tables::tables;
 use crate::state::{not_streamed, position};
 use crate::stored::coming;
 use crate::stored::omitted::Counts;
@@ -52,7 +52,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// # Errors
 /// A mistake in what is selected, a refusal for an event that cannot be published, a wait when the stream
 /// or a server does not follow. It can be run again after any of them.
-pub async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()> {
+pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()> {
     let config = narrowed(config, args)?;
     let sql = postgres::connect(&config.postgres).await?;
     let (client, slot) = (&sql.client, &config.postgres.slot);

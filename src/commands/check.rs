@@ -20,7 +20,7 @@ use crate::terminal::print;
 ///
 /// # Errors
 /// When the output cannot be written.
-pub async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
+pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
     let (mut findings, mut of_kafka) = (Vec::new(), Vec::new());
     let led = topics::led(config, &mut of_kafka).await;
     let brokers = timeout(postgres::TIME_LIMIT, kafka::check(config, &led, args.purpose, &mut of_kafka))

@@ -2,7 +2,7 @@
 //! pollers need not.
 //!
 //! 1. Publication, slot and position, as `init` makes them. On record is that the pollers deliver.
-//! 2. The fence: a trigger stamps every new row as ours (see [`crate::state::ownership`]). It is made under a lock
+//! 2. The fence: a trigger stamps every new row as ours (see [`crate::ownership`]). It is made under a lock
 //!    that waits for writers in flight, so no row of the pollers commits after the fence's place in the log.
 //! 3. The pollers finish what is theirs; or, where they are stopped, this command does it.
 //! 4. The stream begins. What it finds before the fence is the pollers', and delivered.
@@ -10,7 +10,7 @@
 //! Each step looks at what is there, so that a run after a kill goes on with it.
 
 mod after;
-pub mod drain;
+pub(crate) mod drain;
 mod flag_values;
 mod flagged;
 mod keys;
@@ -25,20 +25,20 @@ use tokio::time::{Instant, sleep};
 use tokio_postgres::Client;
 
 use self::flag_values::FlagValues;
+use crate::catalog::descriptor::check_table_kinds;
+use crate::catalog::slot::read_slot;
 use crate::cli::{CutoverArgs, InitArgs};
 use crate::config::{Config, qualified};
 use crate::core::quote;
 use crate::error::{Error, Refusal, Result};
+use crate::ownership::{self, Ownership, POLLERS_COLUMN, Phase};
 use crate::postgres::{self, sql_error};
 use crate::setup::fence::{Fenced, Flag, function, is_stamped, removal};
 use crate::setup::init::Init;
 use crate::setup::locks::{BESIDE_ALTER, change, lock_out_writers};
 use crate::state::audit::{Action, Cutover};
 use crate::state::carrier::Carrier;
-use crate::state::descriptor::check_table_kinds;
-use crate::state::ownership::{self, Ownership, POLLERS_COLUMN, Phase};
 use crate::state::position;
-use crate::state::slot::read_slot;
 use crate::stored::reading::unreadable;
 use crate::stored::rows::Stored;
 use crate::stored::slot_changes;
@@ -52,7 +52,7 @@ const IDLE_POLLERS: Duration = Duration::from_secs(30);
 /// # Errors
 /// A mistake when pollers could not be kept away from new rows (nothing was changed); a wait when somebody
 /// holds the table for long. It can be run again after any of them.
-pub async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
+pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
     let plan = InitArgs { dry_run: args.dry_run, from_now: true, wait: args.wait, ..InitArgs::default() };
     let sql = postgres::connect(&config.postgres).await?;
     let column = match &args.column {

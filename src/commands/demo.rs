@@ -26,7 +26,7 @@ use crate::worker::run;
 
 /// # Errors
 /// When an event is lost or out of order, or the servers are not to be had.
-pub async fn demo(common: &Common, args: &DemoArgs, mut stop: watch::Receiver<bool>) -> Result<()> {
+pub(crate) async fn demo(common: &Common, args: &DemoArgs, mut stop: watch::Receiver<bool>) -> Result<()> {
     let mut overrides = common.overrides();
     let mut file = config::load(common.config.as_deref(), config::environment(), &overrides);
     let mut mock: Option<MockCluster<'static, DefaultProducerContext>> = None;

@@ -9,11 +9,14 @@ use postgres_protocol::escape::escape_literal;
 use serde_json::json;
 use tokio_postgres::Client;
 
+use crate::catalog::descriptor::{Descriptor, Difference};
+use crate::catalog::slot::{database, read_slot};
 use crate::cli::DropArgs;
 use crate::config::Config;
 use crate::core::Lsn;
 use crate::core::start_check::Slot;
 use crate::error::{Error, Refusal, Result};
+use crate::ownership::{Ownership, Phase};
 use crate::postgres::{self, sql_error};
 use crate::setup::forget::{forget_statements, unneeded_publication};
 use crate::setup::locks::lock_out_writers;
@@ -21,11 +24,8 @@ use crate::setup::publication::check_way_back;
 use crate::state::aside;
 use crate::state::audit::{self, Action};
 use crate::state::carrier::Carrier;
-use crate::state::descriptor::{Descriptor, Difference};
-use crate::state::ownership::{Ownership, Phase};
 use crate::state::position;
 use crate::state::refusal::publication_refusal;
-use crate::state::slot::{database, read_slot};
 use crate::stored::slot_changes;
 use crate::terminal::{tell, tell_sql};
 
@@ -34,7 +34,7 @@ use crate::terminal::{tell, tell_sql};
 /// # Errors
 /// A refusal when events are not delivered, or nobody can tell, and the slot is not named for it; a mistake
 /// when it is in use, not ours, or not there.
-pub async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
+pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     let name = &config.postgres.slot;
     let sql = postgres::connect(&config.postgres).await?;
     let slot = read_slot(&sql.client, name).await?;

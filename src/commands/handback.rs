@@ -16,11 +16,14 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::Client;
 
+use crate::catalog::slot::read_slot;
 use crate::cli::{HandbackArgs, InitArgs};
 use crate::config::{Config, TableConfig};
 use crate::core::Lsn;
 use crate::error::{Error, Result};
+use crate::ownership::{self, OwnerColumn, Ownership, Phase};
 use crate::postgres::{self, sql_error};
+use crate::prune::bounds::{PAGES, on_pages};
 use crate::setup::fence::{Fenced, Stamp, removal};
 use crate::setup::forget::{forget_statements, unneeded_publication};
 use crate::setup::init::Init;
@@ -29,12 +32,9 @@ use crate::state::aside;
 use crate::state::audit::{self, Action};
 use crate::state::heap::Heap;
 use crate::state::not_streamed::is_on_record;
-use crate::state::ownership::{self, OwnerColumn, Ownership, Phase};
 use crate::state::position;
 use crate::state::refusal::LastRefusal;
-use crate::state::slot::read_slot;
 use crate::stored::catch_up::nudge;
-use crate::stored::prune::bounds::{PAGES, on_pages};
 use crate::terminal::{Progress, Waiting, interruptible, note, tell, tell_sql};
 
 /// An idle worker moves the position only now and then, and only once so much was written.
@@ -48,7 +48,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// # Errors
 /// A mistake when the outbox was not taken over from pollers; a wait when somebody holds the table for long.
 /// It can be run again after any of them.
-pub async fn handback(config: &Config, args: &HandbackArgs) -> Result<()> {
+pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()> {
     let plan = InitArgs { dry_run: args.dry_run, wait: args.wait, ..InitArgs::default() };
     let sql = postgres::connect(&config.postgres).await?;
     let init = Init { config, args: &plan, sql, epoch: 0, shared: None };

@@ -19,6 +19,10 @@ use serde_json::json;
 use tokio_postgres::{Client, Transaction};
 
 use super::recover::recover;
+use crate::catalog::columns::check_columns;
+use crate::catalog::descriptor::Descriptor;
+use crate::catalog::row_filters::RowFilters;
+use crate::catalog::slot::{database, read_slot};
 use crate::cli::{HandoverArgs, InitArgs, RecoverArgs};
 use crate::config::Config;
 use crate::core::Lsn;
@@ -26,6 +30,7 @@ use crate::core::start_check::WORKER_NAME;
 use crate::error::{Error, Result};
 use crate::inspect::subscription::subscription;
 use crate::kafka::witness::{self, tell_old_server};
+use crate::ownership::{Ownership, Phase};
 use crate::postgres::{self, replication, sql_error};
 use crate::setup::first_position::make_row;
 use crate::setup::init::Init;
@@ -33,13 +38,8 @@ use crate::setup::locks::lock_out_writers;
 use crate::state::acknowledged::Proof;
 use crate::state::audit::{self, Action};
 use crate::state::carrier::Carrier;
-use crate::state::columns::check_columns;
-use crate::state::descriptor::Descriptor;
 use crate::state::heap::Heap;
-use crate::state::ownership::{Ownership, Phase};
 use crate::state::position::{self, PositionRow, Seal};
-use crate::state::row_filters::RowFilters;
-use crate::state::slot::{database, read_slot};
 use crate::state::{not_streamed, watermark};
 use crate::stored::catch_up::wait_until_published;
 use crate::stored::reading::without_limits;
@@ -52,7 +52,7 @@ use crate::terminal::{Waiting, interruptible, print};
 /// # Errors
 /// A mistake when producers still write, or nothing was sealed; a wait when a server does not follow. It can
 /// be run again after any of them.
-pub async fn handover(config: &Config, args: &HandoverArgs) -> Result<()> {
+pub(crate) async fn handover(config: &Config, args: &HandoverArgs) -> Result<()> {
     if args.seal { interruptible(seal(config, args)).await } else { accept(config, args).await }
 }
 

@@ -11,7 +11,7 @@ use crate::{kafka, postgres};
 ///
 /// # Errors
 /// A mistake (nothing was changed), or a wait when locks or old transactions did not go away.
-pub async fn init(config: &Config, args: &InitArgs) -> Result<()> {
+pub(crate) async fn init(config: &Config, args: &InitArgs) -> Result<()> {
     kafka::check_properties(&config.kafka)?;
     let sql = postgres::connect(&config.postgres).await?;
     let mut init = Init { config, args, sql, epoch: 0, shared: None };

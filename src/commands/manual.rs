@@ -23,7 +23,7 @@ const PLACES: [(Shell, &str); 3] = [
 ///
 /// # Errors
 /// A mistake when the directory cannot be written.
-pub fn manual(args: &ManualArgs) -> Result<()> {
+pub(crate) fn manual(args: &ManualArgs) -> Result<()> {
     let directory = &args.directory;
     write(directory)
         .map_err(|e| Error::mistake(format!("{} cannot be written", directory.display())).because(e))?;

@@ -19,7 +19,7 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// # Errors
 /// A mistake when nothing is parked that was asked for, a refusal when it stays parked, a wait when no worker takes it up.
-pub async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
+pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
     let mut sql = postgres::connect(&config.postgres).await?;
     let slot = &config.postgres.slot;
     if position::read(&sql.client, slot).await?.is_none() {

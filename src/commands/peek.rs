@@ -13,6 +13,9 @@ use serde::{Serialize, Serializer};
 use tokio::time::timeout;
 use tokio_postgres::Client;
 
+use crate::catalog::descriptor::Difference;
+use crate::catalog::slot::read_slot;
+use crate::catalog::tables::tables;
 use crate::cli::PeekArgs;
 use crate::config::{Config, Kafka};
 use crate::core::quote;
@@ -21,15 +24,12 @@ use crate::core::start_check::consistent_point::ConsistencyCheck;
 use crate::core::{Checks, Input, Lsn, Output, Poison, Relay, RelayError, Sources, Wait, start_check};
 use crate::error::{Error, Kind, Refusal, Result, stopped};
 use crate::kafka::{self, Preflight, TopicFacts};
+use crate::ownership::Ownership;
 use crate::postgres;
 use crate::postgres::encoding::Encoding;
 use crate::postgres::replication::{self, Received, Stream};
-use crate::state::descriptor::Difference;
-use crate::state::ownership::Ownership;
+use crate::state::consistent_point::{self, Search, print_warning};
 use crate::state::refusal::publication_refusal;
-use crate::state::slot::consistent_point::{self, Search, print_warning};
-use crate::state::slot::read_slot;
-use crate::state::tables::tables;
 use crate::state::{aside, audit, position, start};
 use crate::terminal::{print, visible};
 
@@ -43,7 +43,7 @@ const SILENCE_MIN: Duration = Duration::from_secs(60);
 /// # Errors
 /// A refusal when the slot is lost or the next event cannot be published, a wait when a server does not
 /// answer or no replication slot is free.
-pub async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
+pub(crate) async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
     let topics = config.topics();
     let (sql, kafka) =
         tokio::join!(postgres::connect(&config.postgres), kafka::preflight(&config.kafka, topics));

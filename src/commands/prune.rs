@@ -7,9 +7,9 @@ use serde_json::json;
 use crate::cli::PruneArgs;
 use crate::config::Config;
 use crate::error::{Error, Result};
+use crate::prune::bounds::Bounds;
+use crate::prune::{RETENTION, connect, pass};
 use crate::state::audit::Action;
-use crate::stored::prune::bounds::Bounds;
-use crate::stored::prune::{RETENTION, connect, pass};
 use crate::terminal::print;
 
 /// Deletes what may go, and prints what that was.
@@ -17,7 +17,7 @@ use crate::terminal::print;
 /// # Errors
 /// A refusal where it is in doubt what was delivered: without the slot, behind a gap, after a change of
 /// the publication.
-pub async fn prune(config: &Config, args: &PruneArgs) -> Result<()> {
+pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<()> {
     let bounds = Bounds {
         retention: args.retention.or(config.prune.retention).unwrap_or(RETENTION),
         rows_max: args.max_rows.unwrap_or(u64::MAX),

@@ -1,14 +1,14 @@
 //! `recover`: after a slot was lost, dropped or advanced, publishes what is missing, and only that (see
-//! [`crate::setup::recovery`]).
+//! [`crate::recovery`]).
 
+use crate::catalog::columns::check_columns;
 use crate::cli::{InitArgs, RecoverArgs};
 use crate::config::Config;
 use crate::error::Result;
+use crate::ownership::{Ownership, Phase};
 use crate::postgres;
+use crate::recovery::{Ground, bring_back};
 use crate::setup::init::Init;
-use crate::setup::recovery::{Ground, bring_back};
-use crate::state::columns::check_columns;
-use crate::state::ownership::{Ownership, Phase};
 use crate::terminal::print;
 
 /// Publishes what is missing, and lets the stream go on after it.
@@ -16,7 +16,7 @@ use crate::terminal::print;
 /// # Errors
 /// A mistake when there is nothing to recover from, or a decision is needed first; a refusal for an event
 /// that cannot be published; a wait when a server does not answer. It can be run again after any of them.
-pub async fn recover(config: &Config, args: &RecoverArgs) -> Result<()> {
+pub(crate) async fn recover(config: &Config, args: &RecoverArgs) -> Result<()> {
     let plan = InitArgs { wait: args.wait, dry_run: args.dry_run, ..InitArgs::default() };
     let sql = postgres::connect(&config.postgres).await?;
     let mut init = Init { config, args: &plan, sql, epoch: 0, shared: None };

@@ -14,7 +14,7 @@ use crate::terminal::tell;
 ///
 /// # Errors
 /// A mistake when the worker does not refuse this event.
-pub async fn skip(config: &Config, args: &SkipArgs) -> Result<()> {
+pub(crate) async fn skip(config: &Config, args: &SkipArgs) -> Result<()> {
     let sql = postgres::connect(&config.postgres).await?;
     let slot = &config.postgres.slot;
     let row = position::read(&sql.client, slot).await?;

@@ -3,7 +3,7 @@
 //! PostgreSQL, Kafka and the worker are asked at the same time and only read from. Who does not answer is
 //! named, not waited for.
 
-pub mod ask;
+pub(crate) mod ask;
 mod screen;
 
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ use crate::error::{Error, Kind, Refusal, Result};
 use crate::inspect::{self, standbys::Danger};
 use crate::kafka::Preflight;
 use crate::kafka::topics::is_other_cluster;
-use crate::state::ownership::{HELD_BACK, Phase};
+use crate::ownership::{HELD_BACK, Phase};
 use crate::state::refusal;
 use crate::terminal::{bytes, print_verbatim, seconds, visible};
 
@@ -37,7 +37,7 @@ const WORTH_SAYING_SECONDS: f64 = 7.0 * 86_400.0;
 ///
 /// # Errors
 /// When the output cannot be written.
-pub async fn status(config: &Config, args: &StatusArgs) -> Result<u8> {
+pub(crate) async fn status(config: &Config, args: &StatusArgs) -> Result<u8> {
     let Some(pause) = args.watch else {
         let look = Look::take(config, args).await;
         print_verbatim(&look.text(args.json))?;

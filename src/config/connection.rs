@@ -26,7 +26,7 @@ pub(super) struct Parameter {
 
 impl Given {
     /// The last one counts, as for libpq.
-    pub fn last(&self, name: &str) -> Option<&[u8]> {
+    pub(crate) fn last(&self, name: &str) -> Option<&[u8]> {
         let found = self.parameters.iter().rev().find(|parameter| parameter.name == name)?;
         Some(&found.value)
     }

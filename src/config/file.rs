@@ -7,15 +7,19 @@ use super::layers::{Overrides, names_servers};
 use crate::core::quote;
 use crate::error::{Error, Result};
 
-pub const DEFAULT_FILE: &str = "outbox-tailer.toml";
+pub(crate) const DEFAULT_FILE: &str = "outbox-tailer.toml";
 /// Where it is looked for. Packages put it into the second.
-pub const FOLDERS: [&str; 2] = [".", "/etc/outbox-tailer"];
+pub(crate) const FOLDERS: [&str; 2] = [".", "/etc/outbox-tailer"];
 
 /// The file of the first folder that has one.
 ///
 /// # Errors
 /// A mistake when somebody else may have put it there.
-pub fn file_in(folders: &[&str], env: &[(String, String)], flags: &Overrides) -> Result<Option<PathBuf>> {
+pub(crate) fn file_in(
+    folders: &[&str],
+    env: &[(String, String)],
+    flags: &Overrides,
+) -> Result<Option<PathBuf>> {
     for folder in folders {
         let found = file_beside(Path::new(folder), env.iter().cloned(), flags)?;
         if found.is_some() {
@@ -30,7 +34,7 @@ pub fn file_in(folders: &[&str], env: &[(String, String)], flags: &Overrides) ->
 ///
 /// # Errors
 /// A mistake when somebody else may have put it there.
-pub fn file_beside(
+pub(crate) fn file_beside(
     folder: &Path,
     env: impl Iterator<Item = (String, String)>,
     flags: &Overrides,

@@ -78,7 +78,7 @@ pub struct Overrides {
 }
 
 /// The environment; what is no text has U+FFFD in it, and is refused where it matters.
-pub fn environment() -> impl Iterator<Item = (String, String)> {
+pub(crate) fn environment() -> impl Iterator<Item = (String, String)> {
     let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
     std::env::vars_os().map(move |(name, value)| (text(name), text(value)))
 }

@@ -34,7 +34,7 @@ const TARGETS: &[&str] = &[
 
 /// # Errors
 /// A mistake when it would not filter as it reads.
-pub fn log_filter(given: &str) -> Result<EnvFilter> {
+pub(crate) fn log_filter(given: &str) -> Result<EnvFilter> {
     let wrong = || {
         Error::mistake(format!(
             "--log {given:?} is no filter: give error, warn, info, debug, trace or off, or such as info,outbox_tailer::worker=debug"

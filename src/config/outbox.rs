@@ -480,7 +480,7 @@ fn column_name(names: Names, place: &str) -> Result<ColumnName> {
 ///
 /// # Errors
 /// A mistake that shows the form.
-pub fn split_name(text: &str) -> Result<(String, String)> {
+pub(crate) fn split_name(text: &str) -> Result<(String, String)> {
     let bad = || {
         Error::mistake(format!(
             "outbox table {text:?}: write schema.table, with \"...\" around a part that holds a dot"
@@ -509,7 +509,7 @@ pub fn split_name(text: &str) -> Result<(String, String)> {
 }
 
 /// The table's name for a statement.
-pub fn qualified(table: &TableConfig) -> String {
+pub(crate) fn qualified(table: &TableConfig) -> String {
     format!("{}.{}", escape_identifier(&table.schema), escape_identifier(&table.table))
 }
 

@@ -13,7 +13,7 @@ const MAX_BYTES: u64 = MAX_MIB << 20;
 ///
 /// # Errors
 /// Returns [`io::ErrorKind::FileTooLarge`] as soon as the limit is exceeded, also for a device or a pipe without an end.
-pub fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
+pub(crate) fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
     read_to_limit(File::open(path)?)
 }
 
@@ -33,7 +33,7 @@ pub(super) fn read_to_limit(stream: impl Read) -> io::Result<Vec<u8>> {
 ///
 /// # Errors
 /// Returns [`io::ErrorKind::FileTooLarge`]. A pipe is not checked, because that would consume its content.
-pub fn check_size(path: &Path) -> io::Result<()> {
+pub(crate) fn check_size(path: &Path) -> io::Result<()> {
     if path.metadata().is_ok_and(|file| file.file_type().is_fifo()) {
         return Ok(());
     }

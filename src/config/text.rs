@@ -9,7 +9,7 @@ use crate::error::{Error, Result};
 ///
 /// # Errors
 /// A mistake when it cannot be read, or is no text.
-pub fn read(path: &Path, what: &str) -> Result<String> {
+pub(crate) fn read(path: &Path, what: &str) -> Result<String> {
     let place = format!("{what} {}", path.display());
     let bytes =
         read_limited(path).map_err(|e| Error::mistake(format!("cannot read {}", place.trim())).because(e))?;
@@ -20,7 +20,7 @@ pub fn read(path: &Path, what: &str) -> Result<String> {
 ///
 /// # Errors
 /// What it is instead, to be put behind the file's name.
-pub fn decode(bytes: &[u8]) -> Result<String, String> {
+pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
     let as_utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
         let text: Result<String, _> = char::decode_utf16(units).collect();

@@ -123,7 +123,7 @@ pub(super) fn prune(raw: RawPrune) -> Result<Prune> {
 ///
 /// # Errors
 /// What is allowed.
-pub fn duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let seconds = match &text[digits..] {
         "s" => Some(1),

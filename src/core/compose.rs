@@ -56,7 +56,7 @@ impl<'a> Given<'_, 'a> {
     ///
     /// # Errors
     /// The first part that has no such form.
-    pub fn compose(
+    pub(crate) fn compose(
         &self,
         made: &mut Vec<u8>,
         unexpanded: &mut Option<Reason>,
@@ -148,7 +148,7 @@ impl<'a> Given<'_, 'a> {
 }
 
 impl<'a> Parts<'a> {
-    pub fn read(self, made: &'a [u8]) -> Composed<'a> {
+    pub(crate) fn read(self, made: &'a [u8]) -> Composed<'a> {
         let bytes = |part: Part<'a>| match part {
             Part::Given(bytes) => bytes,
             Part::Made(range) => Some(&made[range]),

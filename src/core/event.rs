@@ -170,7 +170,7 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    pub fn new(outbox: &Outbox) -> Self {
+    pub(crate) fn new(outbox: &Outbox) -> Self {
         let mut next = 0;
         let mut take = |count: usize| {
             next += count;

@@ -27,7 +27,7 @@ struct First {
 }
 
 impl Firsts {
-    pub fn sent(&mut self, seq: Seq, record: &Record<'_>) {
+    pub(crate) fn sent(&mut self, seq: Seq, record: &Record<'_>) {
         if self.is_first(record) {
             let (topic, partition) = (record.topic.to_owned(), record.partition);
             self.in_flight.push(First { seq, topic, partition, holds: false });
@@ -35,14 +35,14 @@ impl Firsts {
     }
 
     /// To be called before the next event.
-    pub fn hold(&mut self, relay: &mut Relay) {
+    pub(crate) fn hold(&mut self, relay: &mut Relay) {
         if let Some(first) = self.in_flight.last_mut().filter(|first| !first.holds) {
             relay.hold(&first.topic, first.partition);
             first.holds = true;
         }
     }
 
-    pub fn acked(&mut self, seq: Seq, relay: &mut Relay) {
+    pub(crate) fn acked(&mut self, seq: Seq, relay: &mut Relay) {
         if let Some(at) = self.in_flight.iter().position(|first| first.seq == seq) {
             let first = self.in_flight.remove(at); // the last one stays the last: see `hold`
             relay.release(&first.topic, first.partition);
@@ -50,7 +50,7 @@ impl Firsts {
     }
 
     /// Whether the event was alone in its partition, and so in its batch.
-    pub fn contains(&self, seq: Seq) -> bool {
+    pub(crate) fn contains(&self, seq: Seq) -> bool {
         self.in_flight.iter().any(|first| first.seq == seq)
     }
 

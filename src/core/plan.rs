@@ -64,7 +64,7 @@ pub(super) struct Bound {
 }
 
 impl Met {
-    pub fn name<'a>(&'a self, topics: &'a Topics) -> &'a str {
+    pub(crate) fn name<'a>(&'a self, topics: &'a Topics) -> &'a str {
         match self {
             Met::Known(at) => &topics.get(*at).name,
             Met::New(name) => name,
@@ -73,7 +73,7 @@ impl Met {
 }
 
 impl Bound {
-    pub fn payload(&self) -> Option<&Column> {
+    pub(crate) fn payload(&self) -> Option<&Column> {
         self.columns[2].as_ref()
     }
 }
@@ -86,7 +86,7 @@ pub(super) enum Met {
 }
 
 impl Plan {
-    pub fn new(source: Source, topics: &Topics) -> Self {
+    pub(crate) fn new(source: Source, topics: &Topics) -> Self {
         let Source { outbox, oid, shared, columns } = source;
         let headers = outbox.headers.iter().filter(|header| header.column().is_some()).map(Header::name);
         let envelope = outbox.envelope.iter().map(|(name, _)| name.as_str());
@@ -115,7 +115,7 @@ impl Plan {
 
     /// # Errors
     /// As [`Binding::new`].
-    pub fn bind(&self, relation: &Relation) -> Result<Bound, BindError> {
+    pub(crate) fn bind(&self, relation: &Relation) -> Result<Bound, BindError> {
         let may_miss = self.outbox.others().map(|(_, may_miss)| may_miss).collect::<Vec<_>>();
         let binding = Binding::with_missing(&self.mapping, relation, &may_miss)?;
         let column = |names: &crate::core::outbox::ColumnName| {
@@ -147,7 +147,7 @@ impl Plan {
     /// # Errors
     /// When the name cannot be one.
     #[inline]
-    pub fn topic(
+    pub(crate) fn topic(
         &self,
         table: u16,
         event: &OutboxEvent<'_>,
@@ -180,7 +180,7 @@ impl Plan {
     /// # Errors
     /// [`Unpublishable`], which only an operator's decision gets past.
     #[inline]
-    pub fn record<'a>(
+    pub(crate) fn record<'a>(
         &'a self,
         bound: &'a Bound,
         topic: &'a TopicName,
@@ -213,16 +213,16 @@ impl Plan {
         record(placement, key, value, headers)
     }
 
-    pub fn on_poison(&self) -> &OnPoison {
+    pub(crate) fn on_poison(&self) -> &OnPoison {
         &self.outbox.on_poison
     }
 
-    pub fn id_header(&self) -> &str {
+    pub(crate) fn id_header(&self) -> &str {
         &self.outbox.id_header
     }
 
     /// The configured headers that are columns, as the row has them.
-    pub fn own_headers<'a>(
+    pub(crate) fn own_headers<'a>(
         &self,
         event: &OutboxEvent<'a>,
     ) -> impl Iterator<Item = (&'a str, Option<&'a [u8]>)> {
@@ -230,7 +230,7 @@ impl Plan {
     }
 
     /// The id as its column has it, out of the header.
-    pub fn id_of(&self, header: &str) -> String {
+    pub(crate) fn id_of(&self, header: &str) -> String {
         String::from_utf8_lossy(&self.outbox.plain_header(header.as_bytes())).into_owned()
     }
 

@@ -21,7 +21,7 @@ pub(super) struct Transactions {
 }
 
 impl Transactions {
-    pub fn new(longest: Duration) -> Self {
+    pub(crate) fn new(longest: Duration) -> Self {
         Transactions {
             longest,
             since: None,
@@ -32,37 +32,37 @@ impl Transactions {
         }
     }
 
-    pub fn published(&mut self, now: Duration) {
+    pub(crate) fn published(&mut self, now: Duration) {
         self.since.get_or_insert(now);
     }
 
     /// The broker has it.
-    pub fn stored(&mut self, bytes: u32) {
+    pub(crate) fn stored(&mut self, bytes: u32) {
         self.stored = (self.stored.0 + 1, self.stored.1 + bytes as usize);
     }
 
-    pub fn is_committing(&self) -> bool {
+    pub(crate) fn is_committing(&self) -> bool {
         self.committing.is_some()
     }
 
     /// When the open transaction is to end at the latest.
-    pub fn due(&self) -> Option<Duration> {
+    pub(crate) fn due(&self) -> Option<Duration> {
         let since = self.since.filter(|_| !self.is_committing())?;
         Some(if self.caught_up { since } else { since + self.longest })
     }
 
-    pub fn commit(&mut self, position: Lsn) {
+    pub(crate) fn commit(&mut self, position: Lsn) {
         self.committing = Some(position);
     }
 
     /// Returns `true` once, when the transaction is to be committed and all of its `events` are acknowledged.
-    pub fn begin_commit(&mut self, events: usize) -> bool {
+    pub(crate) fn begin_commit(&mut self, events: usize) -> bool {
         let is_ready = self.is_committing() && self.stored.0 >= events;
         is_ready && !std::mem::replace(&mut self.is_requested, true)
     }
 
     /// Gives the position that follows.
-    pub fn committed(&mut self) -> Option<Lsn> {
+    pub(crate) fn committed(&mut self) -> Option<Lsn> {
         (self.since, self.stored, self.is_requested) = (None, (0, 0), false);
         self.committing.take()
     }

@@ -17,12 +17,12 @@ use crate::kafka::client::{Ears, with_properties};
 use crate::kafka::heard::Cause;
 use crate::kafka::topics::has_silent_leader;
 
-pub const ASK_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 /// librdkafka needs half a second for it.
 const PRODUCER_ID_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What is heard of librdkafka beside the answers.
-pub struct Watched {
+pub(crate) struct Watched {
     ears: Ears,
     producer_id: AtomicBool,
 }
@@ -55,7 +55,7 @@ impl ProducerContext for Watched {
 }
 
 /// What the brokers have told.
-pub struct Metadata {
+pub(crate) struct Metadata {
     pub cluster: String,
     /// How many there are.
     pub brokers: usize,
@@ -64,12 +64,12 @@ pub struct Metadata {
     pub barred: Option<Barred>,
 }
 
-pub enum Barred {
+pub(crate) enum Barred {
     Denied(String),
     Late(Cause),
 }
 
-pub struct Topic {
+pub(crate) struct Topic {
     pub partitions: i32,
     /// Of the partition that has the fewest.
     pub replicas: usize,
@@ -77,11 +77,11 @@ pub struct Topic {
 }
 
 /// As idempotent as the worker's: it gets its id only where the user may write.
-pub fn producer(kafka: &Kafka) -> Result<ThreadedProducer<Watched>> {
+pub(crate) fn producer(kafka: &Kafka) -> Result<ThreadedProducer<Watched>> {
     producer_with(kafka, &[("statistics.interval.ms", "100")])
 }
 
-pub fn producer_with(kafka: &Kafka, settings: &[(&str, &str)]) -> Result<ThreadedProducer<Watched>> {
+pub(crate) fn producer_with(kafka: &Kafka, settings: &[(&str, &str)]) -> Result<ThreadedProducer<Watched>> {
     let mut client = with_properties(kafka)?;
     client.set("acks", "all").set("enable.idempotence", "true");
     settings.iter().for_each(|(name, value)| {
@@ -92,7 +92,7 @@ pub fn producer_with(kafka: &Kafka, settings: &[(&str, &str)]) -> Result<Threade
 }
 
 /// Blocks.
-pub fn ask(producer: &ThreadedProducer<Watched>, names: &[String]) -> Result<Metadata, Cause> {
+pub(crate) fn ask(producer: &ThreadedProducer<Watched>, names: &[String]) -> Result<Metadata, Cause> {
     let (client, heard) = (producer.client(), &producer.context().ears.heard);
     let mut leaders = BTreeSet::new();
     let (mut topics, mut brokers) = (BTreeMap::new(), 0);

@@ -7,7 +7,7 @@ use serde::Serialize;
 use crate::terminal::visible;
 
 /// What mends most of what has torn a stream.
-pub const RECOVER: &str = "`outbox-tailer recover`";
+pub(crate) const RECOVER: &str = "`outbox-tailer recover`";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]

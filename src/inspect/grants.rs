@@ -2,13 +2,13 @@
 
 use tokio_postgres::types::ToSql;
 
+use crate::catalog::descriptor::table_parameters;
 use crate::cli::Purpose;
 use crate::core::quote;
 use crate::error::Result;
 use crate::inspect::finding::Finding;
 use crate::inspect::server::Server;
 use crate::postgres::sql_error;
-use crate::state::descriptor::table_parameters;
 
 /// What a command does beside reading the catalogs.
 struct Needs {
@@ -162,7 +162,7 @@ impl Needs {
 }
 
 /// Whether the command has a replication connection, or reads a slot.
-pub fn replicates(purpose: Purpose) -> bool {
+pub(crate) fn replicates(purpose: Purpose) -> bool {
     !matches!(purpose, Purpose::Skip | Purpose::Prune | Purpose::Backfill)
 }
 
@@ -244,7 +244,7 @@ JOIN pg_roles r ON r.oid = owned.owner
 WHERE NOT pg_has_role(owned.owner, 'USAGE') ORDER BY 1 DESC";
 
 /// What the role lacks for a command. `asked`: somebody wants to know of this command, which may not be the next one.
-pub async fn missing(server: &Server<'_>, purpose: Purpose, asked: bool) -> Result<Vec<Finding>> {
+pub(crate) async fn missing(server: &Server<'_>, purpose: Purpose, asked: bool) -> Result<Vec<Finding>> {
     let needs = Needs::of(server, purpose);
     let (schemas, tables) = table_parameters(&server.config.tables);
     let publication = &server.config.postgres.publication;

@@ -19,14 +19,14 @@ use crate::kafka::topics::is_other_cluster;
 use crate::kafka::{self, Preflight, TopicFacts, tools};
 use crate::state::position::Row;
 
-pub const UNREACHABLE: &str = "kafka_unreachable";
+pub(crate) const UNREACHABLE: &str = "kafka_unreachable";
 /// Each takes up to two seconds.
 const READ_TOPICS: usize = 10;
 /// `max.message.bytes` of a broker that was told nothing else.
 const USUAL_LIMIT_BYTES: usize = 1_048_588;
 
 /// What they have told.
-pub struct Brokers {
+pub(crate) struct Brokers {
     /// Cluster and topics, the witness's among them.
     pub now: Preflight,
     pub missing: Vec<String>,
@@ -34,7 +34,7 @@ pub struct Brokers {
 }
 
 /// Gives something when there is an answer.
-pub async fn check(
+pub(crate) async fn check(
     config: &Config,
     led: &Led,
     purpose: Option<Purpose>,
@@ -112,14 +112,14 @@ fn unanswered(config: &Config, cause: &Cause) -> Finding {
     Finding::fault(name, found, needed, cause.remedy)
 }
 
-pub fn silent(config: &Config, said: &str) -> Finding {
+pub(crate) fn silent(config: &Config, said: &str) -> Finding {
     let found = format!("no answer from Kafka at {}: {said}", config.kafka.brokers);
     let fix =
         "start the brokers, or correct kafka.brokers and the security settings; a worker waits for them";
     Finding::fault(UNREACHABLE, found, "a broker that answers", fix)
 }
 
-pub fn witness_topic(config: &Config) -> Option<&str> {
+pub(crate) fn witness_topic(config: &Config) -> Option<&str> {
     match &config.witness {
         Witness::Kafka { topic } => Some(topic),
         Witness::File(_) | Witness::None => None,
@@ -395,7 +395,7 @@ fn unreadable(
 }
 
 /// Cluster and topics against what the position row says of them.
-pub async fn compare(
+pub(crate) async fn compare(
     config: &Config,
     now: &Preflight,
     row: Option<&Row>,

@@ -9,10 +9,10 @@ use crate::inspect::server::started;
 use crate::inspect::{Finding, Severity};
 use crate::postgres::{self, Endpoint, Sql, tls};
 
-pub const UNREACHABLE: &str = "postgres_unreachable";
+pub(crate) const UNREACHABLE: &str = "postgres_unreachable";
 
 /// Asks every host at once, and gives a session on the primary and those on its standbys.
-pub async fn connect(settings: &Postgres, findings: &mut Vec<Finding>) -> Option<(Sql, Vec<Sql>)> {
+pub(crate) async fn connect(settings: &Postgres, findings: &mut Vec<Finding>) -> Option<(Sql, Vec<Sql>)> {
     if tls::accepts_any_public_certificate(&settings.tls) {
         // A warning would change the exit code for a deployment that has not changed.
         findings.push(Finding::new(
@@ -93,17 +93,17 @@ fn no_login(settings: &Postgres, endpoint: &Endpoint, e: &Error) -> Finding {
     }
 }
 
-pub fn silent(found: impl Into<String>) -> Finding {
+pub(crate) fn silent(found: impl Into<String>) -> Finding {
     let fix = "start the server, or correct postgres.url; a worker waits for it";
     Finding::fault(UNREACHABLE, found, "a PostgreSQL server that answers", fix)
 }
 
 /// What a pooler says to a start-up parameter that it does not know.
-pub fn is_pooler(e: &Error) -> bool {
+pub(crate) fn is_pooler(e: &Error) -> bool {
     e.sqlstate() == Some(SqlState::PROTOCOL_VIOLATION.code())
 }
 
-pub fn pooler(found: impl Into<String>) -> Finding {
+pub(crate) fn pooler(found: impl Into<String>) -> Finding {
     Finding::fault(
         "pooler",
         found,

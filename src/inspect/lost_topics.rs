@@ -12,7 +12,7 @@ use crate::state::lost_topics::{TopicNotes, describe};
 const TIME_LIMIT: Duration = Duration::from_secs(10);
 
 /// Returns a warning for each lost topic. Other checks report a server that does not answer.
-pub async fn check(config: &Config) -> Vec<Finding> {
+pub(crate) async fn check(config: &Config) -> Vec<Finding> {
     let read = async {
         let sql = postgres::connect(&config.postgres).await?;
         TopicNotes::read(&sql.client, config, &config.postgres.slot).await

@@ -9,7 +9,7 @@ use crate::inspect::topics::Led;
 use crate::kafka::{self, tools, witness};
 
 /// `set_up`: `init` has been run, and would have made what it makes.
-pub async fn missing(config: &Config, led: &Led, brokers: &Brokers, set_up: bool) -> Vec<Finding> {
+pub(crate) async fn missing(config: &Config, led: &Led, brokers: &Brokers, set_up: bool) -> Vec<Finding> {
     let mut findings = Vec::new();
     // One that this user may not see may be still to be made.
     let is_hidden = |topic: &&str| {

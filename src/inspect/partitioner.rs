@@ -22,7 +22,7 @@ const NEWEST: i64 = 3;
 ///
 /// # Errors
 /// What the brokers say to whoever reads the topic.
-pub async fn other_partitioner(
+pub(crate) async fn other_partitioner(
     config: &Config,
     topic: &str,
     there: i32,

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
+use crate::catalog::descriptor::Descriptor;
+use crate::catalog::slot::read_slot;
 use crate::cli::{OLD_TRANSACTION_SECONDS, Purpose};
 use crate::config::{Config, Witness};
 use crate::core::start_check::Held;
@@ -14,21 +16,19 @@ use crate::inspect::{
     Finding, Severity, grants, not_streamed, publication, rows, set_aside, setup, slot, standbys,
 };
 use crate::kafka::witness;
+use crate::ownership;
 use crate::postgres::{Sql, replication};
 use crate::setup::fence::Flag;
 use crate::setup::fresh::open_transactions;
-use crate::state::descriptor::Descriptor;
-use crate::state::ownership;
 use crate::state::position::{self, Row};
-use crate::state::slot::read_slot;
 
-pub use crate::inspect::login::{UNREACHABLE, silent};
+pub(crate) use crate::inspect::login::{UNREACHABLE, silent};
 
 /// For all questions to one server; each has a shorter limit of its own.
-pub const TIME_LIMIT: Duration = Duration::from_secs(30);
+pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(30);
 
 /// What is looked at.
-pub struct Scope {
+pub(crate) struct Scope {
     /// The command whose privileges the role needs; `None`: the one that comes next.
     pub purpose: Option<Purpose>,
     /// In which pollers mark a row, for a cutover; `None`: the usual one.
@@ -41,7 +41,7 @@ pub struct Scope {
 }
 
 /// Gives the position row, if there is one that can be read.
-pub async fn check(config: &Config, scope: &Scope, findings: &mut Vec<Finding>) -> Option<Row> {
+pub(crate) async fn check(config: &Config, scope: &Scope, findings: &mut Vec<Finding>) -> Option<Row> {
     let (sql, standbys) = connect(&config.postgres, findings).await?;
     look(config, sql, &standbys, scope, findings).await.unwrap_or_else(|e| {
         let fix = "see what the server says, and run `outbox-tailer check` again";
@@ -154,7 +154,7 @@ async fn slot_and_position(
 }
 
 /// What the role lacks for a command that would find it out half-way.
-pub async fn lacking(config: &Config, purpose: Purpose) -> Result<Vec<Finding>> {
+pub(crate) async fn lacking(config: &Config, purpose: Purpose) -> Result<Vec<Finding>> {
     let server = Server::new(config, crate::postgres::connect(&config.postgres).await?).await?;
     let mut lacking = grants::missing(&server, purpose, true).await?;
     lacking.retain(|finding| finding.severity == Severity::Fault);
@@ -162,7 +162,7 @@ pub async fn lacking(config: &Config, purpose: Purpose) -> Result<Vec<Finding>> 
 }
 
 /// PostgreSQL's half, for the status page of a worker.
-pub async fn for_worker(config: &Config) -> Vec<Finding> {
+pub(crate) async fn for_worker(config: &Config) -> Vec<Finding> {
     let mut findings = Vec::new();
     let open_for = Duration::from_secs(OLD_TRANSACTION_SECONDS);
     let scope = Scope { purpose: Some(Purpose::Run), column: None, flag: None, open_for, witness: false };
@@ -173,7 +173,7 @@ pub async fn for_worker(config: &Config) -> Vec<Finding> {
 }
 
 /// What is found, and the position row; a server that does not answer in time is a finding, too.
-pub async fn check_in_time(
+pub(crate) async fn check_in_time(
     config: &Config,
     scope: &Scope,
     findings: &mut Vec<Finding>,

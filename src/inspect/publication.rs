@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::catalog::descriptor::{Descriptor, Difference, Member, Problem, table_parameters};
 use crate::config::{Config, TableConfig, qualified};
 use crate::core::quote;
 use crate::error::Result;
@@ -9,13 +10,17 @@ use crate::inspect::finding::{Finding, RECOVER};
 use crate::inspect::server::Server;
 use crate::inspect::subscription;
 use crate::postgres::sql_error;
-use crate::state::descriptor::{Descriptor, Difference, Member, Problem, table_parameters};
 use crate::state::position::Row;
 
 const NOT_PUBLISHED: &str = "publication_without_table";
 
 /// The publication, and each table in it, as `init` and the worker want them.
-pub fn publication(config: &Config, now: &Descriptor, has_slot: bool, row: Option<&Row>) -> Vec<Finding> {
+pub(crate) fn publication(
+    config: &Config,
+    now: &Descriptor,
+    has_slot: bool,
+    row: Option<&Row>,
+) -> Vec<Finding> {
     let name = &config.postgres.publication;
     let alter = format!("ALTER PUBLICATION {}", quote::quoted_identifier(name));
     let mut findings = Vec::new();
@@ -98,7 +103,7 @@ fn one_table(now: &Descriptor, table: &TableConfig, publication: &str) -> Option
 }
 
 /// What is not as `init` has recorded it.
-pub fn changes(config: &Config, row: &Row, now: &Descriptor) -> Vec<Finding> {
+pub(crate) fn changes(config: &Config, row: &Row, now: &Descriptor) -> Vec<Finding> {
     let (publication, slot) = (&config.postgres.publication, &config.postgres.slot);
     let mut findings = Vec::new();
     if row.publication != *publication {
@@ -137,7 +142,7 @@ pub fn changes(config: &Config, row: &Row, now: &Descriptor) -> Vec<Finding> {
 
 /// Tables whose rows the application can neither update nor delete, because a publication wants to know
 /// which row it was: those of our publication, and the outbox tables in any other.
-pub async fn replica_identity(server: &Server<'_>) -> Result<Vec<Finding>> {
+pub(crate) async fn replica_identity(server: &Server<'_>) -> Result<Vec<Finding>> {
     let sql = "WITH published AS (
                  SELECT t.pubname, c.oid, n.nspname::text AS schema, c.relname::text AS name
                  FROM pg_publication p JOIN pg_publication_tables t ON t.pubname = p.pubname
@@ -173,7 +178,7 @@ pub async fn replica_identity(server: &Server<'_>) -> Result<Vec<Finding>> {
 }
 
 /// A logical copy gets rows that were published where they were written.
-pub async fn subscription(server: &Server<'_>, now: &Descriptor) -> Result<Option<Finding>> {
+pub(crate) async fn subscription(server: &Server<'_>, now: &Descriptor) -> Result<Option<Finding>> {
     let found = subscription::subscription(&server.sql.client, now).await?;
     Ok(found.map(|name| {
         Finding::warning(

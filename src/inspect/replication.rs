@@ -12,7 +12,7 @@ const ROLE_REPLICATION: &str = "role_replication";
 
 impl Server<'_> {
     /// A session, or a finding where the command would miss it.
-    pub async fn replication(
+    pub(crate) async fn replication(
         &self,
         slot: Option<&Slot>,
         purpose: Purpose,

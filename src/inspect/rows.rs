@@ -1,16 +1,16 @@
 //! What the rows of the outbox tables are like: their encoding, their order, where they lie.
 
+use crate::catalog::columns::described;
+use crate::catalog::descriptor::Descriptor;
 use crate::cli::Purpose;
 use crate::error::Result;
 use crate::inspect::default_partition::default_partition;
 use crate::inspect::finding::{Finding, Severity};
 use crate::inspect::server::Server;
 use crate::postgres::sql_error;
-use crate::state::columns::described;
-use crate::state::descriptor::Descriptor;
 use crate::stored::order::{Order, order_of};
 
-pub async fn look(server: &Server<'_>, now: &Descriptor, purpose: Purpose) -> Result<Vec<Finding>> {
+pub(crate) async fn look(server: &Server<'_>, now: &Descriptor, purpose: Purpose) -> Result<Vec<Finding>> {
     let mut findings: Vec<Finding> = encoding(server.text("server_encoding")).into_iter().collect();
     for table in &server.config.tables {
         let Some(oid) = now.table(&table.name()).map(|found| found.oid) else { continue };

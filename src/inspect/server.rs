@@ -8,7 +8,7 @@ use crate::error::Result;
 use crate::postgres::{Sql, sql_error};
 
 /// The session that everything is asked on.
-pub struct Server<'a> {
+pub(crate) struct Server<'a> {
     pub config: &'a Config,
     pub sql: Sql,
     /// For a statement.
@@ -20,7 +20,7 @@ pub struct Server<'a> {
 }
 
 impl<'a> Server<'a> {
-    pub async fn new(config: &'a Config, sql: Sql) -> Result<Self> {
+    pub(crate) async fn new(config: &'a Config, sql: Sql) -> Result<Self> {
         let who = sql.client.query_one("SELECT current_user::text, current_database()::text", &[]).await;
         let who = who.map_err(|e| sql_error("cannot read the role's name", e))?;
         let settings = sql.client.query("SELECT name, coalesce(setting, '') FROM pg_settings", &[]).await;
@@ -35,31 +35,31 @@ impl<'a> Server<'a> {
         })
     }
 
-    pub async fn has_schema(&self) -> Result<bool> {
+    pub(crate) async fn has_schema(&self) -> Result<bool> {
         self.holds("to_regnamespace('outbox_tailer') IS NOT NULL").await
     }
 
     /// Then it is its owner, and needs no grant.
-    pub async fn may_make_schema(&self) -> Result<bool> {
+    pub(crate) async fn may_make_schema(&self) -> Result<bool> {
         self.holds("has_database_privilege(current_database(), 'CREATE')").await
     }
 
-    pub async fn holds(&self, condition: &str) -> Result<bool> {
+    pub(crate) async fn holds(&self, condition: &str) -> Result<bool> {
         let row = self.sql.client.query_one(&format!("SELECT {condition}"), &[]).await;
         Ok(row.map_err(|e| sql_error("cannot read the catalogs", e))?.get(0))
     }
 
-    pub fn text(&self, setting: &str) -> &str {
+    pub(crate) fn text(&self, setting: &str) -> &str {
         self.settings.get(setting).map_or("", String::as_str)
     }
 
-    pub fn number(&self, setting: &str) -> Option<i64> {
+    pub(crate) fn number(&self, setting: &str) -> Option<i64> {
         self.text(setting).parse().ok()
     }
 }
 
 /// When the server was started, to the microsecond: no two have that in common.
-pub async fn started(sql: &Sql) -> Result<String> {
+pub(crate) async fn started(sql: &Sql) -> Result<String> {
     let row = sql.client.query_one("SELECT pg_postmaster_start_time()::text", &[]).await;
     Ok(row.map_err(|e| sql_error("cannot ask the server when it was started", e))?.get(0))
 }

@@ -5,7 +5,7 @@ use crate::inspect::finding::Finding;
 use crate::inspect::server::Server;
 use crate::state::aside;
 
-pub async fn look(server: &Server<'_>) -> Result<Vec<Finding>> {
+pub(crate) async fn look(server: &Server<'_>) -> Result<Vec<Finding>> {
     let (client, config) = (&server.sql.client, server.config);
     let mut findings = Vec::new();
     if let Err(missing) = aside::check(client, config).await {

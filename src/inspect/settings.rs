@@ -1,12 +1,12 @@
 //! The server's settings: whether a slot can be made, read and kept under them.
 
+use crate::catalog::synchronous_standby::counts_us;
 use crate::core::start_check::Slot;
 use crate::error::Result;
 use crate::inspect::login::pooler;
 use crate::inspect::server::Server;
 use crate::inspect::{Finding, Severity};
 use crate::postgres::sql_error;
-use crate::state::synchronous_standby::counts_us;
 
 /// A worker may be down over a weekend.
 const IDLE_TIMEOUT_MIN_SECONDS: i64 = 3 * 24 * 3600;
@@ -15,7 +15,7 @@ const IDLE_TIMEOUT_MIN_SECONDS: i64 = 3 * 24 * 3600;
 const NEWEST_TESTED_VERSION: i64 = 18;
 
 impl Server<'_> {
-    pub async fn settings(&self) -> Result<Vec<Finding>> {
+    pub(crate) async fn settings(&self) -> Result<Vec<Finding>> {
         let all = [
             self.untested_version(),
             self.lost_options(),
@@ -145,7 +145,7 @@ impl Server<'_> {
         }))
     }
 
-    pub async fn free_slots(&self, has_slot: bool) -> Result<Option<Finding>> {
+    pub(crate) async fn free_slots(&self, has_slot: bool) -> Result<Option<Finding>> {
         let row = self.sql.client.query_one("SELECT count(*) FROM pg_replication_slots", &[]).await;
         let taken: i64 = row.map_err(|e| sql_error("cannot count the slots", e))?.get(0);
         let Some(max) = self.number("max_replication_slots") else { return Ok(None) };
@@ -166,7 +166,7 @@ impl Server<'_> {
         }))
     }
 
-    pub async fn free_senders(&self, slot: Option<&Slot>) -> Result<Option<Finding>> {
+    pub(crate) async fn free_senders(&self, slot: Option<&Slot>) -> Result<Option<Finding>> {
         let row = self.sql.client.query_one("SELECT count(*) FROM pg_stat_replication", &[]).await;
         let taken: i64 = row.map_err(|e| sql_error("cannot count the walsenders", e))?.get(0);
         let Some(max) = self.number("max_wal_senders") else { return Ok(None) };

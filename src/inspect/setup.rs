@@ -1,5 +1,8 @@
 //! What `init` makes and needs: tables, publication, slot and position, and who may do what with them.
 
+use crate::catalog::columns::check_columns;
+use crate::catalog::descriptor::Descriptor;
+use crate::catalog::row_filters::RowFilters;
 use crate::cli::Purpose;
 use crate::config::{TableConfig, qualified};
 use crate::core::event::{NullKey, OnPoison};
@@ -8,17 +11,14 @@ use crate::core::start_check::Slot;
 use crate::error::{Error, Kind, Result};
 use crate::inspect::finding::{Finding, Severity};
 use crate::inspect::server::Server;
+use crate::ownership::{HELD_BACK, OwnerColumn, Ownership, POLLERS_COLUMN, Phase};
 use crate::postgres::sql_error;
 use crate::setup::fence::{Flag, is_stamped, look};
 use crate::setup::init::publication_may_be_younger;
-use crate::state::columns::check_columns;
-use crate::state::descriptor::Descriptor;
-use crate::state::ownership::{HELD_BACK, OwnerColumn, Ownership, POLLERS_COLUMN, Phase};
 use crate::state::position::{self, Row};
-use crate::state::row_filters::RowFilters;
 
 /// Columns that are missing, cannot be published, or may hold a NULL that stops the worker.
-pub async fn columns(server: &Server<'_>, now: &Descriptor) -> Result<Vec<Finding>> {
+pub(crate) async fn columns(server: &Server<'_>, now: &Descriptor) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     for table in server.config.tables.iter().filter(|table| now.table(&table.name()).is_some()) {
         match check_columns(&server.sql.client, std::slice::from_ref(table)).await {
@@ -56,7 +56,7 @@ pub async fn columns(server: &Server<'_>, now: &Descriptor) -> Result<Vec<Findin
 
 /// What keeps a cutover's trigger from stamping every row, where pollers share a table or may until the
 /// set-up. `column`, `flag`: theirs, if somebody names them.
-pub async fn fence(
+pub(crate) async fn fence(
     server: &Server<'_>,
     now: &Descriptor,
     has_slot: bool,
@@ -152,7 +152,7 @@ async fn unseen_pollers(
 ///
 /// # Errors
 /// A mistake or a refusal: see [`unreadable_row`].
-pub async fn read_row(server: &Server<'_>) -> Result<Option<Row>> {
+pub(crate) async fn read_row(server: &Server<'_>) -> Result<Option<Row>> {
     let sql = "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
                WHERE n.nspname = 'outbox_tailer' AND c.relname = 'schema_version')";
     let there = server.sql.client.query_one(sql, &[]).await;
@@ -163,7 +163,7 @@ pub async fn read_row(server: &Server<'_>) -> Result<Option<Row>> {
 }
 
 /// The worker's own tables are of another version.
-pub fn unreadable_row(e: &Error) -> Finding {
+pub(crate) fn unreadable_row(e: &Error) -> Finding {
     let fix = match e.kind {
         Kind::Mistake => "`outbox-tailer init`",
         _ => "install the version of outbox-tailer that made them",
@@ -190,7 +190,7 @@ async fn readable<'a>(server: &Server<'a>, now: &Descriptor) -> Result<Vec<(&'a 
 }
 
 /// Stored rows that are in the row filter of no slot: nobody has published them, and nobody will.
-pub async fn left_out(server: &Server<'_>, now: &Descriptor) -> Result<Vec<Finding>> {
+pub(crate) async fn left_out(server: &Server<'_>, now: &Descriptor) -> Result<Vec<Finding>> {
     if !now.filtered {
         return Ok(Vec::new());
     }
@@ -222,7 +222,7 @@ pub async fn left_out(server: &Server<'_>, now: &Descriptor) -> Result<Vec<Findi
 }
 
 /// What `init` would stop at, or leave out.
-pub async fn before_init(
+pub(crate) async fn before_init(
     server: &Server<'_>,
     now: &Descriptor,
     slot: Option<&Slot>,

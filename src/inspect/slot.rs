@@ -7,15 +7,15 @@ use crate::core::start_check::{Held, NoStart, Server as Here, Slot, System};
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::inspect::finding::{Finding, RECOVER};
 use crate::inspect::server::Server;
+use crate::ownership::{Ownership, Phase};
 use crate::postgres::{replication, sql_error};
-use crate::state::ownership::{Ownership, Phase};
 use crate::state::position::Row;
 use crate::state::{facts, start};
 
-pub const NOT_SET_UP: &str = "not_set_up";
+pub(crate) const NOT_SET_UP: &str = "not_set_up";
 
 /// The slot by itself.
-pub async fn slot(server: &Server<'_>, slot: Option<&Slot>) -> Result<Vec<Finding>> {
+pub(crate) async fn slot(server: &Server<'_>, slot: Option<&Slot>) -> Result<Vec<Finding>> {
     let (settings, mut findings) = (&server.config.postgres, Vec::new());
     let (name, Some(slot)) = (&settings.slot, slot) else { return Ok(findings) };
     if let Some(problem) = slot.wrong_kind(name, &server.database) {
@@ -66,7 +66,11 @@ fn conninfo_value(value: &str) -> String {
 }
 
 /// What a worker has said when it stopped to publish, where no look at the server shows it.
-pub async fn last_word(server: &Server<'_>, slot: Option<&Slot>, row: &Row) -> Result<Option<Finding>> {
+pub(crate) async fn last_word(
+    server: &Server<'_>,
+    slot: Option<&Slot>,
+    row: &Row,
+) -> Result<Option<Finding>> {
     let Some(refusal) = start::refusal(&server.sql.client, server.config, slot, Some(row)).await? else {
         return Ok(None);
     };
@@ -92,7 +96,7 @@ pub async fn last_word(server: &Server<'_>, slot: Option<&Slot>, row: &Row) -> R
 
 /// Slot and position against each other and the server's history, as at each start of a worker; that one
 /// is at work is no fault. `held`: what the witness knows, if it was asked.
-pub async fn history(
+pub(crate) async fn history(
     server: &Server<'_>,
     purpose: Purpose,
     replication: Option<&mut replication::Session>,

@@ -21,7 +21,7 @@ const SYNCHRONIZES: i32 = 170_000;
 
 /// Why a failover to this standby would lose the slot, and what mends that.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Danger {
+pub(crate) struct Danger {
     pub host: String,
     pub what: String,
     pub fix: String,
@@ -48,7 +48,7 @@ FROM (VALUES ($1::text)) wanted(name) LEFT JOIN pg_replication_slots s ON s.slot
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn ask(standby: &Sql, slot: &str) -> Result<Option<Danger>> {
+pub(crate) async fn ask(standby: &Sql, slot: &str) -> Result<Option<Danger>> {
     if standby.version < SYNCHRONIZES {
         return Ok(None);
     }
@@ -98,7 +98,7 @@ pub async fn ask(standby: &Sql, slot: &str) -> Result<Option<Danger>> {
 }
 
 /// Asks every standby among the hosts, each within this time; who does not answer says nothing.
-pub async fn ask_all(settings: &Postgres, limit: Duration) -> Vec<Danger> {
+pub(crate) async fn ask_all(settings: &Postgres, limit: Duration) -> Vec<Danger> {
     let endpoints = postgres::endpoints(settings);
     if endpoints.len() < 2 || settings.failover == Some(false) {
         return Vec::new();
@@ -122,7 +122,7 @@ pub async fn ask_all(settings: &Postgres, limit: Duration) -> Vec<Danger> {
 }
 
 /// What the standbys say, and how many there are that were not asked.
-pub async fn look(server: &Server<'_>, standbys: &[Sql]) -> Result<Vec<Finding>> {
+pub(crate) async fn look(server: &Server<'_>, standbys: &[Sql]) -> Result<Vec<Finding>> {
     let (settings, client) = (&server.config.postgres, &server.sql.client);
     let slot = &settings.slot;
     let kept = "SELECT EXISTS (SELECT FROM pg_replication_slots s WHERE slot_name = $1 AND to_jsonb(s)->>'failover' = 'true')";

@@ -2,15 +2,15 @@
 
 use tokio_postgres::Client;
 
+use crate::catalog::descriptor::Descriptor;
 use crate::error::Result;
 use crate::postgres::sql_error;
-use crate::state::descriptor::Descriptor;
 
 /// The subscription that writes into one of the tables, if there is one.
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn subscription(client: &Client, now: &Descriptor) -> Result<Option<String>> {
+pub(crate) async fn subscription(client: &Client, now: &Descriptor) -> Result<Option<String>> {
     let sql = "SELECT s.subname::text FROM pg_subscription s JOIN pg_subscription_rel r ON r.srsubid = s.oid
                WHERE s.subenabled AND r.srrelid = ANY ($1::oid[]) LIMIT 1";
     let tables: Vec<u32> = now.tables.values().flatten().map(|table| table.oid).collect();

@@ -19,7 +19,7 @@ use crate::stored::topics::{too_many, topic_columns, topics_of_rows};
 const TIME_LIMIT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
-pub struct Led {
+pub(crate) struct Led {
     /// Of rows that are stored.
     pub stored: BTreeSet<String>,
     /// Of events that were published.
@@ -27,7 +27,7 @@ pub struct Led {
 }
 
 /// What keeps PostgreSQL from answering is found by others.
-pub async fn led(config: &Config, findings: &mut Vec<Finding>) -> Led {
+pub(crate) async fn led(config: &Config, findings: &mut Vec<Finding>) -> Led {
     if !config.kafka.meets_topics {
         return Led::default();
     }

@@ -33,7 +33,7 @@ async fn system_identifier(config: &Config) -> Option<String> {
 }
 
 /// Fences nobody off: this id is no worker's. Kafka may take long, so this must not count against PostgreSQL's time limit.
-pub async fn look(config: &Config) -> Option<Finding> {
+pub(crate) async fn look(config: &Config) -> Option<Finding> {
     let system_identifier = timeout(FIRST_TIMEOUT, system_identifier(config)).await.ok()??;
     let id = transactional_id(&system_identifier, &config.postgres.slot) + "/check";
     let settings = [("transactional.id", &*id), ("transaction.timeout.ms", TOO_LONG_MS)];

@@ -15,7 +15,7 @@ const WORKER_LIMIT: Duration = Duration::from_secs(1);
 const WORKER_ANSWER_MAX_BYTES: u64 = 8 << 20;
 
 /// Why nothing gets through, where that shows only to whoever writes.
-pub async fn blocked(config: &Config) -> Option<Finding> {
+pub(crate) async fn blocked(config: &Config) -> Option<Finding> {
     let said = ask(config).await.ok()?;
     let reason = said["reason"].as_str()?;
     // The fix is one of the worker's typed commands, never a part of the reason, which may contain data.
@@ -36,7 +36,7 @@ pub async fn blocked(config: &Config) -> Option<Finding> {
 ///
 /// # Errors
 /// A wait when nobody answers, or somebody else.
-pub async fn ask(config: &Config) -> Result<Value> {
+pub(crate) async fn ask(config: &Config) -> Result<Value> {
     let Some(address) = &config.observe.listen else {
         return Err(Error::wait("not asked, observe.listen is off"));
     };

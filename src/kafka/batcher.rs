@@ -45,7 +45,7 @@ struct OwnedRecord {
 impl Batcher {
     /// Creates a batcher whose batches librdkafka, with this configuration, never has to split
     /// (`rd_kafka_msgset_writer_write_msgq`).
-    pub fn new(config: &ClientConfig, brokers: usize, kafka: &Kafka) -> Self {
+    pub(crate) fn new(config: &ClientConfig, brokers: usize, kafka: &Kafka) -> Self {
         let native = config.create_native_config().ok();
         // librdkafka accepts other notations of a number than Rust does.
         let number = |name: &str| native.as_ref()?.get(name).ok()?.parse::<usize>().ok();
@@ -75,11 +75,11 @@ impl Batcher {
         }
     }
 
-    pub fn limit_topic(&mut self, topic: &str, bytes: usize) {
+    pub(crate) fn limit_topic(&mut self, topic: &str, bytes: usize) {
         self.batches.limit_topic(topic, bytes);
     }
 
-    pub fn push(&mut self, seq: Seq, record: &Record<'_>, oversized: bool) {
+    pub(crate) fn push(&mut self, seq: Seq, record: &Record<'_>, oversized: bool) {
         let mut headers = OwnedHeaders::new_with_capacity(record.headers.len());
         for (key, value) in &record.headers {
             headers = headers.insert(Header { key, value: *value });
@@ -98,7 +98,7 @@ impl Batcher {
         self.batches.push(record.topic, record.partition, queued, oversized);
     }
 
-    pub fn report(&mut self, report: &Report) {
+    pub(crate) fn report(&mut self, report: &Report) {
         match report {
             Report::Acked(seq) => self.batches.acknowledged(*seq),
             Report::Failed { .. } => self.close(),
@@ -106,24 +106,24 @@ impl Batcher {
     }
 
     /// Notes that the records go to a new client, which knows no partition yet.
-    pub fn new_client(&mut self) {
+    pub(crate) fn new_client(&mut self) {
         self.batches.forget_acknowledgements();
     }
 
-    pub fn has_unresolved(&self, topic: &str) -> bool {
+    pub(crate) fn has_unresolved(&self, topic: &str) -> bool {
         self.batches.has_unresolved(topic)
     }
 
-    pub fn next_transaction(&mut self) {
+    pub(crate) fn next_transaction(&mut self) {
         self.is_opening = true;
     }
 
-    pub fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         self.batches.close();
     }
 
     /// Returns the time at which a batch that lingered at the last dispatch is due.
-    pub fn lingers_until(&self) -> Option<Instant> {
+    pub(crate) fn lingers_until(&self) -> Option<Instant> {
         self.batches.due().filter(|due| *due > self.dispatched).map(|due| self.began + due)
     }
 
@@ -131,7 +131,7 @@ impl Batcher {
     ///
     /// The first batches of a transaction wait while `more_follow`, and then go all at once: each new partition costs an
     /// AddPartitionsToTxn request, unless librdkafka can combine them.
-    pub fn dispatch(&mut self, served: &Served, more_follow: bool) -> Option<Report> {
+    pub(crate) fn dispatch(&mut self, served: &Served, more_follow: bool) -> Option<Report> {
         if self.is_opening && more_follow {
             return None;
         }

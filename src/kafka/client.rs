@@ -20,7 +20,7 @@ use crate::error::{Error, Kind, Result};
 ///
 /// # Errors
 /// When the password file cannot be read.
-pub fn client_config(kafka: &Kafka) -> Result<ClientConfig> {
+pub(crate) fn client_config(kafka: &Kafka) -> Result<ClientConfig> {
     let mut config = ClientConfig::new();
     config.set("bootstrap.servers", &kafka.brokers).set("client.id", "outbox-tailer");
     config.set("socket.keepalive.enable", "true").set("allow.auto.create.topics", "false");
@@ -58,7 +58,7 @@ fn needs_password(kafka: &Kafka) -> bool {
 ///
 /// # Errors
 /// When the password file cannot be read.
-pub fn with_properties(kafka: &Kafka) -> Result<ClientConfig> {
+pub(crate) fn with_properties(kafka: &Kafka) -> Result<ClientConfig> {
     let mut config = client_config(kafka)?;
     for (name, value) in &kafka.properties {
         config.set(name, value);
@@ -70,11 +70,11 @@ pub fn with_properties(kafka: &Kafka) -> Result<ClientConfig> {
 ///
 /// # Errors
 /// A mistake for the first that it refuses.
-pub fn check_properties(kafka: &Kafka) -> Result<()> {
+pub(crate) fn check_properties(kafka: &Kafka) -> Result<()> {
     with_properties(kafka)?.create_native_config().map(drop).map_err(property_error)
 }
 
-pub fn property_error(e: KafkaError) -> Error {
+pub(crate) fn property_error(e: KafkaError) -> Error {
     let text = match &e {
         // Without the value, which may be a secret.
         KafkaError::ClientConfig(_, reason, name, _) => {
@@ -142,6 +142,6 @@ impl ConsumerContext for Quiet {}
 ///
 /// # Errors
 /// A mistake for a property that librdkafka refuses.
-pub fn admin(kafka: &Kafka) -> Result<AdminClient<DefaultClientContext>> {
+pub(crate) fn admin(kafka: &Kafka) -> Result<AdminClient<DefaultClientContext>> {
     with_properties(kafka)?.create().map_err(property_error)
 }

@@ -14,7 +14,7 @@ fn collide(a: &str, b: &str) -> bool {
 }
 
 /// Returns the existing topic that `name` collides with; `None` also if Kafka does not answer or hides that topic.
-pub async fn colliding_topic(kafka: &Kafka, name: &str) -> Option<String> {
+pub(crate) async fn colliding_topic(kafka: &Kafka, name: &str) -> Option<String> {
     if !name.contains(['.', '_']) {
         return None;
     }
@@ -32,7 +32,7 @@ pub async fn colliding_topic(kafka: &Kafka, name: &str) -> Option<String> {
 }
 
 /// Explains why an event for topic `name` cannot be published. `other` is the colliding topic, if this user may see it.
-pub fn describe(name: &str, other: Option<&str>) -> String {
+pub(crate) fn describe(name: &str, other: Option<&str>) -> String {
     let other = other.map_or("an existing topic".to_owned(), |other| format!("topic {other}"));
     format!(
         "its topic {name} collides with {other}: Kafka treats '.' and '_' in topic names as the same character"

@@ -66,19 +66,19 @@ impl Default for EndTxnCounter {
 }
 
 impl EndTxnCounter {
-    pub fn statistics(&self, statistics: &Statistics) {
+    pub(crate) fn statistics(&self, statistics: &Statistics) {
         let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
         counts.requests = statistics.brokers.values().filter_map(|broker| broker.req.get("EndTxn")).sum();
         counts.age = Duration::from_micros(statistics.age.try_into().unwrap_or(0));
     }
 
     /// Counts the commit of a transaction that had records; an empty one sends no request.
-    pub fn committed(&self) {
+    pub(crate) fn committed(&self) {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner).commits += 1;
     }
 
     /// Returns whether there were more requests than commits, or `None` until statistics from after `since` arrive.
-    pub fn was_repeated(&self, since: Instant) -> Option<bool> {
+    pub(crate) fn was_repeated(&self, since: Instant) -> Option<bool> {
         let counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
         (self.created + counts.age >= since).then_some(counts.requests > counts.commits)
     }

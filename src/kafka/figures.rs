@@ -2,7 +2,7 @@
 
 /// librdkafka's own figures (STATISTICS.md).
 #[derive(Debug, Default, Clone, Copy)]
-pub struct KafkaFigures {
+pub(crate) struct KafkaFigures {
     pub queue_messages: u64,
     pub request_errors: u64,
     pub retries: u64,

@@ -55,7 +55,7 @@ fn last_rejection() -> MutexGuard<'static, Option<Instant>> {
 }
 
 /// Returns whether a broker has recently rejected the login of any client of this process.
-pub fn is_login_rejected() -> bool {
+pub(crate) fn is_login_rejected() -> bool {
     last_rejection().is_some_and(|at| at.elapsed() < CURRENT)
 }
 
@@ -197,7 +197,7 @@ impl Heard {
     }
 }
 
-pub fn quota(pause: Duration) -> String {
+pub(crate) fn quota(pause: Duration) -> String {
     format!("a quota holds this client back, for up to {:.1} s at a time", pause.as_secs_f64())
 }
 

@@ -11,7 +11,7 @@ use super::topics::{ASK_TIMEOUT, Missing, Preflight, ask_brokers};
 use crate::config::Kafka;
 use crate::error::{Error, Result};
 
-pub struct Inquiry {
+pub(crate) struct Inquiry {
     kafka: Kafka,
     /// Until it is dropped.
     clients: Option<(Arc<Served>, AdminClient<DefaultClientContext>)>,
@@ -20,14 +20,14 @@ pub struct Inquiry {
 impl Inquiry {
     /// # Errors
     /// A mistake for a property that librdkafka refuses.
-    pub fn new(kafka: &Kafka) -> Result<Self> {
+    pub(crate) fn new(kafka: &Kafka) -> Result<Self> {
         let served = Served::start(&with_properties(kafka)?, kafka, &Queue::of(kafka))?;
         Ok(Inquiry { clients: Some((served, admin(kafka)?)), kafka: kafka.clone() })
     }
 
     /// # Errors
     /// As [`super::preflight`].
-    pub async fn preflight(&self, topics: Vec<String>) -> Result<Preflight> {
+    pub(crate) async fn preflight(&self, topics: Vec<String>) -> Result<Preflight> {
         let (served, admin) = self.clients.as_ref().ok_or_else(|| Error::bug("the clients are gone"))?;
         let asked = ask_brokers(
             Arc::clone(served),

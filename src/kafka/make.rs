@@ -22,7 +22,7 @@ const KNOWN_WITHIN: Duration = Duration::from_secs(30);
 ///
 /// # Errors
 /// A mistake with what the broker says, a wait when none answers.
-pub async fn make_dead_letters(kafka: &Kafka, name: &str) -> Result<bool> {
+pub(crate) async fn make_dead_letters(kafka: &Kafka, name: &str) -> Result<bool> {
     if exists(kafka, name).await? {
         return Ok(false);
     }
@@ -40,7 +40,7 @@ pub async fn make_dead_letters(kafka: &Kafka, name: &str) -> Result<bool> {
 ///
 /// # Errors
 /// A wait when it takes too long.
-pub async fn become_known(kafka: &Kafka, name: &str) -> Result<()> {
+pub(crate) async fn become_known(kafka: &Kafka, name: &str) -> Result<()> {
     let waiting = Waiting::new(KNOWN_WITHIN);
     loop {
         match preflight(kafka, vec![name.to_owned()]).await {
@@ -57,7 +57,7 @@ pub async fn become_known(kafka: &Kafka, name: &str) -> Result<()> {
 ///
 /// # Errors
 /// The same.
-pub async fn try_dead_letters(kafka: &Kafka, name: &str) -> Result<()> {
+pub(crate) async fn try_dead_letters(kafka: &Kafka, name: &str) -> Result<()> {
     create(kafka, &dead_letters(name), Create::AsATrial).await?.map_err(|code| no_dead_letters(name, code))
 }
 
@@ -65,7 +65,7 @@ pub async fn try_dead_letters(kafka: &Kafka, name: &str) -> Result<()> {
 ///
 /// # Errors
 /// A wait with what the broker says.
-pub async fn make_topic(kafka: &Kafka, name: &str) -> Result<()> {
+pub(crate) async fn make_topic(kafka: &Kafka, name: &str) -> Result<()> {
     let Some(topic) = by_new_topics(kafka, name) else { return Ok(()) };
     match create(kafka, &topic, Create::Really).await? {
         // Another worker has met it, too.
@@ -82,13 +82,13 @@ pub async fn make_topic(kafka: &Kafka, name: &str) -> Result<()> {
 ///
 /// # Errors
 /// A mistake with what the broker says, a wait when none answers.
-pub async fn try_topic(kafka: &Kafka, name: &str) -> Result<()> {
+pub(crate) async fn try_topic(kafka: &Kafka, name: &str) -> Result<()> {
     let Some(topic) = by_new_topics(kafka, name) else { return Ok(()) };
     create(kafka, &topic, Create::AsATrial).await?.map_err(|code| Error::mistake(no_topic(name, code)))
 }
 
 /// Returns why an event for the missing topic `name` can never be published, if its name collides with an existing topic.
-pub async fn collision(kafka: &Kafka, name: &str) -> Option<String> {
+pub(crate) async fn collision(kafka: &Kafka, name: &str) -> Option<String> {
     if let Some(other) = colliding_topic(kafka, name).await {
         return Some(collision::describe(name, Some(&other)));
     }
@@ -102,7 +102,7 @@ pub async fn collision(kafka: &Kafka, name: &str) -> Option<String> {
 ///
 /// # Errors
 /// The same.
-pub async fn try_new_topics(kafka: &Kafka) -> Result<()> {
+pub(crate) async fn try_new_topics(kafka: &Kafka) -> Result<()> {
     use RDKafkaErrorCode::{InvalidConfig, InvalidPartitions, InvalidReplicationFactor};
     let Some(topic) = by_new_topics(kafka, "outbox-tailer.trial") else { return Ok(()) };
     match create(kafka, &topic, Create::AsATrial).await? {

@@ -4,7 +4,7 @@
 //! at 0 in every partition, so an offset below one that the broker has acknowledged shows the loss. A topic id would be a
 //! surer sign, but the `rdkafka` crate does not expose it.
 
-pub mod checks;
+pub(crate) mod checks;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -22,7 +22,7 @@ pub(super) struct Paused<'a> {
 
 impl<'a> Paused<'a> {
     /// Returns once librdkafka's main thread has paused all of the partitions.
-    pub fn new(served: &'a Served, partitions: TopicPartitionList) -> KafkaResult<Self> {
+    pub(crate) fn new(served: &'a Served, partitions: TopicPartitionList) -> KafkaResult<Self> {
         // SAFETY: both pointers are owned by values that outlive the call, and no other thread has the list.
         // The function itself cannot fail; it reports errors per partition.
         unsafe { rd_kafka_pause_partitions(served.client().native_ptr(), partitions.ptr()) };

@@ -41,7 +41,7 @@ const TRANSACTION_TIMEOUT_MS: &str = "30000";
 
 /// One session's producer. After a failed delivery it is dropped with everything in it and a new
 /// one starts from the persisted position: a message is never sent again alone.
-pub struct Producer {
+pub(crate) struct Producer {
     /// `Some` until it is dropped.
     inner: Option<Arc<Served>>,
     reports: Arc<Queue>,
@@ -61,7 +61,7 @@ pub struct Producer {
 
 /// The window, in events and bytes, that fits librdkafka's queue: half of it, so that the queue is
 /// never full for long.
-pub fn window(kafka: &Kafka, worker: &Worker) -> (usize, usize) {
+pub(crate) fn window(kafka: &Kafka, worker: &Worker) -> (usize, usize) {
     let given = |name: &str| kafka.properties.get(name).and_then(|n| n.parse::<usize>().ok());
     let half =
         |window: usize, queue: Option<usize>| queue.map_or(window, |queue| window.min(queue / 2).max(1));
@@ -87,17 +87,11 @@ impl Producer {
     /// half a second for its producer id (it asks before a broker is connected, and again 500 ms
     /// later); for topics with other limits it is built again.
     ///
-    /// # Errors
-    /// As [`super::preflight`].
-    pub async fn connect(kafka: &Kafka, worker: &Worker, topics: Vec<String>) -> Result<(Self, Preflight)> {
-        Self::with_transactions(kafka, worker, topics, None).await
-    }
-
-    /// The same with a `transactional.id`. Nothing can be sent before [`Producer::fence`].
+    /// With a `transactional.id`, nothing can be sent before [`Producer::fence`].
     ///
     /// # Errors
     /// As [`super::preflight`].
-    pub async fn with_transactions(
+    pub(crate) async fn with_transactions(
         kafka: &Kafka,
         worker: &Worker,
         topics: Vec<String>,
@@ -156,7 +150,7 @@ impl Producer {
     ///
     /// # Errors
     /// When the client cannot be created.
-    pub fn replace_client(&mut self, kafka: &Kafka) -> Result<()> {
+    pub(crate) fn replace_client(&mut self, kafka: &Kafka) -> Result<()> {
         let reports = Queue::of(kafka);
         let old = self.inner.replace(Served::start(&self.config, kafka, &reports)?);
         tokio::task::spawn_blocking(move || drop(old));
@@ -169,14 +163,14 @@ impl Producer {
     }
 
     /// Keeps the batches of a topic that an event has led to within its `max.message.bytes`.
-    pub fn add_topic(&mut self, topic: &TopicName) {
+    pub(crate) fn add_topic(&mut self, topic: &TopicName) {
         if let Some(limit) = topic.limits.topic {
             self.limit_batches(&topic.name, limit);
         }
     }
 
     /// Lowers the size limit of one topic's batches. A larger record is sent alone.
-    pub fn limit_batches(&mut self, topic: &str, bytes: usize) {
+    pub(crate) fn limit_batches(&mut self, topic: &str, bytes: usize) {
         if bytes < self.batch_limit(topic) {
             self.batcher().limit_topic(topic, bytes);
             self.topic_limits.insert(topic.to_owned(), bytes);
@@ -188,7 +182,7 @@ impl Producer {
     }
 
     /// Returns the topic that has rejected a batch for its size, and the limit that its batches had.
-    pub fn rejected_size(&self) -> Option<(&str, usize)> {
+    pub(crate) fn rejected_size(&self) -> Option<(&str, usize)> {
         self.reports.too_large_for.get().map(|topic| (topic.as_str(), self.batch_limit(topic)))
     }
 
@@ -196,7 +190,11 @@ impl Producer {
     ///
     /// # Errors
     /// A wait when no broker answers.
-    pub async fn ask(&self, kafka: &Kafka, topics: Vec<String>) -> Result<BTreeMap<String, TopicFacts>> {
+    pub(crate) async fn ask(
+        &self,
+        kafka: &Kafka,
+        topics: Vec<String>,
+    ) -> Result<BTreeMap<String, TopicFacts>> {
         let Some(served) = self.inner.clone() else { return Ok(BTreeMap::new()) };
         let asked = ask_brokers(served, None, kafka, topics, ASK_TIMEOUT, Missing::IsLeftOut).await?;
         Ok(asked.1.topics)
@@ -215,26 +213,26 @@ impl Producer {
     }
 
     /// Queues a copy of a record for [`Producer::dispatch`]. Its outcome arrives as a report.
-    pub fn send(&self, seq: Seq, record: &Record<'_>) {
+    pub(crate) fn send(&self, seq: Seq, record: &Record<'_>) {
         self.batcher().push(seq, record, record.batch_bytes > self.batch_limit(record.topic));
     }
 
     /// Passes queued records to librdkafka. Call it after [`Producer::send`] and [`Producer::take_reports`], before
     /// waiting for anything. `more_follow`: the caller is about to send more records and to call this again.
-    pub fn dispatch(&self, more_follow: bool) {
+    pub(crate) fn dispatch(&self, more_follow: bool) {
         if let Some(failure) = self.batcher().dispatch(self.served(), more_follow) {
             self.reports.push(failure);
         }
     }
 
     /// librdkafka's own figures, a few seconds old.
-    pub fn figures(&self) -> KafkaFigures {
+    pub(crate) fn figures(&self) -> KafkaFigures {
         *self.reports.figures.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
     /// What Kafka says of the topics, asked now and then for as long as the producer lives: a broker
     /// that freezes while nothing is in flight shows in no other way.
-    pub fn watch(&self, topics: &Watched) -> watch::Receiver<Answer> {
+    pub(crate) fn watch(&self, topics: &Watched) -> watch::Receiver<Answer> {
         let (told, answers) = watch::channel(Answer::default());
         let producer = self.inner.as_ref().map(Arc::downgrade).unwrap_or_default();
         let topics = topics.clone();
@@ -269,7 +267,7 @@ impl Producer {
 
     /// # Errors
     /// A wait when this one will never send anything any more.
-    pub fn check(&self) -> Result<()> {
+    pub(crate) fn check(&self) -> Result<()> {
         self.reports.ears.lost.check()
     }
 
@@ -278,7 +276,7 @@ impl Producer {
     ///
     /// # Errors
     /// A wait, after which the topic is to be resolved or created again.
-    pub fn check_topics(&self, answer: &Answer) -> Result<()> {
+    pub(crate) fn check_topics(&self, answer: &Answer) -> Result<()> {
         match answer.gone.iter().chain(&answer.missing).find(|topic| self.batcher().has_unresolved(topic)) {
             Some(topic) => Err(Error::wait(format!("Kafka does not know topic {topic}: was it deleted?"))),
             None => Ok(()),
@@ -287,12 +285,12 @@ impl Producer {
 
     /// Whether [`Producer::take_reports`] looks for them itself, again and again. Else somebody waits for
     /// [`Producer::reported`].
-    pub fn look_often(&self, often: bool) {
+    pub(crate) fn look_often(&self, often: bool) {
         self.served().let_session(often);
     }
 
     /// Waits until there are reports, or a lingering batch is due for [`Producer::dispatch`]; cancel-safe.
-    pub async fn reported(&self) {
+    pub(crate) async fn reported(&self) {
         let (reported, due) = (self.reports.ready.notified(), self.batcher().lingers_until());
         match due {
             Some(due) => drop(tokio::time::timeout_at(due.into(), reported).await),
@@ -301,7 +299,7 @@ impl Producer {
     }
 
     /// Takes all reports that are there, in the order in which they came.
-    pub fn take_reports(&self, into: &mut Vec<Report>) {
+    pub(crate) fn take_reports(&self, into: &mut Vec<Report>) {
         let served = self.served();
         loop {
             let before = into.len();
@@ -321,7 +319,7 @@ impl Producer {
 
     /// Stops sending: drops what is queued and forgets what is in flight. librdkafka waits for each of its
     /// threads, and one that looks up a name may take very long: it sends nothing meanwhile.
-    pub fn purge(&self) {
+    pub(crate) fn purge(&self) {
         self.batcher().close();
         let (Some(served), (done, purged)) = (self.inner.clone(), mpsc::channel()) else { return };
         let purge = move || {
@@ -345,10 +343,10 @@ async fn count_brokers(served: Arc<Served>, topic: Option<String>) -> usize {
 /// The topics that are asked about while the stream runs, and whether each has to be there: those that events have led
 /// to need not until the next one does.
 #[derive(Debug, Clone, Default)]
-pub struct Watched(Arc<Mutex<BTreeMap<String, bool>>>);
+pub(crate) struct Watched(Arc<Mutex<BTreeMap<String, bool>>>);
 
 impl Watched {
-    pub fn add(&self, topic: String, has_to_be_there: bool) {
+    pub(crate) fn add(&self, topic: String, has_to_be_there: bool) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(topic, has_to_be_there);
     }
 
@@ -359,7 +357,7 @@ impl Watched {
 
 /// What Kafka says when it is asked while the stream runs.
 #[derive(Debug, Clone, Default)]
-pub struct Answer {
+pub(crate) struct Answer {
     /// Why events cannot get through.
     pub fault: Option<String>,
     /// Of each topic, as far as it was told.
@@ -499,7 +497,7 @@ fn client_limit_bytes(config: &ClientConfig) -> usize {
 ///
 /// # Errors
 /// When the password file cannot be read.
-pub fn max_message_bytes(
+pub(crate) fn max_message_bytes(
     kafka: &Kafka,
     worker: &Worker,
     topics: &BTreeMap<String, TopicFacts>,

@@ -15,7 +15,7 @@ use crate::config::Kafka;
 use crate::error::Result;
 
 /// A consumer that is given its partitions; each error comes as a result.
-pub struct Reader(BaseConsumer<Quiet>);
+pub(crate) struct Reader(BaseConsumer<Quiet>);
 
 impl Deref for Reader {
     type Target = BaseConsumer<Quiet>;
@@ -31,7 +31,7 @@ impl Reader {
     /// librdkafka looks for the coordinator of any `group.id`, without which it assigns nothing, and tells once that
     /// the user may not see the group (`rd_kafka_cgrp_handle_FindCoordinator`). It reads all the same: offsets are
     /// given, so the coordinator is not needed, and neither is that right.
-    pub fn poll(&self, timeout: Duration) -> Option<Result<BorrowedMessage<'_>, KafkaError>> {
+    pub(crate) fn poll(&self, timeout: Duration) -> Option<Result<BorrowedMessage<'_>, KafkaError>> {
         let until = Instant::now() + timeout;
         loop {
             let next = self.0.poll(until.saturating_duration_since(Instant::now()));
@@ -47,7 +47,7 @@ impl Reader {
     ///
     /// # Errors
     /// `OperationTimedOut` when nothing is heard for so long as `silence`.
-    pub fn read(
+    pub(crate) fn read(
         &self,
         from: &TopicPartitionList,
         silence: Duration,
@@ -68,7 +68,7 @@ impl Reader {
     }
 
     /// Why a question was not answered.
-    pub fn cause(&self) -> Cause {
+    pub(crate) fn cause(&self) -> Cause {
         // Takes what was said meanwhile.
         for _ in 0..100 {
             if self.0.poll(Duration::ZERO).is_none() {
@@ -83,7 +83,7 @@ impl Reader {
 ///
 /// # Errors
 /// A mistake for a property that librdkafka refuses.
-pub fn consumer(kafka: &Kafka, settings: &[(&str, &str)]) -> Result<Reader> {
+pub(crate) fn consumer(kafka: &Kafka, settings: &[(&str, &str)]) -> Result<Reader> {
     let mut config = with_properties(kafka)?;
     config.set("group.id", "outbox-tailer").set("enable.auto.commit", "false");
     // The end is told by an answer without records, which the broker holds back for so long.

@@ -80,7 +80,7 @@ fn fault(code: RDKafkaErrorCode) -> Fault {
 
 /// How a record's time stands to the clock, which the topic may mind (`message.timestamp.before.max.ms`, `after`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Age {
+pub(crate) enum Age {
     Fresh,
     Old,
     /// Out of a column: the event's own fault.
@@ -89,11 +89,11 @@ pub enum Age {
 
 impl Age {
     /// Both in one number, which librdkafka gives back with the answer.
-    pub fn with(self, seq: Seq) -> usize {
+    pub(crate) fn with(self, seq: Seq) -> usize {
         ((seq as usize) << 2) | self as usize
     }
 
-    pub fn of(opaque: usize) -> (Seq, Self) {
+    pub(crate) fn of(opaque: usize) -> (Seq, Self) {
         let age = [Age::Fresh, Age::Old, Age::Ahead].into_iter().find(|age| *age as usize == opaque & 3);
         ((opaque >> 2) as Seq, age.unwrap_or(Age::Fresh))
     }
@@ -101,7 +101,7 @@ impl Age {
 
 /// What the topics say of their limits, for the texts.
 #[derive(Debug, Default)]
-pub struct Known {
+pub(crate) struct Known {
     pub topics: BTreeMap<String, Settings>,
     /// librdkafka's `message.max.bytes`.
     pub client_bytes: usize,
@@ -139,7 +139,12 @@ impl Known {
     }
 }
 
-pub fn delivery_error(error: &KafkaError, message: &impl Message, age: Age, known: &Known) -> DeliveryError {
+pub(crate) fn delivery_error(
+    error: &KafkaError,
+    message: &impl Message,
+    age: Age,
+    known: &Known,
+) -> DeliveryError {
     let topic = message.topic();
     let Some(code) = error.rdkafka_error_code() else {
         return DeliveryError::Other(format!("Kafka did not take an event: {error}"));

@@ -25,7 +25,7 @@ use crate::kafka::figures::KafkaFigures;
 
 /// Reports cross from librdkafka's poll thread to the session here.
 #[derive(Default)]
-pub struct Queue {
+pub(crate) struct Queue {
     pub(super) reports: Mutex<Vec<Report>>,
     pub(super) ready: Notify,
     pub(super) figures: Mutex<KafkaFigures>,
@@ -40,7 +40,7 @@ pub struct Queue {
 }
 
 impl Queue {
-    pub fn of(kafka: &Kafka) -> Arc<Self> {
+    pub(crate) fn of(kafka: &Kafka) -> Arc<Self> {
         Arc::new(Queue { ears: Ears::of(kafka), ..Queue::default() })
     }
 
@@ -63,7 +63,7 @@ const QUEUE_FULL_TIMEOUT: Duration = Duration::from_secs(2);
 type Message<'a> = BaseRecord<'a, [u8], [u8], usize>;
 
 /// librdkafka's client, and a thread that takes its events.
-pub struct Served {
+pub(crate) struct Served {
     pub(super) producer: BaseProducer<Reports>,
     /// The session takes them itself: then nobody is woken for them, and memory is freed by the thread
     /// that takes the next.
@@ -76,7 +76,7 @@ pub struct Served {
 }
 
 impl Served {
-    pub fn start(config: &ClientConfig, kafka: &Kafka, reports: &Arc<Queue>) -> Result<Arc<Self>> {
+    pub(crate) fn start(config: &ClientConfig, kafka: &Kafka, reports: &Arc<Queue>) -> Result<Arc<Self>> {
         let producer = config.create_with_context(Reports(Arc::clone(reports))).map_err(property_error)?;
         let (by_session, gets_tokens) = (AtomicBool::new(false), kafka.tokens.is_some());
         let has_sent = AtomicBool::new(false);
@@ -98,11 +98,11 @@ impl Served {
         Ok(served)
     }
 
-    pub fn client(&self) -> &Client<Reports> {
+    pub(crate) fn client(&self) -> &Client<Reports> {
         self.producer.client()
     }
 
-    pub fn heard(&self) -> &Heard {
+    pub(crate) fn heard(&self) -> &Heard {
         &self.producer.context().0.ears.heard
     }
 
@@ -138,7 +138,7 @@ impl Served {
     }
 }
 
-pub struct Reports(Arc<Queue>);
+pub(crate) struct Reports(Arc<Queue>);
 
 impl ClientContext for Reports {
     const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;

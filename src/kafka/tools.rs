@@ -4,10 +4,10 @@ use crate::config::Kafka;
 use crate::core::quote::Command;
 
 /// The operations that the worker needs on a topic of events.
-pub const TOPIC_OPERATIONS: &[&str] = &["Write", "Describe", "DescribeConfigs"];
+pub(crate) const TOPIC_OPERATIONS: &[&str] = &["Write", "Describe", "DescribeConfigs"];
 
 /// Starts a command with the connection options. If the brokers require a login, it needs an administrator's.
-pub fn command(kafka: &Kafka, program: &'static str) -> Command {
+pub(crate) fn command(kafka: &Kafka, program: &'static str) -> Command {
     let command = Command::new(program).option("--bootstrap-server", &kafka.brokers);
     let protocol = kafka.properties.get("security.protocol").map(|protocol| protocol.to_lowercase());
     match protocol.as_deref() {
@@ -17,7 +17,7 @@ pub fn command(kafka: &Kafka, program: &'static str) -> Command {
 }
 
 /// Starts the command that allows the worker's user these operations, such as `Write`. The caller appends the resource.
-pub fn allow(kafka: &Kafka, operations: &[&str]) -> Command {
+pub(crate) fn allow(kafka: &Kafka, operations: &[&str]) -> Command {
     let user = kafka.properties.get("sasl.username").map_or("...", String::as_str);
     let command = command(kafka, "kafka-acls.sh").flag("--add");
     let command = command.quoted_option("--allow-principal", &format!("User:{user}"));

@@ -4,7 +4,7 @@ use rdkafka::admin::ConfigResource;
 
 /// The topic's settings that a record may break.
 #[derive(Debug, Clone, Default)]
-pub struct Settings {
+pub(crate) struct Settings {
     pub max_message_bytes: Option<usize>,
     pub segment_bytes: Option<usize>,
     pub before_max_ms: Option<i64>,
@@ -16,7 +16,7 @@ pub struct Settings {
 impl Settings {
     /// `None` where they were not told: a user without DescribeConfigs gets an answer with no entries, and rdkafka
     /// leaves out the error beside it.
-    pub fn of(resource: &ConfigResource) -> Option<Self> {
+    pub(crate) fn of(resource: &ConfigResource) -> Option<Self> {
         fn number<T: std::str::FromStr>(resource: &ConfigResource, name: &str) -> Option<T> {
             resource.get(name)?.value.as_ref()?.parse().ok()
         }
@@ -32,7 +32,7 @@ impl Settings {
     }
 
     /// The largest batch that the topic takes: it must fit into one file of its log, too.
-    pub fn batch_bytes(&self) -> Option<usize> {
+    pub(crate) fn batch_bytes(&self) -> Option<usize> {
         self.max_message_bytes.map(|bytes| self.segment_bytes.map_or(bytes, |segment| segment.min(bytes)))
     }
 }

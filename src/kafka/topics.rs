@@ -20,13 +20,13 @@ use crate::core::quote::{self, Command};
 use crate::error::{Error, Refusal, Result};
 
 /// How long one question to the brokers may take.
-pub const ASK_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 /// All of them, with the client's set-up and end.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What the brokers say about a topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TopicFacts {
+pub(crate) struct TopicFacts {
     pub partitions: i32,
     /// `max.message.bytes`; `None` where its configuration may not be read.
     pub max_message_bytes: Option<usize>,
@@ -35,7 +35,7 @@ pub struct TopicFacts {
 }
 
 #[derive(Debug)]
-pub struct Preflight {
+pub(crate) struct Preflight {
     /// Empty where the brokers do not tell it: then there is nothing to record or to compare.
     pub cluster: String,
     pub topics: BTreeMap<String, TopicFacts>,
@@ -46,7 +46,7 @@ pub struct Preflight {
 /// # Errors
 /// A wait when no broker answers, a topic is missing or may not be seen; a mistake for a property
 /// that librdkafka refuses.
-pub async fn preflight(kafka: &Kafka, topics: Vec<String>) -> Result<Preflight> {
+pub(crate) async fn preflight(kafka: &Kafka, topics: Vec<String>) -> Result<Preflight> {
     preflight_within(ASK_TIMEOUT, kafka, topics).await
 }
 
@@ -54,7 +54,7 @@ pub async fn preflight(kafka: &Kafka, topics: Vec<String>) -> Result<Preflight> 
 ///
 /// # Errors
 /// The same.
-pub async fn preflight_within(
+pub(crate) async fn preflight_within(
     ask_timeout: Duration,
     kafka: &Kafka,
     topics: Vec<String>,
@@ -66,7 +66,7 @@ pub async fn preflight_within(
 ///
 /// # Errors
 /// The same, but for a topic that is missing.
-pub async fn found(kafka: &Kafka, topics: Vec<String>) -> Result<Preflight> {
+pub(crate) async fn found(kafka: &Kafka, topics: Vec<String>) -> Result<Preflight> {
     ask_beside(ASK_TIMEOUT, kafka, topics, Missing::IsLeftOut).await
 }
 
@@ -148,7 +148,7 @@ impl Remedies {
 }
 
 /// Why nobody answers, in one line.
-pub fn no_answer(heard: &Heard, told: bool) -> Error {
+pub(crate) fn no_answer(heard: &Heard, told: bool) -> Error {
     Error::wait(format!("no answer from Kafka at {}: {}", heard.brokers, heard.cause(told)))
 }
 
@@ -221,7 +221,7 @@ fn partitions_of<C: ClientContext>(
 ///
 /// # Errors
 /// As [`preflight`].
-pub async fn exists(kafka: &Kafka, topic: &str) -> Result<bool> {
+pub(crate) async fn exists(kafka: &Kafka, topic: &str) -> Result<bool> {
     let client = Served::start(&with_properties(kafka)?, kafka, &Queue::of(kafka))?;
     let (topic, remedies, mut leaders) = (topic.to_owned(), Remedies::of(kafka), BTreeSet::new());
     let asked = tokio::task::spawn_blocking(move || {
@@ -235,7 +235,7 @@ pub async fn exists(kafka: &Kafka, topic: &str) -> Result<bool> {
 
 /// Whether one of the brokers that lead the topic's partitions cannot be asked: the first address may answer, and
 /// send its clients to others that cannot be reached from here. Each is asked once.
-pub fn has_silent_leader<C: ClientContext>(
+pub(crate) fn has_silent_leader<C: ClientContext>(
     client: &Client<C>,
     topic: &MetadataTopic,
     asked: &mut BTreeSet<i32>,
@@ -309,7 +309,7 @@ async fn describe(
 ///
 /// # Errors
 /// A refusal for another cluster or for a topic with fewer partitions than recorded.
-pub fn check_placement(
+pub(crate) fn check_placement(
     recorded_cluster: Option<&str>,
     recorded: &BTreeMap<String, i32>,
     now: &Preflight,
@@ -359,7 +359,7 @@ pub fn check_placement(
 }
 
 /// A cluster that does not tell its id is neither the same nor another one.
-pub fn is_other_cluster(recorded: &str, now: &str) -> bool {
+pub(crate) fn is_other_cluster(recorded: &str, now: &str) -> bool {
     recorded != now && !recorded.is_empty() && !now.is_empty()
 }
 

@@ -16,7 +16,7 @@ use super::served::{NO_EVENT, Served};
 use crate::error::{Error, Result};
 
 /// While more is to come, a transaction lasts for so long: until the next one flows again, some 15 ms go by.
-pub const TRANSACTION_MAX: Duration = Duration::from_millis(200);
+pub(crate) const TRANSACTION_MAX: Duration = Duration::from_millis(200);
 /// How long librdkafka is asked at a time: in between it is seen whether anybody still waits.
 const STEP: Duration = Duration::from_secs(1);
 /// A broker that is away holds up the end of a session for so long.
@@ -31,7 +31,7 @@ pub fn transactional_id(system_identifier: &str, slot: &str) -> String {
 /// How a committed transaction has left its producer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
-pub enum Committed {
+pub(crate) enum Committed {
     /// The next transaction is open.
     Continued,
     /// A copy of the EndTxn request may still arrive, so the client must be replaced: see `kafka::end_txn`.
@@ -39,7 +39,7 @@ pub enum Committed {
 }
 
 /// A commit that is under way.
-pub struct Commit<T = Committed> {
+pub(crate) struct Commit<T = Committed> {
     done: oneshot::Receiver<Result<T>>,
     wanted: Arc<AtomicBool>,
 }
@@ -49,7 +49,7 @@ impl<T> Commit<T> {
     ///
     /// # Errors
     /// A wait; whether the transaction is committed is not known then.
-    pub async fn done(&mut self) -> Result<T> {
+    pub(crate) async fn done(&mut self) -> Result<T> {
         (&mut self.done).await.unwrap_or_else(|_| Err(Error::bug("the commit ended without a word")))
     }
 }
@@ -65,7 +65,7 @@ impl Producer {
     ///
     /// # Errors
     /// A wait, or a mistake when this user may not.
-    pub async fn fence(&self) -> Result<()> {
+    pub(crate) async fn fence(&self) -> Result<()> {
         self.in_thread(|served, wanted| {
             while let Err(e) = served.producer.init_transactions(STEP) {
                 if !may_pass(&e) {
@@ -83,7 +83,7 @@ impl Producer {
 
     /// Writes the witness record and commits the transaction. Every event in it must have been acknowledged, and nothing
     /// may be sent meanwhile.
-    pub fn commit(&self, witness: Option<WitnessRecord>) -> Commit {
+    pub(crate) fn commit(&self, witness: Option<WitnessRecord>) -> Commit {
         self.batcher().next_transaction();
         let retry_backoff = self.retry_backoff;
         self.in_thread(move |served, wanted| {
@@ -121,7 +121,7 @@ impl Producer {
 
     /// Ends the open transaction without its records, so that nobody who reads committed ones waits for it. Where that is not
     /// possible, the next worker does it, or the broker after `transaction.timeout.ms`.
-    pub async fn abort(&self) {
+    pub(crate) async fn abort(&self) {
         let abort = self.in_thread(|served, _| {
             let aborted = served.producer.abort_transaction(ABORT_TIMEOUT);
             aborted.map_err(|e| failed("the Kafka transaction is not aborted", &e))
@@ -152,7 +152,7 @@ impl Producer {
 }
 
 /// What the witness is to hold, as it is written.
-pub struct WitnessRecord {
+pub(crate) struct WitnessRecord {
     pub topic: String,
     pub key: String,
     pub value: Vec<u8>,

@@ -12,14 +12,15 @@ mod write;
 
 use crate::config::Config;
 
-pub use read::{read, read_settled, read_value};
+pub(crate) use read::{read, read_settled, read_value};
 pub use record::{Record, greater};
-pub use topic::{prepare, refused, try_to_make};
-pub use write::{Notary, Writer, write, write_once};
+pub(crate) use topic::{prepare, refused, try_to_make};
+pub(crate) use write::write_once;
+pub use write::{Notary, Writer};
 
 /// Leaves word in the witness of the server where the stream was sealed. Where that cannot be done, only a
 /// mistake is not noticed.
-pub async fn tell_old_server(config: &Config, sealed_at: &str, here: &str, epoch: i64) {
+pub(crate) async fn tell_old_server(config: &Config, sealed_at: &str, here: &str, epoch: i64) {
     if sealed_at != here
         && let Ok(Some(witness)) = read(config, sealed_at).await
     {

@@ -18,16 +18,16 @@ use crate::postgres::{self, Sql, sql_error};
 const NO_SUCH_CHARACTER: [&str; 2] = ["22021", "22P05"];
 
 /// The same for what a transaction reads.
-pub const AS_STORED_SQL: &str = "SELECT set_config('client_encoding', 'SQL_ASCII', true)
+pub(crate) const AS_STORED_SQL: &str = "SELECT set_config('client_encoding', 'SQL_ASCII', true)
                                  WHERE current_setting('server_encoding') <> 'UTF8'";
 
 /// Whether the server could not turn a text into UTF-8.
-pub fn is_untranslatable(error: &Error) -> bool {
+pub(crate) fn is_untranslatable(error: &Error) -> bool {
     error.sqlstate().is_some_and(|code| NO_SUCH_CHARACTER.contains(&code))
 }
 
 /// Turns what the server sends as it is stored into UTF-8.
-pub struct Encoding {
+pub(crate) struct Encoding {
     name: String,
     /// Asked for each text that is not plain ASCII.
     sql: Sql,
@@ -38,14 +38,14 @@ impl Encoding {
     ///
     /// # Errors
     /// By SQLSTATE.
-    pub async fn of(settings: &Postgres) -> Result<Option<Self>> {
+    pub(crate) async fn of(settings: &Postgres) -> Result<Option<Self>> {
         let sql = postgres::connect(settings).await?;
         let row = sql.client.query_one("SELECT current_setting('server_encoding')", &[]).await;
         let name: String = row.map_err(|e| sql_error("cannot read the database's encoding", e))?.get(0);
         Ok((name != "UTF8").then_some(Encoding { name, sql }))
     }
 
-    pub fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
@@ -53,7 +53,7 @@ impl Encoding {
     ///
     /// # Errors
     /// By SQLSTATE.
-    pub async fn as_stored(session: &mut Session) -> Result<()> {
+    pub(crate) async fn as_stored(session: &mut Session) -> Result<()> {
         session
             .query("does not send texts as they are stored", "SET client_encoding = 'SQL_ASCII'")
             .await
@@ -64,7 +64,7 @@ impl Encoding {
     ///
     /// # Errors
     /// When the server does not answer.
-    pub async fn utf8(&self, message: Bytes) -> Result<Bytes> {
+    pub(crate) async fn utf8(&self, message: Bytes) -> Result<Bytes> {
         // What is wrong with it is told when it is decoded.
         let found = texts(&message).unwrap_or_default();
         if found.is_empty() {
@@ -90,7 +90,7 @@ impl Encoding {
     ///
     /// # Errors
     /// When the server does not answer.
-    pub async fn text(&self, stored: &[u8]) -> Result<Option<String>> {
+    pub(crate) async fn text(&self, stored: &[u8]) -> Result<Option<String>> {
         if self.name == "SQL_ASCII" {
             // Bytes without an encoding: the server, too, takes them for what the client wants.
             return Ok(std::str::from_utf8(stored).ok().map(str::to_owned));

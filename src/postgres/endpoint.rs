@@ -30,24 +30,24 @@ const STREAM_OPTIONS: &str = "-c search_path=\"$user\",public -c client_min_mess
 
 /// The first statement of every session sets what could not be named before. The walsender runs each transaction that
 /// it decodes, also those of other tables, inside one of its own, which `transaction_timeout` would end.
-pub const AFTER_LOGIN: &str =
+pub(crate) const AFTER_LOGIN: &str =
     "SELECT set_config(name, '0', false) FROM pg_settings WHERE name = 'transaction_timeout'";
 
 /// The start-up options of a SQL session, or of a walsender.
-pub fn options(settings: &Postgres, walsender: bool) -> String {
+pub(crate) fn options(settings: &Postgres, walsender: bool) -> String {
     let given = settings.url.get_options().unwrap_or_default();
     format!("{given} {PINNED_OPTIONS} {}", if walsender { STREAM_OPTIONS } else { SQL_OPTIONS })
 }
 
 /// One of the configured hosts.
 #[derive(Debug, Clone)]
-pub struct Endpoint {
+pub(crate) struct Endpoint {
     pub host: Host,
     pub port: u16,
 }
 
 impl Endpoint {
-    pub fn is_local(&self) -> bool {
+    pub(crate) fn is_local(&self) -> bool {
         match &self.host {
             Host::Unix(_) => true,
             Host::Tcp(name) => {
@@ -61,7 +61,7 @@ impl Endpoint {
     }
 
     /// Off this machine, TLS is verified unless the operator says otherwise.
-    pub fn tls_mode(&self, settings: &Postgres) -> TlsMode {
+    pub(crate) fn tls_mode(&self, settings: &Postgres) -> TlsMode {
         match settings.tls.mode {
             _ if matches!(self.host, Host::Unix(_)) => TlsMode::Disable,
             Some(mode) => mode,
@@ -82,7 +82,7 @@ impl std::fmt::Display for Endpoint {
 }
 
 /// The configured hosts, in their order.
-pub fn endpoints(settings: &Postgres) -> Vec<Endpoint> {
+pub(crate) fn endpoints(settings: &Postgres) -> Vec<Endpoint> {
     let ports = settings.url.get_ports();
     let hosts = settings.url.get_hosts().iter().enumerate();
     hosts
@@ -98,6 +98,6 @@ pub fn endpoints(settings: &Postgres) -> Vec<Endpoint> {
 }
 
 /// The server's rules may let somebody in only without TLS. libpq then tries that, too (`sslmode=prefer`).
-pub fn plain_is_left(mode: TlsMode, e: &Error) -> bool {
+pub(crate) fn plain_is_left(mode: TlsMode, e: &Error) -> bool {
     mode == TlsMode::Prefer && e.sqlstate() == Some(SqlState::INVALID_AUTHORIZATION_SPECIFICATION.code())
 }

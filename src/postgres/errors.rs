@@ -7,7 +7,7 @@ use crate::error::{Error, Kind};
 use crate::postgres::tls;
 
 /// What follows from an error of the log-in.
-pub fn login_kind(code: &str, message: &str) -> Kind {
+pub(crate) fn login_kind(code: &str, message: &str) -> Kind {
     match code {
         // feature_not_supported (the protocol's version), invalid_parameter_value (in the URL's options)
         "0A000" | "22023" => Kind::Mistake,
@@ -31,7 +31,7 @@ const POOLER_WAITS: [&str; 9] = [
 ];
 
 /// Of TLS with a server: its certificate, or what else the two do not agree upon.
-pub fn tls_error(what: &str, e: &rustls::Error) -> Error {
+pub(crate) fn tls_error(what: &str, e: &rustls::Error) -> Error {
     match tls::Refused::find(e) {
         Some(refused) => Error::mistake(format!("{what} by TLS: {refused}")),
         None => Error::mistake(format!("{what} by TLS")).because(e.clone()),
@@ -39,7 +39,7 @@ pub fn tls_error(what: &str, e: &rustls::Error) -> Error {
 }
 
 /// Turns a tokio-postgres error into ours, by its SQLSTATE.
-pub fn sql_error(what: &str, e: tokio_postgres::Error) -> Error {
+pub(crate) fn sql_error(what: &str, e: tokio_postgres::Error) -> Error {
     let kind = match e.code() {
         Some(code) => sqlstate_kind(code.code()),
         // An authentication method that this client refuses, or no password.
@@ -73,12 +73,12 @@ pub fn sql_error(what: &str, e: tokio_postgres::Error) -> Error {
 }
 
 /// Puts a server's message, which may quote row data, on one line and escapes it.
-pub fn server_text(message: &str) -> String {
+pub(crate) fn server_text(message: &str) -> String {
     quote::text(&message.lines().map(str::trim).collect::<Vec<_>>().join("; ")).into_owned()
 }
 
 /// What follows from a SQLSTATE (PostgreSQL manual, appendix A).
-pub fn sqlstate_kind(code: &str) -> Kind {
+pub(crate) fn sqlstate_kind(code: &str) -> Kind {
     match code {
         // invalid_authorization, invalid_password, invalid_catalog_name, insufficient_privilege,
         // undefined_table, undefined_column, undefined_function, invalid_schema_name,

@@ -19,7 +19,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The kind of a session. A server may accept one kind and reject the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum SessionKind {
+pub(crate) enum SessionKind {
     Sql,
     Replication,
 }
@@ -41,7 +41,7 @@ fn rejections() -> MutexGuard<'static, Option<Rejections>> {
 }
 
 /// Limits how often this process retries a rejected login. Only the worker needs this: a command exits instead.
-pub fn limit_retries() {
+pub(crate) fn limit_retries() {
     rejections().get_or_insert_default();
 }
 

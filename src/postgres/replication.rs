@@ -31,7 +31,8 @@ use crate::postgres::login::{self, SessionKind};
 use crate::postgres::socket::Socket;
 use crate::postgres::{AFTER_LOGIN, APPLICATION_NAME, Endpoint, login_kind, options, plain_is_left};
 
-pub use stream::{Preamble, Received, Stream, take};
+pub(crate) use stream::{Preamble, Stream};
+pub use stream::{Received, take};
 
 /// How far a login has come.
 enum Login {
@@ -44,7 +45,7 @@ enum Login {
 }
 
 /// A walsender session that is not streaming yet.
-pub struct Session {
+pub(crate) struct Session {
     socket: Socket,
     buffer: BytesMut,
     endpoint: Endpoint,
@@ -59,7 +60,7 @@ impl Session {
     ///
     /// # Errors
     /// By SQLSTATE a mistake or a wait.
-    pub async fn connect(settings: &Postgres, endpoint: &Endpoint) -> Result<Self> {
+    pub(crate) async fn connect(settings: &Postgres, endpoint: &Endpoint) -> Result<Self> {
         login::attempt(
             settings,
             endpoint,
@@ -232,7 +233,7 @@ impl Session {
     ///
     /// # Errors
     /// By SQLSTATE; `what` says for whom.
-    pub async fn query(&mut self, what: &str, command: &str) -> Result<Vec<Row>> {
+    pub(crate) async fn query(&mut self, what: &str, command: &str) -> Result<Vec<Row>> {
         self.write(|out| frontend::query(command, out)).await?;
         let mut rows = Vec::new();
         let mut error = None;
@@ -252,7 +253,7 @@ impl Session {
 
     /// # Errors
     /// When the server does not answer as the manual says ("Streaming Replication Protocol").
-    pub async fn identify_system(&mut self) -> Result<System> {
+    pub(crate) async fn identify_system(&mut self) -> Result<System> {
         let rows = self.bounded("IDENTIFY_SYSTEM", "IDENTIFY_SYSTEM").await?;
         let field = |i: usize| rows.first().and_then(|row| row.get(i)).cloned().flatten();
         let system = || {
@@ -269,7 +270,7 @@ impl Session {
     ///
     /// # Errors
     /// When the server does not have the file.
-    pub async fn timeline_history(&mut self, timeline: u32) -> Result<Vec<(u32, Lsn)>> {
+    pub(crate) async fn timeline_history(&mut self, timeline: u32) -> Result<Vec<(u32, Lsn)>> {
         if timeline == 1 {
             return Ok(Vec::new()); // the first has no history file
         }
@@ -286,7 +287,7 @@ impl Session {
     ///
     /// # Errors
     /// When the server does not answer.
-    pub async fn wal_sender_timeout(&mut self) -> Result<Option<Duration>> {
+    pub(crate) async fn wal_sender_timeout(&mut self) -> Result<Option<Duration>> {
         let sql = "SELECT setting FROM pg_settings WHERE name = 'wal_sender_timeout'"; // milliseconds
         let rows = self.bounded("reading wal_sender_timeout", sql).await?;
         let ms = rows.first().and_then(|row| row.first()?.as_ref()?.parse().ok()).unwrap_or(60_000);
@@ -305,7 +306,7 @@ impl Session {
     ///
     /// # Errors
     /// By SQLSTATE; 55006 (another worker streams) is a wait.
-    pub async fn start(mut self, slot: &str, publication: &str, from: Lsn) -> Result<Stream> {
+    pub(crate) async fn start(mut self, slot: &str, publication: &str, from: Lsn) -> Result<Stream> {
         let command = format!(
             "START_REPLICATION SLOT {} LOGICAL {from} (proto_version '1', publication_names {})",
             escape_identifier(slot),

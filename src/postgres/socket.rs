@@ -48,7 +48,7 @@ const LONG_ROUND_TRIP: Duration = Duration::from_millis(3);
 const GREETING_WITHIN: Duration = Duration::from_millis(200);
 const ASKING_WITHIN: Duration = Duration::from_secs(2);
 
-pub struct Socket {
+pub(crate) struct Socket {
     transport: Transport,
     /// Bytes read since the kernel's queue was last looked at.
     unlooked_bytes: usize,
@@ -73,7 +73,7 @@ impl Nap {
 
 /// How often was read, and how often after a pause in which bytes gathered.
 #[derive(Debug, Default, Clone, Copy)]
-pub struct Reads {
+pub(crate) struct Reads {
     pub all: u64,
     pub gathered: u64,
 }
@@ -89,7 +89,7 @@ impl Socket {
     ///
     /// # Errors
     /// A wait when nobody answers, a mistake when TLS is asked for and not to be had.
-    pub async fn open(settings: &Postgres, endpoint: &Endpoint, mode: TlsMode) -> Result<Self> {
+    pub(crate) async fn open(settings: &Postgres, endpoint: &Endpoint, mode: TlsMode) -> Result<Self> {
         let unreachable = |e| Error::wait(format!("cannot connect to PostgreSQL at {endpoint}")).because(e);
         let transport = match &endpoint.host {
             Host::Unix(directory) => {
@@ -112,7 +112,7 @@ impl Socket {
 
     /// Digest of the server's certificate for `tls-server-end-point` channel binding (RFC 5929):
     /// with the hash of its signature, SHA-256 in place of MD5 and SHA-1.
-    pub fn channel_binding(&self) -> Option<Vec<u8>> {
+    pub(crate) fn channel_binding(&self) -> Option<Vec<u8>> {
         use rfc5912::{
             ECDSA_WITH_SHA_384, ECDSA_WITH_SHA_512, SHA_384_WITH_RSA_ENCRYPTION, SHA_512_WITH_RSA_ENCRYPTION,
         };
@@ -128,13 +128,13 @@ impl Socket {
         })
     }
 
-    pub fn is_unix(&self) -> bool {
+    pub(crate) fn is_unix(&self) -> bool {
         matches!(self.transport, Transport::Unix(_))
     }
 
     /// Takes what a Unix socket holds, without waiting, so that its server can go on. What is wrong with the
     /// connection is left to the next [`Self::fill`].
-    pub fn sip(&mut self, buffer: &mut BytesMut) {
+    pub(crate) fn sip(&mut self, buffer: &mut BytesMut) {
         let Transport::Unix(unix) = &self.transport else { return };
         let held = buffer.len();
         buffer.resize(held + READ_BYTES, 0);
@@ -145,7 +145,7 @@ impl Socket {
     }
 
     /// Waits for bytes and appends them; cancel-safe.
-    pub async fn fill(&mut self, buffer: &mut BytesMut) -> io::Result<()> {
+    pub(crate) async fn fill(&mut self, buffer: &mut BytesMut) -> io::Result<()> {
         buffer.reserve(READ_BYTES);
         let read = self.transport.read_buf(&mut buffer.limit(READ_BYTES)).await?;
         self.unlooked_bytes += read;
@@ -155,7 +155,7 @@ impl Socket {
 
     /// The same for a reader that is behind: lets the window shut first. Cancel-safe: a nap goes on
     /// where it was.
-    pub async fn fill_behind(&mut self, buffer: &mut BytesMut) -> io::Result<()> {
+    pub(crate) async fn fill_behind(&mut self, buffer: &mut BytesMut) -> io::Result<()> {
         if self.is_unix() {
             if self.transport.queued_bytes()? < SHUT_MIN_BYTES {
                 std::thread::sleep(UNIX_NAP); // tokio's clock knows whole milliseconds
@@ -185,12 +185,12 @@ impl Socket {
         self.fill(buffer).await
     }
 
-    pub async fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) async fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.transport.write_all(bytes).await?;
         self.transport.flush().await
     }
 
-    pub async fn shutdown(&mut self) -> io::Result<()> {
+    pub(crate) async fn shutdown(&mut self) -> io::Result<()> {
         self.transport.shutdown().await
     }
 }
@@ -258,7 +258,7 @@ fn no_tls(endpoint: &Endpoint) -> Error {
 
 /// Why there can be no session with whoever serves this port: it is not PostgreSQL, or has no TLS. `None` where that
 /// may be otherwise in a moment.
-pub async fn no_postgres(settings: &Postgres, endpoint: &Endpoint) -> Option<Error> {
+pub(crate) async fn no_postgres(settings: &Postgres, endpoint: &Endpoint) -> Option<Error> {
     let Host::Tcp(name) = &endpoint.host else { return None };
     let asking = async {
         let mut tcp = connect_tcp(settings, name, endpoint.port).await.ok()?;

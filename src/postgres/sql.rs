@@ -16,13 +16,13 @@ use crate::postgres::login::{self, SessionKind};
 use crate::postgres::{socket, sql_error, tls};
 
 /// As above: the server answers every statement within this.
-pub const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub use crate::core::start_check::WORKER_NAME as APPLICATION_NAME;
+pub(crate) use crate::core::start_check::WORKER_NAME as APPLICATION_NAME;
 
 /// A SQL session on the primary. When the server ends it, `closed` resolves: at a fast shutdown
 /// that comes before the walsender waits for us.
-pub struct Sql {
+pub(crate) struct Sql {
     pub client: Client,
     pub endpoint: Endpoint,
     /// `server_version_num`.
@@ -32,7 +32,7 @@ pub struct Sql {
 
 impl Sql {
     /// Resolves when the session has ended; cancel-safe.
-    pub async fn closed(&mut self) -> Error {
+    pub(crate) async fn closed(&mut self) -> Error {
         match (&mut self.driver).await {
             Ok(Err(e)) => sql_error("the SQL session ended", e),
             _ => Error::wait("the server ended the SQL session"),
@@ -51,7 +51,7 @@ impl Drop for Sql {
 /// # Errors
 /// A mistake where any host says so (wrong password, no such database), else a wait that names
 /// what each host said.
-pub async fn connect(settings: &Postgres) -> Result<Sql> {
+pub(crate) async fn connect(settings: &Postgres) -> Result<Sql> {
     let mut said = Vec::new();
     for endpoint in endpoints(settings) {
         match connect_to(settings, &endpoint).await {
@@ -73,7 +73,7 @@ pub async fn connect(settings: &Postgres) -> Result<Sql> {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn connect_to(settings: &Postgres, endpoint: &Endpoint) -> Result<(Sql, bool)> {
+pub(crate) async fn connect_to(settings: &Postgres, endpoint: &Endpoint) -> Result<(Sql, bool)> {
     login::attempt(settings, endpoint, SessionKind::Sql, Box::pin(log_in(settings, endpoint))).await
 }
 
@@ -185,7 +185,7 @@ fn handshake_error(e: &tokio_postgres::Error) -> Option<&rustls::Error> {
 ///
 /// # Errors
 /// Those of the statement.
-pub async fn rows_as_streamed(
+pub(crate) async fn rows_as_streamed(
     transaction: &Transaction<'_>,
     sql: &str,
 ) -> Result<RowStream, tokio_postgres::Error> {
@@ -202,7 +202,7 @@ pub async fn rows_as_streamed(
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn write_as_streamed(
+pub(crate) async fn write_as_streamed(
     transaction: &Transaction<'_>,
     streamed: bool,
 ) -> Result<(), tokio_postgres::Error> {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Microseconds since 2000-01-01 → time.
-pub fn system_time(postgres_micros: i64) -> std::time::SystemTime {
+pub(crate) fn system_time(postgres_micros: i64) -> std::time::SystemTime {
     const POSTGRES_EPOCH: Duration = Duration::from_secs(946_684_800);
     let epoch = std::time::UNIX_EPOCH + POSTGRES_EPOCH;
     let offset = Duration::from_micros(postgres_micros.unsigned_abs());
@@ -11,7 +11,7 @@ pub fn system_time(postgres_micros: i64) -> std::time::SystemTime {
 }
 
 /// Time → microseconds since 2000-01-01.
-pub fn postgres_micros(at: std::time::SystemTime) -> i64 {
+pub(crate) fn postgres_micros(at: std::time::SystemTime) -> i64 {
     let epoch = system_time(0);
     let micros = |d: Duration| i64::try_from(d.as_micros()).unwrap_or(i64::MAX);
     at.duration_since(epoch).map_or_else(|before| -micros(before.duration()), micros)

@@ -16,18 +16,18 @@ use crate::config::{Tls, TlsMode, check_size, read_limited};
 use crate::error::{Error, Result};
 use crate::postgres::tls::verifier::{Checks, Verifier};
 
-pub use crate::postgres::tls::verifier::Refused;
+pub(crate) use crate::postgres::tls::verifier::Refused;
 
 /// In place of a file: the authorities that the system trusts (`sslrootcert` in the PostgreSQL manual).
 const SYSTEM: &str = "system";
 
 /// Explains [`accepts_any_public_certificate`].
-pub const ANY_PUBLIC_CERTIFICATE: &str = "the TLS mode is verify-ca without a CA file, which accepts any certificate from any of the system's CAs, whatever host it was issued for";
-pub const ANY_PUBLIC_CERTIFICATE_HINT: &str =
+pub(crate) const ANY_PUBLIC_CERTIFICATE: &str = "the TLS mode is verify-ca without a CA file, which accepts any certificate from any of the system's CAs, whatever host it was issued for";
+pub(crate) const ANY_PUBLIC_CERTIFICATE_HINT: &str =
     "set postgres.tls_ca_file to the server's CA, or postgres.tls_mode to verify-full";
 
 /// Returns whether the settings seem to authenticate the server, but let anyone with a public certificate pass.
-pub fn accepts_any_public_certificate(tls: &Tls) -> bool {
+pub(crate) fn accepts_any_public_certificate(tls: &Tls) -> bool {
     tls.mode == Some(TlsMode::VerifyCa) && tls.ca_file.is_none()
 }
 
@@ -36,7 +36,7 @@ pub fn accepts_any_public_certificate(tls: &Tls) -> bool {
 ///
 /// # Errors
 /// A mistake that names the file when one cannot be read or holds no certificate.
-pub fn client_config(tls: &Tls, mode: TlsMode) -> Result<ClientConfig> {
+pub(crate) fn client_config(tls: &Tls, mode: TlsMode) -> Result<ClientConfig> {
     let file = tls.ca_file.as_deref().filter(|path| *path != Path::new(SYSTEM));
     if tls.ca_file.is_some() && file.is_none() && mode != TlsMode::VerifyFull {
         // Anybody may have a certificate of theirs, for a name of his own.

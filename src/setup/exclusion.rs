@@ -12,7 +12,7 @@ use crate::terminal::Waiting;
 impl Init<'_> {
     /// Two at once would take each other's halves for somebody's leavings. The lock goes with the
     /// session.
-    pub async fn wait_for_others(&self) -> Result<()> {
+    pub(crate) async fn wait_for_others(&self) -> Result<()> {
         let mut waiting = Waiting::new(Duration::from_secs(self.args.wait));
         loop {
             let sql = "SELECT pg_try_advisory_lock(hashtextextended('outbox-tailer init', 0))";
@@ -34,7 +34,7 @@ impl Init<'_> {
         }
     }
 
-    pub async fn other_command(&self) -> Result<String> {
+    pub(crate) async fn other_command(&self) -> Result<String> {
         let sql = "SELECT ' (PID ' || min(pid) || ' on the server)' FROM pg_locks
                    WHERE locktype = 'advisory' AND granted AND objsubid = 1
                      AND database = (SELECT oid FROM pg_database WHERE datname = current_database())

@@ -5,19 +5,20 @@ use serde_json::json;
 
 use crate::core::start_check::Slot;
 use crate::error::{Error, Result};
+use crate::ownership;
 use crate::postgres::{self, replication, sql_error};
 use crate::setup::first_position::make_row;
 use crate::setup::init::Init;
 use crate::setup::publication::publication_may_be_younger;
 use crate::state::audit::Action;
+use crate::state::not_streamed;
 use crate::state::position::{self, PositionRow};
-use crate::state::{not_streamed, ownership};
 use crate::stored::slot_changes;
 use crate::terminal::tell;
 
 impl Init<'_> {
     /// Takes an existing slot as it is.
-    pub async fn adopt(&mut self, slot: &Slot) -> Result<()> {
+    pub(crate) async fn adopt(&mut self, slot: &Slot) -> Result<()> {
         let name = self.slot_name().to_owned();
         let confirmed = slot
             .confirmed
@@ -55,7 +56,7 @@ impl Init<'_> {
         Ok(())
     }
 
-    pub async fn tell_of_young_publication(&self) -> Result<()> {
+    pub(crate) async fn tell_of_young_publication(&self) -> Result<()> {
         let (publication, slot) = (self.publication(), self.slot_name());
         if !self.args.dry_run && publication_may_be_younger(&self.sql.client, publication, slot).await? {
             tell!(
@@ -66,7 +67,7 @@ impl Init<'_> {
     }
 
     /// Removes what an `init` that was killed before it had made the slot has left.
-    pub async fn forget_unfinished(&self) -> Result<()> {
+    pub(crate) async fn forget_unfinished(&self) -> Result<()> {
         tell!("an earlier init did not finish; starting again");
         let delete = format!(
             "{};\n{}",
@@ -77,7 +78,7 @@ impl Init<'_> {
     }
 
     /// Slot first, row last: a kill between leaves what only a start-over accepts.
-    pub async fn start_over(&self, row: Option<&PositionRow>, slot: Option<&Slot>) -> Result<()> {
+    pub(crate) async fn start_over(&self, row: Option<&PositionRow>, slot: Option<&Slot>) -> Result<()> {
         let name = escape_literal(self.slot_name());
         let was = row.map(|row| row.confirmed.to_string());
         let confirmed = slot.and_then(|slot| slot.confirmed).map(|lsn| lsn.to_string());

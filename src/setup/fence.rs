@@ -1,6 +1,6 @@
 //! The trigger that writes into each row who delivers it, and where it would not do.
 
-pub mod dependents;
+pub(crate) mod dependents;
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde::{Deserialize, Serialize};
@@ -9,21 +9,21 @@ use tokio_postgres::GenericClient;
 use tokio_postgres::error::SqlState;
 
 use self::dependents::{Dependency, Dependent, dependents};
+use crate::catalog::descriptor::Descriptor;
 use crate::cli::FlagArgs;
 use crate::config::{TableConfig, qualified};
 use crate::core::outbox::{HELD, OURS};
 use crate::core::quote;
 use crate::error::{Error, Result};
+use crate::ownership::{OwnerColumn, midnight};
 use crate::postgres::sql_error;
-use crate::state::descriptor::Descriptor;
-use crate::state::ownership::{OwnerColumn, midnight};
 
 /// PostgreSQL fires triggers in the order of their names: no other one has the last word.
 const TRIGGER: &str = "~outbox_tailer";
 
 /// What the trigger writes into new rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stamp {
+pub(crate) enum Stamp {
     Ours,
     Held,
     /// What the producer gives.
@@ -35,14 +35,14 @@ pub enum Stamp {
 /// By what pollers know a row that they have delivered, if not by the stamped column: a flag or a status. The trigger
 /// keeps both in step, and its function's comment has this.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Flag {
+pub(crate) struct Flag {
     pub column: String,
     pub pending: String,
     pub delivered: String,
 }
 
 impl Flag {
-    pub fn given(args: &FlagArgs) -> Option<Self> {
+    pub(crate) fn given(args: &FlagArgs) -> Option<Self> {
         Some(Flag {
             column: args.flag.clone()?,
             pending: args.pending.clone(),
@@ -51,7 +51,7 @@ impl Flag {
     }
 
     /// As the command line names it.
-    pub fn options(&self) -> String {
+    pub(crate) fn options(&self) -> String {
         let options =
             [("--flag", &self.column), ("--pending", &self.pending), ("--delivered", &self.delivered)];
         options.map(|(name, value)| quote::option(name, value)).join(" ")
@@ -103,7 +103,7 @@ impl Flag {
 
 /// An outbox table whose rows can be stamped.
 #[derive(Debug, Clone)]
-pub struct Fenced {
+pub(crate) struct Fenced {
     pub oid: u32,
     /// For a statement.
     pub table: String,
@@ -119,7 +119,7 @@ impl Fenced {
     ///
     /// # Errors
     /// A mistake that says what stands in the way.
-    pub async fn all(
+    pub(crate) async fn all(
         client: &impl GenericClient,
         tables: &[TableConfig],
         now: &Descriptor,
@@ -143,7 +143,7 @@ impl Fenced {
     }
 
     /// Rows that the pollers have delivered, and that only their flag tells.
-    pub fn only_flagged(&self) -> Option<String> {
+    pub(crate) fn only_flagged(&self) -> Option<String> {
         let Flag { column, delivered, .. } = self.flag.as_ref()?;
         let (column, delivered) = (escape_identifier(column), escape_literal(delivered));
         Some(format!("({} AND r.{column} = {delivered})", self.column.is_pending()))
@@ -153,14 +153,14 @@ impl Fenced {
     ///
     /// # Errors
     /// By SQLSTATE.
-    pub async fn count(&self, client: &impl GenericClient, which: &str) -> Result<i64> {
+    pub(crate) async fn count(&self, client: &impl GenericClient, which: &str) -> Result<i64> {
         let row =
             client.query_one(&format!("SELECT count(*) FROM {} r WHERE {which}", self.table), &[]).await;
         Ok(row.map_err(|e| sql_error("cannot count the events of the outbox", e))?.get(0))
     }
 
     /// Rows that the pollers have still to deliver, also before their flag is told by the stamped column.
-    pub fn is_pending(&self) -> String {
+    pub(crate) fn is_pending(&self) -> String {
         let flagged =
             self.only_flagged().map_or_else(String::new, |which| format!(" AND {which} IS NOT TRUE"));
         format!("{}{flagged}", self.column.is_pending())
@@ -171,7 +171,7 @@ impl Fenced {
     ///
     /// An update can change the column only from NULL to the time at which a poller has delivered the row:
     /// frameworks write whole rows back as they have read them.
-    pub fn stamping(&self, stamp: Stamp) -> String {
+    pub(crate) fn stamping(&self, stamp: Stamp) -> String {
         let column = self.column.quoted();
         let day = |day| format!("{}::{}", escape_literal(&midnight(day)), self.type_name);
         let (ours, held) = (day(OURS), day(HELD));
@@ -251,7 +251,7 @@ ALTER TABLE {table} ENABLE ALWAYS TRIGGER {trigger}{comment}"
 }
 
 /// Ends the stamping, also where the column is gone.
-pub fn removal(table: &str, function: &str) -> String {
+pub(crate) fn removal(table: &str, function: &str) -> String {
     let trigger = escape_identifier(TRIGGER);
     format!("DROP TRIGGER IF EXISTS {trigger} ON {table}; DROP FUNCTION IF EXISTS {function}()")
 }
@@ -261,7 +261,7 @@ pub fn removal(table: &str, function: &str) -> String {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn function(client: &impl GenericClient, table: u32) -> Result<String> {
+pub(crate) async fn function(client: &impl GenericClient, table: u32) -> Result<String> {
     let sql = "SELECT tgfoid::regproc::text FROM pg_trigger WHERE tgrelid = $1 AND tgname = $2::text::name";
     let found = client.query_opt(sql, &[&table, &TRIGGER]).await;
     let found = found.map_err(|e| sql_error("cannot read the triggers", e))?;
@@ -272,7 +272,7 @@ pub async fn function(client: &impl GenericClient, table: u32) -> Result<String>
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn is_stamped(client: &impl GenericClient, table: u32) -> Result<bool> {
+pub(crate) async fn is_stamped(client: &impl GenericClient, table: u32) -> Result<bool> {
     let sql = "SELECT bool_and(EXISTS (SELECT FROM pg_trigger g WHERE g.tgrelid = tree.relid
                                        AND g.tgname = $2::text::name AND g.tgenabled = 'A'))
                FROM (SELECT $1::oid AS relid UNION SELECT relid::oid FROM pg_partition_tree($1::oid)) tree";
@@ -284,7 +284,7 @@ pub async fn is_stamped(client: &impl GenericClient, table: u32) -> Result<bool>
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn look(
+pub(crate) async fn look(
     client: &impl GenericClient,
     table: u32,
     column: &str,

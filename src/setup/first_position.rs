@@ -3,18 +3,18 @@
 use postgres_protocol::escape::escape_identifier;
 use tokio_postgres::GenericClient;
 
+use crate::catalog::descriptor::Descriptor;
+use crate::catalog::row_filters::RowFilters;
 use crate::config::{Config, TableConfig, qualified};
 use crate::core::Lsn;
 use crate::core::start_check::System;
 use crate::error::{Error, Result};
 use crate::kafka::witness;
 use crate::postgres::sql_error;
-use crate::state::descriptor::Descriptor;
-use crate::state::row_filters::RowFilters;
 use crate::state::{not_streamed, position};
 
 /// Writes the position row and, before that is committed, the witness.
-pub async fn make_row(
+pub(crate) async fn make_row(
     config: &Config,
     transaction: &impl GenericClient,
     system: &System,
@@ -41,7 +41,7 @@ pub async fn make_row(
 }
 
 /// Records the ids of the slot's rows that the transaction sees; gives their number.
-pub async fn record_not_streamed(
+pub(crate) async fn record_not_streamed(
     client: &impl GenericClient,
     config: &Config,
     table: &TableConfig,

@@ -3,14 +3,18 @@
 use postgres_protocol::escape::escape_identifier;
 use tokio_postgres::Client;
 
+use crate::catalog::descriptor::{Descriptor, table_parameters};
 use crate::config::Config;
 use crate::error::Result;
 use crate::postgres::sql_error;
-use crate::state::descriptor::{Descriptor, table_parameters};
 use crate::state::{aside, not_streamed, notes, position, watermark};
 use crate::terminal::tell;
 
-pub async fn forget_statements(client: &Client, slot: &str, publication: Option<&str>) -> Result<String> {
+pub(crate) async fn forget_statements(
+    client: &Client,
+    slot: &str,
+    publication: Option<&str>,
+) -> Result<String> {
     let mut statements = vec![
         not_streamed::forgetting(slot),
         watermark::forgetting(slot),
@@ -23,7 +27,7 @@ pub async fn forget_statements(client: &Client, slot: &str, publication: Option<
 }
 
 /// The publication, if nothing but this slot needs it; why it stays is told.
-pub async fn unneeded_publication(
+pub(crate) async fn unneeded_publication(
     client: &Client,
     config: &Config,
     now: &Descriptor,

@@ -6,25 +6,25 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde_json::json;
 use tokio_postgres::IsolationLevel;
 
+use crate::catalog::descriptor::Descriptor;
+use crate::catalog::slot::read_slot;
 use crate::config::qualified;
 use crate::error::{Error, Result};
+use crate::ownership::{self, POLLERS_COLUMN};
 use crate::postgres::{replication, sql_error};
 use crate::setup::first_position::{make_row, record_not_streamed};
 use crate::setup::init::Init;
 use crate::setup::locks::{BESIDE_LOCK, Patience, lock_command, lock_tables};
 use crate::state::audit::Action;
-use crate::state::descriptor::Descriptor;
-use crate::state::ownership::{self, POLLERS_COLUMN};
-use crate::state::slot::read_slot;
 use crate::state::{not_streamed, position};
 use crate::stored::order::{Order, order_of};
 use crate::terminal::{tell, tell_sql};
 
-pub use crate::setup::open_transactions::{OpenTransaction, open_transactions};
+pub(crate) use crate::setup::open_transactions::{OpenTransaction, open_transactions};
 
 impl Init<'_> {
     /// Publication, slot and position, where none of slot and position is there.
-    pub async fn fresh(&mut self) -> Result<()> {
+    pub(crate) async fn fresh(&mut self) -> Result<()> {
         let made_publication = self.make_publication().await?;
         if self.args.dry_run {
             let open = open_transactions(&self.sql.client, Duration::ZERO).await?;
@@ -61,7 +61,7 @@ impl Init<'_> {
     }
 
     /// Gives whether it was made now.
-    pub async fn make_publication(&mut self) -> Result<bool> {
+    pub(crate) async fn make_publication(&mut self) -> Result<bool> {
         let now = self.describe().await?;
         if now.publication.is_some() || now.filtered {
             if let Some(problem) = now.unsuitable(self.publication()) {

@@ -14,6 +14,10 @@ use serde_json::json;
 use tokio::time::Instant;
 use tokio_postgres::GenericClient;
 
+use crate::catalog::columns::check_columns;
+use crate::catalog::descriptor::{Descriptor, Difference, check_table_kinds};
+use crate::catalog::row_filters;
+use crate::catalog::slot::read_slot;
 use crate::cli::InitArgs;
 use crate::config::{Config, TableConfig};
 use crate::core::start_check::Slot;
@@ -21,29 +25,26 @@ use crate::error::{Error, Result};
 use crate::postgres::{Sql, replication, sql_error};
 use crate::setup::migrations;
 use crate::state::audit::{self, Action};
-use crate::state::columns::check_columns;
-use crate::state::descriptor::{Descriptor, Difference, check_table_kinds};
 use crate::state::position::{self, PositionRow};
 use crate::state::refusal::publication_refusal;
-use crate::state::slot::read_slot;
-use crate::state::{row_filters, schema};
+use crate::state::schema;
 use crate::terminal::{interruptible, tell, tell_sql};
 
-pub use crate::setup::publication::publication_may_be_younger;
+pub(crate) use crate::setup::publication::publication_may_be_younger;
 
 /// For `recover` and `cutover`, too, which make a slot.
-pub struct Init<'a> {
+pub(crate) struct Init<'a> {
     pub config: &'a Config,
     pub args: &'a InitArgs,
     pub sql: Sql,
     /// Of a row that is made: greater than any that the witness knows.
     pub epoch: i64,
-    /// The column that will say which rows are the pollers' (see [`crate::state::ownership`]).
+    /// The column that will say which rows are the pollers' (see [`crate::ownership`]).
     pub shared: Option<&'a str>,
 }
 
 /// What is there before a set-up.
-pub struct Found {
+pub(crate) struct Found {
     row: Option<PositionRow>,
     slot: Option<Slot>,
     changes: Changes,
@@ -58,7 +59,7 @@ struct Changes {
 
 impl Init<'_> {
     /// Refuses what would make a later step fail; changes nothing.
-    pub async fn look(&self) -> Result<Found> {
+    pub(crate) async fn look(&self) -> Result<Found> {
         check_columns(&self.sql.client, &self.config.tables).await?;
         row_filters::check_keys(&self.sql.client, self.config).await?;
         check_table_kinds(&self.describe().await?)?;
@@ -76,7 +77,7 @@ impl Init<'_> {
     }
 
     /// Topics and schema, once nothing is known that would keep the slot from being made.
-    pub async fn prepare(&mut self) -> Result<Found> {
+    pub(crate) async fn prepare(&mut self) -> Result<Found> {
         let found = self.look().await?;
         if !self.args.dry_run && (found.slot.is_none() || self.args.start_over) {
             interruptible(self.outlast_open_transactions()).await?;
@@ -89,7 +90,7 @@ impl Init<'_> {
     }
 
     /// Publication, slot and position: makes what is missing, keeps what fits.
-    pub async fn set_up(&mut self) -> Result<()> {
+    pub(crate) async fn set_up(&mut self) -> Result<()> {
         let Found { row, slot, changes } = self.prepare().await?;
         if self.args.start_over {
             self.start_over(row.as_ref(), slot.as_ref()).await?;
@@ -115,33 +116,38 @@ impl Init<'_> {
     }
 
     /// Whether neither slot nor position is there, as far as this role may see.
-    pub async fn is_fresh(&self) -> Result<bool> {
+    pub(crate) async fn is_fresh(&self) -> Result<bool> {
         let has_slot = read_slot(&self.sql.client, self.slot_name()).await?.is_some();
         Ok(!has_slot && !self.row().await.is_ok_and(|row| row.is_some()))
     }
 
     /// The position row, where there is one.
-    pub async fn row(&self) -> Result<Option<PositionRow>> {
+    pub(crate) async fn row(&self) -> Result<Option<PositionRow>> {
         if !schema::is_there(&self.sql.client).await? {
             return Ok(None);
         }
         position::read_to_migrate(&self.sql.client, self.slot_name()).await
     }
 
-    pub fn slot_name(&self) -> &str {
+    pub(crate) fn slot_name(&self) -> &str {
         &self.config.postgres.slot
     }
 
-    pub fn publication(&self) -> &str {
+    pub(crate) fn publication(&self) -> &str {
         &self.config.postgres.publication
     }
 
-    pub fn deadline(&self) -> Instant {
+    pub(crate) fn deadline(&self) -> Instant {
         Instant::now() + Duration::from_secs(self.args.wait)
     }
 
     /// Runs a statement, or prints it in a dry run.
-    pub async fn execute(&self, client: &impl GenericClient, what: &str, statement: &str) -> Result<()> {
+    pub(crate) async fn execute(
+        &self,
+        client: &impl GenericClient,
+        what: &str,
+        statement: &str,
+    ) -> Result<()> {
         if self.args.dry_run {
             tell_sql!("{statement};");
             return Ok(());
@@ -149,7 +155,7 @@ impl Init<'_> {
         client.batch_execute(statement).await.map_err(|e| sql_error(what, e))
     }
 
-    pub async fn describe(&self) -> Result<Descriptor> {
+    pub(crate) async fn describe(&self) -> Result<Descriptor> {
         position::describe(&self.sql.client, self.config).await
     }
 
@@ -214,7 +220,7 @@ impl Init<'_> {
         Ok(())
     }
 
-    pub async fn migrate(&mut self) -> Result<()> {
+    pub(crate) async fn migrate(&mut self) -> Result<()> {
         let version = if self.config.sets_aside() { schema::SETS_ASIDE } else { schema::VERSION };
         if schema::is_current(&self.sql.client, version).await? {
             return Ok(());
@@ -230,7 +236,7 @@ impl Init<'_> {
         Ok(())
     }
 
-    pub async fn migrate_sample(&mut self) -> Result<()> {
+    pub(crate) async fn migrate_sample(&mut self) -> Result<()> {
         if self.args.dry_run {
             migrations::SAMPLE.print(1);
             return Ok(());

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use crate::catalog::slot::read_slot;
 use crate::config;
 use crate::error::{Error, Kind, Result};
 use crate::kafka::topics::is_other_cluster;
@@ -13,14 +14,13 @@ use crate::kafka::{self, witness};
 use crate::postgres::{replication, sql_error};
 use crate::setup::init::Init;
 use crate::state::audit::Action;
-use crate::state::slot::read_slot;
 use crate::state::{lost_topics, position};
 use crate::stored::topics::{too_many, topics_of_rows};
 use crate::terminal::{note, tell};
 
 impl Init<'_> {
     /// What Kafka would refuse is found before any topic is made.
-    pub async fn refuse_new_topics(&self) -> Result<()> {
+    pub(crate) async fn refuse_new_topics(&self) -> Result<()> {
         let (config, kafka) = (self.config, &self.config.kafka);
         let witness = match &config.witness {
             config::Witness::Kafka { topic } => Some(topic.as_str()),
@@ -58,7 +58,7 @@ impl Init<'_> {
 
     /// Before anything is given up: the witness can be written, and of what an earlier life of this
     /// slot has left there nothing will be held against this one.
-    pub async fn prepare_witness(&mut self) -> Result<()> {
+    pub(crate) async fn prepare_witness(&mut self) -> Result<()> {
         if self.args.dry_run {
             if let config::Witness::Kafka { topic } = &self.config.witness {
                 tell!("-- Kafka topic {topic}, the witness, where it is missing");
@@ -90,7 +90,7 @@ impl Init<'_> {
     }
 
     /// Makes the topics of dead letters that are missing.
-    pub async fn prepare_dead_letters(&self) -> Result<()> {
+    pub(crate) async fn prepare_dead_letters(&self) -> Result<()> {
         for topic in self.config.dead_letters().collect::<BTreeSet<_>>() {
             if self.args.dry_run {
                 tell!("-- Kafka topic {topic}, for dead letters, where it is missing");
@@ -102,7 +102,7 @@ impl Init<'_> {
     }
 
     /// Makes those that the configuration names, where it also says how; the worker wants them at its start.
-    pub async fn prepare_topics(&self) -> Result<()> {
+    pub(crate) async fn prepare_topics(&self) -> Result<()> {
         let kafka = &self.config.kafka;
         let letters: BTreeSet<&str> = self.config.dead_letters().collect(); // they were made before
         let named = self.config.topics();
@@ -120,7 +120,7 @@ impl Init<'_> {
     }
 
     /// Says which topics are missing that stored rows lead to: the next event of that kind will.
-    pub async fn ask_for_topics(&self) -> Result<()> {
+    pub(crate) async fn ask_for_topics(&self) -> Result<()> {
         let config = self.config;
         if self.args.dry_run || !config.kafka.meets_topics {
             return Ok(());
@@ -149,7 +149,7 @@ impl Init<'_> {
         Ok(())
     }
 
-    pub async fn accept_kafka(&self) -> Result<()> {
+    pub(crate) async fn accept_kafka(&self) -> Result<()> {
         let mut now = kafka::preflight(&self.config.kafka, self.config.topics()).await?;
         if let Some(row) = self.row().await? {
             now.topics.extend(kafka::found(&self.config.kafka, row.met(self.config)).await?.topics);

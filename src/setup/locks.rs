@@ -5,18 +5,18 @@ use std::time::Duration;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, GenericClient, SimpleQueryMessage};
 
+use crate::catalog::descriptor::table_parameters;
 use crate::config::{TableConfig, qualified};
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
-use crate::state::descriptor::table_parameters;
 use crate::terminal::Waiting;
 
-pub fn lock_command(tables: &[TableConfig]) -> String {
+pub(crate) fn lock_command(tables: &[TableConfig]) -> String {
     let names: Vec<String> = tables.iter().map(qualified).collect();
     format!("LOCK TABLE {} IN SHARE ROW EXCLUSIVE MODE", names.join(", "))
 }
 
-pub async fn lock_tables(
+pub(crate) async fn lock_tables(
     client: &impl GenericClient,
     tables: &[TableConfig],
     patience: &Patience,
@@ -29,7 +29,7 @@ pub async fn lock_tables(
 ///
 /// # Errors
 /// A wait when a writer does not come to its end in time.
-pub async fn lock_out_writers(client: &Client, tables: &[TableConfig], wait: Duration) -> Result<()> {
+pub(crate) async fn lock_out_writers(client: &Client, tables: &[TableConfig], wait: Duration) -> Result<()> {
     let failed = |e| sql_error("cannot lock the outbox table", e);
     let mut patience = Patience::new(wait);
     loop {
@@ -46,7 +46,7 @@ pub async fn lock_out_writers(client: &Client, tables: &[TableConfig], wait: Dur
 ///
 /// # Errors
 /// A wait when somebody does not come to an end in time.
-pub async fn change(
+pub(crate) async fn change(
     client: &Client,
     tables: &[TableConfig],
     wait: Duration,
@@ -73,14 +73,14 @@ fn rows_changed(answer: &SimpleQueryMessage) -> u64 {
 /// Locks that others may hold on a table without being in our way.
 type Harmless = &'static [&'static str];
 /// While we lock writers out.
-pub const BESIDE_LOCK: Harmless = &["AccessShareLock", "RowShareLock"];
+pub(crate) const BESIDE_LOCK: Harmless = &["AccessShareLock", "RowShareLock"];
 /// While we update rows, which somebody else may have locked.
-pub const BESIDE_UPDATE: Harmless = &["AccessShareLock"];
+pub(crate) const BESIDE_UPDATE: Harmless = &["AccessShareLock"];
 /// While we change the table itself.
-pub const BESIDE_ALTER: Harmless = &[];
+pub(crate) const BESIDE_ALTER: Harmless = &[];
 
 /// How long others are waited for, and whom of them the operator knows already.
-pub struct Patience {
+pub(crate) struct Patience {
     waiting: Waiting,
     lock_timeout_ms: i32,
 }
@@ -89,7 +89,7 @@ pub struct Patience {
 const LOCK_TIMEOUT_MS: i32 = 800;
 
 impl Patience {
-    pub fn new(wait: Duration) -> Self {
+    pub(crate) fn new(wait: Duration) -> Self {
         Patience { waiting: Waiting::new(wait), lock_timeout_ms: LOCK_TIMEOUT_MS }
     }
 
@@ -98,7 +98,7 @@ impl Patience {
     }
 
     /// Names who is in the way and waits a little; an error when it was no lock, or time is up.
-    pub async fn blocked(
+    pub(crate) async fn blocked(
         &mut self,
         client: &Client,
         tables: &[TableConfig],

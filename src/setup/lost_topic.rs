@@ -25,7 +25,7 @@ enum Loss {
 
 impl Init<'_> {
     /// Lets `prune` delete the topic's rows again. The worker may keep running.
-    pub async fn accept_lost_topic(&mut self, topic: &str) -> Result<()> {
+    pub(crate) async fn accept_lost_topic(&mut self, topic: &str) -> Result<()> {
         let (config, slot) = (self.config, &self.config.postgres.slot);
         if self.row().await?.is_none() {
             return Err(Error::mistake(format!("slot {slot} has no position row: run `outbox-tailer init`")));

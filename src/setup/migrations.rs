@@ -11,7 +11,7 @@ use crate::state::schema::SETS_ASIDE;
 use crate::terminal::tell_lines;
 
 /// Files that belong together.
-pub struct Migrations {
+pub(crate) struct Migrations {
     /// Where it is recorded what was applied.
     table: &'static str,
     files: &'static [File],
@@ -26,7 +26,7 @@ struct File {
 }
 
 /// The worker's own schema.
-pub const WORKER: Migrations = Migrations {
+pub(crate) const WORKER: Migrations = Migrations {
     table: "outbox_tailer.migration",
     files: &[
         File {
@@ -51,7 +51,7 @@ pub const WORKER: Migrations = Migrations {
 };
 
 /// The sample domain.
-pub const SAMPLE: Migrations = Migrations {
+pub(crate) const SAMPLE: Migrations = Migrations {
     table: "sample_migration",
     files: &[File {
         version: 1,
@@ -63,7 +63,7 @@ pub const SAMPLE: Migrations = Migrations {
 
 impl Migrations {
     /// Up to version `to`.
-    pub fn print(&self, to: i32) {
+    pub(crate) fn print(&self, to: i32) {
         self.files_to(to).for_each(|file| tell_lines(file.sql));
     }
 
@@ -75,7 +75,7 @@ impl Migrations {
     ///
     /// # Errors
     /// By SQLSTATE; a mistake when another file was applied under the same number.
-    pub async fn apply(&self, client: &mut Client, to: i32, what: &str) -> Result<()> {
+    pub(crate) async fn apply(&self, client: &mut Client, to: i32, what: &str) -> Result<()> {
         let failed = |e| sql_error(what, e);
         for file in self.files_to(to) {
             let transaction = client.transaction().await.map_err(failed)?;

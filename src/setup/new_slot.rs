@@ -15,7 +15,7 @@ use crate::stored::reading::without_limits;
 use crate::terminal::{Waiting, interrupted};
 
 /// A slot that belongs to a session.
-pub struct Temporary {
+pub(crate) struct Temporary {
     pub name: String,
     /// Where its stream begins.
     pub point: PgLsn,
@@ -28,7 +28,7 @@ impl Temporary {
     ///
     /// The slot goes by the log, where a transaction has ended a moment before all processes of the server know it.
     /// A reader that comes in between takes its rows for rolled back, and marks them so for good.
-    pub async fn enter(&self, transaction: &Transaction<'_>, wait: Duration) -> Result<()> {
+    pub(crate) async fn enter(&self, transaction: &Transaction<'_>, wait: Duration) -> Result<()> {
         let failed = |e| sql_error("cannot take the slot's snapshot", e);
         let enter = format!("SET TRANSACTION SNAPSHOT {}", escape_literal(&self.snapshot));
         transaction.batch_execute(&enter).await.map_err(failed)?;
@@ -54,7 +54,7 @@ impl Temporary {
 impl Init<'_> {
     /// The server starts no slot before they have ended. Here nothing is made yet, and nothing stays when this is
     /// given up.
-    pub async fn outlast_open_transactions(&self) -> Result<()> {
+    pub(crate) async fn outlast_open_transactions(&self) -> Result<()> {
         let failed = |e| sql_error("cannot read the open transactions", e);
         let client = &self.sql.client;
         // Of a snapshot's own bounds none is above a transaction that is still open and the newest.
@@ -93,7 +93,7 @@ impl Init<'_> {
         Ok(())
     }
 
-    pub fn create_slot_command(&self, name: &str) -> String {
+    pub(crate) fn create_slot_command(&self, name: &str) -> String {
         let name = escape_identifier(name);
         if self.sql.version >= 150_000 {
             format!("CREATE_REPLICATION_SLOT {name} TEMPORARY LOGICAL pgoutput (SNAPSHOT 'export')")
@@ -104,7 +104,7 @@ impl Init<'_> {
 
     /// A slot that goes with its session. Everything committed before its point is in its snapshot, and
     /// everything after it will be in its stream.
-    pub async fn temporary_slot(&self, replication: &mut replication::Session) -> Result<Temporary> {
+    pub(crate) async fn temporary_slot(&self, replication: &mut replication::Session) -> Result<Temporary> {
         // Two `init` in two databases at once must not disturb each other.
         let name = format!("outbox_tailer_init_{:016x}", fastrand::u64(..));
         let created = self.create_slot(replication, &name).await?;
@@ -144,7 +144,7 @@ impl Init<'_> {
     }
 
     /// Makes the configured slot out of a temporary one, which goes.
-    pub async fn name_slot(
+    pub(crate) async fn name_slot(
         &self,
         replication: &mut replication::Session,
         temporary: &Temporary,
@@ -166,11 +166,11 @@ impl Init<'_> {
         Ok(())
     }
 
-    pub fn wants_failover(&self) -> bool {
+    pub(crate) fn wants_failover(&self) -> bool {
         self.sql.version >= 170_000 && self.config.postgres.failover != Some(false)
     }
 
-    pub fn failover_command(&self) -> String {
+    pub(crate) fn failover_command(&self) -> String {
         format!("ALTER_REPLICATION_SLOT {} (FAILOVER true)", escape_identifier(self.slot_name()))
     }
 }

@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::postgres::sql_error;
 
 /// A transaction that writes and is still open.
-pub struct OpenTransaction {
+pub(crate) struct OpenTransaction {
     pub what: String,
     pub prepared: bool,
     /// The statement that ends it.
@@ -23,7 +23,7 @@ pub struct OpenTransaction {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn open_transactions(client: &Client, open_for: Duration) -> Result<Vec<OpenTransaction>> {
+pub(crate) async fn open_transactions(client: &Client, open_for: Duration) -> Result<Vec<OpenTransaction>> {
     // A role without pg_read_all_stats sees of others who they are, and not since when.
     let sql = "SELECT 'PID ' || pid || coalesce(' (' || nullif(concat_ws(', ', usename, state,
                       'open for ' || date_trunc('second', clock_timestamp() - xact_start)), '') || ')', ''),

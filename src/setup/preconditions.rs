@@ -1,18 +1,18 @@
 //! Everything that would make a later step fail is found before anything is changed.
 
+use crate::catalog::row_filters::RowFilters;
+use crate::catalog::slot::database;
 use crate::config::{TableConfig, qualified};
 use crate::core::start_check::Slot;
 use crate::error::{Error, Result};
+use crate::ownership;
 use crate::postgres::{replication, sql_error};
 use crate::setup::init::Init;
-use crate::state::ownership;
 use crate::state::position::PositionRow;
-use crate::state::row_filters::RowFilters;
-use crate::state::slot::database;
 
 impl Init<'_> {
     /// Everything that would make a later step fail, in one message.
-    pub async fn preconditions(&self) -> Result<()> {
+    pub(crate) async fn preconditions(&self) -> Result<()> {
         let version = self.sql.version;
         let sql = "SELECT current_setting('wal_level'),
                           current_setting('max_replication_slots')::bigint, (SELECT count(*) FROM pg_replication_slots),
@@ -46,7 +46,7 @@ impl Init<'_> {
 
     /// Beside pollers who have the outbox back, a stream would publish each event twice. Where their column is gone,
     /// so are they.
-    pub async fn refuse_beside_pollers(&self) -> Result<()> {
+    pub(crate) async fn refuse_beside_pollers(&self) -> Result<()> {
         let (client, name) = (&self.sql.client, self.slot_name());
         if !ownership::is_there(client).await? {
             return Ok(());
@@ -68,7 +68,7 @@ impl Init<'_> {
     }
 
     /// Everything that is wrong is found before anything is changed.
-    pub async fn refuse_before_changes(
+    pub(crate) async fn refuse_before_changes(
         &self,
         row: Option<&PositionRow>,
         slot: Option<&Slot>,
@@ -163,7 +163,7 @@ impl Init<'_> {
         Ok(())
     }
 
-    pub async fn refuse_existing_rows(&self, tables: &[TableConfig]) -> Result<()> {
+    pub(crate) async fn refuse_existing_rows(&self, tables: &[TableConfig]) -> Result<()> {
         let (client, now) = (&self.sql.client, self.describe().await?);
         let filters = RowFilters::read(client, &[self.publication()]).await?;
         let failed = |e| sql_error("cannot look into the outbox", e);

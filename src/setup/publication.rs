@@ -3,17 +3,21 @@
 use serde_json::json;
 use tokio_postgres::Client;
 
+use crate::catalog::descriptor::Descriptor;
 use crate::core::quote;
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 use crate::state::audit::Origin;
-use crate::state::descriptor::Descriptor;
 
 /// An outbox table that the publication does not have, and the statement that adds it.
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn missing(client: &Client, name: &str, now: &Descriptor) -> Result<Option<(String, String)>> {
+pub(crate) async fn missing(
+    client: &Client,
+    name: &str,
+    now: &Descriptor,
+) -> Result<Option<(String, String)>> {
     let sql = "SELECT root::regclass::text,
                       format(CASE WHEN EXISTS (SELECT FROM pg_publication WHERE pubname::text = $1)
                              THEN 'ALTER PUBLICATION %I ADD TABLE %s' ELSE 'CREATE PUBLICATION %I FOR TABLE %s' END,
@@ -33,7 +37,7 @@ pub async fn missing(client: &Client, name: &str, now: &Descriptor) -> Result<Op
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn record(client: &Client, name: &str) -> Result<serde_json::Value> {
+pub(crate) async fn record(client: &Client, name: &str) -> Result<serde_json::Value> {
     Ok(json!({ "name": name, "version": version(client, name).await? }))
 }
 
@@ -42,7 +46,7 @@ pub async fn record(client: &Client, name: &str) -> Result<serde_json::Value> {
 /// # Errors
 /// A mistake when nobody would go on with the slot, or Debezium would lose events; a wait when it would lose
 /// them for now.
-pub async fn check_way_back(client: &Client, slot: &str, now: &Descriptor) -> Result<bool> {
+pub(crate) async fn check_way_back(client: &Client, slot: &str, now: &Descriptor) -> Result<bool> {
     let adopted = match Origin::of(client, slot).await? {
         Origin::Init => {
             return Err(Error::mistake(format!(
@@ -88,7 +92,11 @@ fn unreadable(e: tokio_postgres::Error) -> Error {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn publication_may_be_younger(client: &Client, publication: &str, slot: &str) -> Result<bool> {
+pub(crate) async fn publication_may_be_younger(
+    client: &Client,
+    publication: &str,
+    slot: &str,
+) -> Result<bool> {
     let sql = "SELECT EXISTS (SELECT FROM pg_publication p LEFT JOIN pg_publication_rel r ON r.prpubid = p.oid, pg_replication_slots s
                WHERE p.pubname = $1 AND s.slot_name = $2
                  AND least(age(p.xmin), age(r.xmin)) <= age(s.catalog_xmin))";

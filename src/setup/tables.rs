@@ -7,6 +7,7 @@ use serde_json::json;
 use tokio_postgres::GenericClient;
 use tokio_postgres::error::SqlState;
 
+use crate::catalog::descriptor::Descriptor;
 use crate::config::{TableConfig, qualified};
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
@@ -14,15 +15,14 @@ use crate::setup::first_position::record_not_streamed;
 use crate::setup::init::Init;
 use crate::setup::locks::{BESIDE_LOCK, Patience, lock_command, lock_tables};
 use crate::state::audit::Action;
-use crate::state::descriptor::Descriptor;
-use crate::state::slot::consistent_point;
+use crate::state::consistent_point;
 use crate::state::{not_streamed, position};
 use crate::terminal::{tell, tell_sql};
 
 impl Init<'_> {
     /// Adds tables under a lock that no writer in flight can pass, in one transaction with the new
     /// description: a worker of the old configuration refuses from then on.
-    pub async fn add_tables(&mut self, added: &[TableConfig]) -> Result<()> {
+    pub(crate) async fn add_tables(&mut self, added: &[TableConfig]) -> Result<()> {
         let names: Vec<String> = added.iter().map(qualified).collect();
         let alter = format!(
             "ALTER PUBLICATION {} ADD TABLE {}",
@@ -107,7 +107,7 @@ impl Init<'_> {
     }
 
     /// Removes a table once nothing of it is left in the slot.
-    pub async fn remove_table(&mut self, name: &str) -> Result<()> {
+    pub(crate) async fn remove_table(&mut self, name: &str) -> Result<()> {
         let slot = self.slot_name().to_owned();
         let publication = self.publication().to_owned();
         let row = position::read(&self.sql.client, &slot)

@@ -14,21 +14,21 @@ use std::time::Duration;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, GenericClient};
 
+use crate::catalog::descriptor::Descriptor;
+use crate::catalog::row_filters::RowFilters;
 use crate::error::{Error, Refusal, Result};
+use crate::ownership::OwnerColumn;
 use crate::postgres::sql_error;
 use crate::state::carrier::Carrier;
-use crate::state::descriptor::Descriptor;
 use crate::state::heap::Heap;
 use crate::state::not_streamed::is_on_record;
-use crate::state::ownership::OwnerColumn;
 use crate::state::position::PositionRow;
-use crate::state::row_filters::RowFilters;
 use crate::state::watermark::Watermark;
 use crate::state::{aside, audit};
 
 /// What the rule is applied with.
 #[derive(Debug, Clone)]
-pub struct Proof {
+pub(crate) struct Proof {
     pub watermark: Watermark,
     slots: Vec<String>,
     /// Events that an operator has given up, and those that wait for one.
@@ -43,7 +43,11 @@ impl Proof {
     ///
     /// # Errors
     /// By SQLSTATE.
-    pub async fn new(client: &Client, carriers: &[Carrier], retention: Duration) -> Result<Option<Self>> {
+    pub(crate) async fn new(
+        client: &Client,
+        carriers: &[Carrier],
+        retention: Duration,
+    ) -> Result<Option<Self>> {
         let Some(first) = carriers.first() else { return Ok(None) };
         let confirmed = carriers.iter().map(|carrier| carrier.confirmed.min(carrier.row.confirmed)).min();
         let confirmed = confirmed.unwrap_or(first.confirmed);
@@ -67,7 +71,7 @@ impl Proof {
 
     /// Whether the stream must have carried every row of the heap that is not on record. The heap must
     /// be locked against being attached again since `now` was read.
-    pub fn covers(&self, heap: &Heap, now: &Descriptor) -> bool {
+    pub(crate) fn covers(&self, heap: &Heap, now: &Descriptor) -> bool {
         // `now` has the filters of the first slot's publication; the others carry other parts.
         let root = now.tables.values().flatten().find(|table| table.oid == heap.root);
         let first = self.accepted.first();
@@ -77,7 +81,7 @@ impl Proof {
 
     /// The condition that row `r` of the heap is in Kafka; never NULL. Holds only where
     /// [`Proof::covers`] does.
-    pub fn proven(&self, heap: &Heap) -> String {
+    pub(crate) fn proven(&self, heap: &Heap) -> String {
         let id = &heap.id;
         let settled = heap.shared.as_ref().map_or("true".to_owned(), OwnerColumn::is_settled);
         // Skipped ids are as the stream prints them, which for some types is not how they are cast.
@@ -90,7 +94,7 @@ impl Proof {
     }
 
     /// The parameters of [`Proof::proven`].
-    pub fn parameters<'a>(&'a self, heap: &'a Heap) -> [&'a (dyn ToSql + Sync); 3] {
+    pub(crate) fn parameters<'a>(&'a self, heap: &'a Heap) -> [&'a (dyn ToSql + Sync); 3] {
         [&self.slots, &heap.root, &self.skipped]
     }
 }
@@ -101,7 +105,7 @@ impl Heap {
     ///
     /// # Errors
     /// A refusal that names an id.
-    pub async fn check_record(&self, client: &impl GenericClient, proof: &Proof) -> Result<()> {
+    pub(crate) async fn check_record(&self, client: &impl GenericClient, proof: &Proof) -> Result<()> {
         let sql = format!(
             "SELECT n.event_id FROM outbox_tailer.not_streamed n
              WHERE n.slot = ANY ($1::text[]) AND n.table_oid = $2::oid

@@ -26,7 +26,7 @@ fn name(way: Way) -> &'static str {
 }
 
 /// Returns a query for the id and `way` of each parked event and dead letter of slot `$1` in a table.
-pub fn ids_with_way(table_oid: u32) -> String {
+pub(crate) fn ids_with_way(table_oid: u32) -> String {
     format!(
         "SELECT event_id, way FROM outbox_tailer.set_aside
          WHERE slot = $1 AND table_oid = {table_oid}::oid AND way <> 'refused'"
@@ -41,14 +41,14 @@ fn unreadable(e: tokio_postgres::Error) -> Error {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn is_there(client: &impl GenericClient) -> Result<bool> {
+pub(crate) async fn is_there(client: &impl GenericClient) -> Result<bool> {
     let sql = "SELECT to_regclass('outbox_tailer.set_aside') IS NOT NULL";
     Ok(client.query_one(sql, &[]).await.map_err(unreadable)?.get(0))
 }
 
 /// # Errors
 /// A mistake when the configuration asks for what this database cannot hold.
-pub async fn check(client: &Client, config: &Config) -> Result<()> {
+pub(crate) async fn check(client: &Client, config: &Config) -> Result<()> {
     if config.sets_aside() && !is_there(client).await? {
         return Err(Error::mistake(
             "on_poison needs table outbox_tailer.set_aside, which is not there: run `outbox-tailer init`",
@@ -62,7 +62,7 @@ pub async fn check(client: &Client, config: &Config) -> Result<()> {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn read(client: &Client, slot: &str, limit: Limit) -> Result<Asides> {
+pub(crate) async fn read(client: &Client, slot: &str, limit: Limit) -> Result<Asides> {
     let mut asides = Asides::new(limit);
     if !is_there(client).await? {
         return Ok(asides);
@@ -88,7 +88,7 @@ pub async fn read(client: &Client, slot: &str, limit: Limit) -> Result<Asides> {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn last_kept(client: &Client, slot: &str, position: Lsn) -> Result<Option<Lsn>> {
+pub(crate) async fn last_kept(client: &Client, slot: &str, position: Lsn) -> Result<Option<Lsn>> {
     if !is_there(client).await? {
         return Ok(None);
     }
@@ -100,7 +100,11 @@ pub async fn last_kept(client: &Client, slot: &str, position: Lsn) -> Result<Opt
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn ids(client: &impl GenericClient, slot: &str, only_kept: bool) -> Result<Vec<(u32, String)>> {
+pub(crate) async fn ids(
+    client: &impl GenericClient,
+    slot: &str,
+    only_kept: bool,
+) -> Result<Vec<(u32, String)>> {
     if !is_there(client).await? {
         return Ok(Vec::new());
     }
@@ -114,7 +118,7 @@ pub async fn ids(client: &impl GenericClient, slot: &str, only_kept: bool) -> Re
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn parked_keys(client: &Client, slot: &str) -> Result<HashSet<(u32, Vec<u8>)>> {
+pub(crate) async fn parked_keys(client: &Client, slot: &str) -> Result<HashSet<(u32, Vec<u8>)>> {
     if !is_there(client).await? {
         return Ok(HashSet::new());
     }
@@ -128,7 +132,7 @@ pub async fn parked_keys(client: &Client, slot: &str) -> Result<HashSet<(u32, Ve
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn waiting(client: &Client, slot: &str) -> Result<i64> {
+pub(crate) async fn waiting(client: &Client, slot: &str) -> Result<i64> {
     if !is_there(client).await? {
         return Ok(0);
     }
@@ -137,7 +141,7 @@ pub async fn waiting(client: &Client, slot: &str) -> Result<i64> {
 }
 
 /// The statement that removes all that a slot has set aside.
-pub fn forgetting(slot: &str) -> String {
+pub(crate) fn forgetting(slot: &str) -> String {
     format!("DELETE FROM outbox_tailer.set_aside WHERE slot = {}", escape_literal(slot))
 }
 
@@ -145,7 +149,7 @@ pub fn forgetting(slot: &str) -> String {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn keep(client: &impl GenericClient, slot: &str, asides: &[Arc<Aside>]) -> Result<()> {
+pub(crate) async fn keep(client: &impl GenericClient, slot: &str, asides: &[Arc<Aside>]) -> Result<()> {
     if asides.is_empty() {
         return Ok(());
     }
@@ -167,7 +171,7 @@ pub async fn keep(client: &impl GenericClient, slot: &str, asides: &[Arc<Aside>]
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn refuse(client: &Client, slot: &str, poison: &Poison) -> Result<()> {
+pub(crate) async fn refuse(client: &Client, slot: &str, poison: &Poison) -> Result<()> {
     let sql = "INSERT INTO outbox_tailer.set_aside
                  (slot, table_oid, event_id, commit_lsn, ordinal, committed_at, way, why, bytes)
                SELECT $1, c.oid, $3, $4, $5, now(), 'refused', $6, 0
@@ -182,7 +186,7 @@ pub async fn refuse(client: &Client, slot: &str, poison: &Poison) -> Result<()> 
 
 /// Part of the statement that moves the position: keeps what is set aside before the new one (`$7`), if `moved` has a row.
 /// The parameters are those of [`Columns`].
-pub const KEEP_SQL: &str = ",
+pub(crate) const KEEP_SQL: &str = ",
 kept AS (
   INSERT INTO outbox_tailer.set_aside
     (slot, table_oid, event_id, key, commit_lsn, ordinal, committed_at, way, why, bytes, relation, message)
@@ -198,7 +202,7 @@ forgotten AS (
 
 /// What is set aside, column by column.
 #[derive(Default)]
-pub struct Columns {
+pub(crate) struct Columns {
     tables: Vec<u32>,
     ids: Vec<String>,
     keys: Vec<Option<Vec<u8>>>,
@@ -213,7 +217,7 @@ pub struct Columns {
 }
 
 impl Columns {
-    pub fn new(asides: &[Arc<Aside>]) -> Self {
+    pub(crate) fn new(asides: &[Arc<Aside>]) -> Self {
         let mut columns = Columns::default();
         for aside in asides {
             let text = |text: &str| text.replace('\0', "\u{fffd}"); // which no text of PostgreSQL's holds
@@ -233,7 +237,7 @@ impl Columns {
         columns
     }
 
-    pub fn parameters(&self) -> [&(dyn ToSql + Sync); 11] {
+    pub(crate) fn parameters(&self) -> [&(dyn ToSql + Sync); 11] {
         [
             &self.tables,
             &self.ids,

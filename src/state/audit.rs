@@ -14,7 +14,7 @@ use crate::postgres::sql_error;
 
 /// What was done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Action {
+pub(crate) enum Action {
     /// The position row is there, the slot not yet.
     Init,
     /// The slot is there.
@@ -40,7 +40,6 @@ pub enum Action {
     Unseal,
     Handover,
     Drop,
-    Backfill,
     Prune,
 }
 
@@ -69,7 +68,7 @@ const SEAL_AND_WHAT_ENDS_IT: &[Action] = &[
 
 impl Action {
     /// As the table has it. Other releases read it, too.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Action::Init => "init",
             Action::InitDone => "init-done",
@@ -91,7 +90,6 @@ impl Action {
             Action::Unseal => "unseal",
             Action::Handover => "handover",
             Action::Drop => "drop",
-            Action::Backfill => "backfill",
             Action::Prune => "prune",
         }
     }
@@ -100,14 +98,14 @@ impl Action {
     ///
     /// # Errors
     /// By SQLSTATE.
-    pub async fn record(self, client: &impl GenericClient, slot: &str, detail: &Value) -> Result<()> {
+    pub(crate) async fn record(self, client: &impl GenericClient, slot: &str, detail: &Value) -> Result<()> {
         let sql = "INSERT INTO outbox_tailer.audit (slot, action, detail) VALUES ($1, $2, $3)";
         let written = client.execute(sql, &[&slot, &self.name(), detail]).await;
         written.map(drop).map_err(|e| sql_error("cannot write the audit record", e))
     }
 
     /// The same as a statement.
-    pub fn recording(self, slot: &str, detail: Option<&Value>) -> String {
+    pub(crate) fn recording(self, slot: &str, detail: Option<&Value>) -> String {
         let (slot, action) = (escape_literal(slot), escape_literal(self.name()));
         let (column, detail) = match detail {
             Some(detail) => (", detail", format!(", {}", escape_literal(&detail.to_string()))),
@@ -118,7 +116,7 @@ impl Action {
 }
 
 /// A query for the id of each skipped event of slot `$1` and table `$2`, with the constant `skipped`.
-pub const SKIPPED_WITH_REASON: &str = "SELECT detail->>'event_id', 'skipped' FROM outbox_tailer.audit
+pub(crate) const SKIPPED_WITH_REASON: &str = "SELECT detail->>'event_id', 'skipped' FROM outbox_tailer.audit
                                        WHERE slot = $1 AND action = 'skip' AND detail->>'table' = $2";
 
 /// A list for a statement.
@@ -135,7 +133,7 @@ fn unreadable(e: tokio_postgres::Error) -> Error {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn skips(client: &Client, slot: &str) -> Result<BTreeSet<(Place, String)>> {
+pub(crate) async fn skips(client: &Client, slot: &str) -> Result<BTreeSet<(Place, String)>> {
     let sql = "SELECT (detail->>'commit_lsn')::pg_lsn, (detail->>'ordinal')::bigint, detail->>'event_id'
                FROM outbox_tailer.audit WHERE slot = $1 AND action = 'skip'";
     let rows =
@@ -151,7 +149,11 @@ pub async fn skips(client: &Client, slot: &str) -> Result<BTreeSet<(Place, Strin
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn skipped_of(client: &impl GenericClient, slot: &str, table: &str) -> Result<HashSet<String>> {
+pub(crate) async fn skipped_of(
+    client: &impl GenericClient,
+    slot: &str,
+    table: &str,
+) -> Result<HashSet<String>> {
     let sql = "SELECT detail->>'event_id' FROM outbox_tailer.audit
                WHERE slot = $1 AND action = 'skip' AND detail->>'table' = $2";
     let skipped = client.query(sql, &[&slot, &table]).await;
@@ -160,7 +162,7 @@ pub async fn skipped_of(client: &impl GenericClient, slot: &str, table: &str) ->
 }
 
 /// The condition that an event was skipped; for a statement that gives slot and id in these expressions.
-pub fn is_skipped(slot: &str, id: &str) -> String {
+pub(crate) fn is_skipped(slot: &str, id: &str) -> String {
     format!(
         "EXISTS (SELECT FROM outbox_tailer.audit s WHERE s.slot = {slot} AND s.action = 'skip'
                    AND s.detail->>'event_id' = format('%s', {id}))"
@@ -173,7 +175,7 @@ pub fn is_skipped(slot: &str, id: &str) -> String {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn last_decision(client: &Client, slot: &str, since: i64) -> Result<(i64, bool)> {
+pub(crate) async fn last_decision(client: &Client, slot: &str, since: i64) -> Result<(i64, bool)> {
     let sql = format!(
         "SELECT coalesce(max(id), 0), coalesce(bool_or(action = {} AND id > $2), false)
          FROM outbox_tailer.audit WHERE slot = $1 AND action <> 'fork'",
@@ -187,7 +189,7 @@ pub async fn last_decision(client: &Client, slot: &str, since: i64) -> Result<(i
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn newest(client: &Client, slot: &str, action: Action) -> Result<Option<Value>> {
+pub(crate) async fn newest(client: &Client, slot: &str, action: Action) -> Result<Option<Value>> {
     let sql = "SELECT detail FROM (SELECT action, detail FROM outbox_tailer.audit
                                    WHERE slot = $1 ORDER BY id DESC LIMIT 1) newest WHERE action = $2";
     let found = client.query_opt(sql, &[&slot, &action.name()]).await.map_err(unreadable)?;
@@ -197,7 +199,7 @@ pub async fn newest(client: &Client, slot: &str, action: Action) -> Result<Optio
 /// The detail of a cutover that has made a trigger.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Cutover {
+pub(crate) struct Cutover {
     pub column: Option<String>,
     pub fence: String,
     /// The options that named the pollers' flag.
@@ -210,7 +212,7 @@ pub struct Cutover {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn last_cutover(client: &Client, slot: &str) -> Result<Cutover> {
+pub(crate) async fn last_cutover(client: &Client, slot: &str) -> Result<Cutover> {
     let sql =
         "SELECT detail FROM outbox_tailer.audit WHERE slot = $1 AND action = $2 ORDER BY id DESC LIMIT 1";
     let found = client.query_opt(sql, &[&slot, &Action::Cutover.name()]).await.map_err(unreadable)?;
@@ -221,7 +223,7 @@ pub async fn last_cutover(client: &Client, slot: &str) -> Result<Cutover> {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn was_completed(client: &Client, slot: &str) -> Result<bool> {
+pub(crate) async fn was_completed(client: &Client, slot: &str) -> Result<bool> {
     let sql = format!(
         "SELECT EXISTS (SELECT FROM outbox_tailer.audit a WHERE a.slot = $1 AND a.action = {}
            AND a.id > coalesce((SELECT max(id) FROM outbox_tailer.audit WHERE slot = $1 AND action = 'init'), 0))",
@@ -232,7 +234,7 @@ pub async fn was_completed(client: &Client, slot: &str) -> Result<bool> {
 
 /// Where a slot has come from.
 #[derive(Debug)]
-pub enum Origin {
+pub(crate) enum Origin {
     /// `init` has made it.
     Init,
     /// `adopt` has taken it from Debezium, and kept this on record.
@@ -243,7 +245,7 @@ pub enum Origin {
 impl Origin {
     /// # Errors
     /// By SQLSTATE.
-    pub async fn of(client: &Client, slot: &str) -> Result<Self> {
+    pub(crate) async fn of(client: &Client, slot: &str) -> Result<Self> {
         // A slot is taken over in two steps, of which the first knows the publication.
         let sql = format!(
             "SELECT action, detail FROM outbox_tailer.audit WHERE slot = $1 AND action = {} ORDER BY id DESC LIMIT 2",
@@ -264,7 +266,7 @@ impl Origin {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn cutover_after(client: &Client, slot: &str, id: &str) -> Result<Option<SystemTime>> {
+pub(crate) async fn cutover_after(client: &Client, slot: &str, id: &str) -> Result<Option<SystemTime>> {
     let sql = format!(
         "SELECT at FROM outbox_tailer.audit a WHERE slot = $1 AND action = 'cutover' AND detail->>'after_id' = $2
            AND NOT EXISTS (SELECT FROM outbox_tailer.audit later
@@ -278,7 +280,7 @@ pub async fn cutover_after(client: &Client, slot: &str, id: &str) -> Result<Opti
 
 /// An expression for the detail of slot `$1`'s seal, with its time and whether the tables are the same files as then; NULL
 /// without a seal that still holds.
-pub fn seal_sql() -> String {
+pub(crate) fn seal_sql() -> String {
     // A copied row has the number of the transaction that has copied it, and lies in another table.
     format!(
         "(SELECT a.detail || jsonb_build_object('at', extract(epoch FROM a.at), 'same_files',
@@ -295,7 +297,7 @@ pub fn seal_sql() -> String {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn record_seal(
+pub(crate) async fn record_seal(
     transaction: &impl GenericClient,
     slot: &str,
     held: Option<&BTreeMap<String, String>>,
@@ -312,7 +314,7 @@ pub async fn record_seal(
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn count_on(client: &Client) -> Result<()> {
+pub(crate) async fn count_on(client: &Client) -> Result<()> {
     let sql = "SELECT setval('outbox_tailer.audit_id_seq', greatest(max(a.id), (SELECT last_value FROM outbox_tailer.audit_id_seq)))
                FROM outbox_tailer.audit a";
     let set = client.query_one(sql, &[]).await;

@@ -9,7 +9,7 @@ use crate::postgres::sql_error;
 /// Everything before it is acknowledged. The events of a table are published key by key, then those without one by their
 /// ids.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
+pub(crate) struct Place {
     pub table: String,
     pub keyless: bool,
     /// The key, or the id; `None`: the first one.
@@ -18,7 +18,7 @@ pub struct Place {
 
 /// One backfill, whatever number of processes it takes.
 #[derive(Debug, Default)]
-pub struct Run {
+pub(crate) struct Run {
     pub id: i64,
     pub place: Option<Place>,
     /// By earlier processes.
@@ -39,7 +39,7 @@ impl Run {
     ///
     /// # Errors
     /// A mistake when another process is at it.
-    pub async fn begin(client: &Client, slot: &str, selection: &Value, again: bool) -> Result<Self> {
+    pub(crate) async fn begin(client: &Client, slot: &str, selection: &Value, again: bool) -> Result<Self> {
         let lock = "SELECT pg_try_advisory_lock(hashtextextended('outbox-tailer backfill ' || $1::text || $2::jsonb::text, 0))";
         if !client.query_one(lock, &[&slot, selection]).await.map_err(failed)?.get::<_, bool>(0) {
             return Err(Error::mistake("the same backfill is at work already"));
@@ -73,7 +73,7 @@ impl Run {
 
     /// # Errors
     /// By SQLSTATE.
-    pub async fn save(&self, client: &Client, place: Option<&Place>, published: u64) -> Result<()> {
+    pub(crate) async fn save(&self, client: &Client, place: Option<&Place>, published: u64) -> Result<()> {
         let (table, at) = (place.map(|place| &place.table), place.and_then(|place| place.at.as_ref()));
         let keyless = place.is_some_and(|place| place.keyless);
         let detail = json!({
@@ -84,7 +84,7 @@ impl Run {
 
     /// # Errors
     /// By SQLSTATE.
-    pub async fn finish(&self, client: &Client, published: u64) -> Result<()> {
+    pub(crate) async fn finish(&self, client: &Client, published: u64) -> Result<()> {
         self.add(client, &json!({ "done": true, "published": published })).await
     }
 

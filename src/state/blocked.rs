@@ -22,7 +22,7 @@ const LARGE_BYTES: u32 = 65_536;
 
 /// Serializes to the detail of a `skip` audit record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BlockedEvent {
+pub(crate) struct BlockedEvent {
     pub event_id: String,
     pub table: String,
     pub key: Option<String>,
@@ -33,7 +33,7 @@ pub struct BlockedEvent {
 }
 
 impl BlockedEvent {
-    pub fn new(event: &Poison, bytes: Option<u32>) -> Self {
+    pub(crate) fn new(event: &Poison, bytes: Option<u32>) -> Self {
         // A binary key may contain NUL, which jsonb cannot store.
         let shown = |key: &String| key.chars().filter(|c| *c != '\0').take(KEY_CHARACTERS).collect();
         BlockedEvent {
@@ -51,7 +51,7 @@ impl BlockedEvent {
     }
 
     /// Names the event, its size, and the command that skips it.
-    pub fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let size = match self.bytes {
             None => String::new(),
             Some(bytes @ ..LARGE_BYTES) => format!(" ({bytes} bytes)"),
@@ -68,25 +68,25 @@ impl BlockedEvent {
     }
 
     /// Returns the event in the format that `skip` takes from a halted worker.
-    pub fn as_refusal(&self) -> LastRefusal {
+    pub(crate) fn as_refusal(&self) -> LastRefusal {
         LastRefusal::read(serde_json::json!({ "kind": Refusal::Poison.name(), "detail": self }))
     }
 
     /// Replaces the slot's stored event.
-    pub async fn store(&self, client: &Client, slot: &str) -> Result<()> {
+    pub(crate) async fn store(&self, client: &Client, slot: &str) -> Result<()> {
         let note = [(NAME, serde_json::json!(self).to_string())];
         let stored = NoteKind::Blocked.write(client, slot, note).await;
         stored.map_err(|e| sql_error("cannot record the blocked event", e))
     }
 
     /// Deletes the slot's stored event.
-    pub async fn clear(client: &Client, slot: &str) -> Result<()> {
+    pub(crate) async fn clear(client: &Client, slot: &str) -> Result<()> {
         let deleted = NoteKind::Blocked.delete(client, slot, &[NAME]).await;
         deleted.map_err(|e| sql_error("cannot delete the record of the blocked event", e))
     }
 
     /// Returns the stored event, unless `position` has passed it.
-    pub async fn read(client: &Client, slot: &str, position: Lsn) -> Result<Option<Self>> {
+    pub(crate) async fn read(client: &Client, slot: &str, position: Lsn) -> Result<Option<Self>> {
         let notes = NoteKind::Blocked.read(client, slot).await;
         let notes = notes.map_err(|e| sql_error("cannot read the blocked event", e))?;
         let event = notes.get(NAME).and_then(|note| serde_json::from_str::<Self>(note).ok());
@@ -94,7 +94,7 @@ impl BlockedEvent {
     }
 
     /// Returns whether an operator has skipped the event.
-    pub async fn is_skipped(&self, client: &Client, slot: &str) -> Result<bool> {
+    pub(crate) async fn is_skipped(&self, client: &Client, slot: &str) -> Result<bool> {
         let skips = audit::skips(client, slot).await?;
         Ok(self.place().is_some_and(|place| skips.contains(&(place, self.event_id.clone()))))
     }

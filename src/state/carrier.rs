@@ -11,7 +11,7 @@ use crate::state::start::no_start;
 
 /// A slot that carries outbox tables, just as its worker has left it.
 #[derive(Debug, Clone)]
-pub struct Carrier {
+pub(crate) struct Carrier {
     pub slot: String,
     pub row: PositionRow,
     /// What the slot was told, which is never more than what the row and the witness had.
@@ -23,7 +23,7 @@ impl Carrier {
     ///
     /// # Errors
     /// A refusal when one of them is gone, lost, behind a gap or refused by its worker.
-    pub async fn all(client: &Client, slot: &str) -> Result<Vec<Self>> {
+    pub(crate) async fn all(client: &Client, slot: &str) -> Result<Vec<Self>> {
         let own = Self::find(client, slot).await?;
         let mut all = vec![own];
         for name in position::others(client, slot).await? {
@@ -39,7 +39,7 @@ impl Carrier {
     ///
     /// # Errors
     /// As [`Carrier::all`].
-    pub async fn find(client: &Client, name: &str) -> Result<Self> {
+    pub(crate) async fn find(client: &Client, name: &str) -> Result<Self> {
         let (slot, row) = slot_and_row(client, name).await?;
         if let Some(sealed) = row.as_ref().and_then(|row| row.sealed(name)) {
             return Err(sealed);

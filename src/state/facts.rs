@@ -2,19 +2,19 @@
 
 use tokio_postgres::Client;
 
+use crate::catalog::slot::read_slot;
 use crate::config::Postgres;
 use crate::core::start_check::{Server, Slot, System};
 use crate::error::{Error, Result};
 use crate::postgres::replication::Session;
 use crate::postgres::{Sql, sql_error};
 use crate::state::position::{self, Row};
-use crate::state::slot::read_slot;
 
 /// The slot and its position row. C before P: whatever is confirmed was persisted before.
 ///
 /// # Errors
 /// A mistake when the worker's tables are not there, a refusal when a newer version made them.
-pub async fn slot_and_row(client: &Client, slot: &str) -> Result<(Option<Slot>, Option<Row>)> {
+pub(crate) async fn slot_and_row(client: &Client, slot: &str) -> Result<(Option<Slot>, Option<Row>)> {
     Ok((read_slot(client, slot).await?, position::read(client, slot).await?))
 }
 
@@ -22,7 +22,7 @@ pub async fn slot_and_row(client: &Client, slot: &str) -> Result<(Option<Slot>, 
 ///
 /// # Errors
 /// When the server does not let us, or does not answer.
-pub async fn connect(settings: &Postgres, sql: &Sql, database: String) -> Result<(Session, Server)> {
+pub(crate) async fn connect(settings: &Postgres, sql: &Sql, database: String) -> Result<(Session, Server)> {
     let mut replication = Session::connect(settings, &sql.endpoint).await?;
     let server = identify(&mut replication, database).await?;
     Ok((replication, server))
@@ -30,7 +30,7 @@ pub async fn connect(settings: &Postgres, sql: &Sql, database: String) -> Result
 
 /// # Errors
 /// When the server does not answer.
-pub async fn identify(replication: &mut Session, database: String) -> Result<Server> {
+pub(crate) async fn identify(replication: &mut Session, database: String) -> Result<Server> {
     let system = replication.identify_system().await?;
     let history = replication.timeline_history(system.timeline).await?;
     Ok(Server { database, system, history })
@@ -40,7 +40,7 @@ pub async fn identify(replication: &mut Session, database: String) -> Result<Ser
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn identify_by_sql(client: &Client) -> Result<Server> {
+pub(crate) async fn identify_by_sql(client: &Client) -> Result<Server> {
     // The timeline stands in the name of a WAL file.
     let sql = "SELECT system_identifier::text, ('x' || left(pg_walfile_name(pg_current_wal_insert_lsn()), 8))::bit(32)::bigint,
                       pg_current_wal_insert_lsn(), current_database()::text FROM pg_control_system()";

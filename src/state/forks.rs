@@ -21,11 +21,11 @@ use crate::state::audit::Action;
 use crate::state::position::{PositionRow, WRITTEN_BY_SQL};
 
 /// The clocks of producers, brokers and PostgreSQL may differ by this much.
-pub const CLOCK_SKEW: Duration = Duration::from_secs(3600);
+pub(crate) const CLOCK_SKEW: Duration = Duration::from_secs(3600);
 
 /// The forks of one slot.
 #[derive(Debug, Default)]
-pub struct Forks {
+pub(crate) struct Forks {
     /// The stored forks, followed by the new ones.
     all: Vec<Fork>,
     stored: usize,
@@ -66,7 +66,7 @@ struct StoredFork {
 /// Returns an SQL expression that widens the 32-bit id of a committed transaction to 64 bits.
 ///
 /// The result is the newest transaction with these low bits, so a row that is more than 2^32 transactions old seems younger.
-pub fn full_xid(xid: &str) -> String {
+pub(crate) fn full_xid(xid: &str) -> String {
     let last = "(SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint - 1)";
     format!("({last} - ({last} - ({xid})::text::bigint + 4294967296) % 4294967296)")
 }
@@ -160,7 +160,7 @@ impl Forks {
     ///
     /// # Errors
     /// Fails if a query fails, or if a stored fork cannot be parsed.
-    pub async fn find(
+    pub(crate) async fn find(
         client: &Client,
         slot: &str,
         server: &Server,
@@ -241,28 +241,28 @@ impl Forks {
         Ok(Forks { all, stored, has_current: loss != Loss::RuledOut, discovery: now })
     }
 
-    pub fn all(&self) -> &[Fork] {
+    pub(crate) fn all(&self) -> &[Fork] {
         &self.all
     }
 
     /// Returns the fork that no worker has continued from yet, if there is one.
-    pub fn current(&self) -> Option<&Fork> {
+    pub(crate) fn current(&self) -> Option<&Fork> {
         self.all.last().filter(|_| self.has_current)
     }
 
     /// Returns the forks whose lost history can have records from `since` on.
-    pub fn recent(&self, since: Option<SystemTime>) -> Vec<Fork> {
+    pub(crate) fn recent(&self, since: Option<SystemTime>) -> Vec<Fork> {
         let settled = |fork: &Fork| UNIX_EPOCH + Duration::from_millis(fork.settled_ms.unsigned_abs());
         self.all.iter().filter(|fork| since.is_none_or(|since| settled(fork) >= since)).cloned().collect()
     }
 
     /// Returns whether some forks are not stored yet.
-    pub fn has_new(&self) -> bool {
+    pub(crate) fn has_new(&self) -> bool {
         self.all.len() > self.stored
     }
 
     /// Sets the end offsets of the new forks. They must have been read before anything is published from this history.
-    pub fn set_end_offsets(&mut self, end_offsets: &BTreeMap<String, Vec<i64>>) {
+    pub(crate) fn set_end_offsets(&mut self, end_offsets: &BTreeMap<String, Vec<i64>>) {
         self.all[self.stored..].iter_mut().for_each(|fork| fork.end_offsets.clone_from(end_offsets));
     }
 
@@ -270,7 +270,7 @@ impl Forks {
     ///
     /// # Errors
     /// Fails if the audit record cannot be written.
-    pub async fn store(&self, client: &Client, slot: &str) -> Result<()> {
+    pub(crate) async fn store(&self, client: &Client, slot: &str) -> Result<()> {
         if !self.has_new() {
             return Ok(());
         }

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use tokio_postgres::GenericClient;
 
+use crate::catalog::descriptor::Descriptor;
 use crate::config::TableConfig;
 use crate::error::{Error, Result};
+use crate::ownership::OwnerColumn;
 use crate::postgres::sql_error;
-use crate::state::descriptor::Descriptor;
-use crate::state::ownership::OwnerColumn;
 use crate::state::position::PositionRow;
 
 /// What holds rows: a plain outbox table, or a partition of one.
 #[derive(Debug, Clone)]
-pub struct Heap {
+pub(crate) struct Heap {
     pub oid: u32,
     /// The outbox table, under which ids are on record.
     pub root: u32,
@@ -35,7 +35,11 @@ impl Heap {
     ///
     /// # Errors
     /// A mistake when the table or its id column is not there.
-    pub async fn of(client: &impl GenericClient, table: &TableConfig, now: &Descriptor) -> Result<Vec<Self>> {
+    pub(crate) async fn of(
+        client: &impl GenericClient,
+        table: &TableConfig,
+        now: &Descriptor,
+    ) -> Result<Vec<Self>> {
         let name = table.name();
         let missing =
             || Error::mistake(format!("table {name} does not exist, or has no column {}", table.id));
@@ -80,13 +84,13 @@ impl Heap {
     }
 
     /// Whether the slot of a position must have carried every row that is not on record.
-    pub fn is_traced(&self, accepted: &PositionRow, now: &Descriptor) -> bool {
+    pub(crate) fn is_traced(&self, accepted: &PositionRow, now: &Descriptor) -> bool {
         let is_carried = accepted.descriptor.tables.values().flatten().any(|table| table.oid == self.root);
         let is_traced = |leaf: &String| now.leaves.get(leaf).is_some_and(|now| accepted.traces(leaf, now));
         is_carried && self.leaf.as_ref().is_none_or(is_traced)
     }
 
-    pub fn is_partition(&self) -> bool {
+    pub(crate) fn is_partition(&self) -> bool {
         self.leaf.is_some()
     }
 }

@@ -21,7 +21,7 @@ use crate::state::notes::NoteKind;
 
 /// What the database knows about the topics that the configured tables publish to.
 #[derive(Debug, Clone, Default)]
-pub struct TopicNotes {
+pub(crate) struct TopicNotes {
     pub marks: BTreeMap<String, Mark>,
     /// The losses that a worker has recorded and no operator has accepted.
     pub lost: BTreeSet<String>,
@@ -29,7 +29,7 @@ pub struct TopicNotes {
 
 impl TopicNotes {
     /// Reads the notes of a slot. A role without access to the watermarks gets none; it cannot prune either.
-    pub async fn read(client: &Client, config: &Config, slot: &str) -> Result<Self> {
+    pub(crate) async fn read(client: &Client, config: &Config, slot: &str) -> Result<Self> {
         let notes = async {
             Ok((NoteKind::Offset.read(client, slot).await?, NoteKind::Lost.read(client, slot).await?))
         };
@@ -50,7 +50,7 @@ impl TopicNotes {
     }
 
     /// Returns the recorded losses, and those that Kafka shows now although no worker has recorded them yet.
-    pub async fn compare(mut self, config: &Config, limit: Duration) -> Compared {
+    pub(crate) async fn compare(mut self, config: &Config, limit: Duration) -> Compared {
         self.marks.retain(|topic, _| !self.lost.contains(topic));
         let unknown = self.marks.keys().cloned().collect();
         let compared = compare_all(&config.kafka, self.marks, limit).await;
@@ -61,17 +61,17 @@ impl TopicNotes {
 }
 
 /// Returns whether events or dead letters of the table can go to the topic.
-pub fn publishes_to(table: &TableConfig, topic: &str) -> bool {
+pub(crate) fn publishes_to(table: &TableConfig, topic: &str) -> bool {
     table.topic.may_be(topic) || has_dead_letters(std::slice::from_ref(table), topic)
 }
 
 /// Returns whether the topic is the dead-letter topic of one of the tables.
-pub fn has_dead_letters(tables: &[TableConfig], topic: &str) -> bool {
+pub(crate) fn has_dead_letters(tables: &[TableConfig], topic: &str) -> bool {
     tables.iter().any(|table| matches!(&table.on_poison, OnPoison::DeadLetter(letters) if letters == topic))
 }
 
 /// Describes the loss and the operator's two choices.
-pub fn describe(tables: &[TableConfig], topic: &str) -> Why {
+pub(crate) fn describe(tables: &[TableConfig], topic: &str) -> Why {
     let accept = Command::tailer("init").option("--accept-lost-topic", topic);
     let remedy = if has_dead_letters(tables, topic) {
         format!(
@@ -89,7 +89,7 @@ pub fn describe(tables: &[TableConfig], topic: &str) -> Why {
 }
 
 /// Stores new losses and marks. A loss comes first, so that no crash can leave only the lower mark.
-pub async fn store(client: &Client, slot: &str, new: &Unstored) -> Result<(), tokio_postgres::Error> {
+pub(crate) async fn store(client: &Client, slot: &str, new: &Unstored) -> Result<(), tokio_postgres::Error> {
     let lost: Vec<&str> = new.lost.keys().map(String::as_str).collect();
     NoteKind::Lost
         .write(client, slot, lost.iter().map(|topic| (*topic, String::new())).collect::<Vec<_>>())
@@ -104,7 +104,7 @@ pub async fn store(client: &Client, slot: &str, new: &Unstored) -> Result<(), to
 }
 
 /// Deletes the loss of a topic, and its mark unless that is known to belong to the topic as it is now.
-pub async fn accept(
+pub(crate) async fn accept(
     client: &impl GenericClient,
     slot: &str,
     topic: &str,
@@ -117,7 +117,7 @@ pub async fn accept(
 }
 
 /// Deletes all marks, because offsets of another Kafka cluster cannot be compared with them.
-pub async fn forget_marks(client: &Client, slot: &str) -> Result<()> {
+pub(crate) async fn forget_marks(client: &Client, slot: &str) -> Result<()> {
     let failed = |e| sql_error("cannot delete the stored offsets of the topics", e);
     let marks = NoteKind::Offset.read(client, slot).await.map_err(failed)?;
     let topics: Vec<&str> = marks.keys().map(String::as_str).collect();
@@ -126,7 +126,10 @@ pub async fn forget_marks(client: &Client, slot: &str) -> Result<()> {
 
 /// Returns whether a worker may have read the marks. If not, none can until the caller's transaction ends: a starting worker
 /// acquires the slot, updates the position row, and only then reads them.
-pub async fn has_worker(transaction: &impl GenericClient, slot: &str) -> Result<bool, tokio_postgres::Error> {
+pub(crate) async fn has_worker(
+    transaction: &impl GenericClient,
+    slot: &str,
+) -> Result<bool, tokio_postgres::Error> {
     transaction.execute("SELECT FROM outbox_tailer.position WHERE slot = $1 FOR SHARE", &[&slot]).await?;
     let active = "SELECT FROM pg_replication_slots WHERE slot_name = $1 AND active";
     Ok(transaction.query_opt(active, &[&slot]).await?.is_some())

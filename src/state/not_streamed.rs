@@ -7,14 +7,15 @@ use postgres_protocol::escape::escape_literal;
 use tokio_postgres::{Error, GenericClient};
 
 /// What an operator can do about these events.
-pub const HINT: &str = "`outbox-tailer backfill --not-streamed` publishes those that are still in the outbox";
+pub(crate) const HINT: &str =
+    "`outbox-tailer backfill --not-streamed` publishes those that are still in the outbox";
 
 /// Counting stops here, so that `status` answers in time.
 const COUNT_MAX: i64 = 1_000_000;
 
 /// How many events of a slot are in `outbox_tailer.not_streamed`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Count {
+pub(crate) struct Count {
     pub events: u64,
     /// Whether the role may read the table.
     pub is_readable: bool,
@@ -39,7 +40,7 @@ impl fmt::Display for Count {
 ///
 /// # Errors
 /// When the role may not read the audit table either, or the schema does not exist.
-pub async fn count(client: &impl GenericClient, slot: &str) -> Result<Count, Error> {
+pub(crate) async fn count(client: &impl GenericClient, slot: &str) -> Result<Count, Error> {
     let readable = "SELECT has_table_privilege('outbox_tailer.not_streamed', 'SELECT')";
     let is_readable: bool = client.query_one(readable, &[]).await?.get(0);
     let mut counted: i64 = 0;
@@ -63,7 +64,7 @@ pub async fn count(client: &impl GenericClient, slot: &str) -> Result<Count, Err
 }
 
 /// Returns what `init` prints when it has recorded `rows` rows.
-pub fn announcement(rows: u64) -> String {
+pub(crate) fn announcement(rows: u64) -> String {
     let rows = if rows == 1 { "1 row that is".to_owned() } else { format!("{rows} rows that are") };
     format!(
         "{rows} in the outbox already will not be published (recorded in outbox_tailer.not_streamed); {HINT}"
@@ -71,7 +72,7 @@ pub fn announcement(rows: u64) -> String {
 }
 
 /// The condition that an event is on record; for a statement that gives slot, table and id in these expressions.
-pub fn is_on_record(slot: &str, table: &str, id: &str) -> String {
+pub(crate) fn is_on_record(slot: &str, table: &str, id: &str) -> String {
     format!(
         "EXISTS (SELECT FROM outbox_tailer.not_streamed n
                  WHERE n.slot = {slot} AND n.table_oid = {table} AND n.event_id = {id}::text)"
@@ -82,7 +83,7 @@ pub fn is_on_record(slot: &str, table: &str, id: &str) -> String {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn record(client: &impl GenericClient, slot: &str, events: &str) -> Result<u64, Error> {
+pub(crate) async fn record(client: &impl GenericClient, slot: &str, events: &str) -> Result<u64, Error> {
     let sql = format!(
         "INSERT INTO outbox_tailer.not_streamed (slot, table_oid, event_id)
          SELECT $1::text, events.* FROM ({events}) events ON CONFLICT DO NOTHING"
@@ -94,7 +95,7 @@ pub async fn record(client: &impl GenericClient, slot: &str, events: &str) -> Re
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn take_off(client: &impl GenericClient, slot: &str, events: &str) -> Result<u64, Error> {
+pub(crate) async fn take_off(client: &impl GenericClient, slot: &str, events: &str) -> Result<u64, Error> {
     let sql = format!(
         "DELETE FROM outbox_tailer.not_streamed n USING {events} events
          WHERE n.slot = $1 AND n.table_oid = events.table_oid AND n.event_id = events.event_id"
@@ -106,7 +107,7 @@ pub async fn take_off(client: &impl GenericClient, slot: &str, events: &str) -> 
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn take_off_ids(
+pub(crate) async fn take_off_ids(
     client: &impl GenericClient,
     slot: &str,
     table: u32,
@@ -118,6 +119,6 @@ pub async fn take_off_ids(
 }
 
 /// The statement that forgets all of them.
-pub fn forgetting(slot: &str) -> String {
+pub(crate) fn forgetting(slot: &str) -> String {
     format!("DELETE FROM outbox_tailer.not_streamed WHERE slot = {}", escape_literal(slot))
 }

@@ -10,7 +10,7 @@ use postgres_protocol::escape::escape_literal;
 use tokio_postgres::{Error, GenericClient};
 
 #[derive(Debug, Clone, Copy)]
-pub enum NoteKind {
+pub(crate) enum NoteKind {
     /// An acknowledged offset of a topic: see [`crate::state::lost_topics`].
     Offset,
     /// A topic that has lost records.
@@ -30,7 +30,7 @@ impl NoteKind {
     }
 
     /// Returns the value of each note, by name.
-    pub async fn read(
+    pub(crate) async fn read(
         self,
         client: &impl GenericClient,
         slot: &str,
@@ -43,7 +43,7 @@ impl NoteKind {
     }
 
     /// Replaces the notes with these names, in one statement. A name must not contain a slash.
-    pub async fn write(
+    pub(crate) async fn write(
         self,
         client: &impl GenericClient,
         slot: &str,
@@ -64,7 +64,12 @@ impl NoteKind {
     }
 
     /// Deletes the notes with these names.
-    pub async fn delete(self, client: &impl GenericClient, slot: &str, names: &[&str]) -> Result<(), Error> {
+    pub(crate) async fn delete(
+        self,
+        client: &impl GenericClient,
+        slot: &str,
+        names: &[&str],
+    ) -> Result<(), Error> {
         if names.is_empty() {
             return Ok(());
         }
@@ -74,7 +79,7 @@ impl NoteKind {
 }
 
 /// Returns the statement that deletes all notes of a slot.
-pub fn forgetting(slot: &str) -> String {
+pub(crate) fn forgetting(slot: &str) -> String {
     let prefix = escape_literal(&format!("{slot}/"));
     format!("DELETE FROM outbox_tailer.watermark WHERE starts_with(slot, {prefix})")
 }

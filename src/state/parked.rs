@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 
 /// An event that is to be published again.
-pub struct Parked {
+pub(crate) struct Parked {
     pub id: i64,
     pub committed_at: SystemTime,
     /// pgoutput's Relation and Insert.
@@ -21,7 +21,7 @@ pub struct Parked {
 
 /// Those of a key, or one without a key.
 #[derive(Debug, Clone)]
-pub struct Key {
+pub(crate) struct Key {
     pub table: u32,
     pub key: Option<Vec<u8>>,
     /// The oldest of its events.
@@ -39,7 +39,7 @@ fn failed(e: tokio_postgres::Error) -> Error {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn is_wanted(client: &Client, slot: &str) -> Result<bool, tokio_postgres::Error> {
+pub(crate) async fn is_wanted(client: &Client, slot: &str) -> Result<bool, tokio_postgres::Error> {
     let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.set_aside WHERE slot = $1 AND wanted IS NOT NULL)";
     Ok(client.query_one(sql, &[&slot]).await?.get(0))
 }
@@ -48,7 +48,7 @@ pub async fn is_wanted(client: &Client, slot: &str) -> Result<bool, tokio_postgr
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn wanted(client: &Client, slot: &str) -> Result<Vec<Key>> {
+pub(crate) async fn wanted(client: &Client, slot: &str) -> Result<Vec<Key>> {
     let sql = "SELECT table_oid::oid, key, min(id) FROM outbox_tailer.set_aside
                WHERE slot = $1 AND way = 'parked'
                GROUP BY table_oid::oid, key, CASE WHEN key IS NULL THEN id END
@@ -63,7 +63,7 @@ impl Key {
     ///
     /// # Errors
     /// By SQLSTATE.
-    pub async fn events(&self, client: &Client, slot: &str, limit: i64) -> Result<Vec<Parked>> {
+    pub(crate) async fn events(&self, client: &Client, slot: &str, limit: i64) -> Result<Vec<Parked>> {
         let sql = format!(
             "SELECT id, committed_at, relation, message
              FROM outbox_tailer.set_aside WHERE {OF_KEY} ORDER BY id LIMIT $5"
@@ -91,7 +91,7 @@ impl Key {
     ///
     /// # Errors
     /// By SQLSTATE.
-    pub async fn stays(&self, client: &Client, slot: &str, event: i64, why: &str) -> Result<()> {
+    pub(crate) async fn stays(&self, client: &Client, slot: &str, event: i64, why: &str) -> Result<()> {
         let sql = format!(
             "UPDATE outbox_tailer.set_aside SET why = CASE WHEN id = $5 THEN $6 ELSE why END, wanted = NULL
              WHERE {OF_KEY}"
@@ -114,7 +114,7 @@ fn forgetting(condition: &str) -> String {
 ///
 /// # Errors
 /// A wait when the position was taken from this worker.
-pub async fn done(client: &Client, slot: &str, epoch: i64, events: &[i64]) -> Result<()> {
+pub(crate) async fn done(client: &Client, slot: &str, epoch: i64, events: &[i64]) -> Result<()> {
     let deleted = client.execute(&forgetting("id = ANY ($3)"), &[&slot, &epoch, &events]).await;
     if deleted.map_err(failed)? == 0 && !events.is_empty() {
         return Err(Error::wait(format!("the position of slot {slot} was taken from this worker")));
@@ -126,13 +126,13 @@ pub async fn done(client: &Client, slot: &str, epoch: i64, events: &[i64]) -> Re
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn forget_given_up(client: &Client, slot: &str, epoch: i64) -> Result<()> {
+pub(crate) async fn forget_given_up(client: &Client, slot: &str, epoch: i64) -> Result<()> {
     let sql = forgetting("wanted = 'give_up'");
     client.execute(&sql, &[&slot, &epoch]).await.map(drop).map_err(failed)
 }
 
 /// An event, as it is listed.
-pub struct Listed {
+pub(crate) struct Listed {
     pub table: String,
     pub event_id: String,
     pub key: Option<String>,
@@ -157,7 +157,7 @@ fn key_text(key: Option<&[u8]>) -> Option<String> {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn list(client: &Client, slot: &str) -> Result<Vec<Listed>> {
+pub(crate) async fn list(client: &Client, slot: &str) -> Result<Vec<Listed>> {
     let sql = "SELECT coalesce(n.nspname || '.' || c.relname, a.table_oid::oid::text), a.event_id, a.key,
                       a.way = 'parked', a.why, to_char(a.committed_at AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS'),
                       extract(epoch FROM now() - a.committed_at)::float8, a.bytes, a.wanted IS NOT NULL, a.message IS NOT NULL
@@ -184,7 +184,7 @@ pub async fn list(client: &Client, slot: &str) -> Result<Vec<Listed>> {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn retry(client: &impl GenericClient, slot: &str, key: Option<&str>) -> Result<u64> {
+pub(crate) async fn retry(client: &impl GenericClient, slot: &str, key: Option<&str>) -> Result<u64> {
     // Only here can a key that is not UTF-8 be compared with the text that is listed for it.
     let parked = "SELECT DISTINCT key FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked' AND key IS NOT NULL";
     let parked = client.query(parked, &[&slot]).await.map_err(not_asked)?;
@@ -200,7 +200,11 @@ pub async fn retry(client: &impl GenericClient, slot: &str, key: Option<&str>) -
 ///
 /// # Errors
 /// A mistake when several events are meant; else by SQLSTATE.
-pub async fn give_up(client: &impl GenericClient, slot: &str, event_id: &str) -> Result<Option<Value>> {
+pub(crate) async fn give_up(
+    client: &impl GenericClient,
+    slot: &str,
+    event_id: &str,
+) -> Result<Option<Value>> {
     let meant = "SELECT a.id, n.nspname || '.' || c.relname || '/' || a.event_id FROM outbox_tailer.set_aside a
                    LEFT JOIN pg_class c ON c.oid = a.table_oid LEFT JOIN pg_namespace n ON n.oid = c.relnamespace
                  WHERE a.slot = $1 AND a.message IS NOT NULL

@@ -2,7 +2,7 @@
 //! writes to the table.
 //!
 //! The row moves by compare-and-swap on (epoch, confirmed LSN), and only while the publication is
-//! what was accepted ([`crate::state::keeper`]); the slot is told of an LSN only after the row with it is committed.
+//! what was accepted (`worker::keeper`); the slot is told of an LSN only after the row with it is committed.
 
 use std::collections::BTreeMap;
 
@@ -10,21 +10,22 @@ use postgres_protocol::escape::escape_literal;
 use tokio_postgres::types::Json;
 use tokio_postgres::{Client, GenericClient};
 
+use crate::catalog::descriptor::{Descriptor, Leaf};
 use crate::config::Config;
 use crate::core::Lsn;
 use crate::core::start_check::System;
 use crate::error::{Error, Refusal, Result};
+use crate::ownership;
 use crate::postgres::sql_error;
-use crate::state::descriptor::{Descriptor, Leaf};
 use crate::state::refusal::LastRefusal;
-use crate::state::{ownership, watermark};
+use crate::state::watermark;
 
 mod row;
 mod seen;
 
-pub use crate::state::descriptor::describe;
-pub use row::{PositionRow, PositionRow as Row, Seal, read, read_to_migrate};
-pub use seen::{Seen, publications, see};
+pub(crate) use crate::catalog::descriptor::describe;
+pub(crate) use row::{PositionRow, PositionRow as Row, Seal, read, read_to_migrate};
+pub(crate) use seen::{Seen, publications, see};
 
 /// Makes the row of a slot. `epoch`: greater than any that the witness knows. Every row that is stored is to be
 /// delivered, still to come in the stream after `confirmed`, or on record.
@@ -34,7 +35,7 @@ pub use seen::{Seen, publications, see};
 ///
 /// # Errors
 /// By SQLSTATE; also when there is one already.
-pub async fn insert(
+pub(crate) async fn insert(
     client: &impl GenericClient,
     config: &Config,
     system: &System,
@@ -68,9 +69,16 @@ pub async fn insert(
     Ok(())
 }
 
+/// Whether epoch `$2` still holds the position of slot `$1`.
+pub(crate) const IS_OURS_SQL: &str =
+    "SELECT EXISTS (SELECT FROM outbox_tailer.position WHERE slot = $1 AND epoch = $2)";
+
+/// Joins the position row `p` of slot `$4`, if any, to the single row of `now`.
+pub(crate) const FROM_SQL: &str = "FROM now LEFT JOIN outbox_tailer.position p ON p.slot = $4";
+
 /// Moves the position of slot `$4` from `$6` to `$7`, whose last event was committed at `$8`: while epoch `$5` holds, and while
-/// `now.descriptor` is what was accepted. See [`crate::state::keeper`].
-pub const MOVE_SQL: &str = "
+/// `now.descriptor` is what was accepted. See `worker::keeper`.
+pub(crate) const MOVE_SQL: &str = "
 UPDATE outbox_tailer.position p
 SET confirmed_lsn = $7, committed_at = coalesce($8, p.committed_at), updated_at = now()
 FROM now
@@ -86,7 +94,7 @@ RETURNING 1";
 ///
 /// # Errors
 /// A wait when another worker was faster.
-pub async fn take(
+pub(crate) async fn take(
     client: &Client,
     slot: &str,
     row: &PositionRow,
@@ -113,7 +121,7 @@ pub async fn take(
 const TAKE_AWAY: &str = "UPDATE outbox_tailer.position SET epoch = epoch + 1";
 
 /// The statement that takes the position from its worker.
-pub fn taking_away(slot: &str) -> String {
+pub(crate) fn taking_away(slot: &str) -> String {
     format!("{TAKE_AWAY} WHERE slot = {}", escape_literal(slot))
 }
 
@@ -121,7 +129,7 @@ pub fn taking_away(slot: &str) -> String {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn take_away(client: &impl GenericClient, slot: &str) -> Result<(), tokio_postgres::Error> {
+pub(crate) async fn take_away(client: &impl GenericClient, slot: &str) -> Result<(), tokio_postgres::Error> {
     client.execute(&taking_away(slot), &[]).await.map(drop)
 }
 
@@ -129,7 +137,7 @@ pub async fn take_away(client: &impl GenericClient, slot: &str) -> Result<(), to
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn clear_fence_refusal(
+pub(crate) async fn clear_fence_refusal(
     client: &impl GenericClient,
     slot: &str,
 ) -> Result<(), tokio_postgres::Error> {
@@ -143,7 +151,7 @@ pub async fn clear_fence_refusal(
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn break_seal(client: &impl GenericClient, slot: &str) -> Result<(), tokio_postgres::Error> {
+pub(crate) async fn break_seal(client: &impl GenericClient, slot: &str) -> Result<(), tokio_postgres::Error> {
     let sql = format!(
         "{TAKE_AWAY}, confirmed_lsn = greatest(confirmed_lsn, confirmed_flush_lsn)
          FROM pg_replication_slots WHERE slot = $1 AND slot_name = $1"
@@ -155,7 +163,7 @@ pub async fn break_seal(client: &impl GenericClient, slot: &str) -> Result<(), t
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn pass_gap(
+pub(crate) async fn pass_gap(
     client: &impl GenericClient,
     slot: &str,
     read: &PositionRow,
@@ -175,7 +183,7 @@ pub async fn pass_gap(
 }
 
 /// The statement that forgets the position.
-pub fn forgetting(slot: &str) -> String {
+pub(crate) fn forgetting(slot: &str) -> String {
     format!("DELETE FROM outbox_tailer.position WHERE slot = {}", escape_literal(slot))
 }
 
@@ -183,7 +191,7 @@ pub fn forgetting(slot: &str) -> String {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn forget(client: &impl GenericClient, slot: &str) -> Result<(), tokio_postgres::Error> {
+pub(crate) async fn forget(client: &impl GenericClient, slot: &str) -> Result<(), tokio_postgres::Error> {
     client.execute(&forgetting(slot), &[]).await.map(drop)
 }
 
@@ -191,7 +199,7 @@ pub async fn forget(client: &impl GenericClient, slot: &str) -> Result<(), tokio
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn accept(
+pub(crate) async fn accept(
     client: &impl GenericClient,
     slot: &str,
     descriptor: &Descriptor,
@@ -204,7 +212,7 @@ pub async fn accept(
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn accept_tables(
+pub(crate) async fn accept_tables(
     client: &impl GenericClient,
     slot: &str,
     descriptor: &Descriptor,
@@ -217,14 +225,14 @@ pub async fn accept_tables(
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn flush_log(client: &Client, slot: &str) -> Result<(), tokio_postgres::Error> {
+pub(crate) async fn flush_log(client: &Client, slot: &str) -> Result<(), tokio_postgres::Error> {
     let lock = "SELECT FROM outbox_tailer.position WHERE slot = $1 FOR KEY SHARE";
     client.execute(lock, &[&slot]).await.map(drop)
 }
 
 /// An expression for the transaction that last wrote the position row, other than to record a refusal. After a failover it
 /// shows which outbox rows are older: see [`crate::state::forks`]. NULL if an earlier release recorded the refusal.
-pub const WRITTEN_BY_SQL: &str =
+pub(crate) const WRITTEN_BY_SQL: &str =
     "CASE WHEN position.refusal IS NULL THEN position.xmin::text ELSE position.refusal->>'row_xmin' END";
 
 /// Leaves word of a refusal in the row, where operators and commands find it; not while another
@@ -232,7 +240,12 @@ pub const WRITTEN_BY_SQL: &str =
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn record_refusal(client: &Client, slot: &str, refusal: &LastRefusal, again: bool) -> Result<bool> {
+pub(crate) async fn record_refusal(
+    client: &Client,
+    slot: &str,
+    refusal: &LastRefusal,
+    again: bool,
+) -> Result<bool> {
     let sql = format!(
         "UPDATE outbox_tailer.position SET refusal = $2::jsonb || jsonb_build_object('row_xmin', {WRITTEN_BY_SQL})
          WHERE slot = $1 AND (refusal IS NULL OR NOT $3)
@@ -246,7 +259,7 @@ pub async fn record_refusal(client: &Client, slot: &str, refusal: &LastRefusal, 
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn record_kafka(
+pub(crate) async fn record_kafka(
     client: &impl GenericClient,
     slot: &str,
     cluster: &str,
@@ -273,7 +286,7 @@ async fn write_kafka(
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn accept_kafka(
+pub(crate) async fn accept_kafka(
     client: &impl GenericClient,
     slot: &str,
     cluster: &str,
@@ -287,7 +300,13 @@ pub async fn accept_kafka(
 ///
 /// # Errors
 /// A wait when another worker has taken the slot.
-pub async fn place(client: &mut Client, slot: &str, epoch: i64, topic: &str, partitions: i32) -> Result<i32> {
+pub(crate) async fn place(
+    client: &mut Client,
+    slot: &str,
+    epoch: i64,
+    topic: &str,
+    partitions: i32,
+) -> Result<i32> {
     let failed = |e| sql_error("cannot record the topic's partitions", e);
     let transaction = client.transaction().await.map_err(failed)?;
     // Workers of other slots may meet it at the same moment.
@@ -309,7 +328,7 @@ pub async fn place(client: &mut Client, slot: &str, epoch: i64, topic: &str, par
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn accept_leaves(
+pub(crate) async fn accept_leaves(
     client: &Client,
     slot: &str,
     leaves: &BTreeMap<String, Leaf>,
@@ -328,7 +347,7 @@ pub async fn accept_leaves(
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn confirmed(client: &Client, slot: &str) -> Result<Option<Lsn>> {
+pub(crate) async fn confirmed(client: &Client, slot: &str) -> Result<Option<Lsn>> {
     let sql = "SELECT confirmed_lsn FROM outbox_tailer.position WHERE slot = $1";
     let row = client.query_opt(sql, &[&slot]).await.map_err(|e| sql_error("cannot read the position", e))?;
     Ok(row.map(|row| row.get(0)))
@@ -338,7 +357,7 @@ pub async fn confirmed(client: &Client, slot: &str) -> Result<Option<Lsn>> {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn others(client: &Client, slot: &str) -> Result<Vec<String>> {
+pub(crate) async fn others(client: &Client, slot: &str) -> Result<Vec<String>> {
     let sql = "SELECT slot FROM outbox_tailer.position WHERE slot <> $1 ORDER BY slot";
     let others = client.query(sql, &[&slot]).await.map_err(|e| sql_error("cannot read the positions", e))?;
     Ok(others.iter().map(|row| row.get(0)).collect())
@@ -348,7 +367,7 @@ pub async fn others(client: &Client, slot: &str) -> Result<Vec<String>> {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn is_shared(client: &Client, slot: &str, publication: &str) -> Result<bool> {
+pub(crate) async fn is_shared(client: &Client, slot: &str, publication: &str) -> Result<bool> {
     let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.position WHERE publication = $1 AND slot <> $2)";
     let row = client.query_one(sql, &[&publication, &slot]).await;
     Ok(row.map_err(|e| sql_error("cannot read the positions", e))?.get(0))

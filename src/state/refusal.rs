@@ -12,7 +12,7 @@ use crate::state::audit;
 /// The last refusal of a worker. Other releases read it, too.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct LastRefusal {
+pub(crate) struct LastRefusal {
     kind: String,
     message: String,
     /// What a command needs to clear it.
@@ -24,7 +24,7 @@ pub struct LastRefusal {
 /// The event that can never be published, where the refusal is for one.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct PoisonEvent {
+pub(crate) struct PoisonEvent {
     #[serde(rename = "event_id")]
     pub id: Option<String>,
     pub table: Option<String>,
@@ -38,12 +38,12 @@ impl PoisonEvent {
         Some(Place { commit_lsn: self.commit_lsn.as_ref()?.parse().ok()?, ordinal: self.ordinal? })
     }
 
-    pub fn skip_command(&self) -> Option<Command> {
+    pub(crate) fn skip_command(&self) -> Option<Command> {
         Some(skip_command(self.id.as_ref()?, self.place()))
     }
 
     /// Returns whether the argument of `skip` means this event: its id, its escaped id, or its place in the WAL.
-    pub fn is_named(&self, argument: &str) -> bool {
+    pub(crate) fn is_named(&self, argument: &str) -> bool {
         self.id.as_ref().is_some_and(|id| quote::denotes(argument, id))
             || self.place().is_some_and(|place| place.to_string() == argument)
     }
@@ -51,23 +51,23 @@ impl PoisonEvent {
 
 impl LastRefusal {
     /// One that cannot be read is still one.
-    pub fn read(stored: Value) -> Self {
+    pub(crate) fn read(stored: Value) -> Self {
         Self::deserialize(stored).unwrap_or_default()
     }
 
-    pub fn kind(&self) -> Option<Refusal> {
+    pub(crate) fn kind(&self) -> Option<Refusal> {
         Refusal::ALL.into_iter().find(|refusal| refusal.name() == self.kind)
     }
 
-    pub fn is(&self, kind: Refusal) -> bool {
+    pub(crate) fn is(&self, kind: Refusal) -> bool {
         self.kind() == Some(kind)
     }
 
-    pub fn message(&self) -> &str {
+    pub(crate) fn message(&self) -> &str {
         &self.message
     }
 
-    pub fn error(&self) -> Error {
+    pub(crate) fn error(&self) -> Error {
         let kind = self.kind().unwrap_or(Refusal::Gap);
         let Some(skip) = self.event().skip_command() else { return Error::recorded(kind, &self.message) };
         // An older worker has stored the message with the id unquoted and the key unescaped.
@@ -78,39 +78,39 @@ impl LastRefusal {
     }
 
     /// No later look would find it again.
-    pub fn is_lasting(&self) -> bool {
+    pub(crate) fn is_lasting(&self) -> bool {
         self.detail["lasting"] == true
     }
 
     /// The stream has not shown what was published last. No look at slot and row finds that again.
-    pub fn is_unmet(&self) -> bool {
+    pub(crate) fn is_unmet(&self) -> bool {
         self.detail[UNMET] == true
     }
 
     /// The commit of a transaction that has written under another name.
-    pub fn renamed_at(&self) -> Option<Lsn> {
+    pub(crate) fn renamed_at(&self) -> Option<Lsn> {
         self.detail[RENAMED_AT].as_str()?.parse().ok()
     }
 
-    pub fn event(&self) -> PoisonEvent {
+    pub(crate) fn event(&self) -> PoisonEvent {
         PoisonEvent::deserialize(&self.detail).unwrap_or_default()
     }
 
     /// What goes on record when that event is skipped.
-    pub fn skip_record(&self, reason: &str) -> Value {
+    pub(crate) fn skip_record(&self, reason: &str) -> Value {
         let mut detail = self.detail.clone();
         detail["reason"] = reason.into();
         detail
     }
 
     /// Whether an operator has decided something since, `last` by the newest audit record.
-    pub fn is_decided(&self, last: i64) -> bool {
+    pub(crate) fn is_decided(&self, last: i64) -> bool {
         self.decision.is_some_and(|seen| seen != last)
     }
 }
 
 /// What the position row is to keep of a refusal. `decision`: the newest audit record when it was made.
-pub fn refusal_record(refusal: Refusal, error: &Error, decision: Option<i64>) -> LastRefusal {
+pub(crate) fn refusal_record(refusal: Refusal, error: &Error, decision: Option<i64>) -> LastRefusal {
     LastRefusal {
         kind: refusal.name().to_owned(),
         message: error.line(),
@@ -123,7 +123,11 @@ pub fn refusal_record(refusal: Refusal, error: &Error, decision: Option<i64>) ->
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn standing_refusal(client: &Client, slot: &str, record: &LastRefusal) -> Result<Option<Error>> {
+pub(crate) async fn standing_refusal(
+    client: &Client,
+    slot: &str,
+    record: &LastRefusal,
+) -> Result<Option<Error>> {
     if !record.is_lasting() {
         return Ok(None);
     }
@@ -133,7 +137,7 @@ pub async fn standing_refusal(client: &Client, slot: &str, record: &LastRefusal)
     Ok((!started_over).then(|| Error::recorded(Refusal::Gap, record.message()).lasts()))
 }
 
-pub fn publication_refusal(what: &str) -> Error {
+pub(crate) fn publication_refusal(what: &str) -> Error {
     Error::refusal(
         Refusal::Publication,
         Why::new(
@@ -146,7 +150,7 @@ pub fn publication_refusal(what: &str) -> Error {
 }
 
 /// A refusal by the name that the worker's health gives it.
-pub fn named(kind: &Value, message: &Value) -> Error {
+pub(crate) fn named(kind: &Value, message: &Value) -> Error {
     let kind = Refusal::ALL.into_iter().find(|refusal| *kind == refusal.name()).unwrap_or(Refusal::Gap);
     Error::recorded(kind, message.as_str().unwrap_or_default())
 }

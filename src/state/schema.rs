@@ -7,13 +7,13 @@ use crate::error::{Error, Refusal, Result};
 use crate::postgres::sql_error;
 
 /// The migration that every database needs.
-pub const VERSION: i32 = 2;
+pub(crate) const VERSION: i32 = 2;
 /// The one that those need where events are set aside, and the newest that this program knows.
-pub const SETS_ASIDE: i32 = 3;
+pub(crate) const SETS_ASIDE: i32 = 3;
 
 /// # Errors
 /// By SQLSTATE.
-pub async fn is_there(client: &Client) -> Result<bool> {
+pub(crate) async fn is_there(client: &Client) -> Result<bool> {
     let sql = "SELECT to_regclass('outbox_tailer.schema_version') IS NOT NULL";
     Ok(client.query_one(sql, &[]).await.map_err(|e| sql_error("cannot read the catalogs", e))?.get(0))
 }
@@ -22,7 +22,7 @@ pub async fn is_there(client: &Client) -> Result<bool> {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn is_current(client: &Client, needed: i32) -> Result<bool> {
+pub(crate) async fn is_current(client: &Client, needed: i32) -> Result<bool> {
     if !is_there(client).await? {
         return Ok(false);
     }
@@ -33,7 +33,7 @@ pub async fn is_current(client: &Client, needed: i32) -> Result<bool> {
 
 /// # Errors
 /// A mistake when the worker's tables are not there or older, a refusal when a newer version made them.
-pub async fn check(client: &impl GenericClient) -> Result<()> {
+pub(crate) async fn check(client: &impl GenericClient) -> Result<()> {
     let sql = "SELECT max(version) FROM outbox_tailer.schema_version";
     let row = client
         .query_one(sql, &[])
@@ -61,6 +61,6 @@ pub async fn check(client: &impl GenericClient) -> Result<()> {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn flush_log(client: &Client) -> Result<(), tokio_postgres::Error> {
+pub(crate) async fn flush_log(client: &Client) -> Result<(), tokio_postgres::Error> {
     client.batch_execute("SELECT FROM outbox_tailer.schema_version FOR KEY SHARE").await
 }

@@ -5,9 +5,9 @@ use tokio_postgres::Client;
 use crate::config::{Config, Witness};
 use crate::core::start_check::{NoStart, Slot};
 use crate::error::{Error, Result};
+use crate::ownership::Ownership;
 use crate::state::audit;
 use crate::state::facts::identify_by_sql;
-use crate::state::ownership::Ownership;
 use crate::state::position::PositionRow;
 
 /// Why the worker publishes nothing until somebody decides: what its start check would say, as far as
@@ -15,7 +15,7 @@ use crate::state::position::PositionRow;
 ///
 /// # Errors
 /// A mistake when `init` was not run.
-pub async fn refusal(
+pub(crate) async fn refusal(
     client: &Client,
     config: &Config,
     slot: Option<&Slot>,
@@ -43,7 +43,7 @@ pub async fn refusal(
 }
 
 /// As [`Error::no_start`]; but where pollers have the outbox, no slot is missing and `init` would refuse.
-pub async fn no_start(client: &Client, slot: &str, why: NoStart) -> Error {
+pub(crate) async fn no_start(client: &Client, slot: &str, why: NoStart) -> Error {
     if matches!(why, NoStart::NotSetUp(_))
         && let Ok(Some(ownership)) = Ownership::read(client, slot).await
         && let Err(pollers) = ownership.allows_stream(client).await

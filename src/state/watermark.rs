@@ -29,18 +29,18 @@ VALUES ($1, pg_current_wal_insert_lsn(), pg_current_snapshot()) RETURNING lsn";
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn take(client: &Client, slot: &str) -> Result<Lsn, tokio_postgres::Error> {
+pub(crate) async fn take(client: &Client, slot: &str) -> Result<Lsn, tokio_postgres::Error> {
     Ok(client.query_one(TAKE_SQL, &[&slot]).await?.get(0))
 }
 
 /// The statement that forgets all of them.
-pub fn forgetting(slot: &str) -> String {
+pub(crate) fn forgetting(slot: &str) -> String {
     format!("DELETE FROM outbox_tailer.watermark WHERE slot = {}", escape_literal(slot))
 }
 
 /// What a watermark proves: everything that transactions before `xid` have committed lies before `lsn`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Watermark {
+pub(crate) struct Watermark {
     pub lsn: Lsn,
     pub xid: i64,
     /// For people.
@@ -52,7 +52,7 @@ impl Watermark {
     ///
     /// # Errors
     /// By SQLSTATE.
-    pub async fn find(
+    pub(crate) async fn find(
         client: &impl GenericClient,
         slot: &str,
         confirmed: Lsn,
@@ -81,7 +81,7 @@ impl Watermark {
     /// In the snapshot of a new slot `xmax` may be below `xmin`, when others have committed while the slot waited for
     /// old transactions. A row that is updated meanwhile is newer than either: it seems to be nearly 2^32
     /// transactions old, and the last 2^24 of these count as young.
-    pub fn covers(&self, row: &str) -> String {
+    pub(crate) fn covers(&self, row: &str) -> String {
         let next = "(SELECT greatest(pg_snapshot_xmin(s)::text::bigint, pg_snapshot_xmax(s)::text::bigint) FROM pg_current_snapshot() s)";
         format!(
             "({next} - 1 - {row}.xmin::text::bigint + 4294967296) % 4294967296 BETWEEN {next} - {} AND 4278190079",
@@ -93,7 +93,7 @@ impl Watermark {
     ///
     /// # Errors
     /// By SQLSTATE.
-    pub async fn proves_all_until(&self, client: &Client, slot: &str) -> Result<Option<SystemTime>> {
+    pub(crate) async fn proves_all_until(&self, client: &Client, slot: &str) -> Result<Option<SystemTime>> {
         let sql = "SELECT max(taken_at) FROM outbox_tailer.watermark
                    WHERE slot = $1 AND pg_snapshot_xmax(snapshot)::text::bigint <= $2";
         let row = client.query_one(sql, &[&slot, &self.xid]).await;

@@ -16,7 +16,12 @@ const NUDGE_AFTER: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// A wait when it does not come to that in time.
-pub async fn wait_until_published(client: &Client, slot: &str, end: Lsn, wait: Duration) -> Result<()> {
+pub(crate) async fn wait_until_published(
+    client: &Client,
+    slot: &str,
+    end: Lsn,
+    wait: Duration,
+) -> Result<()> {
     let mut waiting = Waiting::new(wait);
     loop {
         let position = position::confirmed(client, slot).await?;
@@ -41,7 +46,7 @@ pub async fn wait_until_published(client: &Client, slot: &str, end: Lsn, wait: D
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn nudge(client: &Client) -> Result<()> {
+pub(crate) async fn nudge(client: &Client) -> Result<()> {
     let sql = "SELECT pg_logical_emit_message(true, 'outbox-tailer', repeat(' ', 65536))";
     client.query_one(sql, &[]).await.map(drop).map_err(|e| sql_error("cannot write to the log", e))
 }

@@ -16,7 +16,7 @@ use crate::terminal::note;
 
 /// Numbers of one key that are neither in the table nor in the topic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Missing {
+pub(crate) struct Missing {
     pub table: String,
     pub key: String,
     pub from: i64,
@@ -28,7 +28,7 @@ const GAPS_MAX: usize = 100_000;
 
 /// The gaps in one table, by key and by the number that ends them.
 #[derive(Debug, Default)]
-pub struct Gaps(BTreeMap<(Vec<u8>, i64), Gap>);
+pub(crate) struct Gaps(BTreeMap<(Vec<u8>, i64), Gap>);
 
 #[derive(Debug, Default)]
 struct Gap {
@@ -43,7 +43,7 @@ impl Gaps {
     ///
     /// # Errors
     /// By SQLSTATE.
-    pub async fn read(client: &impl GenericClient, table: &Stored, condition: &str) -> Result<Self> {
+    pub(crate) async fn read(client: &impl GenericClient, table: &Stored, condition: &str) -> Result<Self> {
         let (Some(_), [number]) = (&table.number_header, &*table.order) else { return Ok(Gaps::default()) };
         // Where most events do not follow the one before by one, the numbers are no count.
         let sql = format!(
@@ -77,12 +77,12 @@ impl Gaps {
         Ok(Gaps(rows.iter().map(gap).collect()))
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Notes an event that is in the topic.
-    pub fn published(&mut self, key: &[u8], number: i64) {
+    pub(crate) fn published(&mut self, key: &[u8], number: i64) {
         let next = self.0.range_mut((Excluded((key.to_vec(), number)), Unbounded)).next();
         let Some(((_, _), gap)) = next.filter(|((of, _), _)| of == key) else { return };
         if gap.after.is_some_and(|after| number <= after) {
@@ -97,7 +97,7 @@ impl Gaps {
 
     /// What is in neither. `whole`: the topic still holds everything that was ever published, so that what
     /// lies before the first known number is missing, too.
-    pub fn missing(self, table: &str, whole: bool) -> Vec<Missing> {
+    pub(crate) fn missing(self, table: &str, whole: bool) -> Vec<Missing> {
         let mut missing = Vec::new();
         for ((key, end), mut gap) in self.0 {
             gap.published.sort_unstable();

@@ -14,7 +14,7 @@ use crate::stored::rows::Stored;
 use crate::stored::topic_events::{Digest, label};
 
 /// Writes of the rows of a table only what their records are found by.
-pub struct Labels {
+pub(crate) struct Labels {
     outbox: Outbox,
     has_ids: bool,
     id: Column,
@@ -24,7 +24,7 @@ pub struct Labels {
 }
 
 impl Labels {
-    pub fn of(source: &Source) -> Self {
+    pub(crate) fn of(source: &Source) -> Self {
         let find = |names: &ColumnName| {
             let found = names.0.iter().find_map(|name| source.columns.iter().find(|c| c.name == *name));
             found.cloned().unwrap_or_default()
@@ -40,12 +40,12 @@ impl Labels {
     }
 
     /// Whether a record can be found by its id at all.
-    pub fn has_ids(&self) -> bool {
+    pub(crate) fn has_ids(&self) -> bool {
         self.has_ids
     }
 
     /// The columns that [`Labels::read`] wants, for a statement: key and id come first.
-    pub fn columns(&self, table: &Stored) -> String {
+    pub(crate) fn columns(&self, table: &Stored) -> String {
         let topic = self.outbox.topic.columns().map(|column| format!("r.{}", escape_identifier(column)));
         let all = [table.key.clone(), table.id.clone()].into_iter().chain(topic);
         all.map(|column| text(&column)).collect::<Vec<_>>().join(", ")
@@ -53,7 +53,7 @@ impl Labels {
 
     /// The topic of a row's record, and what it is found by there; `None` where it cannot be published as it is. `first`: the
     /// place of the first of the columns.
-    pub fn read(&mut self, row: &Row, first: usize) -> Option<(Cow<'_, str>, Digest)> {
+    pub(crate) fn read(&mut self, row: &Row, first: usize) -> Option<(Cow<'_, str>, Digest)> {
         let Labels { outbox, id, key, made: [made_id, made_key], .. } = self;
         let value = |at: usize| row.get::<_, Option<&[u8]>>(first + at);
         if value(1).is_none() || (value(0).is_none() && outbox.null_key == NullKey::Refuse) {

@@ -11,7 +11,7 @@ use crate::stored::topic::TopicReader;
 use crate::terminal::Waiting;
 
 /// The end offset of each partition, by topic. A topic that does not exist has no partitions.
-pub type EndOffsets = BTreeMap<String, Vec<i64>>;
+pub(crate) type EndOffsets = BTreeMap<String, Vec<i64>>;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 ///
 /// # Errors
 /// Fails if the offsets of a required topic cannot be read.
-pub async fn high_watermarks(
+pub(crate) async fn high_watermarks(
     kafka: &Kafka,
     required: BTreeSet<String>,
     optional: BTreeSet<String>,
@@ -47,7 +47,7 @@ pub async fn high_watermarks(
 ///
 /// # Errors
 /// Fails if the offsets cannot be read.
-pub async fn wait_until_stable(
+pub(crate) async fn wait_until_stable(
     kafka: &Kafka,
     mut ends: EndOffsets,
     limit: Duration,

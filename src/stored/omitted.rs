@@ -25,7 +25,7 @@ const REASONS: [(&str, &str); 6] = [
 ];
 
 #[derive(Debug, Default)]
-pub struct Counts {
+pub(crate) struct Counts {
     /// The number of rows to publish.
     pub events: u64,
     omitted: BTreeMap<String, u64>,
@@ -36,7 +36,13 @@ impl Counts {
     ///
     /// # Errors
     /// A usage error if the condition compares a column with a value of another type.
-    pub async fn add(&mut self, client: &Client, slot: &str, table: &Stored, condition: &str) -> Result<()> {
+    pub(crate) async fn add(
+        &mut self,
+        client: &Client,
+        slot: &str,
+        table: &Stored,
+        condition: &str,
+    ) -> Result<()> {
         let Stored { id, key, from, oid, .. } = table;
         let mut recorded = audit::SKIPPED_WITH_REASON.to_owned();
         if aside::is_there(client).await? {
@@ -72,12 +78,12 @@ impl Counts {
     }
 
     /// Returns the number of omitted rows for every reason.
-    pub fn omitted_json(&self) -> Value {
+    pub(crate) fn omitted_json(&self) -> Value {
         REASONS.iter().map(|(key, _)| (*key, self.omitted.get(*key).copied().unwrap_or(0))).collect()
     }
 
     /// Returns a line for each reason that applies.
-    pub fn omitted_lines(&self) -> String {
+    pub(crate) fn omitted_lines(&self) -> String {
         let line = |(key, why): &(&str, &str)| Some(format!("omitted {}: {why}\n", self.omitted.get(*key)?));
         REASONS.iter().filter_map(line).collect()
     }

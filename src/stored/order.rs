@@ -14,7 +14,7 @@ use crate::postgres::sql_error;
 
 /// What the order of a key's events is known by.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Order {
+pub(crate) enum Order {
     /// `order` of the table's configuration.
     Configured(String),
     /// The same, and its default does not give the order of the commits, for this reason.
@@ -32,7 +32,7 @@ pub enum Order {
 
 impl Order {
     /// The columns that tell it.
-    pub fn columns(&self) -> &[String] {
+    pub(crate) fn columns(&self) -> &[String] {
         match self {
             Order::Configured(column) | Order::Doubtful(column, _) | Order::Column(column) => {
                 std::slice::from_ref(column)
@@ -69,7 +69,7 @@ impl fmt::Display for Order {
     }
 }
 
-pub const SET: &str = "set order in its [[outbox]] to a column that grows, such as a revision, or one filled by clock_timestamp()";
+pub(crate) const SET: &str = "set order in its [[outbox]] to a column that grows, such as a revision, or one filled by clock_timestamp()";
 
 const BEGAN: &str = "its default is the time at which the transaction began, so that events of transactions that overlap may come in another order";
 
@@ -79,7 +79,7 @@ const RANDOM: &str = "its default is random";
 ///
 /// # Errors
 /// A mistake when the configured column is missing.
-pub async fn order_of(client: &impl GenericClient, table: &TableConfig, oid: u32) -> Result<Order> {
+pub(crate) async fn order_of(client: &impl GenericClient, table: &TableConfig, oid: u32) -> Result<Order> {
     let sql = "SELECT a.attname::text, k.place IS NOT NULL, a.atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype),
                       a.atttypid IN ('date'::regtype, 'timestamp'::regtype, 'timestamptz'::regtype),
                       coalesce(CASE WHEN s.seqrelid IS NOT NULL THEN s.seqcache = 1 AND s.seqincrement = 1 AND NOT s.seqcycle

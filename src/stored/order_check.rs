@@ -27,7 +27,7 @@ impl Stored {
     ///
     /// # Errors
     /// A mistake that names keys with several events of which nothing tells the order.
-    pub async fn check_order(
+    pub(crate) async fn check_order(
         &self,
         config: &Config,
         transaction: &Transaction<'_>,

@@ -7,6 +7,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_postgres::{Client, Row};
 
+use crate::catalog::tables::topic;
 use crate::config::Config;
 use crate::core::event::OnPoison;
 use crate::core::flush::Flush;
@@ -22,7 +23,6 @@ use crate::postgres::time::postgres_micros;
 use crate::state::facts::identify_by_sql;
 use crate::state::parked::Parked;
 use crate::state::position;
-use crate::state::tables::topic;
 use crate::stored::rows::Stored;
 use crate::terminal::{Waiting, note};
 
@@ -39,7 +39,11 @@ const MAKE_UP: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 /// As [`kafka::preflight`].
-pub async fn producer(config: &Config, client: &Client, purpose: &str) -> Result<(Producer, Preflight)> {
+pub(crate) async fn producer(
+    config: &Config,
+    client: &Client,
+    purpose: &str,
+) -> Result<(Producer, Preflight)> {
     let mut id = None;
     if config.kafka.exactly_once {
         let server = identify_by_sql(client).await?;
@@ -49,7 +53,7 @@ pub async fn producer(config: &Config, client: &Client, purpose: &str) -> Result
 }
 
 /// Publishes stored rows in the order in which they are given.
-pub struct Publisher {
+pub(crate) struct Publisher {
     line: Line,
     producer: Producer,
     config: Config,
@@ -68,7 +72,12 @@ pub struct Publisher {
 
 impl Publisher {
     /// `rate`: events a second at most.
-    pub fn new(config: &Config, mut tables: Sources, mut producer: Producer, rate: Option<u32>) -> Self {
+    pub(crate) fn new(
+        config: &Config,
+        mut tables: Sources,
+        mut producer: Producer,
+        rate: Option<u32>,
+    ) -> Self {
         // Whoever has asked for it is there to decide.
         tables.tables.iter_mut().for_each(|table| table.outbox.on_poison = OnPoison::Stop);
         let (window_events, window_bytes) = kafka::window(&config.kafka, &config.worker);
@@ -116,7 +125,7 @@ impl Publisher {
     ///
     /// # Errors
     /// A refusal when it can never be published, a wait when Kafka's producer gave up.
-    pub async fn publish(&mut self, table: &Stored, row: &Row) -> Result<()> {
+    pub(crate) async fn publish(&mut self, table: &Stored, row: &Row) -> Result<()> {
         self.keep_pace().await;
         self.take_reports()?;
         self.commit_in_time().await?;
@@ -134,7 +143,7 @@ impl Publisher {
 
     /// Publishes what was parked, and waits until it is acknowledged. `witness`: goes into the same Kafka transaction. Gives how
     /// many are delivered, from the first on, also beside an error as [`Publisher::publish`] has it.
-    pub async fn publish_parked(
+    pub(crate) async fn publish_parked(
         &mut self,
         parked: &[Parked],
         witness: Option<WitnessRecord>,
@@ -167,7 +176,7 @@ impl Publisher {
     ///
     /// # Errors
     /// As [`Publisher::publish`].
-    pub async fn commit_in_time(&mut self) -> Result<()> {
+    pub(crate) async fn commit_in_time(&mut self) -> Result<()> {
         if self.line.is_commit_due(self.began.elapsed()) { self.commit(None).await } else { Ok(()) }
     }
 
@@ -182,7 +191,7 @@ impl Publisher {
     ///
     /// # Errors
     /// As [`Producer::fence`].
-    pub async fn fence(&mut self) -> Result<()> {
+    pub(crate) async fn fence(&mut self) -> Result<()> {
         if self.fenced == Some(false) {
             let mut fence = std::pin::pin!(self.producer.fence());
             while timeout(SILENCE, &mut fence).await.ok().transpose()?.is_none() {
@@ -257,7 +266,7 @@ impl Publisher {
     }
 
     /// Whether more can be published: not after a failed delivery.
-    pub fn is_at_work(&self) -> bool {
+    pub(crate) fn is_at_work(&self) -> bool {
         !self.line.is_ending()
     }
 
@@ -279,7 +288,7 @@ impl Publisher {
     ///
     /// # Errors
     /// A wait that names one that is missing.
-    pub async fn meet(&mut self, topics: BTreeSet<String>) -> Result<()> {
+    pub(crate) async fn meet(&mut self, topics: BTreeSet<String>) -> Result<()> {
         let (config, named) = (&self.config, self.config.topics());
         let is_new = |topic: &String| !named.contains(topic) && !self.placed.contains_key(topic);
         let mut topics: Vec<String> = topics.into_iter().filter(is_new).collect();
@@ -318,7 +327,7 @@ impl Publisher {
     }
 
     /// Over how many partitions the keys of the topics that were met are placed.
-    pub fn placed(&self) -> &BTreeMap<String, i32> {
+    pub(crate) fn placed(&self) -> &BTreeMap<String, i32> {
         &self.placed
     }
 
@@ -326,7 +335,7 @@ impl Publisher {
     ///
     /// # Errors
     /// As [`Publisher::publish`].
-    pub async fn settle(&mut self) -> Result<()> {
+    pub(crate) async fn settle(&mut self) -> Result<()> {
         for report in self.line.relay.unexpanded_mut().take_reports() {
             tracing::warn!("{report}");
         }
@@ -338,12 +347,12 @@ impl Publisher {
     }
 
     /// Number of rows given so far.
-    pub fn rows(&self) -> u64 {
+    pub(crate) fn rows(&self) -> u64 {
         self.rows
     }
 
     /// Number of rows of which all are acknowledged, and those before them.
-    pub fn acknowledged(&self) -> u64 {
+    pub(crate) fn acknowledged(&self) -> u64 {
         self.line.relay.confirmable().map_or(0, |position| position.lsn.into())
     }
 

@@ -12,17 +12,17 @@ use crate::postgres::{rows_as_streamed, sql_error};
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn rows(client: &Transaction<'_>, sql: &str) -> Result<RowStream> {
+pub(crate) async fn rows(client: &Transaction<'_>, sql: &str) -> Result<RowStream> {
     rows_as_streamed(client, sql).await.map_err(unreadable)
 }
 
 /// # Errors
 /// By SQLSTATE.
-pub async fn next(rows: &mut Pin<&mut RowStream>) -> Result<Option<Row>> {
+pub(crate) async fn next(rows: &mut Pin<&mut RowStream>) -> Result<Option<Row>> {
     rows.try_next().await.map_err(unreadable)
 }
 
-pub fn unreadable(e: tokio_postgres::Error) -> Error {
+pub(crate) fn unreadable(e: tokio_postgres::Error) -> Error {
     sql_error("cannot read the outbox", e)
 }
 
@@ -30,7 +30,7 @@ pub fn unreadable(e: tokio_postgres::Error) -> Error {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn without_limits(client: &impl GenericClient) -> Result<()> {
+pub(crate) async fn without_limits(client: &impl GenericClient) -> Result<()> {
     let sql = "SELECT set_config(name, '0', true) FROM pg_settings
                WHERE name IN ('statement_timeout', 'idle_in_transaction_session_timeout', 'transaction_timeout')";
     client.query(sql, &[]).await.map_err(unreadable)?;
@@ -39,6 +39,6 @@ pub async fn without_limits(client: &impl GenericClient) -> Result<()> {
 
 /// The bytes that the server would send of a value: those of the type's own output function, which a
 /// cast to text does not always give (boolean, inet, char). NULL stays NULL.
-pub fn text(value: &str) -> String {
+pub(crate) fn text(value: &str) -> String {
     format!("CASE WHEN {value} IS DISTINCT FROM NULL THEN textsend(format('%s', {value})) END")
 }

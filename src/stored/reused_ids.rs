@@ -31,7 +31,7 @@ const RANGES_SHOWN: usize = 50;
 
 /// An outbox table whose ids come from a sequence, or are integers that the application counts.
 #[derive(Clone)]
-pub struct NumberedTable {
+pub(crate) struct NumberedTable {
     table: TableConfig,
     id_column: String,
     /// The columns of key and payload, if a record has their text unchanged.
@@ -74,7 +74,7 @@ struct Sequence {
 ///
 /// # Errors
 /// Fails if the query fails.
-pub async fn numbered_tables(client: &Client, config: &Config) -> Result<Vec<NumberedTable>> {
+pub(crate) async fn numbered_tables(client: &Client, config: &Config) -> Result<Vec<NumberedTable>> {
     // The sequence of an identity column depends on the column; a default depends on the sequence that it calls (`pg_depend`).
     let sql = "SELECT a.attname::text, a.atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype, 'numeric'::regtype),
                       s.seqrelid, s.name, s.seqincrement > 0,
@@ -123,7 +123,7 @@ pub async fn numbered_tables(client: &Client, config: &Config) -> Result<Vec<Num
 ///
 /// # Errors
 /// Fails if Kafka does not list its topics.
-pub async fn routed_topics(config: &Config) -> Result<BTreeSet<String>> {
+pub(crate) async fn routed_topics(config: &Config) -> Result<BTreeSet<String>> {
     let patterns: Vec<_> =
         config.tables.iter().map(|table| &table.topic).filter(|topic| topic.fixed().is_none()).collect();
     if patterns.is_empty() {
@@ -143,7 +143,7 @@ pub async fn routed_topics(config: &Config) -> Result<BTreeSet<String>> {
 
 /// What was found for one table.
 #[derive(Debug, Default, Serialize)]
-pub struct ReusedIds {
+pub(crate) struct ReusedIds {
     pub table: String,
     /// Published events are known to be lost.
     pub is_certain: bool,
@@ -166,7 +166,7 @@ impl NumberedTable {
     /// makes the result incomplete.
     ///
     /// `since`: no record of a lost history is older.
-    pub async fn reused_ids(
+    pub(crate) async fn reused_ids(
         &self,
         config: &Config,
         forks: &[Fork],
@@ -270,7 +270,7 @@ impl NumberedTable {
 }
 
 /// Returns whether the timestamps of records in `topic` can come from a column.
-pub fn has_column_timestamps(config: &Config, topic: &str) -> bool {
+pub(crate) fn has_column_timestamps(config: &Config, topic: &str) -> bool {
     config.tables.iter().any(|table| table.topic.may_be(topic) && matches!(table.timestamp, Time::Column(..)))
 }
 
@@ -294,12 +294,12 @@ impl Sequence {
 
 impl ReusedIds {
     /// Returns whether anything suggests that ids were reused, or will be.
-    pub fn is_suspected(&self) -> bool {
+    pub(crate) fn is_suspected(&self) -> bool {
         self.is_certain || self.is_sequence_behind || !self.ids.is_empty() || !self.possible_ids.is_empty()
     }
 
     /// Returns the warning for an operator, as one line.
-    pub fn warning(&self) -> String {
+    pub(crate) fn warning(&self) -> String {
         let lost = if self.is_certain || self.is_sequence_behind { "has lost" } else { "might have lost" };
         let mut text = format!(
             "table {} has numbers for ids, and the database {lost} events that are in Kafka. A sequence then issues their ids again, and consumers that deduplicate by id will drop new events.",

@@ -10,23 +10,23 @@ use std::collections::HashSet;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio_postgres::{GenericClient, Row, Transaction};
 
+use crate::catalog::row_filters::RowFilters;
 use crate::config::{TableConfig, qualified};
 use crate::core::event::Header;
 use crate::core::outbox::ColumnName;
 use crate::core::pgoutput::{Column, Relation, encode};
 use crate::core::topics::TopicPattern;
 use crate::error::{Error, Result};
+use crate::ownership::OwnerColumn;
 use crate::postgres::sql_error;
 use crate::state::not_streamed::is_on_record;
-use crate::state::ownership::OwnerColumn;
-use crate::state::row_filters::RowFilters;
 use crate::state::{aside, audit};
 use crate::stored::order::{Order, order_of};
 use crate::stored::reading::{text, unreadable};
 use crate::stored::topic_events::Name;
 
 /// An outbox table that is read back.
-pub struct Stored {
+pub(crate) struct Stored {
     /// As configured and in messages.
     pub name: String,
     pub topic: TopicPattern,
@@ -67,7 +67,7 @@ impl Stored {
     ///
     /// # Errors
     /// A mistake when a column is missing.
-    pub async fn read(
+    pub(crate) async fn read(
         client: &impl GenericClient,
         slot: &str,
         table: &TableConfig,
@@ -81,7 +81,7 @@ impl Stored {
     }
 
     /// Reads only the catalogs, so it works before schema `outbox_tailer` exists. No event counts as skipped.
-    pub async fn describe(
+    pub(crate) async fn describe(
         client: &impl GenericClient,
         slot: &str,
         table: &TableConfig,
@@ -152,7 +152,7 @@ impl Stored {
     }
 
     /// Only the rows that the slot carries; the others are another's to publish.
-    pub fn carried(mut self, filters: &RowFilters) -> Self {
+    pub(crate) fn carried(mut self, filters: &RowFilters) -> Self {
         self.from = format!(
             "(SELECT r.xmin, r.tableoid, r.ctid, r.* FROM {} WHERE {}) r",
             self.from,
@@ -162,7 +162,7 @@ impl Stored {
     }
 
     /// Whether events of both may be in one topic.
-    pub fn may_share(&self, other: &Stored) -> bool {
+    pub(crate) fn may_share(&self, other: &Stored) -> bool {
         match (self.topic.fixed(), other.topic.fixed()) {
             (Some(topic), _) => other.topic.may_be(topic),
             (None, Some(topic)) => self.topic.may_be(topic),
@@ -172,23 +172,23 @@ impl Stored {
 
     /// Each event is taken for one of a key of its own: they have no order, and their ids tell how far one has come.
     #[must_use]
-    pub fn keyless(self) -> Self {
+    pub(crate) fn keyless(self) -> Self {
         Stored { key: self.id.clone(), key_at: self.id_at, ..self }
     }
 
     /// Gives every row one value more, in a column that has no name.
-    pub fn mark(&mut self, value: String) {
+    pub(crate) fn mark(&mut self, value: String) {
         self.mark = Some(value);
     }
 
     /// Selects the rows that meet a condition: the events of one key after those of the other, in order.
-    pub fn select(&self, condition: &str) -> String {
+    pub(crate) fn select(&self, condition: &str) -> String {
         let columns = self.columns.iter().map(|c| text(&format!("r.{}", escape_identifier(&c.name))));
         self.in_order(&columns.collect::<Vec<_>>().join(", "), &self.without_left_out(condition))
     }
 
     /// Extends a condition so that it excludes the rows that the server cannot send.
-    pub fn without_left_out(&self, condition: &str) -> String {
+    pub(crate) fn without_left_out(&self, condition: &str) -> String {
         if self.left_out.is_empty() {
             return condition.to_owned();
         }
@@ -199,7 +199,7 @@ impl Stored {
     }
 
     /// The same with these columns.
-    pub fn in_order(&self, columns: &str, condition: &str) -> String {
+    pub(crate) fn in_order(&self, columns: &str, condition: &str) -> String {
         // The id makes the order the same each time where two events share the number.
         let order: Vec<&str> =
             [&self.key].into_iter().chain(&self.order).chain([&self.id]).map(String::as_str).collect();
@@ -211,7 +211,7 @@ impl Stored {
     ///
     /// # Errors
     /// By SQLSTATE.
-    pub async fn sum(&self, client: &impl GenericClient) -> Result<String> {
+    pub(crate) async fn sum(&self, client: &impl GenericClient) -> Result<String> {
         let sql = format!(
             "SELECT count(*) || '/' || coalesce(sum(hashtextextended(format('%s', {}), 0)), 0) FROM {}",
             self.id, self.from
@@ -224,7 +224,7 @@ impl Stored {
     ///
     /// # Errors
     /// By SQLSTATE.
-    pub async fn summed(&self, transaction: &Transaction<'_>, sum: &str) -> Result<Option<String>> {
+    pub(crate) async fn summed(&self, transaction: &Transaction<'_>, sum: &str) -> Result<Option<String>> {
         if sum == "0/0" {
             return Ok(Some("false".to_owned()));
         }
@@ -243,32 +243,32 @@ impl Stored {
     }
 
     /// Whether the event is left out, or set aside.
-    pub fn is_skipped(&self, id: &[u8]) -> bool {
+    pub(crate) fn is_skipped(&self, id: &[u8]) -> bool {
         !self.skipped.is_empty() && self.skipped.contains(&*String::from_utf8_lossy(id))
     }
 
     /// Names the event of a row, in which key and id stand from `first` on; `None` without an id.
-    pub fn name_in<'a>(&self, row: &'a Row, first: usize) -> Option<Name<'a>> {
+    pub(crate) fn name_in<'a>(&self, row: &'a Row, first: usize) -> Option<Name<'a>> {
         let key = row.get::<_, Option<&[u8]>>(first).unwrap_or_default();
         Some(Name { table: self.oid, key, id: row.get::<_, Option<&[u8]>>(first + 1)? })
     }
 
-    pub fn id_of<'a>(&self, row: &'a Row) -> Option<&'a [u8]> {
+    pub(crate) fn id_of<'a>(&self, row: &'a Row) -> Option<&'a [u8]> {
         row.get(self.id_at)
     }
 
-    pub fn key_of<'a>(&self, row: &'a Row) -> Option<&'a [u8]> {
+    pub(crate) fn key_of<'a>(&self, row: &'a Row) -> Option<&'a [u8]> {
         row.get(self.key_at)
     }
 
     /// As the server describes the table before its first row.
-    pub fn relation(&self) -> Relation {
+    pub(crate) fn relation(&self) -> Relation {
         let mut columns = self.columns.clone();
         columns.extend(self.mark.iter().map(|_| Column { name: String::new(), type_oid: 0 }));
         Relation { oid: self.oid, schema: self.schema.clone(), name: self.table.clone(), columns }
     }
 
-    pub fn insert(&self, row: &Row, out: &mut Vec<u8>) {
+    pub(crate) fn insert(&self, row: &Row, out: &mut Vec<u8>) {
         let columns = (0..self.columns.len()).map(|at| row.get(at));
         encode::insert(self.oid, columns.chain(self.mark.iter().map(|mark| Some(mark.as_bytes()))), out);
     }

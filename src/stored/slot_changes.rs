@@ -5,19 +5,19 @@ use std::collections::BTreeMap;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Transaction};
 
+use crate::catalog::descriptor::Descriptor;
+use crate::catalog::row_filters::RowFilters;
 use crate::config::Config;
 use crate::core::Lsn;
 use crate::core::outbox::ColumnName;
 use crate::core::pgoutput::{self, Message, Value};
 use crate::error::{Error, Result};
+use crate::ownership::OwnerColumn;
 use crate::postgres::encoding::AS_STORED_SQL;
 use crate::postgres::sql_error;
 use crate::state::acknowledged::Proof;
-use crate::state::descriptor::Descriptor;
+use crate::state::consistent_point;
 use crate::state::heap::Heap;
-use crate::state::ownership::OwnerColumn;
-use crate::state::row_filters::RowFilters;
-use crate::state::slot::consistent_point;
 use crate::state::{not_streamed, schema};
 use crate::stored::reading::without_limits;
 
@@ -31,10 +31,10 @@ SET LOCAL enable_mergejoin = off;
 CREATE TEMPORARY TABLE stored (table_oid oid, event_id text) ON COMMIT DROP;
 CREATE TEMPORARY TABLE coming (table_oid oid, event_id text) ON COMMIT DROP";
 
-pub use crate::stored::catch_up::wait_until_published;
+pub(crate) use crate::stored::catch_up::wait_until_published;
 
 /// An event that is still to come: the table's OID and its id, as the stream prints it.
-pub type Coming = (u32, String);
+pub(crate) type Coming = (u32, String);
 
 /// Gives all events that the slot brings from `from` on to `take`, in portions; their number at the end.
 /// Nothing is taken out of the slot, which nobody else may be using.
@@ -42,7 +42,7 @@ pub type Coming = (u32, String);
 /// # Errors
 /// A refusal when the slot skips commits after `from`, so that the number would be too low; else by SQLSTATE, and what
 /// `take` says.
-pub async fn events(
+pub(crate) async fn events(
     client: &mut Client,
     config: &Config,
     now: &Descriptor,
@@ -130,7 +130,7 @@ impl Inserts<'_> {
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn keep(
+pub(crate) async fn keep(
     transaction: &Transaction<'_>,
     reader: &mut Client,
     config: &Config,
@@ -169,7 +169,7 @@ async fn fill(
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn record_rest(
+pub(crate) async fn record_rest(
     transaction: &Transaction<'_>,
     reader: &mut Client,
     config: &Config,

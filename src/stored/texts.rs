@@ -15,7 +15,7 @@ use crate::stored::reading::{next, rows, unreadable, without_limits};
 use crate::stored::rows::Stored;
 
 /// An event that cannot be published for one of its columns.
-pub struct Odd {
+pub(crate) struct Odd {
     pub id: String,
     /// The id in the database's encoding.
     stored_id: Vec<u8>,
@@ -24,7 +24,7 @@ pub struct Odd {
 }
 
 impl Odd {
-    pub fn refusal(&self, table: &str) -> Error {
+    pub(crate) fn refusal(&self, table: &str) -> Error {
         let Odd { id, key, column, .. } = self;
         let text = format!(
             "event {} of {}, key {}, cannot be published: column {column:?} holds bytes that have no form in UTF-8",
@@ -41,7 +41,12 @@ impl Stored {
     ///
     /// # Errors
     /// By SQLSTATE.
-    pub async fn odd(&self, config: &Config, encoding: &Encoding, condition: &str) -> Result<Vec<Odd>> {
+    pub(crate) async fn odd(
+        &self,
+        config: &Config,
+        encoding: &Encoding,
+        condition: &str,
+    ) -> Result<Vec<Odd>> {
         let mut sql = postgres::connect(&config.postgres).await?;
         let transaction = sql.client.transaction().await.map_err(unreadable)?;
         without_limits(&transaction).await?;
@@ -66,7 +71,7 @@ impl Stored {
     }
 
     /// The event is not read any more.
-    pub fn leave_out(&mut self, odd: Odd) {
+    pub(crate) fn leave_out(&mut self, odd: Odd) {
         self.left_out.push(odd.stored_id);
     }
 }

@@ -18,7 +18,7 @@ use crate::terminal::Progress;
 const ASK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Kafka may say nothing for so long while a topic is read.
 const SILENCE: Duration = Duration::from_secs(70);
-pub use crate::state::forks::CLOCK_SKEW as CLOCKS;
+pub(crate) use crate::state::forks::CLOCK_SKEW as CLOCKS;
 
 /// From where a topic is read.
 #[derive(Debug, Clone, Copy)]
@@ -48,12 +48,12 @@ pub fn read_topic(
 }
 
 /// The same for many topics, with one client.
-pub struct TopicReader(kafka::Reader);
+pub(crate) struct TopicReader(kafka::Reader);
 
 impl TopicReader {
     /// # Errors
     /// A mistake for a property that librdkafka refuses.
-    pub fn new(kafka: &Kafka) -> Result<Self> {
+    pub(crate) fn new(kafka: &Kafka) -> Result<Self> {
         // What a transaction of others has published and taken back is not delivered. At the end of a topic nobody waits for more:
         // the next questions to that broker come after it.
         let settings = [("isolation.level", "read_committed"), ("fetch.wait.max.ms", "10")];
@@ -64,7 +64,7 @@ impl TopicReader {
     ///
     /// # Errors
     /// Fails if librdkafka rejects a property.
-    pub fn uncommitted(kafka: &Kafka) -> Result<Self> {
+    pub(crate) fn uncommitted(kafka: &Kafka) -> Result<Self> {
         kafka::consumer(kafka, &[("isolation.level", "read_uncommitted")]).map(TopicReader)
     }
 
@@ -73,7 +73,7 @@ impl TopicReader {
     ///
     /// # Errors
     /// As [`read_topic`].
-    pub fn end_offsets(&self, topic: &str) -> Result<Vec<i64>> {
+    pub(crate) fn end_offsets(&self, topic: &str) -> Result<Vec<i64>> {
         self.partitions(topic)?
             .map_or(Ok(Vec::new()), |partitions| self.offsets(topic, partitions, Offset::End))
     }
@@ -101,7 +101,7 @@ impl TopicReader {
     ///
     /// # Errors
     /// Fails if Kafka does not answer.
-    pub fn topics(&self) -> Result<Vec<String>> {
+    pub(crate) fn topics(&self) -> Result<Vec<String>> {
         let metadata = self.0.fetch_metadata(None, ASK_TIMEOUT);
         let metadata = metadata.map_err(|e| Error::wait("Kafka does not list its topics").because(e))?;
         Ok(metadata.topics().iter().map(|topic| topic.name().to_owned()).collect())
@@ -111,7 +111,7 @@ impl TopicReader {
     ///
     /// # Errors
     /// As [`read_topic`].
-    pub fn partitions(&self, topic: &str) -> Result<Option<i32>> {
+    pub(crate) fn partitions(&self, topic: &str) -> Result<Option<i32>> {
         let metadata = self.0.fetch_metadata(Some(topic), ASK_TIMEOUT).map_err(|e| failed(topic, e))?;
         let found = metadata.topics().iter().find(|found| found.name() == topic);
         let error = found.and_then(|found| found.error()).map(RDKafkaErrorCode::from);
@@ -128,7 +128,7 @@ impl TopicReader {
     ///
     /// # Errors
     /// As [`read_topic`].
-    pub fn read(
+    pub(crate) fn read(
         &self,
         topic: &str,
         partitions: i32,
@@ -187,7 +187,7 @@ fn failed(topic: &str, e: KafkaError) -> Error {
 }
 
 /// Returns where and when a record was written. `has_column_timestamps`: its timestamp does not say when.
-pub fn origin<'a>(message: &'a BorrowedMessage<'_>, has_column_timestamps: bool) -> RecordOrigin<'a> {
+pub(crate) fn origin<'a>(message: &'a BorrowedMessage<'_>, has_column_timestamps: bool) -> RecordOrigin<'a> {
     RecordOrigin {
         topic: message.topic(),
         partition: message.partition(),
@@ -197,7 +197,7 @@ pub fn origin<'a>(message: &'a BorrowedMessage<'_>, has_column_timestamps: bool)
 }
 
 /// The text of a message's header.
-pub fn header<'a>(message: &'a BorrowedMessage<'_>, name: &str) -> Option<&'a [u8]> {
+pub(crate) fn header<'a>(message: &'a BorrowedMessage<'_>, name: &str) -> Option<&'a [u8]> {
     use rdkafka::message::Headers as _;
     message.headers()?.iter().find(|header| header.key == name)?.value
 }

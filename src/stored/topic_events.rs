@@ -8,10 +8,10 @@ use sha2::{Digest as _, Sha256};
 use crate::core::fork::{Fork, RecordOrigin, RowOrigin, proves};
 
 /// Half of a SHA-256: two things that share it are not to be expected.
-pub type Digest = [u8; 16];
+pub(crate) type Digest = [u8; 16];
 
 /// Tells these parts from all others.
-pub fn digest<'a>(parts: impl IntoIterator<Item = Option<&'a [u8]>>) -> Digest {
+pub(crate) fn digest<'a>(parts: impl IntoIterator<Item = Option<&'a [u8]>>) -> Digest {
     let mut digest = Sha256::new();
     for part in parts {
         digest.update(part.map_or(-1, |part| part.len() as i64).to_be_bytes());
@@ -22,13 +22,13 @@ pub fn digest<'a>(parts: impl IntoIterator<Item = Option<&'a [u8]>>) -> Digest {
 }
 
 /// What a record is found by.
-pub fn label(topic: &str, key: Option<&[u8]>, id: Option<&[u8]>) -> Digest {
+pub(crate) fn label(topic: &str, key: Option<&[u8]>, id: Option<&[u8]>) -> Digest {
     digest([Some(topic.as_bytes()), key, id])
 }
 
 /// What tells a row from all others: two tables may count their ids alike.
 #[derive(Debug, Clone, Copy)]
-pub struct Name<'a> {
+pub(crate) struct Name<'a> {
     /// OID of its table.
     pub table: u32,
     pub key: &'a [u8],
@@ -53,7 +53,7 @@ enum Delivery {
 
 /// The events of rows that no watermark proves, and whether they are delivered.
 #[derive(Default)]
-pub struct Events {
+pub(crate) struct Events {
     rows: HashMap<Digest, Delivery>,
     /// What their records are found by in the topics; while those are read.
     labels: HashMap<Digest, Digest>,
@@ -63,12 +63,12 @@ pub struct Events {
 }
 
 impl Events {
-    pub fn new(forks: &[Fork]) -> Self {
+    pub(crate) fn new(forks: &[Fork]) -> Self {
         Events { forks: forks.to_vec(), ..Events::default() }
     }
 
     /// `label`: what its record is found by; `None` where that is not known.
-    pub fn add(&mut self, event: Name<'_>, label: Option<Digest>, origin: RowOrigin) {
+    pub(crate) fn add(&mut self, event: Name<'_>, label: Option<Digest>, origin: RowOrigin) {
         let event = event.digest();
         self.rows.entry(event).or_insert(Delivery::Missing);
         let Some(label) = label else { return };
@@ -89,7 +89,7 @@ impl Events {
     }
 
     /// A row whose event is not looked for, and whose record may be found by the same as one that is.
-    pub fn beside(&mut self, event: Name<'_>, label: Digest) {
+    pub(crate) fn beside(&mut self, event: Name<'_>, label: Digest) {
         if let Some(other) = self.labels.get(&label).copied().filter(|other| *other != event.digest()) {
             self.doubt(other);
         }
@@ -102,7 +102,7 @@ impl Events {
     }
 
     /// A record that is found by this is in its topic.
-    pub fn found(&mut self, label: Digest, record: RecordOrigin<'_>) {
+    pub(crate) fn found(&mut self, label: Digest, record: RecordOrigin<'_>) {
         let state = self.labels.get(&label).and_then(|event| self.rows.get_mut(event));
         if let Some(state @ (Delivery::Missing | Delivery::Unproven)) = state {
             let is_proof = self.origins.get(&label).is_none_or(|row| proves(&self.forks, *row, record));
@@ -111,28 +111,28 @@ impl Events {
     }
 
     /// Nothing more will be found.
-    pub fn all_found(&mut self) {
+    pub(crate) fn all_found(&mut self) {
         (self.labels, self.origins) = Default::default();
     }
 
-    pub fn published(&mut self, event: Name<'_>) {
+    pub(crate) fn published(&mut self, event: Name<'_>) {
         self.rows.insert(event.digest(), Delivery::Delivered);
     }
 
-    pub fn is_delivered(&self, event: Name<'_>) -> bool {
+    pub(crate) fn is_delivered(&self, event: Name<'_>) -> bool {
         self.rows.get(&event.digest()) == Some(&Delivery::Delivered)
     }
 
-    pub fn count(&self, delivered: bool) -> u64 {
+    pub(crate) fn count(&self, delivered: bool) -> u64 {
         self.rows.values().filter(|state| (**state == Delivery::Delivered) == delivered).count() as u64
     }
 
     /// Returns the number of events whose only matching records might be from a lost history.
-    pub fn unproven(&self) -> u64 {
+    pub(crate) fn unproven(&self) -> u64 {
         self.rows.values().filter(|state| **state == Delivery::Unproven).count() as u64
     }
 
-    pub fn ambiguous(&self) -> u64 {
+    pub(crate) fn ambiguous(&self) -> u64 {
         self.rows.values().filter(|state| **state == Delivery::Ambiguous).count() as u64
     }
 }

@@ -20,7 +20,7 @@ const ROWS: u32 = 100_000;
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn topics_of_rows(client: &impl GenericClient, config: &Config) -> Result<BTreeSet<String>> {
+pub(crate) async fn topics_of_rows(client: &impl GenericClient, config: &Config) -> Result<BTreeSet<String>> {
     let (named, mut topics) = (config.topics(), BTreeSet::new());
     for table in config.tables.iter().filter(|table| table.topic.fixed().is_none()) {
         topics.extend(topics_of(client, table).await?);
@@ -30,7 +30,7 @@ pub async fn topics_of_rows(client: &impl GenericClient, config: &Config) -> Res
 }
 
 /// The columns that choose a table's topics, for a statement. A role may have the right to these alone.
-pub fn topic_columns(table: &TableConfig) -> String {
+pub(crate) fn topic_columns(table: &TableConfig) -> String {
     let columns: BTreeSet<String> = table.topic.columns().map(escape_identifier).collect();
     Vec::from_iter(columns).join(", ")
 }
@@ -50,7 +50,7 @@ async fn topics_of(client: &impl GenericClient, table: &TableConfig) -> Result<B
 ///
 /// # Errors
 /// By SQLSTATE; a refusal when there are too many.
-pub async fn led_to(
+pub(crate) async fn led_to(
     client: &impl GenericClient,
     config: &Config,
     topic: &TopicPattern,
@@ -91,7 +91,7 @@ async fn each(
 
 /// # Errors
 /// A refusal when there are too many topics besides those that the configuration names.
-pub fn check_number(config: &Config, topics: &BTreeSet<String>) -> Result<()> {
+pub(crate) fn check_number(config: &Config, topics: &BTreeSet<String>) -> Result<()> {
     if topics.len() <= config.kafka.topics_max {
         return Ok(());
     }
@@ -104,7 +104,7 @@ pub fn check_number(config: &Config, topics: &BTreeSet<String>) -> Result<()> {
 }
 
 /// Why so many topics are most likely a mistake.
-pub fn too_many(config: &Config, topics: usize) -> String {
+pub(crate) fn too_many(config: &Config, topics: usize) -> String {
     format!(
         "the stored rows lead to {topics} topics, and kafka.topics_max is {}: is `topic` in [[outbox]] made of the right column?",
         config.kafka.topics_max

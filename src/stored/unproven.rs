@@ -11,13 +11,13 @@ use tokio_postgres::Client;
 
 use crate::core::Lsn;
 use crate::error::Result;
-use crate::state::ownership::OwnerColumn;
+use crate::ownership::OwnerColumn;
 use crate::state::watermark::Watermark;
 use crate::stored::rows::Stored;
 use crate::stored::topic::CLOCKS;
 
 /// What the newest watermark proves that the position has passed.
-pub struct Passed {
+pub(crate) struct Passed {
     watermark: Watermark,
     /// No event that it does not prove was published before this time; `None` where that is not known.
     pub since: Option<SystemTime>,
@@ -28,7 +28,12 @@ pub struct Passed {
 impl Passed {
     /// # Errors
     /// By SQLSTATE.
-    pub async fn by(client: &Client, slot: &str, position: Lsn, doubtful: Vec<u32>) -> Result<Option<Self>> {
+    pub(crate) async fn by(
+        client: &Client,
+        slot: &str,
+        position: Lsn,
+        doubtful: Vec<u32>,
+    ) -> Result<Option<Self>> {
         let Some(watermark) = Watermark::find(client, slot, position, Duration::ZERO).await? else {
             return Ok(None);
         };
@@ -43,7 +48,7 @@ impl Passed {
 /// The condition for rows that were to be delivered and that no watermark proves. Those that the slot never
 /// had to stream are left alone, and so are those of pollers; `astray`: they deliver no more, and what is pending
 /// was written past the trigger.
-pub fn unproven(table: &Stored, passed: Option<&Passed>, astray: bool) -> String {
+pub(crate) fn unproven(table: &Stored, passed: Option<&Passed>, astray: bool) -> String {
     let ours = table.shared.as_ref().map_or("true".to_owned(), OwnerColumn::is_ours);
     let unproven = match passed {
         None => ours,

@@ -9,7 +9,7 @@ use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use crate::core::quote;
 
 /// Formats the message and the fields of a text log line, with hidden characters escaped.
-pub struct EscapedFields;
+pub(crate) struct EscapedFields;
 
 impl<'w> FormatFields<'w> for EscapedFields {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> std::fmt::Result {
@@ -20,7 +20,7 @@ impl<'w> FormatFields<'w> for EscapedFields {
 }
 
 /// Writes JSON log lines to stderr. JSON itself requires escapes only for the characters below U+0020.
-pub struct EscapedJson;
+pub(crate) struct EscapedJson;
 
 impl Write for EscapedJson {
     /// `line` is a whole log line: tracing-subscriber formats an event into a buffer and writes that once.

@@ -16,7 +16,7 @@ static SENT: LazyLock<watch::Sender<()>> = LazyLock::new(|| watch::channel(()).0
 ///
 /// # Errors
 /// A bug when the system does not let us listen.
-pub fn end_when_interrupted() -> Result<()> {
+pub(crate) fn end_when_interrupted() -> Result<()> {
     let failed = |e| Error::bug("cannot listen for signals").because(e);
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
@@ -36,12 +36,12 @@ pub fn end_when_interrupted() -> Result<()> {
 }
 
 /// Gives whether anybody did.
-pub fn interrupt_who_waits() -> bool {
+pub(crate) fn interrupt_who_waits() -> bool {
     SENT.send(()).is_ok()
 }
 
 /// For what has to be cleaned up before the end. Comes once [`end_when_interrupted`] listens.
-pub async fn interrupted() {
+pub(crate) async fn interrupted() {
     // The sender is never dropped.
     let _ = SENT.subscribe().changed().await;
 }
@@ -50,7 +50,7 @@ pub async fn interrupted() {
 ///
 /// # Errors
 /// Those of the work, and a wait when it was interrupted.
-pub async fn interruptible<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+pub(crate) async fn interruptible<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::select! {
         done = work => done,
         () = interrupted() => Err(Error::wait(RUN_AGAIN)),

@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep};
 use crate::error::{Error, Result};
 use crate::terminal::note;
 
-pub struct Waiting {
+pub(crate) struct Waiting {
     began: Instant,
     /// `None`: for ever.
     until: Option<Instant>,
@@ -15,26 +15,26 @@ pub struct Waiting {
 }
 
 impl Waiting {
-    pub fn new(limit: Duration) -> Self {
+    pub(crate) fn new(limit: Duration) -> Self {
         let began = Instant::now();
         Waiting { began, until: began.checked_add(limit), said: None }
     }
 
-    pub fn for_ever() -> Self {
+    pub(crate) fn for_ever() -> Self {
         Waiting::new(Duration::MAX)
     }
 
-    pub fn is_over(&self) -> bool {
+    pub(crate) fn is_over(&self) -> bool {
         self.until.is_some_and(|until| Instant::now() >= until)
     }
 
     /// Whether it has taken so long that somebody may wonder, who was told nothing yet.
-    pub fn is_long(&self, after: Duration) -> bool {
+    pub(crate) fn is_long(&self, after: Duration) -> bool {
         self.said.is_none() && self.began.elapsed() >= after
     }
 
     /// Says `text` when it is about something else than the last one was.
-    pub fn say(&mut self, about: &str, text: impl FnOnce() -> String) {
+    pub(crate) fn say(&mut self, about: &str, text: impl FnOnce() -> String) {
         if self.said.as_deref() != Some(about) {
             note(&text());
             self.said = Some(about.to_owned());
@@ -45,7 +45,7 @@ impl Waiting {
     ///
     /// # Errors
     /// A wait with the text of `given_up`, when it has taken too long.
-    pub async fn pause(&self, pause: Duration, given_up: impl FnOnce() -> String) -> Result<()> {
+    pub(crate) async fn pause(&self, pause: Duration, given_up: impl FnOnce() -> String) -> Result<()> {
         if self.is_over() {
             return Err(Error::wait(given_up()));
         }

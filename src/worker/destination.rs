@@ -4,29 +4,29 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tokio_postgres::Client;
 
+use crate::catalog::descriptor::Descriptor;
+use crate::catalog::tables::tables;
 use crate::config::Config;
 use crate::core::{Checks, Place, Relay, Sources};
 use crate::error::Result;
 use crate::kafka::{self, Preflight, Producer, Watched};
-use crate::state::descriptor::Descriptor;
-use crate::state::ownership::Ownership;
+use crate::ownership::Ownership;
 use crate::state::position;
-use crate::state::tables::tables;
 use crate::worker::observe::Partitions;
 use crate::worker::task::AbortOnDrop;
 
 /// What is asked of the brokers before a producer is used comes with it.
-pub type Connecting = AbortOnDrop<(Producer, Preflight)>;
+pub(crate) type Connecting = AbortOnDrop<(Producer, Preflight)>;
 
 /// `transactional_id`: the events are to go in Kafka transactions.
-pub fn connect(config: &Config, transactional_id: Option<String>) -> Connecting {
+pub(crate) fn connect(config: &Config, transactional_id: Option<String>) -> Connecting {
     let (kafka, worker) = (config.kafka.clone(), config.worker.clone());
     let topics = config.topics();
     let connect = async move { Producer::with_transactions(&kafka, &worker, topics, transactional_id).await };
     AbortOnDrop(tokio::spawn(connect))
 }
 
-pub struct Destination {
+pub(crate) struct Destination {
     pub producer: Producer,
     pub kafka: Preflight,
     /// By topic: over how many partitions keys are placed.
@@ -36,7 +36,7 @@ pub struct Destination {
 impl Destination {
     /// # Errors
     /// A refusal when the events went to another cluster, or a topic was made anew.
-    pub async fn new(
+    pub(crate) async fn new(
         connecting: Connecting,
         client: &Client,
         config: &Config,
@@ -73,7 +73,12 @@ impl Destination {
     ///
     /// # Errors
     /// By SQLSTATE, and a bug when a table was not described.
-    pub async fn sources(&self, client: &Client, config: &Config, accepted: &Descriptor) -> Result<Sources> {
+    pub(crate) async fn sources(
+        &self,
+        client: &Client,
+        config: &Config,
+        accepted: &Descriptor,
+    ) -> Result<Sources> {
         let client_limit = self.producer.max_message_bytes;
         tables(client, config, accepted, &self.kafka, &self.placement, client_limit).await
     }
@@ -82,7 +87,7 @@ impl Destination {
     ///
     /// # Errors
     /// By SQLSTATE, and a bug when a table was not described.
-    pub async fn relay(
+    pub(crate) async fn relay(
         &self,
         client: &Client,
         config: &Config,
@@ -99,7 +104,7 @@ impl Destination {
     }
 
     /// What is asked of Kafka while the stream runs.
-    pub fn watched(&self, config: &Config) -> Watched {
+    pub(crate) fn watched(&self, config: &Config) -> Watched {
         let (watched, named) = (Watched::default(), config.topics());
         for topic in self.kafka.topics.keys() {
             watched.add(topic.clone(), named.contains(topic));
@@ -107,7 +112,7 @@ impl Destination {
         watched
     }
 
-    pub fn partitions(&self) -> BTreeMap<String, Partitions> {
+    pub(crate) fn partitions(&self) -> BTreeMap<String, Partitions> {
         let partitions = |(topic, facts): (&String, &kafka::TopicFacts)| {
             let placed = self.placement.get(topic).copied().unwrap_or(facts.partitions);
             (topic.clone(), Partitions { there: facts.partitions, placed })

@@ -14,7 +14,7 @@ use crate::worker::standby::Standby;
 /// An hour, with the server's own settings.
 const SILENCES_MAX: u32 = 6;
 
-pub struct Memory {
+pub(crate) struct Memory {
     pub opening: Opening<Error>,
     /// Why the broker took nothing from the last session.
     pub untaken: Option<String>,
@@ -35,7 +35,7 @@ pub struct Memory {
 }
 
 impl Memory {
-    pub fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         Memory {
             opening: Opening::new(&config.postgres.slot, config.witness != Witness::None)
                 .fencing(config.kafka.exactly_once),
@@ -51,7 +51,7 @@ impl Memory {
         }
     }
 
-    pub fn ended(&mut self, outcome: &Outcome) {
+    pub(crate) fn ended(&mut self, outcome: &Outcome) {
         let mut line = outcome.line;
         if let Some((topic, bytes)) = &outcome.batch_limit {
             // Halving ends at batches that fit, or at one event that does not. That is much faster than one by one.

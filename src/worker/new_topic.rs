@@ -9,6 +9,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::catalog::slot::unconfirmed_bytes;
+use crate::catalog::tables::topic;
 use crate::config::{Config, Kafka};
 use crate::core::quote::Command;
 use crate::core::router::TopicName;
@@ -16,8 +18,6 @@ use crate::error::{Error, Kind, Refusal, Result};
 use crate::kafka::{self, Inquiry, Preflight, TopicFacts, Watched};
 use crate::postgres::{self, Sql};
 use crate::state::position;
-use crate::state::slot::unconfirmed_bytes;
-use crate::state::tables::topic;
 use crate::stored::topics::topics_of_rows;
 use crate::terminal::{bytes, seconds};
 use crate::worker::task::AbortOnDrop;
@@ -32,17 +32,17 @@ const STAYS_OPEN: Duration = Duration::from_secs(10);
 const REJECTION_LASTS: Duration = Duration::from_secs(10);
 
 /// A topic, and how many partitions it has.
-pub type NewTopic = (TopicName, i32);
+pub(crate) type NewTopic = (TopicName, i32);
 
 /// What became of the topic that an event waits for.
-pub enum Resolved {
+pub(crate) enum Resolved {
     /// That topic first, and perhaps others.
     Topics(Vec<NewTopic>),
     /// Kafka will not create the topic, which is the event's fault.
     Rejected { topic: String, why: String },
 }
 
-pub struct Meeting {
+pub(crate) struct Meeting {
     ask: Ask,
     /// How many topics there may still be besides those that the configuration names.
     left: usize,
@@ -66,7 +66,7 @@ struct Connections {
 
 /// What the question needs to know.
 #[derive(Clone)]
-pub struct Ask {
+pub(crate) struct Ask {
     pub config: Config,
     pub epoch: i64,
     /// librdkafka's `message.max.bytes`.
@@ -75,7 +75,7 @@ pub struct Ask {
 
 impl Meeting {
     /// `met`: how many were met before.
-    pub fn new(ask: Ask, met: usize, watched: Watched) -> Self {
+    pub(crate) fn new(ask: Ask, met: usize, watched: Watched) -> Self {
         let left = ask.config.kafka.topics_max.saturating_sub(met);
         Meeting {
             ask,
@@ -91,7 +91,7 @@ impl Meeting {
 
     /// # Errors
     /// A refusal when there are too many.
-    pub fn ask(&mut self, name: String) -> Result<()> {
+    pub(crate) fn ask(&mut self, name: String) -> Result<()> {
         self.left = self.left.checked_sub(1).ok_or_else(|| {
             let most = self.ask.config.kafka.topics_max;
             Error::refusal(
@@ -123,22 +123,22 @@ impl Meeting {
         Ok(())
     }
 
-    pub fn is_asking(&self) -> bool {
+    pub(crate) fn is_asking(&self) -> bool {
         self.asking.is_some()
     }
 
     /// Closes what is not needed any more.
-    pub fn tick(&mut self) {
+    pub(crate) fn tick(&mut self) {
         self.open.take_if(|(_, since)| since.elapsed() > STAYS_OPEN);
     }
 
     /// Returns `true` once when the relay should forget the rejected topics.
-    pub fn rejections_expired(&mut self) -> bool {
+    pub(crate) fn rejections_expired(&mut self) -> bool {
         self.rejected_at.take_if(|at| at.elapsed() > REJECTION_LASTS).is_some()
     }
 
     /// Why the stream stands still.
-    pub fn why(&self) -> Option<String> {
+    pub(crate) fn why(&self) -> Option<String> {
         let why = self.why.borrow();
         (self.is_asking() && !why.is_empty()).then(|| why.clone())
     }
@@ -147,7 +147,7 @@ impl Meeting {
     ///
     /// # Errors
     /// A refusal when the keys cannot be placed as they were.
-    pub async fn met(&mut self) -> Result<Resolved> {
+    pub(crate) async fn met(&mut self) -> Result<Resolved> {
         let Some(asking) = &mut self.asking else { return std::future::pending().await };
         let met = asking.ended().await;
         self.asking = None;

@@ -9,11 +9,11 @@
 //! The stream leaves its figures on the [`Board`] and waits for nobody; the observer has a thread of
 //! its own, so it goes on while Kafka is stuck, PostgreSQL is away or the stream refuses.
 
-pub mod http;
-pub mod latency;
-pub mod metrics;
-pub mod sampler;
-pub mod slot;
+pub(crate) mod http;
+pub(crate) mod latency;
+pub(crate) mod metrics;
+pub(crate) mod sampler;
+pub(crate) mod slot;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::TcpListener;
@@ -38,7 +38,7 @@ const LAST_EVENTS: usize = 20;
 /// What the worker is doing, in one word.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum State {
+pub(crate) enum State {
     Starting,
     /// Another worker has the slot.
     Standby,
@@ -53,7 +53,7 @@ pub enum State {
 }
 
 impl State {
-    pub const ALL: [State; 8] = [
+    pub(crate) const ALL: [State; 8] = [
         State::Starting,
         State::Standby,
         State::CatchingUp,
@@ -65,7 +65,7 @@ impl State {
     ];
 
     /// As metrics, `/readyz` and `/status.json` name it.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             State::Starting => "starting",
             State::Standby => "standby",
@@ -78,14 +78,14 @@ impl State {
         }
     }
 
-    pub fn is_ready(self) -> bool {
+    pub(crate) fn is_ready(self) -> bool {
         matches!(self, State::CatchingUp | State::Streaming)
     }
 }
 
 /// Counts since the process began.
 #[derive(Debug, Default, Clone, Copy)]
-pub struct Counts {
+pub(crate) struct Counts {
     /// Handed to the producer, repeats included.
     pub published: u64,
     pub acknowledged: u64,
@@ -116,7 +116,7 @@ impl Add for Counts {
 
 /// Where a session is.
 #[derive(Debug, Clone, Copy)]
-pub struct Flow {
+pub(crate) struct Flow {
     /// The newest WAL position that has arrived.
     pub received: Lsn,
     /// Everything before it was handed to the producer.
@@ -154,7 +154,7 @@ impl Default for Flow {
 
 /// Of a published event, never its payload.
 #[derive(Debug, Clone)]
-pub struct LastEvent {
+pub(crate) struct LastEvent {
     pub at: SystemTime,
     pub table: String,
     pub id: String,
@@ -163,7 +163,7 @@ pub struct LastEvent {
 
 /// One of the last events, and whether Kafka has it for certain.
 #[derive(Debug, Clone)]
-pub struct Shown {
+pub(crate) struct Shown {
     pub event: LastEvent,
     pub acknowledged: bool,
     /// Which stream has published it.
@@ -174,14 +174,14 @@ pub struct Shown {
 
 /// Partitions that a topic has, and over how many of them keys are placed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Partitions {
+pub(crate) struct Partitions {
     pub there: i32,
     pub placed: i32,
 }
 
 /// What the worker has last said of itself.
 #[derive(Debug, Clone)]
-pub struct Snapshot {
+pub(crate) struct Snapshot {
     pub state: State,
     /// Why, where the state needs a reason.
     pub reason: String,
@@ -206,7 +206,7 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// Returns the commands that the current reason suggests.
-    pub fn commands(&self) -> Vec<String> {
+    pub(crate) fn commands(&self) -> Vec<String> {
         self.suggested
             .iter()
             .map(Command::to_string)
@@ -214,12 +214,12 @@ impl Snapshot {
             .collect()
     }
 
-    pub fn counts(&self) -> Counts {
+    pub(crate) fn counts(&self) -> Counts {
         self.before + self.flow.counts
     }
 
     /// Since the commit of the oldest event in flight; 0 without one, and when the clocks differ.
-    pub fn oldest_seconds(&self) -> f64 {
+    pub(crate) fn oldest_seconds(&self) -> f64 {
         let committed = self.flow.oldest_commit_micros.map(system_time);
         let age = committed.and_then(|at| SystemTime::now().duration_since(at).ok());
         age.unwrap_or_default().as_secs_f64()
@@ -228,7 +228,7 @@ impl Snapshot {
 
 /// Written by the worker, read by whoever asks. Nobody holds it for long.
 #[derive(Debug)]
-pub struct Board {
+pub(crate) struct Board {
     pub began: Instant,
     snapshot: Mutex<Snapshot>,
     /// When the worker's thread last had a turn.
@@ -236,7 +236,7 @@ pub struct Board {
 }
 
 impl Board {
-    pub fn new() -> Arc<Self> {
+    pub(crate) fn new() -> Arc<Self> {
         let now = Instant::now();
         let snapshot = Snapshot {
             state: State::Starting,
@@ -257,7 +257,7 @@ impl Board {
         Arc::new(Board { began: now, snapshot: Mutex::new(snapshot), turn: Mutex::new(now) })
     }
 
-    pub fn snapshot(&self) -> Snapshot {
+    pub(crate) fn snapshot(&self) -> Snapshot {
         self.lock().clone()
     }
 
@@ -266,7 +266,7 @@ impl Board {
     }
 
     /// Says what the worker is doing from now on.
-    pub fn enter(&self, state: State, reason: &str) {
+    pub(crate) fn enter(&self, state: State, reason: &str) {
         let mut snapshot = self.lock();
         if snapshot.state != state {
             snapshot.since = Instant::now();
@@ -281,7 +281,7 @@ impl Board {
     }
 
     /// Why there is no stream.
-    pub fn failed(&self, error: &Error) {
+    pub(crate) fn failed(&self, error: &Error) {
         let mut snapshot = self.lock();
         snapshot.suggested = error.commands();
         // What was in flight ended with the session.
@@ -304,7 +304,7 @@ impl Board {
     }
 
     /// A stream begins.
-    pub fn session(&self, topics: BTreeMap<String, Partitions>) {
+    pub(crate) fn session(&self, topics: BTreeMap<String, Partitions>) {
         let mut snapshot = self.lock();
         snapshot.before = snapshot.counts();
         snapshot.flow.counts = Counts::default();
@@ -312,7 +312,7 @@ impl Board {
         snapshot.topics = topics;
     }
 
-    pub fn flow(&self, flow: Flow) {
+    pub(crate) fn flow(&self, flow: Flow) {
         let mut snapshot = self.lock();
         let session = snapshot.sessions;
         for shown in snapshot.last_events.iter_mut().filter(|shown| !shown.acknowledged) {
@@ -325,36 +325,36 @@ impl Board {
     }
 
     /// It was not published after all.
-    pub fn refused(&self, event_id: &str) {
+    pub(crate) fn refused(&self, event_id: &str) {
         self.lock().last_events.retain(|shown| shown.event.id != event_id);
     }
 
     /// PostgreSQL has sent something.
-    pub fn heard(&self) {
+    pub(crate) fn heard(&self) {
         self.lock().heard = Instant::now();
     }
 
-    pub fn lost_topics(&self, count: usize) {
+    pub(crate) fn lost_topics(&self, count: usize) {
         self.lock().lost_topics = count;
     }
 
-    pub fn kafka(&self, figures: KafkaFigures) {
+    pub(crate) fn kafka(&self, figures: KafkaFigures) {
         self.lock().kafka = figures;
     }
 
     /// An event has led to a topic for the first time.
-    pub fn topic(&self, topic: &str, partitions: Partitions) {
+    pub(crate) fn topic(&self, topic: &str, partitions: Partitions) {
         self.lock().topics.insert(topic.to_owned(), partitions);
     }
 
     /// The topic has so many partitions now.
-    pub fn partitions(&self, topic: &str, there: i32) {
+    pub(crate) fn partitions(&self, topic: &str, there: i32) {
         if let Some(partitions) = self.lock().topics.get_mut(topic) {
             partitions.there = there;
         }
     }
 
-    pub fn published(&self, event: LastEvent) {
+    pub(crate) fn published(&self, event: LastEvent) {
         let mut snapshot = self.lock();
         snapshot.last_events.truncate(LAST_EVENTS - 1);
         let session = snapshot.sessions;
@@ -362,11 +362,11 @@ impl Board {
     }
 
     /// The worker's thread has a turn.
-    pub fn turn(&self) {
+    pub(crate) fn turn(&self) {
         *self.turn.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
-    pub fn last_turn(&self) -> Instant {
+    pub(crate) fn last_turn(&self) -> Instant {
         *self.turn.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -376,7 +376,7 @@ impl Board {
 /// # Errors
 /// A mistake when nobody could listen on the address. One that is taken is waited for, beside the
 /// stream: events matter more than their metrics.
-pub fn start(config: &Config, board: &Arc<Board>) -> Result<()> {
+pub(crate) fn start(config: &Config, board: &Arc<Board>) -> Result<()> {
     let Some(address) = config.observe.listen.clone() else { return Ok(()) };
     let listener = match TcpListener::bind(&address) {
         Err(e) if e.kind() == std::io::ErrorKind::AddrInUse => {

@@ -20,7 +20,7 @@ const EVENTS_AT_ONCE: i64 = 500;
 
 /// # Errors
 /// By SQLSTATE.
-pub async fn is_asked(client: &Client, config: &Config) -> Result<bool> {
+pub(crate) async fn is_asked(client: &Client, config: &Config) -> Result<bool> {
     let wanted = async || {
         let wanted = parked::is_wanted(client, &config.postgres.slot).await;
         wanted.map_err(|e| sql_error("cannot read what is parked", e))
@@ -32,7 +32,7 @@ pub async fn is_asked(client: &Client, config: &Config) -> Result<bool> {
 ///
 /// # Errors
 /// What keeps all of them from being published.
-pub async fn deliver(
+pub(crate) async fn deliver(
     client: &Client,
     config: &Config,
     sources: Sources,

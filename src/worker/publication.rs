@@ -1,9 +1,9 @@
 //! The publication at a start: what was accepted, and what has changed since.
 
+use crate::catalog::descriptor::{Descriptor, Difference, Table};
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::postgres::{Sql, sql_error};
-use crate::state::descriptor::{Descriptor, Difference, Table};
 use crate::state::position;
 use crate::state::refusal::publication_refusal;
 use crate::worker::settle;
@@ -12,7 +12,7 @@ use crate::worker::settle;
 ///
 /// # Errors
 /// A refusal where rows may have been left out of the stream.
-pub async fn check(
+pub(crate) async fn check(
     sql: &Sql,
     config: &Config,
     row: &position::Row,

@@ -16,7 +16,7 @@ const DECISION_POLL: Duration = Duration::from_secs(2);
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Stays up and not ready until an operator's command has left a new audit record.
-pub async fn wait_for_decision(
+pub(crate) async fn wait_for_decision(
     config: &Config,
     refusal: Refusal,
     error: &Error,
@@ -76,7 +76,7 @@ async fn decision(
 }
 
 /// Records the refusal for the operator's commands; the log has it anyway.
-pub async fn leave_word(config: &Config, refusal: Refusal, error: &Error, seen: Option<i64>) {
+pub(crate) async fn leave_word(config: &Config, refusal: Refusal, error: &Error, seen: Option<i64>) {
     if let Err(e) = decision(config, refusal, error, seen, &mut false).await {
         tracing::warn!("cannot record the refusal: {}", e.line());
     }

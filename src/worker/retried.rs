@@ -11,7 +11,7 @@ use crate::postgres::time::postgres_micros;
 use crate::state::parked::Parked;
 
 #[derive(Debug, Clone)]
-pub struct Delivered {
+pub(crate) struct Delivered {
     key: String,
     record: Record,
 }
@@ -31,14 +31,14 @@ fn name(event: &Parked) -> (i64, i64) {
 impl Delivered {
     /// # Errors
     /// As [`witness::read`].
-    pub async fn read(config: &Config, system_identifier: &str) -> Result<Self> {
+    pub(crate) async fn read(config: &Config, system_identifier: &str) -> Result<Self> {
         let key = witness::Record::key(&config.postgres.slot, system_identifier) + "/parked";
         let value = witness::read_value(config, &key).await?;
         let record = value.and_then(|value| serde_json::from_slice(&value).ok()).unwrap_or_default();
         Ok(Delivered { key, record })
     }
 
-    pub fn has(&self, event: &Parked) -> bool {
+    pub(crate) fn has(&self, event: &Parked) -> bool {
         self.record.delivered.contains(&name(event))
     }
 
@@ -46,7 +46,7 @@ impl Delivered {
     ///
     /// # Errors
     /// A bug.
-    pub fn followed_by(&self, topic: &str, events: &[Parked]) -> Result<WitnessRecord> {
+    pub(crate) fn followed_by(&self, topic: &str, events: &[Parked]) -> Result<WitnessRecord> {
         let record = Record { in_transaction: true, delivered: events.iter().map(name).collect() };
         let value = serde_json::to_vec(&record).map_err(|e| Error::bug("the witness").because(e))?;
         Ok(WitnessRecord { topic: topic.to_owned(), key: self.key.clone(), value })

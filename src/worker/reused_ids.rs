@@ -22,7 +22,7 @@ const KAFKA_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Searches for reused ids in the background, once for each state of the position row.
 #[derive(Default)]
-pub struct ReusedIdsCheck {
+pub(crate) struct ReusedIdsCheck {
     /// The server's timeline and the row's epoch at the last check.
     checked: Option<(u32, i64)>,
     search: Option<AbortOnDrop<()>>,
@@ -32,7 +32,7 @@ impl ReusedIdsCheck {
     /// Starts a search if the database might have lost published events. Call it before the position row is taken.
     ///
     /// `is_older_copy`: the start check has found that this server lacks something that was published.
-    pub async fn start(
+    pub(crate) async fn start(
         &mut self,
         config: &Config,
         client: &Client,

@@ -14,7 +14,7 @@
 mod blocked;
 mod health;
 mod publish;
-pub mod transactions;
+pub(crate) mod transactions;
 
 use crate::core::quote;
 use crate::worker::new_topic::Meeting;
@@ -33,7 +33,7 @@ use crate::kafka::{Answer, Producer};
 use crate::postgres::encoding::Encoding;
 use crate::postgres::replication::{Received, Stream};
 use crate::state::blocked::BlockedEvent;
-use crate::state::keeper::{Keeper, Moved, Request, SessionNotes};
+use crate::worker::keeper::{Keeper, Moved, Request, SessionNotes};
 use crate::worker::observe::{Board, Counts, State};
 use blocked::Unacknowledged;
 use transactions::Transactions;
@@ -45,7 +45,7 @@ const BEHIND_BYTES: u64 = 1 << 20;
 /// How often a session that is behind, but has no room for more, looks for acknowledgements.
 const LOOK_INTERVAL: Duration = Duration::from_millis(2);
 
-pub struct Session {
+pub(crate) struct Session {
     pub line: Line,
     pub producer: Producer,
     /// What Kafka last said when it was asked.
@@ -73,7 +73,7 @@ pub struct Session {
 
 /// What a session leaves behind.
 #[derive(Debug)]
-pub struct Outcome {
+pub(crate) struct Outcome {
     pub line: Ended,
     /// `Ok` after a graceful stop.
     pub result: Result<()>,
@@ -160,7 +160,7 @@ impl Course {
 
 impl Session {
     /// Runs until the stream fails, an event cannot be published, or `stop` becomes true.
-    pub async fn run(mut self, stop: &mut watch::Receiver<bool>) -> Outcome {
+    pub(crate) async fn run(mut self, stop: &mut watch::Receiver<bool>) -> Outcome {
         let now = Instant::now();
         let before = self.line.flush.position();
         let mut course = Course {

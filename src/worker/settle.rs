@@ -11,10 +11,10 @@ use tokio::time::sleep;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
+use crate::catalog::descriptor::{Descriptor, Difference, Member};
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
-use crate::state::descriptor::{Descriptor, Difference, Member};
 use crate::state::position;
 use crate::terminal::Waiting;
 
@@ -66,7 +66,7 @@ const NO_LOOK_LIMIT: &str = "RESET statement_timeout; SET client_encoding = 'UTF
 /// # Errors
 /// A wait when somebody else has the slot, or still writes to the outbox: what was written under the old catalogs is in
 /// the log only once it is committed.
-pub async fn settled(
+pub(crate) async fn settled(
     client: &Client,
     config: &Config,
     accepted: &Descriptor,

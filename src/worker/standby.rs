@@ -5,32 +5,33 @@
 
 use std::time::{Duration, Instant};
 
+use crate::catalog::columns::check_columns;
+use crate::catalog::descriptor::Difference;
+use crate::catalog::row_filters;
+use crate::catalog::slot::read_slot;
 use crate::config::Config;
 use crate::core::Lsn;
 use crate::core::start_check::{Held, Server, Slot, System};
 use crate::error::{Error, Kind, Result};
 use crate::kafka::{self, Preflight, witness};
 use crate::postgres::Sql;
-use crate::state::columns::check_columns;
-use crate::state::descriptor::Difference;
+use crate::state::position;
 use crate::state::refusal::publication_refusal;
-use crate::state::slot::read_slot;
-use crate::state::{position, row_filters};
 
 /// How long a good answer holds.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// When everything was last found in order.
 #[derive(Debug, Default)]
-pub struct Standby(Option<Instant>);
+pub(crate) struct Standby(Option<Instant>);
 
 impl Standby {
-    pub fn is_sure(&self) -> bool {
+    pub(crate) fn is_sure(&self) -> bool {
         self.0.is_some_and(|at| at.elapsed() < LOOK_INTERVAL)
     }
 
     /// Gives why it stands by, or what would keep it from taking over.
-    pub async fn judge(&mut self, in_use: Error, look: impl Future<Output = Result<()>>) -> Error {
+    pub(crate) async fn judge(&mut self, in_use: Error, look: impl Future<Output = Result<()>>) -> Error {
         if self.is_sure() {
             return in_use;
         }
@@ -51,7 +52,7 @@ impl Standby {
 
 /// # Errors
 /// What a start would end with.
-pub async fn look(
+pub(crate) async fn look(
     config: &Config,
     sql: &Sql,
     server: &Server,

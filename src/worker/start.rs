@@ -8,6 +8,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::catalog::columns::check_columns;
+use crate::catalog::descriptor::Descriptor;
+use crate::catalog::row_filters;
+use crate::catalog::slot::{database, read_slot};
 use crate::config::{Config, Witness};
 use crate::core::line::Bounds;
 use crate::core::opening::{Step, Taken};
@@ -18,18 +22,15 @@ use crate::error::{Error, Result};
 use crate::kafka::transactions::{TRANSACTION_MAX, transactional_id};
 use crate::kafka::witness::{self, Notary, Record, Writer};
 use crate::kafka::{self, Producer};
+use crate::ownership::{HELD_BACK, Ownership, Phase};
 use crate::postgres::encoding::Encoding;
 use crate::postgres::replication::{self, Stream};
 use crate::postgres::{self, Sql};
-use crate::state::columns::check_columns;
-use crate::state::descriptor::Descriptor;
-use crate::state::keeper::{Keeper, NoteWriter};
 use crate::state::lost_topics::TopicNotes;
-use crate::state::ownership::{HELD_BACK, Ownership, Phase};
 use crate::state::position::Row;
-use crate::state::slot::{database, read_slot};
-use crate::state::{aside, audit, facts, position, refusal, row_filters};
+use crate::state::{aside, audit, facts, position, refusal};
 use crate::worker::destination::{Connecting, Destination, connect};
+use crate::worker::keeper::{Keeper, NoteWriter};
 use crate::worker::memory::Memory;
 use crate::worker::new_topic::{Ask, Meeting};
 use crate::worker::observe::{Board, State};
@@ -49,7 +50,7 @@ const SILENCE_UNKNOWN: Duration = Duration::from_secs(600);
 
 /// # Errors
 /// Why there is no stream.
-pub async fn start(config: &Config, board: &Arc<Board>, memory: &mut Memory) -> Result<Session> {
+pub(crate) async fn start(config: &Config, board: &Arc<Board>, memory: &mut Memory) -> Result<Session> {
     // Beside all that PostgreSQL is asked: librdkafka takes the longest. Not where another worker most likely has the slot.
     // A transactional.id takes the server's identifier.
     let early = !memory.standby.is_sure() && !config.kafka.exactly_once;

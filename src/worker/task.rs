@@ -5,15 +5,15 @@ use tokio::task::JoinHandle;
 use crate::error::{Error, Result};
 
 /// A task that ends with whoever waits for it.
-pub struct AbortOnDrop<T>(pub JoinHandle<Result<T>>);
+pub(crate) struct AbortOnDrop<T>(pub JoinHandle<Result<T>>);
 
 impl<T> AbortOnDrop<T> {
-    pub async fn result(mut self) -> Result<T> {
+    pub(crate) async fn result(mut self) -> Result<T> {
         self.ended().await
     }
 
     /// The same, cancel-safe; not to be asked again afterwards.
-    pub async fn ended(&mut self) -> Result<T> {
+    pub(crate) async fn ended(&mut self) -> Result<T> {
         (&mut self.0).await.map_err(|e| Error::bug("a task ended without a word").because(e))?
     }
 }

@@ -5,8 +5,8 @@ use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use outbox_tailer::config::Overrides;
-use outbox_tailer::{config, worker};
+use outbox_tailer::internal::config::Overrides;
+use outbox_tailer::internal::{self, config};
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 
@@ -57,5 +57,5 @@ pub fn work(config_file: &Path) {
     config.kafka.knows_limits = false;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let (_stop, stopped) = tokio::sync::watch::channel(false);
-    runtime.block_on(worker::run::run(&config, stopped)).unwrap();
+    runtime.block_on(internal::run(&config, stopped)).unwrap();
 }

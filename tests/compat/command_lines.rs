@@ -2,7 +2,7 @@
 
 use clap::Parser;
 use clap::error::ErrorKind;
-use outbox_tailer::cli::Cli;
+use outbox_tailer::internal::cli::Cli;
 
 use crate::released::{blocks, read};
 

@@ -1,6 +1,6 @@
 //! Configurations that the release's documents show load, and mean what they meant.
 
-use outbox_tailer::config::{self, Config, Overrides};
+use outbox_tailer::internal::config::{self, Config, Overrides};
 
 use crate::released::{blocks, read};
 

@@ -1,6 +1,6 @@
 //! The witness's record in full: what a failover and a handover add is not in every one.
 
-use outbox_tailer::kafka::witness::Record;
+use outbox_tailer::internal::Record;
 
 #[test]
 fn a_record_of_the_release_is_read_and_written_unchanged() {

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Parser;
-use outbox_tailer::cli::{self, Cli};
-use outbox_tailer::config::{self, Config, Overrides};
+use outbox_tailer::internal::cli::{self, Cli};
+use outbox_tailer::internal::config::{self, Config, Overrides};
 use serde_json::{Value, json};
 
 use crate::files::{Dockerfile, read};

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use clap::{CommandFactory, Parser};
 use files::{Compose, Dockerfile, Service, ignored, names, read, root, stanza};
-use outbox_tailer::cli::{self, Cli};
-use outbox_tailer::config::{self, Config, Overrides};
+use outbox_tailer::internal::cli::{self, Cli};
+use outbox_tailer::internal::config::{self, Config, Overrides};
 
 /// The services that run our image.
 const OURS: [&str; 2] = ["init", "worker"];

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use clap::error::ErrorKind;
 use clap::{Arg, Command, CommandFactory, Parser};
-use outbox_tailer::cli::Cli;
+use outbox_tailer::internal::cli::Cli;
 
 use crate::files::{anchor, headings, read, root};
 

@@ -2,8 +2,8 @@
 //! one line that names the place. The line does not depend on a password: with another one it is the
 //! same.
 
-use outbox_tailer::config::{Config, Overrides, parse};
-use outbox_tailer::error::{Kind, Result};
+use outbox_tailer::internal::config::{Config, Overrides, parse};
+use outbox_tailer::internal::{Kind, Result};
 use toml::{Table, Value};
 
 /// Stands for a password, and becomes each of two others.

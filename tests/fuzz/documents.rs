@@ -3,8 +3,8 @@
 //!
 //! The first byte says where the input is cut in two.
 
-use outbox_tailer::kafka::witness::{Record, greater};
-use outbox_tailer::state::descriptor::{Descriptor, Difference};
+use outbox_tailer::internal::{Descriptor, Difference};
+use outbox_tailer::internal::{Record, greater};
 
 pub fn check(input: &[u8]) {
     let Some((&cut, bytes)) = input.split_first() else { return };

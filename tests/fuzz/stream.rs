@@ -5,8 +5,8 @@
 
 use bytes::BytesMut;
 use outbox_tailer::core::Lsn;
-use outbox_tailer::error::Kind;
-use outbox_tailer::postgres::replication::{Received, take};
+use outbox_tailer::internal::Kind;
+use outbox_tailer::internal::{Received, take};
 
 pub fn check(input: &[u8]) {
     let Some((&pieces, rest)) = input.split_first() else { return };

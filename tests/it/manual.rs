@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use outbox_tailer::config::{self, Overrides};
+use outbox_tailer::internal::config::{self, Overrides};
 
 use self::blocks::{Part, parts};
 use self::stage::{Cue, Stage, TABLE};

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use outbox_tailer::config;
-use outbox_tailer::kafka::transactions::transactional_id;
-use outbox_tailer::stored::topic::{Since, read_topic};
+use outbox_tailer::internal::config;
+use outbox_tailer::internal::transactional_id;
+use outbox_tailer::internal::{Since, read_topic};
 use rdkafka::config::ClientConfig;
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};

@@ -4,10 +4,10 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outbox_tailer::config;
 use outbox_tailer::core::Lsn;
 use outbox_tailer::core::start_check::Held;
-use outbox_tailer::kafka::witness::{Notary, Writer};
+use outbox_tailer::internal::config;
+use outbox_tailer::internal::{Notary, Writer};
 
 use crate::support::bed::{Bed, EVENTS, Load, Rule};
 use crate::support::oracle::{self, Committed, Topic};

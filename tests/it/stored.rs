@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_tailer::inspect::default_partition::default_partition;
+use outbox_tailer::internal::default_partition;
 
 use crate::prune::{calm, partitioned, prune, stored, watermark_passed};
 use crate::support::bed::{Bed, Rule};

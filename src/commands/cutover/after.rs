@@ -7,20 +7,20 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde_json::json;
 
 use super::preflight;
+use crate::catalog::slot::read_slot;
 use crate::cli::{CutoverArgs, RecoverArgs};
 use crate::config::qualified;
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
+use crate::recovery::{Behind, begin_behind};
 use crate::setup::init::Init;
-use crate::setup::recovery::{Behind, begin_behind};
 use crate::state::audit::{self, Action};
 use crate::state::schema;
-use crate::state::slot::read_slot;
 use crate::stored::topic::CLOCKS;
 use crate::terminal::{note, tell};
 
 /// Publishes the rows above the id, each key's in order, and lets the stream begin behind them.
-pub async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -> Result<()> {
+pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -> Result<()> {
     let (config, slot) = (init.config, &init.config.postgres.slot);
     let [table] = &*config.tables else {
         return Err(Error::mistake(

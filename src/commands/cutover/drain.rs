@@ -9,15 +9,15 @@ use tokio::time::{Instant, sleep_until};
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
+use crate::catalog::tables::tables;
 use crate::config::{Config, qualified};
 use crate::error::{Error, Result};
 use crate::kafka;
+use crate::ownership::Ownership;
 use crate::postgres::sql_error;
 use crate::setup::fence::Fenced;
 use crate::setup::locks::{BESIDE_UPDATE, Patience};
-use crate::state::ownership::Ownership;
 use crate::state::position;
-use crate::state::tables::tables;
 use crate::stored::publisher::{Publisher, producer};
 use crate::stored::reading::{self, unreadable, without_limits};
 use crate::stored::rows::Stored;
@@ -34,7 +34,7 @@ const POLLERS_LOOK: Duration = Duration::from_secs(1);
 /// # Errors
 /// A refusal for an event that cannot be published, a wait when a server does not answer, a mistake when pollers are
 /// at work.
-pub async fn deliver(
+pub(crate) async fn deliver(
     config: &Config,
     client: &mut Client,
     fenced: &[Fenced],

@@ -9,17 +9,18 @@ use tokio_postgres::Client;
 
 use crate::cli::CutoverArgs;
 use crate::error::{Error, Result};
+use crate::ownership;
 use crate::postgres::sql_error;
 use crate::setup::fence::{Fenced, Flag};
 use crate::setup::init::Init;
-use crate::state::{audit, ownership};
+use crate::state::audit;
 use crate::terminal::{Waiting, note, visible};
 
 /// Changes nothing.
 ///
 /// # Errors
 /// A mistake that says what the rows hold.
-pub async fn check(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
+pub(crate) async fn check(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
     if Flag::given(&args.flag).is_none() && !args.no_flag {
         refuse_forgotten_flag(init).await?;
         warn_of_a_likely_flag(&init.sql.client, tables).await?;
@@ -60,7 +61,7 @@ async fn warn_of_a_likely_flag(client: &Client, tables: &[Fenced]) -> Result<()>
 }
 
 /// A table with a flag; the texts are for statements in which a row is `r`.
-pub struct FlagValues<'a> {
+pub(crate) struct FlagValues<'a> {
     client: &'a Client,
     fenced: &'a Fenced,
     name: &'a str,
@@ -71,7 +72,7 @@ pub struct FlagValues<'a> {
 }
 
 impl<'a> FlagValues<'a> {
-    pub fn of(client: &'a Client, tables: &'a [Fenced]) -> impl Iterator<Item = Self> {
+    pub(crate) fn of(client: &'a Client, tables: &'a [Fenced]) -> impl Iterator<Item = Self> {
         tables.iter().filter_map(move |fenced| {
             let Flag { column, pending, delivered } = fenced.flag.as_ref()?;
             Some(FlagValues {
@@ -110,7 +111,7 @@ impl<'a> FlagValues<'a> {
     ///
     /// # Errors
     /// A mistake with the statement that takes the time away.
-    pub async fn refuse_pending_with_a_time(&self) -> Result<()> {
+    pub(crate) async fn refuse_pending_with_a_time(&self) -> Result<()> {
         let FlagValues { flag, time, pending, .. } = self;
         let which = format!("r.{time} IS NOT NULL AND r.{flag} = {pending}");
         match self.fenced.count(self.client, &which).await? {
@@ -149,7 +150,7 @@ impl<'a> FlagValues<'a> {
     ///
     /// # Errors
     /// By SQLSTATE.
-    pub async fn given_up(&self) -> Result<Option<String>> {
+    pub(crate) async fn given_up(&self) -> Result<Option<String>> {
         Ok(self.values(&self.is_other()).await?.map(|found| self.in_the_way(&found)))
     }
 

@@ -8,11 +8,11 @@ use tokio::time::sleep;
 use crate::cli::CutoverArgs;
 use crate::config::qualified;
 use crate::error::{Error, Result};
+use crate::prune::bounds::{PAGES, on_pages};
 use crate::setup::fence::Fenced;
 use crate::setup::init::Init;
 use crate::setup::locks::{BESIDE_UPDATE, change};
 use crate::state::heap::Heap;
-use crate::stored::prune::bounds::{PAGES, on_pages};
 use crate::terminal::Progress;
 
 /// Rest between two transactions.
@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 const PASSES: usize = 3;
 
 /// The statement for a whole table, where its pollers have a flag.
-pub fn timing(table: &Fenced) -> Option<String> {
+pub(crate) fn timing(table: &Fenced) -> Option<String> {
     Some(statement(&table.table, table, &table.only_flagged()?))
 }
 
@@ -33,7 +33,7 @@ fn statement(name: &str, table: &Fenced, which: &str) -> String {
 ///
 /// # Errors
 /// As [`time`]; a wait when rows stay without one.
-pub async fn time_the_rest(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
+pub(crate) async fn time_the_rest(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
     for fenced in tables {
         let Some(which) = fenced.only_flagged() else { continue };
         let mut passes = 0;
@@ -55,7 +55,7 @@ pub async fn time_the_rest(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced
 ///
 /// # Errors
 /// By SQLSTATE; a wait when somebody holds the table for long.
-pub async fn time(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
+pub(crate) async fn time(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
     let (client, config) = (&init.sql.client, init.config);
     let now = init.describe().await?;
     for table in &config.tables {

@@ -24,7 +24,7 @@ const TIME_MAX: Duration = Duration::from_secs(30);
 ///
 /// # Errors
 /// A wait when a topic that is named is missing or Kafka does not answer: the stream would not get further.
-pub async fn compare(config: &Config, client: &Client) -> Result<bool> {
+pub(crate) async fn compare(config: &Config, client: &Client) -> Result<bool> {
     let mut topics: BTreeSet<String> = config.topics().into_iter().collect();
     kafka::preflight(&config.kafka, config.topics()).await?;
     for table in &config.tables {

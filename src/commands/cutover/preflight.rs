@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use super::publishable;
+use crate::catalog::descriptor::table_parameters;
+use crate::catalog::tables::{tables, topic};
 use crate::config::{TableConfig, Witness};
 use crate::error::{Error, Result};
 use crate::kafka::{self, Producer, witness};
 use crate::postgres::encoding::Encoding;
 use crate::postgres::{self, replication, sql_error};
 use crate::setup::init::Init;
-use crate::state::descriptor::table_parameters;
-use crate::state::tables::{tables, topic};
 use crate::stored::reading::{unreadable, without_limits};
 use crate::stored::rows::Stored;
 use crate::stored::topics::led_to;
@@ -32,7 +32,7 @@ JOIN pg_class c ON c.relnamespace = to_regnamespace('outbox_tailer') AND c.relna
 WHERE NOT has_table_privilege(c.oid, w.privilege)";
 
 /// Refuses a role that could not finish the cutover.
-pub async fn privileges(init: &Init<'_>, changes_triggers: bool) -> Result<()> {
+pub(crate) async fn privileges(init: &Init<'_>, changes_triggers: bool) -> Result<()> {
     let (schemas, tables) = table_parameters(&init.config.tables);
     let client = &init.sql.client;
     let rows =
@@ -49,7 +49,7 @@ pub async fn privileges(init: &Init<'_>, changes_triggers: bool) -> Result<()> {
 }
 
 /// Refuses a witness that cannot be read, or whose file cannot be written. A real run finds both in its first step.
-pub async fn witness(init: &Init<'_>) -> Result<()> {
+pub(crate) async fn witness(init: &Init<'_>) -> Result<()> {
     let config = init.config;
     match &config.witness {
         Witness::Kafka { topic } if !kafka::exists(&config.kafka, topic).await? => return Ok(()),
@@ -62,7 +62,7 @@ pub async fn witness(init: &Init<'_>) -> Result<()> {
 
 /// Refuses rows that the command is to publish itself if their order is unknown, a topic is missing, or one cannot be
 /// published. `condition` selects them from the table as `r`.
-pub async fn stored_events(init: &Init<'_>, table: &TableConfig, condition: &str) -> Result<()> {
+pub(crate) async fn stored_events(init: &Init<'_>, table: &TableConfig, condition: &str) -> Result<()> {
     let config = init.config;
     let now = init.describe().await?;
     let Some(oid) = now.table(&table.name()).map(|found| found.oid) else {

@@ -16,7 +16,7 @@ use crate::stored::rows::Stored;
 
 /// Refuses the first row that meets `condition` and cannot be published. `new_topic` describes a topic that is not in
 /// `sources`.
-pub async fn check(
+pub(crate) async fn check(
     transaction: &Transaction<'_>,
     table: &Stored,
     condition: &str,

@@ -27,12 +27,12 @@ const LOCK_TIMEOUT_MS: u32 = 100;
 const SEARCH_TIMEOUT_MS: u32 = 200;
 
 /// Returns the statements that create the triggers.
-pub fn statements(tables: &[Fenced]) -> String {
+pub(crate) fn statements(tables: &[Fenced]) -> String {
     tables.iter().map(|table| table.stamping(Stamp::Ours)).collect::<Vec<_>>().join(";\n")
 }
 
 /// Creates and tests the triggers in a transaction that is rolled back. A dry run asks for the table lock only once.
-pub async fn rehearse(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
+pub(crate) async fn rehearse(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
     let client = &init.sql.client;
     for table in tables {
         try_update(client, table).await?;
@@ -61,7 +61,7 @@ pub async fn rehearse(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) ->
 
 /// Creates the triggers and tests an INSERT into each table. The caller's transaction must have locked writers out, and
 /// must not commit after an error. Returns the tables that could not be tested.
-pub async fn create_triggers<'a>(client: &Client, tables: &'a [Fenced]) -> Result<Vec<&'a Fenced>> {
+pub(crate) async fn create_triggers<'a>(client: &Client, tables: &'a [Fenced]) -> Result<Vec<&'a Fenced>> {
     let mut trials = Vec::new();
     for table in tables {
         if !is_stamped(client, table.oid).await? {

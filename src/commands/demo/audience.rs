@@ -16,7 +16,7 @@ use crate::terminal::tell;
 /// The demo has failed when nothing more arrives for so long.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-pub struct Audience {
+pub(crate) struct Audience {
     expected: Option<u64>,
     events: mpsc::UnboundedReceiver<Uuid>,
     messages: mpsc::Receiver<Seen>,
@@ -29,7 +29,7 @@ pub struct Audience {
 }
 
 impl Audience {
-    pub fn new(
+    pub(crate) fn new(
         expected: Option<u64>,
         events: mpsc::UnboundedReceiver<Uuid>,
         messages: mpsc::Receiver<Seen>,
@@ -48,7 +48,7 @@ impl Audience {
     }
 
     /// Prints a line a second until all has arrived, or until told to stop and all has arrived.
-    pub async fn watch(
+    pub(crate) async fn watch(
         &mut self,
         client: &Client,
         stop: &mut watch::Receiver<bool>,
@@ -123,7 +123,7 @@ impl Audience {
         Ok(())
     }
 
-    pub fn summary(mut self) -> Result<()> {
+    pub(crate) fn summary(mut self) -> Result<()> {
         while let Ok(id) = self.events.try_recv() {
             self.committed.insert(id.to_string());
         }

@@ -9,10 +9,10 @@ use crate::error::Result;
 use crate::postgres::sql_error;
 
 /// Database, slot and publication of the demo.
-pub const NAME: &str = "outbox_tailer_demo";
+pub(crate) const NAME: &str = "outbox_tailer_demo";
 
 /// Removes database and slot of this or of an earlier demo.
-pub async fn remove(client: &Client) -> Result<()> {
+pub(crate) async fn remove(client: &Client) -> Result<()> {
     let failed = |e| sql_error("cannot remove the demo's database", e);
     let slot =
         "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = $1 AND active";

@@ -32,7 +32,7 @@ const STATES: [(&str, &str, &str); 3] = [
 ];
 
 /// Pays, ships and repeats orders until there are enough events or it is told to stop.
-pub async fn produce(
+pub(crate) async fn produce(
     client: &Client,
     limit: Option<u64>,
     rate: u32,

@@ -14,12 +14,12 @@ use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::kafka;
 
-pub const TOPIC: &str = "demo.outbox.event.order";
+pub(crate) const TOPIC: &str = "demo.outbox.event.order";
 
-pub const PARTITIONS: i32 = 6;
+pub(crate) const PARTITIONS: i32 = 6;
 
 /// What the consumer saw of one message.
-pub struct Seen {
+pub(crate) struct Seen {
     pub id: String,
     pub key: String,
     pub revision: u64,
@@ -27,7 +27,7 @@ pub struct Seen {
 }
 
 /// Reads the topic in a thread of its own, from where it ends now.
-pub fn consume(config: &Config) -> Result<mpsc::Receiver<Seen>> {
+pub(crate) fn consume(config: &Config) -> Result<mpsc::Receiver<Seen>> {
     let failed = |e| Error::wait("the demo's consumer").because(e);
     let consumer = kafka::consumer(&config.kafka, &[("group.id", NAME)])?;
     let mut from = TopicPartitionList::new();
@@ -66,7 +66,7 @@ pub fn consume(config: &Config) -> Result<mpsc::Receiver<Seen>> {
     Ok(receiver)
 }
 
-pub async fn make_topic(config: &Config) -> Result<()> {
+pub(crate) async fn make_topic(config: &Config) -> Result<()> {
     // This client tells why nobody answers.
     let silent = |e: Error| Error::new(e.kind, format!("cannot make the demo's topic: {}", e.line()));
     kafka::found(&config.kafka, Vec::new()).await.map_err(silent)?;
@@ -84,7 +84,7 @@ pub async fn make_topic(config: &Config) -> Result<()> {
     Ok(())
 }
 
-pub async fn delete_topic(config: &Config) {
+pub(crate) async fn delete_topic(config: &Config) {
     if let Ok(admin) = kafka::admin(&config.kafka) {
         let _ = admin.delete_topics(&[TOPIC], &options()).await;
     }

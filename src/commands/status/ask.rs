@@ -8,15 +8,15 @@ use tokio::time::timeout;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
+use crate::catalog::descriptor::{Descriptor, Difference};
 use crate::config::{Config, Witness};
 use crate::core::Lsn;
 use crate::error::{Error, Result};
 use crate::inspect::standbys::Danger;
 use crate::kafka::{self, Preflight};
-use crate::state::descriptor::{Descriptor, Difference};
+use crate::ownership::{Ownership, Phase};
 use crate::state::facts::slot_and_row;
 use crate::state::lost_topics::TopicNotes;
-use crate::state::ownership::{Ownership, Phase};
 use crate::state::refusal::publication_refusal;
 use crate::state::{aside, not_streamed, position, start};
 use crate::terminal::seconds;
@@ -35,7 +35,7 @@ const LOOK_LIMIT: Duration = Duration::from_secs(1);
 const IDLE_BYTES: u64 = 64 << 10;
 
 /// What PostgreSQL said.
-pub struct Server {
+pub(crate) struct Server {
     pub sample: Sample,
     /// When the last checkpoint began, and where the log was then.
     pub checkpoint: Option<(SystemTime, Lsn)>,
@@ -59,7 +59,7 @@ pub struct Server {
 
 /// Before PostgreSQL 17 only the last position write is known, which a worker outlives.
 #[derive(Debug, Clone, Copy)]
-pub struct Away {
+pub(crate) struct Away {
     pub since: Duration,
     pub at_most: bool,
 }
@@ -76,7 +76,7 @@ impl Server {
     ///
     /// Of a worker that streams, the time of the last position write says little: it writes while it is
     /// behind, too. The last checkpoint is the one earlier place in the log whose time is known.
-    pub fn lag(&self) -> Option<Duration> {
+    pub(crate) fn lag(&self) -> Option<Duration> {
         let glance = self.sample.lag_at_a_glance()?;
         let unconfirmed = self.sample.unconfirmed_bytes()?;
         let Some((since, written)) = self.since_checkpoint() else { return Some(glance) };
@@ -89,7 +89,7 @@ impl Server {
     }
 
     /// Whether that worker was the last to take the slot.
-    pub fn was_taken_by(&self, worker: &Value) -> bool {
+    pub(crate) fn was_taken_by(&self, worker: &Value) -> bool {
         let last = self.sample.row.as_ref().and_then(|row| row.instance.as_deref()).unwrap_or_default();
         let instance = worker["instance"].as_str().unwrap_or_default();
         last.strip_prefix(instance).is_some_and(|rest| rest.starts_with('/'))
@@ -114,7 +114,7 @@ impl Server {
     }
 
     /// Since when no worker has the slot; `None` while one has it.
-    pub fn away(&self) -> Option<Away> {
+    pub(crate) fn away(&self) -> Option<Away> {
         let written = || self.sample.at.duration_since(self.sample.row.as_ref()?.updated_at).ok();
         let inactive = self.sample.slot.as_ref().and_then(|slot| slot.inactive);
         let since =
@@ -123,7 +123,7 @@ impl Server {
     }
 
     /// Until the slot is lost if it stays where it is, at the rate since the last checkpoint.
-    pub fn until_lost(&self, budget_bytes: Option<u64>) -> Option<Duration> {
+    pub(crate) fn until_lost(&self, budget_bytes: Option<u64>) -> Option<Duration> {
         let (since, written) = self.since_checkpoint()?;
         let within = since.max(Duration::from_secs(1));
         slot::until_lost(self.sample.headroom_bytes(budget_bytes), written.cast_signed(), within)
@@ -139,7 +139,7 @@ impl Server {
 
 /// # Errors
 /// A mistake when `init` was not run, or in what is configured; a wait when there is no answer.
-pub async fn postgres(config: &Config) -> Result<Server> {
+pub(crate) async fn postgres(config: &Config) -> Result<Server> {
     let mut settings = config.postgres.clone();
     // One dead host must not use up the time of the others.
     let hosts = u32::try_from(settings.url.get_hosts().len()).unwrap_or(u32::MAX).max(1);
@@ -217,13 +217,13 @@ async fn events_wait(client: &Client, config: &Config, row: &position::Row) -> O
 }
 
 /// What a failover would lose, by those who would take over.
-pub async fn standbys(config: &Config) -> Vec<Danger> {
+pub(crate) async fn standbys(config: &Config) -> Vec<Danger> {
     inspect::standbys::ask_all(&config.postgres, CONNECT_LIMIT).await
 }
 
 /// # Errors
 /// A wait when Kafka does not answer or a topic is missing.
-pub async fn kafka(config: &Config) -> Result<Preflight> {
+pub(crate) async fn kafka(config: &Config) -> Result<Preflight> {
     let mut kafka = config.kafka.clone();
     kafka.knows_limits = false; // and need not tell them now
     let topics = config.topics();
@@ -233,14 +233,14 @@ pub async fn kafka(config: &Config) -> Result<Preflight> {
 }
 
 /// Returns the witness topic if Kafka says that it does not exist.
-pub async fn missing_witness(config: &Config) -> Option<&str> {
+pub(crate) async fn missing_witness(config: &Config) -> Option<&str> {
     let Witness::Kafka { topic } = &config.witness else { return None };
     let exists = timeout(KAFKA_LIMIT, kafka::exists(&config.kafka, topic)).await.ok()?.ok()?;
     (!exists).then_some(topic)
 }
 
 /// Returns the topics that have lost acknowledged events.
-pub async fn lost_topics(config: &Config, notes: TopicNotes) -> BTreeSet<String> {
+pub(crate) async fn lost_topics(config: &Config, notes: TopicNotes) -> BTreeSet<String> {
     notes.compare(config, KAFKA_ASK_LIMIT).await.lost
 }
 
@@ -261,7 +261,6 @@ pub mod tests {
             safe_wal_bytes: Some(2_000_000),
             restart: Some(confirmed),
             confirmed: Some(confirmed),
-            invalidation_reason: None,
             inactive: None,
         };
         let row = position::Seen {
@@ -270,7 +269,6 @@ pub mod tests {
             committed_at: None,
             instance: None,
             epoch: 1,
-            refusal: None,
         };
         let sample = Sample {
             at: now,

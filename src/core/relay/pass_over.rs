@@ -20,7 +20,7 @@ pub(super) struct Last {
 }
 
 impl Last {
-    pub fn set(&mut self, begin: Begin, row: u64, id: Option<&[u8]>, place: Place) {
+    pub(crate) fn set(&mut self, begin: Begin, row: u64, id: Option<&[u8]>, place: Place) {
         (self.begin, self.row) = (Some(begin), row);
         self.id.clear();
         match id {

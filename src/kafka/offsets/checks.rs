@@ -59,7 +59,7 @@ impl Offsets {
 impl Producer {
     /// Starts from the marks of earlier sessions, and polls the topics for as long as the producer lives. Call this before the
     /// first record is sent.
-    pub fn watch_offsets(&self, marks: &BTreeMap<String, Mark>) -> Arc<Offsets> {
+    pub(crate) fn watch_offsets(&self, marks: &BTreeMap<String, Mark>) -> Arc<Offsets> {
         let client = self.shared();
         let offsets = Arc::clone(&client.queue().ears.offsets);
         for (name, mark) in marks {
@@ -107,7 +107,7 @@ fn compare(client: &Served, topic: &str, mark: Mark, timeout: Duration) -> Optio
 
 /// The result of comparing topics with their marks once.
 #[derive(Debug, Default)]
-pub struct Compared {
+pub(crate) struct Compared {
     /// The topics that are missing, or shorter than their marks.
     pub lost: BTreeSet<String>,
     /// The topics for which Kafka gave no offset in time.
@@ -118,7 +118,11 @@ pub struct Compared {
 ///
 /// # Errors
 /// A configuration error for a property that librdkafka rejects.
-pub async fn compare_all(kafka: &Kafka, marks: BTreeMap<String, Mark>, limit: Duration) -> Result<Compared> {
+pub(crate) async fn compare_all(
+    kafka: &Kafka,
+    marks: BTreeMap<String, Mark>,
+    limit: Duration,
+) -> Result<Compared> {
     if marks.is_empty() {
         return Ok(Compared::default());
     }

@@ -7,7 +7,7 @@ use super::record::unavailable;
 use crate::config::read_limited;
 use crate::error::Result;
 
-pub fn read_file(path: &Path) -> Result<Option<Vec<u8>>> {
+pub(crate) fn read_file(path: &Path) -> Result<Option<Vec<u8>>> {
     match read_limited(path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
@@ -16,7 +16,7 @@ pub fn read_file(path: &Path) -> Result<Option<Vec<u8>>> {
 }
 
 /// New content under the old name, and on disk before it counts (POSIX rename, fsync of the folder).
-pub fn write_file(path: &Path, beside: &Path, bytes: &[u8]) -> std::io::Result<()> {
+pub(crate) fn write_file(path: &Path, beside: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let mut file = std::fs::File::create(beside)?;
     file.write_all(bytes)?;
     file.sync_all()?;
@@ -26,7 +26,7 @@ pub fn write_file(path: &Path, beside: &Path, bytes: &[u8]) -> std::io::Result<(
 }
 
 /// Each worker's own, whatever their files are called.
-pub fn beside(path: &Path, slot: &str) -> PathBuf {
+pub(crate) fn beside(path: &Path, slot: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".{slot}.new"));
     PathBuf::from(name)

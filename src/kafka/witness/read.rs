@@ -24,7 +24,7 @@ const TAIL_RECORDS: i64 = 1_000;
 ///
 /// # Errors
 /// A wait when it cannot be asked, a refusal when what is there cannot be read.
-pub async fn read(config: &Config, system_identifier: &str) -> Result<Option<Record>> {
+pub(crate) async fn read(config: &Config, system_identifier: &str) -> Result<Option<Record>> {
     read_when(config, system_identifier, Open::IsPassed).await
 }
 
@@ -32,7 +32,7 @@ pub async fn read(config: &Config, system_identifier: &str) -> Result<Option<Rec
 ///
 /// # Errors
 /// Also a wait while a transaction is open.
-pub async fn read_settled(config: &Config, system_identifier: &str) -> Result<Option<Record>> {
+pub(crate) async fn read_settled(config: &Config, system_identifier: &str) -> Result<Option<Record>> {
     read_when(config, system_identifier, Open::IsWaitedFor).await
 }
 
@@ -68,7 +68,7 @@ async fn read_when(config: &Config, system_identifier: &str, open: Open) -> Resu
 ///
 /// # Errors
 /// A wait.
-pub async fn read_value(config: &Config, key: &str) -> Result<Option<Vec<u8>>> {
+pub(crate) async fn read_value(config: &Config, key: &str) -> Result<Option<Vec<u8>>> {
     read_key(config, key.to_owned(), Open::IsWaitedFor).await
 }
 

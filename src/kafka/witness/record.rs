@@ -120,7 +120,7 @@ mod last {
         kept: Option<String>,
     }
 
-    pub fn serialize<S: Serializer>(published: &Option<Published>, to: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(published: &Option<Published>, to: S) -> Result<S::Ok, S::Error> {
         let at = |at: &RowAt| (at.commit_lsn.to_string(), at.row);
         let written = published.as_ref().map(|published| {
             let of = |wanted: Way| {
@@ -142,7 +142,7 @@ mod last {
         written.serialize(to)
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Published>, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Published>, D::Error> {
         let Some(written) = Option::<Written>::deserialize(from)? else { return Ok(None) };
         let at = |(lsn, row): At| {
             let commit_lsn = lsn.parse().map_err(|_| D::Error::custom("no LSN"))?;
@@ -171,11 +171,11 @@ mod last {
 mod text {
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
-    pub fn serialize<S: Serializer>(lsn: &crate::core::Lsn, to: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(lsn: &crate::core::Lsn, to: S) -> Result<S::Ok, S::Error> {
         to.collect_str(lsn)
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<crate::core::Lsn, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<crate::core::Lsn, D::Error> {
         String::deserialize(from)?.parse().map_err(|_| D::Error::custom("no LSN"))
     }
 }
@@ -185,11 +185,11 @@ mod maybe {
 
     use crate::core::Lsn;
 
-    pub fn serialize<S: Serializer>(lsn: &Option<Lsn>, to: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(lsn: &Option<Lsn>, to: S) -> Result<S::Ok, S::Error> {
         lsn.map(|lsn| lsn.to_string()).serialize(to)
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Lsn>, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Lsn>, D::Error> {
         let text = Option::<String>::deserialize(from)?;
         text.map(|text| text.parse().map_err(|_| D::Error::custom("no LSN"))).transpose()
     }
@@ -199,7 +199,10 @@ mod switches {
     use serde::ser::SerializeSeq;
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
-    pub fn serialize<S: Serializer>(history: &[(u32, crate::core::Lsn)], to: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(
+        history: &[(u32, crate::core::Lsn)],
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
         let mut list = to.serialize_seq(Some(history.len()))?;
         for (timeline, lsn) in history {
             list.serialize_element(&(timeline, lsn.to_string()))?;
@@ -207,14 +210,16 @@ mod switches {
         list.end()
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<(u32, crate::core::Lsn)>, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Vec<(u32, crate::core::Lsn)>, D::Error> {
         let list = Vec::<(u32, String)>::deserialize(from)?;
         let parse = |(timeline, lsn): (u32, String)| Some((timeline, lsn.parse().ok()?));
         list.into_iter().map(parse).collect::<Option<_>>().ok_or_else(|| D::Error::custom("no LSN"))
     }
 }
 
-pub fn unavailable(what: &str, e: impl std::error::Error + Send + Sync + 'static) -> Error {
+pub(crate) fn unavailable(what: &str, e: impl std::error::Error + Send + Sync + 'static) -> Error {
     Error::wait(format!("the witness {what}")).because(e)
 }
 

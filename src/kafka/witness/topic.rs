@@ -14,7 +14,7 @@ use crate::kafka::topics::ASK_TIMEOUT;
 ///
 /// # Errors
 /// A wait when Kafka does not answer, a mistake when it does not let us.
-pub async fn prepare(config: &Config) -> Result<Option<String>> {
+pub(crate) async fn prepare(config: &Config) -> Result<Option<String>> {
     let topic = match &config.witness {
         Settings::Kafka { topic } => topic,
         Settings::None => return Ok(None),
@@ -47,7 +47,7 @@ pub async fn prepare(config: &Config) -> Result<Option<String>> {
 ///
 /// # Errors
 /// A wait when Kafka does not answer.
-pub async fn refused(config: &Config, topic: &str) -> Result<Option<RDKafkaErrorCode>> {
+pub(crate) async fn refused(config: &Config, topic: &str) -> Result<Option<RDKafkaErrorCode>> {
     let asked = create(config, topic, &options().validate_only(true)).await?;
     Ok(asked.err().filter(|code| *code != RDKafkaErrorCode::TopicAlreadyExists))
 }
@@ -56,7 +56,7 @@ pub async fn refused(config: &Config, topic: &str) -> Result<Option<RDKafkaError
 ///
 /// # Errors
 /// A mistake with what the broker says, a wait when none answers.
-pub async fn try_to_make(config: &Config, topic: &str) -> Result<()> {
+pub(crate) async fn try_to_make(config: &Config, topic: &str) -> Result<()> {
     needs_no_token(config, topic)?;
     refused(config, topic).await?.map_or(Ok(()), |code| Err(by_hand(topic, &code)))
 }

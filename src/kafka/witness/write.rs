@@ -28,7 +28,7 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// A wait.
-pub async fn write(writer: &Writer, record: &Record) -> Result<()> {
+pub(crate) async fn write(writer: &Writer, record: &Record) -> Result<()> {
     let bytes = serde_json::to_vec(record).map_err(|e| Error::bug("the witness").because(e))?;
     match writer {
         Writer::File(path) => {
@@ -66,7 +66,7 @@ pub async fn write(writer: &Writer, record: &Record) -> Result<()> {
 ///
 /// # Errors
 /// A wait.
-pub async fn write_once(config: &Config, record: &Record) -> Result<()> {
+pub(crate) async fn write_once(config: &Config, record: &Record) -> Result<()> {
     let Some(writer) = Writer::new(config)? else { return Ok(()) };
     let written = tokio::time::timeout(WRITE_TIMEOUT, write(&writer, record)).await;
     tokio::task::spawn_blocking(move || drop(writer)); // destroying a client blocks

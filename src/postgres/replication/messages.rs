@@ -10,10 +10,10 @@ use crate::postgres::sqlstate_kind;
 /// No message of the server may be longer: PostgreSQL's own limit for one value is 1 GiB.
 const MAX_MESSAGE_BYTES: usize = 1 << 30;
 
-pub type Row = Vec<Option<String>>;
+pub(crate) type Row = Vec<Option<String>>;
 
 /// Cuts one message off the buffer: tag, 4-byte length that counts itself, body.
-pub fn take_message(buffer: &mut BytesMut) -> Result<Option<(u8, Bytes)>> {
+pub(crate) fn take_message(buffer: &mut BytesMut) -> Result<Option<(u8, Bytes)>> {
     let Some((header, _)) = buffer.split_first_chunk::<5>() else { return Ok(None) };
     let tag = header[0];
     let len = u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize;
@@ -28,7 +28,7 @@ pub fn take_message(buffer: &mut BytesMut) -> Result<Option<(u8, Bytes)>> {
     Ok(Some((tag, message)))
 }
 
-pub fn data_row(body: &[u8]) -> Option<Row> {
+pub(crate) fn data_row(body: &[u8]) -> Option<Row> {
     let mut rest = body;
     let count = rest.try_get_u16().ok()?;
     (0..count)
@@ -43,7 +43,7 @@ pub fn data_row(body: &[u8]) -> Option<Row> {
         .collect()
 }
 
-pub fn server_error(what: &str, body: &[u8]) -> Error {
+pub(crate) fn server_error(what: &str, body: &[u8]) -> Error {
     let fields = ErrorFields::parse(body);
     let code = fields.code.as_deref().unwrap_or_default();
     let detail = fields.detail.as_deref().map_or(String::new(), |d| format!(" ({d})"));

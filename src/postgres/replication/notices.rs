@@ -9,12 +9,12 @@ use crate::core::start_check::consistent_point::Signal;
 
 /// Returns whether a notice is less severe than a warning. Field `V` is the untranslated severity (PostgreSQL manual,
 /// "Error and Notice Message Fields").
-pub fn is_informational(body: &[u8]) -> bool {
+pub(crate) fn is_informational(body: &[u8]) -> bool {
     body.split(|byte| *byte == 0).any(|field| matches!(field, b"VLOG" | b"VNOTICE"))
 }
 
 /// Returns the slot's `restart_lsn` if this is the notice "starting logical decoding for slot" (`logical.c`).
-pub fn restart_lsn(body: &[u8]) -> Option<Lsn> {
+pub(crate) fn restart_lsn(body: &[u8]) -> Option<Lsn> {
     let fields = ErrorFields::parse(body);
     // The detail also has `confirmed_flush_lsn`, which is never smaller. Their order depends on the language.
     let detail = fields.detail.filter(|_| fields.routine.as_deref() == Some("CreateDecodingContext"))?;
@@ -22,7 +22,7 @@ pub fn restart_lsn(body: &[u8]) -> Option<Lsn> {
 }
 
 /// Returns what a notice says about the consistent point (`snapbuild.c`), if anything.
-pub fn signal(body: &[u8], restart: Lsn) -> Option<Signal> {
+pub(crate) fn signal(body: &[u8], restart: Lsn) -> Option<Signal> {
     let fields = ErrorFields::parse(body);
     let at = lsns(fields.message.as_deref()?).next()?;
     match fields.routine.as_deref()? {

@@ -30,7 +30,7 @@ const HELD_BYTES_MAX: usize = 8 << 20;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A walsender session that streams.
-pub struct Stream {
+pub(crate) struct Stream {
     socket: Socket,
     buffer: BytesMut,
     /// The buffer is still being filled, until then.
@@ -43,7 +43,7 @@ pub struct Stream {
 
 /// A message that precedes the first decoded transaction.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Preamble {
+pub(crate) enum Preamble {
     Signal { signal: Signal, reply_requested: bool },
     Warning(String),
 }
@@ -70,12 +70,12 @@ pub enum Received {
 
 impl Stream {
     /// `buffer`: what has come behind the answer to `START_REPLICATION`.
-    pub fn new(socket: Socket, buffer: BytesMut, walsender: i32, restart: Option<Lsn>) -> Self {
+    pub(crate) fn new(socket: Socket, buffer: BytesMut, walsender: i32, restart: Option<Lsn>) -> Self {
         Stream { socket, buffer, gathering: None, taken_messages: 0, walsender, restart }
     }
 
     /// Returns the process id of the walsender.
-    pub fn walsender(&self) -> i32 {
+    pub(crate) fn walsender(&self) -> i32 {
         self.walsender
     }
 
@@ -84,7 +84,7 @@ impl Stream {
     ///
     /// # Errors
     /// When the server ends the stream or breaks the protocol.
-    pub fn take_preamble(&mut self) -> Result<Option<Preamble>> {
+    pub(crate) fn take_preamble(&mut self) -> Result<Option<Preamble>> {
         let found = |signal| Ok(Some(Preamble::Signal { signal, reply_requested: false }));
         let Some(restart) = self.restart else { return found(Signal::Silent) };
         loop {
@@ -114,7 +114,7 @@ impl Stream {
     ///
     /// # Errors
     /// When the connection is gone.
-    pub async fn fill(&mut self, behind: bool) -> Result<()> {
+    pub(crate) async fn fill(&mut self, behind: bool) -> Result<()> {
         if self.buffer.is_empty() && self.buffer.capacity() > KEEP_BUFFER_BYTES {
             self.buffer = BytesMut::new();
         }
@@ -130,7 +130,7 @@ impl Stream {
     ///
     /// # Errors
     /// When the connection is gone.
-    pub async fn breathe(&mut self) -> Result<()> {
+    pub(crate) async fn breathe(&mut self) -> Result<()> {
         let enough = HELD_BYTES_MAX.min(self.buffer.len() + BREATH_BYTES);
         while self.buffer.len() < enough {
             match timeout(Duration::ZERO, self.socket.fill(&mut self.buffer)).await {
@@ -163,7 +163,7 @@ impl Stream {
         Ok(())
     }
 
-    pub fn reads(&self) -> Reads {
+    pub(crate) fn reads(&self) -> Reads {
         self.socket.reads
     }
 
@@ -171,7 +171,7 @@ impl Stream {
     ///
     /// # Errors
     /// When the server ends the stream or breaks the protocol.
-    pub fn take(&mut self) -> Result<Option<Received>> {
+    pub(crate) fn take(&mut self) -> Result<Option<Received>> {
         if self.gathering.is_some() {
             return Ok(None);
         }
@@ -186,7 +186,7 @@ impl Stream {
     ///
     /// # Errors
     /// When the connection is gone or takes no bytes for ten seconds.
-    pub async fn status(&mut self, received: Lsn, flushed: Lsn, ask_reply: bool) -> Result<()> {
+    pub(crate) async fn status(&mut self, received: Lsn, flushed: Lsn, ask_reply: bool) -> Result<()> {
         let mut out = BytesMut::with_capacity(39);
         out.put_u8(b'd');
         out.put_i32(4 + 34);
@@ -200,7 +200,7 @@ impl Stream {
     }
 
     /// Ends the stream in good order (CopyDone, Terminate).
-    pub async fn finish(mut self) {
+    pub(crate) async fn finish(mut self) {
         let mut out = BytesMut::new();
         frontend::copy_done(&mut out);
         frontend::terminate(&mut out);

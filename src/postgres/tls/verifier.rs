@@ -20,21 +20,21 @@ use rustls::{DigitallySignedStruct, OtherError, PeerMisbehaved, SignatureScheme}
 
 /// What of the server's certificate is checked.
 #[derive(Debug)]
-pub enum Checks {
+pub(crate) enum Checks {
     Nothing,
     Chain(Vec<X509>),
     ChainAndName(Vec<X509>),
 }
 
 #[derive(Debug)]
-pub struct Verifier {
+pub(crate) struct Verifier {
     pub checks: Checks,
     pub provider: Arc<CryptoProvider>,
 }
 
 /// Why a certificate was not taken.
 #[derive(Debug)]
-pub struct Refused(String);
+pub(crate) struct Refused(String);
 
 impl fmt::Display for Refused {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -46,7 +46,7 @@ impl std::error::Error for Refused {}
 
 impl Refused {
     /// Finds it in what became of a handshake.
-    pub fn find(error: &rustls::Error) -> Option<&Self> {
+    pub(crate) fn find(error: &rustls::Error) -> Option<&Self> {
         if let rustls::Error::Other(OtherError(cause)) = error { cause.downcast_ref() } else { None }
     }
 }

@@ -7,7 +7,7 @@ use crate::postgres::sql_error;
 
 /// How an object depends on a column that the trigger writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Dependency {
+pub(crate) enum Dependency {
     /// A BEFORE trigger cannot move a row to another partition (PostgreSQL manual, "Table Partitioning", limitations).
     PartitionKey,
     UniqueIndex,
@@ -21,7 +21,7 @@ pub enum Dependency {
 }
 
 /// An object that depends on a column that the trigger writes.
-pub struct Dependent {
+pub(crate) struct Dependent {
     pub dependency: Dependency,
     name: String,
     pub column: String,
@@ -89,7 +89,11 @@ ORDER BY 1, 2, 3";
 
 /// Lists the objects that depend on these columns of a table or of its partitions at any level. CHECK constraints are
 /// not listed, because they can be evaluated.
-pub async fn dependents(client: &impl GenericClient, table: u32, columns: &[&str]) -> Result<Vec<Dependent>> {
+pub(crate) async fn dependents(
+    client: &impl GenericClient,
+    table: u32,
+    columns: &[&str],
+) -> Result<Vec<Dependent>> {
     let rows = client.query(DEPENDENTS, &[&table, &columns]).await;
     let rows = rows.map_err(|e| sql_error("cannot read the objects that depend on the outbox table", e))?;
     let dependent = |row: &tokio_postgres::Row| {
@@ -101,7 +105,7 @@ pub async fn dependents(client: &impl GenericClient, table: u32, columns: &[&str
 
 impl Dependent {
     /// Returns why the object rules out the trigger, or `None` if a trial INSERT can decide that.
-    pub fn obstacle(&self) -> Option<String> {
+    pub(crate) fn obstacle(&self) -> Option<String> {
         let Dependent { name, column, .. } = self;
         let consequence = match self.dependency {
             Dependency::PartitionKey => {

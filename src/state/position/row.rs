@@ -7,18 +7,18 @@ use serde_json::Value;
 use tokio_postgres::types::Json;
 use tokio_postgres::{Client, GenericClient};
 
+use crate::catalog::descriptor::{Descriptor, Leaf, Table};
 use crate::config::Config;
 use crate::core::start_check::Persisted;
 use crate::core::{Lsn, Why};
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::postgres::sql_error;
-use crate::state::descriptor::{Descriptor, Leaf, Table};
 use crate::state::refusal::LastRefusal;
 use crate::state::{audit, schema};
 
 /// What the position row says.
 #[derive(Debug, Clone)]
-pub struct PositionRow {
+pub(crate) struct PositionRow {
     pub system_identifier: String,
     pub timeline: u32,
     pub publication: String,
@@ -36,7 +36,7 @@ pub struct PositionRow {
 
 /// What `handover --seal` has left in the audit record, to be read on the server to which that moves.
 #[derive(Debug, Clone, Deserialize)]
-pub struct Seal {
+pub(crate) struct Seal {
     /// The tables are the same files as then, as after an upgrade: numbers of transactions mean what they
     /// meant. Not so after a dump and its restore, or in a logical copy.
     pub same_files: bool,
@@ -49,7 +49,7 @@ pub struct Seal {
 
 impl PositionRow {
     /// Why no worker may go on from a sealed row.
-    pub fn sealed(&self, slot: &str) -> Option<Error> {
+    pub(crate) fn sealed(&self, slot: &str) -> Option<Error> {
         self.seal.as_ref().map(|seal| {
             let (is, remedy) = if seal.held.is_some() {
                 ("is", ": run `outbox-tailer handover --accept` on the one where it goes on")
@@ -62,7 +62,7 @@ impl PositionRow {
     }
 
     /// Whether the slot has carried all of a table, as it is `now`. An upgrade writes filters in another way.
-    pub fn carries(&self, now: &Table) -> bool {
+    pub(crate) fn carries(&self, now: &Table) -> bool {
         let is_upgraded = self.seal.as_ref().is_some_and(|seal| seal.same_files);
         let is_known = || self.descriptor.tables.values().flatten().any(|was| was.oid == now.oid);
         self.descriptor.carries(now) || (is_upgraded && is_known())
@@ -70,18 +70,18 @@ impl PositionRow {
 
     /// Whether every row of a partition was streamed or is on record, as it is `now`. An upgrade writes the
     /// catalogs anew, and keeps the files.
-    pub fn traces(&self, leaf: &str, now: &Leaf) -> bool {
+    pub(crate) fn traces(&self, leaf: &str, now: &Leaf) -> bool {
         self.descriptor.leaves.get(leaf).is_some_and(|was| was.traced) && !self.was_detached(leaf, now)
     }
 
     /// Whether a partition was detached for a while, as it is `now`.
-    pub fn was_detached(&self, leaf: &str, now: &Leaf) -> bool {
+    pub(crate) fn was_detached(&self, leaf: &str, now: &Leaf) -> bool {
         let is_upgraded = self.seal.as_ref().is_some_and(|seal| seal.same_files);
         self.descriptor.leaves.get(leaf).is_some_and(|was| !is_upgraded && !was.is_same(now))
     }
 
     /// The topics that rows have led to, and still may, besides those that the configuration names.
-    pub fn met(&self, config: &Config) -> Vec<String> {
+    pub(crate) fn met(&self, config: &Config) -> Vec<String> {
         let named = config.topics();
         let patterns =
             || config.tables.iter().map(|table| &table.topic).filter(|topic| topic.fixed().is_none());
@@ -91,7 +91,7 @@ impl PositionRow {
     }
 
     /// What the start check wants to know.
-    pub fn persisted(&self) -> Persisted<'_> {
+    pub(crate) fn persisted(&self) -> Persisted<'_> {
         Persisted {
             system_identifier: &self.system_identifier,
             timeline: self.timeline,
@@ -106,7 +106,7 @@ impl PositionRow {
 ///
 /// # Errors
 /// A mistake when the worker's tables are not there, a refusal when a newer version made them.
-pub async fn read(client: &impl GenericClient, slot: &str) -> Result<Option<PositionRow>> {
+pub(crate) async fn read(client: &impl GenericClient, slot: &str) -> Result<Option<PositionRow>> {
     schema::check(client).await?;
     read_unchecked(client, slot).await
 }
@@ -115,7 +115,7 @@ pub async fn read(client: &impl GenericClient, slot: &str) -> Result<Option<Posi
 ///
 /// # Errors
 /// A refusal when a newer version made the worker's tables.
-pub async fn read_to_migrate(client: &Client, slot: &str) -> Result<Option<PositionRow>> {
+pub(crate) async fn read_to_migrate(client: &Client, slot: &str) -> Result<Option<PositionRow>> {
     match schema::check(client).await {
         Err(e) if e.kind != Kind::Mistake => Err(e),
         _ => read_unchecked(client, slot).await,

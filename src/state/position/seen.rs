@@ -9,20 +9,23 @@ use crate::error::Result;
 use crate::postgres::sql_error;
 
 #[derive(Debug, Clone)]
-pub struct Seen {
+pub(crate) struct Seen {
     pub confirmed: Lsn,
     pub updated_at: SystemTime,
     /// Commit of the last event at or before `confirmed`.
     pub committed_at: Option<SystemTime>,
     pub instance: Option<String>,
     pub epoch: i64,
-    pub refusal: Option<serde_json::Value>,
 }
 
 /// `None` where it may not be read, or is locked for longer than `lock_timeout`. `by_clock`: what the server's times are
 /// by the clock of whoever asks.
-pub async fn see(client: &Client, slot: &str, by_clock: impl Fn(SystemTime) -> SystemTime) -> Option<Seen> {
-    let sql = "SELECT confirmed_lsn, updated_at, committed_at, instance, epoch, refusal
+pub(crate) async fn see(
+    client: &Client,
+    slot: &str,
+    by_clock: impl Fn(SystemTime) -> SystemTime,
+) -> Option<Seen> {
+    let sql = "SELECT confirmed_lsn, updated_at, committed_at, instance, epoch
                FROM outbox_tailer.position WHERE slot = $1";
     let row = client.query_opt(sql, &[&slot]).await.ok().flatten()?;
     Some(Seen {
@@ -31,7 +34,6 @@ pub async fn see(client: &Client, slot: &str, by_clock: impl Fn(SystemTime) -> S
         committed_at: row.get::<_, Option<SystemTime>>(2).map(by_clock),
         instance: row.get(3),
         epoch: row.get(4),
-        refusal: row.get(5),
     })
 }
 
@@ -39,7 +41,7 @@ pub async fn see(client: &Client, slot: &str, by_clock: impl Fn(SystemTime) -> S
 ///
 /// # Errors
 /// By SQLSTATE.
-pub async fn publications(client: &Client) -> Result<Vec<String>> {
+pub(crate) async fn publications(client: &Client) -> Result<Vec<String>> {
     let rows = client.query("SELECT publication FROM outbox_tailer.position", &[]).await;
     let rows = rows.map_err(|e| sql_error("cannot read the positions", e))?;
     Ok(rows.iter().map(|row| row.get(0)).collect())

@@ -43,7 +43,7 @@ struct Observer {
 ///
 /// # Errors
 /// When it cannot begin.
-pub fn run(listener: TcpListener, config: Config, board: Arc<Board>) -> std::io::Result<()> {
+pub(crate) fn run(listener: TcpListener, config: Config, board: Arc<Board>) -> std::io::Result<()> {
     listener.set_nonblocking(true)?;
     let address = format!("http://{}/", listener.local_addr()?);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

@@ -3,13 +3,13 @@
 use std::ops::{Add, Sub};
 
 /// Upper bounds in seconds; what is longer is in none of them.
-pub const BOUNDS_S: [f64; 19] = [
+pub(crate) const BOUNDS_S: [f64; 19] = [
     0.000_5, 0.001, 0.002, 0.003, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0,
     300.0, 1800.0,
 ];
 
 #[derive(Debug, Default, Clone, Copy)]
-pub struct Latency {
+pub(crate) struct Latency {
     /// One for each bound, and one for what is longer.
     pub buckets: [u64; BOUNDS_S.len() + 1],
     /// In microseconds, the longest of each that was ever noted: a bucket may be minutes wide.
@@ -19,7 +19,7 @@ pub struct Latency {
 
 impl Latency {
     /// `micros` below 0 (the clocks of the two machines differ) counts as 0.
-    pub fn note(&mut self, micros: i64) {
+    pub(crate) fn note(&mut self, micros: i64) {
         let micros = micros.max(0).unsigned_abs();
         let bucket = BOUNDS_S.partition_point(|bound| (bound * 1e6) < micros as f64);
         self.buckets[bucket] += 1;
@@ -27,12 +27,12 @@ impl Latency {
         self.sum_micros = self.sum_micros.saturating_add(micros);
     }
 
-    pub fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.buckets.iter().sum()
     }
 
     /// In milliseconds, interpolated within a bucket; `None` without events.
-    pub fn quantile_ms(&self, quantile: f64) -> Option<f64> {
+    pub(crate) fn quantile_ms(&self, quantile: f64) -> Option<f64> {
         let (count, mut below) = (self.count(), 0);
         let rank = quantile * count as f64;
         for (bucket, &here) in self.buckets.iter().enumerate() {

@@ -37,7 +37,7 @@ struct Scrape {
 }
 
 /// The whole text.
-pub fn text(snapshot: Snapshot, seen: &Seen, budget_bytes: Option<u64>) -> String {
+pub(crate) fn text(snapshot: Snapshot, seen: &Seen, budget_bytes: Option<u64>) -> String {
     let sample = seen.sample.as_ref();
     let known = |n: Option<u64>| n.map_or(f64::NAN, |n| n as f64);
     let slot = sample.and_then(|sample| sample.slot.as_ref());

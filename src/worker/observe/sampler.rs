@@ -36,7 +36,7 @@ const FINDINGS_INTERVAL: Duration = Duration::from_secs(600);
 
 /// What was seen, and what follows from it.
 #[derive(Debug, Default)]
-pub struct Seen {
+pub(crate) struct Seen {
     pub sample: Option<Sample>,
     pub failures: u64,
     /// Why the last look failed; empty when it did not.
@@ -57,7 +57,7 @@ pub struct Seen {
 
 /// One point of the status page's charts.
 #[derive(Debug, Clone, Serialize)]
-pub struct Point {
+pub(crate) struct Point {
     /// Seconds since 1970.
     pub at: f64,
     pub lag_seconds: Option<f64>,
@@ -71,7 +71,7 @@ pub struct Point {
 impl Seen {
     /// Why a worker that streams is not ready: PostgreSQL is silent towards it and us. The stream itself has to wait for
     /// longer before it knows.
-    pub fn silence(&self, snapshot: &Snapshot) -> Option<String> {
+    pub(crate) fn silence(&self, snapshot: &Snapshot) -> Option<String> {
         let is_silent = snapshot.state.is_ready()
             && !self.failure.is_empty()
             && snapshot.heard.elapsed() > SILENT_AFTER
@@ -80,7 +80,7 @@ impl Seen {
     }
 
     /// How long ago the server was where everything is acknowledged.
-    pub fn lag(&self, snapshot: &Snapshot) -> Option<Duration> {
+    pub(crate) fn lag(&self, snapshot: &Snapshot) -> Option<Duration> {
         let sample = self.sample.as_ref()?;
         let slot = sample.slot.as_ref()?;
         // What somebody else has taken out of the slot is not published.
@@ -100,7 +100,7 @@ impl Seen {
     }
 
     /// See [`until_lost`].
-    pub fn until_lost(&self, budget_bytes: Option<u64>) -> Option<Duration> {
+    pub(crate) fn until_lost(&self, budget_bytes: Option<u64>) -> Option<Duration> {
         let headroom = self.sample.as_ref()?.headroom_bytes(budget_bytes);
         let (first, last) = (self.retained.front()?, self.retained.back()?);
         let within = last.0.duration_since(first.0).unwrap_or_default().max(Duration::from_secs(1));
@@ -108,7 +108,7 @@ impl Seen {
     }
 
     /// Of the last minutes, and how long these are.
-    pub fn recent_latency(&self, snapshot: &Snapshot) -> (Latency, Duration) {
+    pub(crate) fn recent_latency(&self, snapshot: &Snapshot) -> (Latency, Duration) {
         let (since, before) =
             self.latencies.front().copied().unwrap_or((SystemTime::now(), Latency::default()));
         (snapshot.counts().latency - before, SystemTime::now().duration_since(since).unwrap_or_default())
@@ -160,15 +160,15 @@ impl Seen {
 
 /// Shared with the HTTP server, on the same thread.
 #[derive(Debug, Default)]
-pub struct Sampler(Mutex<Seen>);
+pub(crate) struct Sampler(Mutex<Seen>);
 
 impl Sampler {
-    pub fn seen(&self) -> MutexGuard<'_, Seen> {
+    pub(crate) fn seen(&self) -> MutexGuard<'_, Seen> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Samples until the thread ends.
-    pub async fn run(self: Arc<Self>, config: Config, board: Arc<Board>) {
+    pub(crate) async fn run(self: Arc<Self>, config: Config, board: Arc<Board>) {
         let (mut session, mut was_silent) = (None, false);
         let mut next_count = Instant::now();
         loop {
@@ -213,7 +213,7 @@ impl Sampler {
     }
 
     /// What `check` has to say of PostgreSQL, now and then, for the status page.
-    pub async fn find(self: Arc<Self>, config: Config) {
+    pub(crate) async fn find(self: Arc<Self>, config: Config) {
         sleep(INTERVAL).await; // a start has enough to ask
         loop {
             let findings = inspect::postgres::for_worker(&config).await;

@@ -8,12 +8,12 @@ use tokio_postgres::Client;
 use crate::core::Lsn;
 use crate::core::start_check::WORKER_NAME;
 use crate::error::Result;
+use crate::ownership::{Ownership, Phase};
 use crate::postgres::sql_error;
-use crate::state::ownership::{Ownership, Phase};
 use crate::state::position::{self, Seen};
 
 /// WAL of others below this is not confirmed at once ([`crate::core::line`]).
-pub const IDLE_BYTES: u64 = 64 << 10;
+pub(crate) const IDLE_BYTES: u64 = 64 << 10;
 /// The position row may be locked, which is no reason not to know the slot.
 const ROW_LOCK_TIMEOUT: &str = "SET lock_timeout = '500ms'";
 /// Samples of the track; the older they are, the fewer of them are kept.
@@ -21,7 +21,7 @@ const TRACK_SAMPLES: usize = 2_000;
 
 /// One look at `pg_replication_slots` and what belongs to it.
 #[derive(Debug, Clone)]
-pub struct Sample {
+pub(crate) struct Sample {
     /// By our clock, as all times here.
     pub at: SystemTime,
     /// How far the server has written its log.
@@ -39,7 +39,7 @@ pub struct Sample {
 }
 
 #[derive(Debug, Clone)]
-pub struct Slot {
+pub(crate) struct Slot {
     pub active_pid: Option<i32>,
     /// `application_name` of whoever has it.
     pub holder: Option<String>,
@@ -48,7 +48,6 @@ pub struct Slot {
     pub safe_wal_bytes: Option<i64>,
     pub restart: Option<Lsn>,
     pub confirmed: Option<Lsn>,
-    pub invalidation_reason: Option<String>,
     /// Since when nobody has it (PostgreSQL 17).
     pub inactive: Option<Duration>,
 }
@@ -56,7 +55,7 @@ pub struct Slot {
 const SLOT_SQL: &str = "
 SELECT pg_current_wal_lsn(), now(), s.slot_name IS NOT NULL, s.active_pid,
        CASE WHEN to_jsonb(s)->>'invalidation_reason' IS NOT NULL THEN 'lost' ELSE s.wal_status END,
-       s.safe_wal_size, s.restart_lsn, s.confirmed_flush_lsn, to_jsonb(s)->>'invalidation_reason',
+       s.safe_wal_size, s.restart_lsn, s.confirmed_flush_lsn,
        extract(epoch FROM now() - (to_jsonb(s)->>'inactive_since')::timestamptz)::float8,
        pg_size_bytes(current_setting('max_slot_wal_keep_size')),
        extract(epoch FROM current_setting('idle_replication_slot_timeout', true)::interval)::float8,
@@ -67,7 +66,7 @@ FROM (VALUES ($1::text)) wanted(name) LEFT JOIN pg_replication_slots s ON s.slot
 ///
 /// # Errors
 /// By SQLSTATE; a position row that cannot be read is none.
-pub async fn read(client: &Client, name: &str) -> Result<Sample> {
+pub(crate) async fn read(client: &Client, name: &str) -> Result<Sample> {
     let found =
         client.query_one(SLOT_SQL, &[&name]).await.map_err(|e| sql_error("cannot read the slot", e))?;
     let (at, server_time) = (SystemTime::now(), found.get::<_, SystemTime>(1));
@@ -81,13 +80,12 @@ pub async fn read(client: &Client, name: &str) -> Result<Sample> {
     let seconds = |n: Option<f64>| n.and_then(|n| Duration::try_from_secs_f64(n.max(0.0)).ok());
     let slot = found.get::<_, bool>(2).then(|| Slot {
         active_pid: found.get(3),
-        holder: found.get(12),
+        holder: found.get(11),
         wal_status: found.get(4),
         safe_wal_bytes: found.get(5),
         restart: found.get(6),
         confirmed: found.get(7),
-        invalidation_reason: found.get(8),
-        inactive: seconds(found.get(9)),
+        inactive: seconds(found.get(8)),
     });
     // After the slot: a handback writes this down first, and drops the slot then.
     let pollers_deliver = slot.is_none() && pollers_deliver(client, name).await;
@@ -96,8 +94,8 @@ pub async fn read(client: &Client, name: &str) -> Result<Sample> {
         at,
         slot,
         pollers_deliver,
-        keep_bytes: u64::try_from(found.get::<_, i64>(10)).ok(),
-        idle_timeout: seconds(found.get(11)).filter(|timeout| !timeout.is_zero()),
+        keep_bytes: u64::try_from(found.get::<_, i64>(9)).ok(),
+        idle_timeout: seconds(found.get(10)).filter(|timeout| !timeout.is_zero()),
         row,
     })
 }
@@ -110,7 +108,7 @@ async fn pollers_deliver(client: &Client, slot: &str) -> bool {
 
 impl Sample {
     /// reserved, extended, unreserved, lost or missing; `None` where pollers deliver and no slot is needed.
-    pub fn wal_status(&self) -> Option<&str> {
+    pub(crate) fn wal_status(&self) -> Option<&str> {
         match &self.slot {
             None => (!self.pollers_deliver).then_some("missing"),
             // NULL: the slot has reserved no WAL yet.
@@ -118,17 +116,17 @@ impl Sample {
         }
     }
 
-    pub fn is_active(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         self.slot.as_ref().is_some_and(|slot| slot.active_pid.is_some())
     }
 
     /// WAL that the slot was not told to be done with; `None` without a slot.
-    pub fn unconfirmed_bytes(&self) -> Option<u64> {
+    pub(crate) fn unconfirmed_bytes(&self) -> Option<u64> {
         self.behind(self.slot.as_ref()?.confirmed)
     }
 
     /// WAL that the server keeps for the slot; `None` when it keeps none, as for a lost one.
-    pub fn retained_bytes(&self) -> Option<u64> {
+    pub(crate) fn retained_bytes(&self) -> Option<u64> {
         self.behind(self.slot.as_ref()?.restart)
     }
 
@@ -138,7 +136,7 @@ impl Sample {
 
     /// WAL that may still be written before the slot is lost, or over `budget_bytes` where the server
     /// has no limit. `None` without either.
-    pub fn headroom_bytes(&self, budget_bytes: Option<u64>) -> Option<u64> {
+    pub(crate) fn headroom_bytes(&self, budget_bytes: Option<u64>) -> Option<u64> {
         if matches!(self.wal_status(), Some("lost" | "missing")) {
             return Some(0);
         }
@@ -151,20 +149,20 @@ impl Sample {
     }
 
     /// Until PostgreSQL 18 gives up a slot that nobody uses. `None`: never.
-    pub fn until_idle_timeout(&self) -> Option<Duration> {
+    pub(crate) fn until_idle_timeout(&self) -> Option<Duration> {
         let inactive = self.slot.as_ref()?.inactive?;
         if self.is_active() { None } else { Some(self.idle_timeout?.saturating_sub(inactive)) }
     }
 
     /// Whoever has the slot is no worker.
-    pub fn is_held_by_others(&self) -> Option<&str> {
+    pub(crate) fn is_held_by_others(&self) -> Option<&str> {
         let holder = self.slot.as_ref()?.holder.as_deref()?;
         (self.is_active() && holder != WORKER_NAME).then_some(holder)
     }
 
     /// A worker has the slot, and what it has not confirmed is so little that it may be the WAL of
     /// others, which it confirms lazily.
-    pub fn may_be_idle(&self) -> bool {
+    pub(crate) fn may_be_idle(&self) -> bool {
         self.is_active()
             && self.is_held_by_others().is_none()
             && self.unconfirmed_bytes().is_some_and(|bytes| bytes < IDLE_BYTES)
@@ -172,7 +170,7 @@ impl Sample {
 
     /// How long ago the server was where the slot is, as far as one look can tell: since the position
     /// was last written.
-    pub fn lag_at_a_glance(&self) -> Option<Duration> {
+    pub(crate) fn lag_at_a_glance(&self) -> Option<Duration> {
         if self.unconfirmed_bytes()? == 0 || self.may_be_idle() {
             return Some(Duration::ZERO);
         }
@@ -182,13 +180,13 @@ impl Sample {
 
 /// When the server's log was how long: what turns bytes into seconds.
 #[derive(Debug, Default)]
-pub struct Track {
+pub(crate) struct Track {
     samples: VecDeque<(SystemTime, u64)>,
 }
 
 impl Track {
     /// Notes the end of the log at that time.
-    pub fn note(&mut self, at: SystemTime, wal_end: Lsn) {
+    pub(crate) fn note(&mut self, at: SystemTime, wal_end: Lsn) {
         let wal_end = u64::from(wal_end);
         if self.samples.back().is_some_and(|(last, end)| *last > at || *end > wal_end) {
             self.samples.clear(); // a clock that was set back, or another history after a failover
@@ -206,7 +204,7 @@ impl Track {
 
     /// How long ago the log ended at `position`, from `now` on; zero when it ends there still. `None`:
     /// longer ago than is remembered.
-    pub fn since(&self, position: Lsn, now: SystemTime) -> Option<Duration> {
+    pub(crate) fn since(&self, position: Lsn, now: SystemTime) -> Option<Duration> {
         let position = u64::from(position);
         let next = self.samples.iter().position(|(_, end)| *end > position);
         let Some(next) = next else { return Some(Duration::ZERO) };
@@ -216,19 +214,23 @@ impl Track {
         Some(now.duration_since(then).unwrap_or_default())
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.samples.is_empty()
     }
 
     /// The oldest time that is remembered.
-    pub fn began(&self) -> Option<SystemTime> {
+    pub(crate) fn began(&self) -> Option<SystemTime> {
         self.samples.front().map(|(at, _)| *at)
     }
 }
 
 /// Until the headroom is used up, at the rate at which retained WAL grew between two looks. `None`: it
 /// does not grow, or there is no limit.
-pub fn until_lost(headroom_bytes: Option<u64>, grown_bytes: i64, within: Duration) -> Option<Duration> {
+pub(crate) fn until_lost(
+    headroom_bytes: Option<u64>,
+    grown_bytes: i64,
+    within: Duration,
+) -> Option<Duration> {
     let headroom = headroom_bytes?;
     if headroom == 0 {
         return Some(Duration::ZERO);
@@ -294,7 +296,6 @@ mod tests {
                 safe_wal_bytes: None,
                 restart: Some(lsn(400_000)),
                 confirmed: Some(lsn(900_000)),
-                invalidation_reason: None,
                 inactive: Some(Duration::from_secs(40)),
             }),
             pollers_deliver: false,
@@ -306,7 +307,6 @@ mod tests {
                 committed_at: None,
                 instance: None,
                 epoch: 1,
-                refusal: None,
             }),
         }
     }

@@ -30,7 +30,7 @@ struct Sent {
 
 impl Unacknowledged {
     /// Adds an event. Sequence numbers increase, with gaps: commits have them, too.
-    pub fn push(&mut self, seq: Seq, record: &Record<'_>) {
+    pub(crate) fn push(&mut self, seq: Seq, record: &Record<'_>) {
         let id = record.headers.first().and_then(|(_, value)| *value).unwrap_or_default();
         let key = &record.key[..record.key.len().min(KEY_BYTES)];
         self.bytes.extend(id);
@@ -39,7 +39,7 @@ impl Unacknowledged {
         self.events.push_back(Sent { seq, id_len: id.len(), key_len, is_acknowledged: false });
     }
 
-    pub fn acknowledged(&mut self, seq: Seq) {
+    pub(crate) fn acknowledged(&mut self, seq: Seq) {
         let Ok(at) = self.events.binary_search_by_key(&seq, |event| event.seq) else { return };
         self.events[at].is_acknowledged = true;
         while let Some(first) = self.events.front().filter(|first| first.is_acknowledged) {

@@ -8,7 +8,7 @@ use crate::kafka::transactions::{Commit, Committed, WitnessRecord};
 use crate::kafka::witness::Record;
 use crate::postgres::time::postgres_micros;
 
-pub struct Transactions {
+pub(crate) struct Transactions {
     /// The witness's topic.
     pub topic: String,
     pub slot: String,

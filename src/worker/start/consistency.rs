@@ -9,7 +9,7 @@ use crate::core::Lsn;
 use crate::core::start_check::consistent_point::ConsistencyCheck;
 use crate::error::Result;
 use crate::postgres::replication::Stream;
-use crate::state::slot::consistent_point::{Search, refusal, release};
+use crate::state::consistent_point::{Search, refusal, release};
 use crate::worker::observe::{Board, State};
 
 /// The server's warnings are logged at most this often. It can repeat one thousands of times.
@@ -22,7 +22,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// A refusal when the slot skips commits. The slot is free by then, so that the refusal can be recorded.
-pub async fn verify(
+pub(crate) async fn verify(
     mut stream: Stream,
     client: &Client,
     config: &Config,

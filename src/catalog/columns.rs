@@ -1,0 +1,99 @@
+//! The columns of the outbox tables.
+
+use std::collections::BTreeMap;
+
+use tokio_postgres::{Client, GenericClient, Row};
+
+use crate::config::TableConfig;
+use crate::core::convert::Column;
+use crate::core::event::Time;
+use crate::error::{Error, Result};
+use crate::postgres::sql_error;
+
+/// Every configured column must be there, and that of the record's time hold one.
+///
+/// # Errors
+/// A mistake that names table and column.
+pub(crate) async fn check_columns(client: &Client, tables: &[TableConfig]) -> Result<()> {
+    let sql = "WITH RECURSIVE base AS (
+                 SELECT a.attname::text AS name, a.atttypid AS type FROM pg_attribute a
+                 JOIN pg_class c ON c.oid = a.attrelid JOIN pg_namespace n ON n.oid = c.relnamespace
+                 WHERE n.nspname = $1 AND c.relname = $2 AND a.attnum > 0 AND NOT a.attisdropped
+                   AND a.attgenerated = '' -- pgoutput leaves generated columns out
+                 UNION ALL
+                 SELECT base.name, t.typbasetype FROM base JOIN pg_type t ON t.oid = base.type AND t.typtype = 'd')
+               SELECT base.name, format_type(t.oid, NULL) FROM base JOIN pg_type t ON t.oid = base.type AND t.typtype <> 'd'";
+    for table in tables {
+        let rows = client
+            .query(sql, &[&table.schema, &table.table])
+            .await
+            .map_err(|e| sql_error("cannot read the columns", e))?;
+        let types: BTreeMap<String, String> = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
+        if types.is_empty() {
+            return Err(Error::mistake(format!("table {} does not exist", table.name())));
+        }
+        let wanted = table.columns().filter(|(_, may_miss)| !may_miss).map(|(column, _)| column);
+        for column in wanted.chain(table.order.clone()) {
+            if !column.0.iter().any(|name| types.contains_key(name)) {
+                let known: Vec<&str> = types.keys().map(String::as_str).collect();
+                return Err(Error::mistake(format!(
+                    "table {} has no column {column} that can be streamed (it has {})",
+                    table.name(),
+                    known.join(", ")
+                )));
+            }
+        }
+        check_time(table, &types)?;
+    }
+    Ok(())
+}
+
+/// Without this each record would silently have the time of its commit.
+fn check_time(table: &TableConfig, types: &BTreeMap<String, String>) -> Result<()> {
+    const TIMES: [&str; 6] = [
+        "timestamp with time zone",
+        "timestamp without time zone",
+        "bigint",
+        "integer",
+        "smallint",
+        "numeric",
+    ];
+    let Time::Column(column, _) = &table.timestamp else { return Ok(()) };
+    let found = column.0.iter().find_map(|name| types.get_key_value(name));
+    match found.filter(|(_, kind)| !TIMES.contains(&kind.as_str())) {
+        Some((name, kind)) => Err(Error::mistake(format!(
+            "column {name} of table {} is {kind}, which is no time for a record: timestamp_column takes timestamptz, timestamp or a number",
+            table.name()
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// What the catalogs say of a table's columns, with the base type of a domain.
+///
+/// # Errors
+/// By SQLSTATE.
+pub(crate) async fn described(client: &impl GenericClient, table: &TableConfig) -> Result<Vec<Column>> {
+    let sql = "WITH RECURSIVE base AS (
+                 SELECT a.attname::text AS name, a.atttypid AS type, a.atttypmod AS modifier, a.attnotnull AS required,
+                        pg_get_expr(d.adbin, d.adrelid) AS preset
+                 FROM pg_attribute a LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum AND a.attgenerated = '' JOIN pg_class c ON c.oid = a.attrelid JOIN pg_namespace n ON n.oid = c.relnamespace
+                 WHERE n.nspname = $1 AND c.relname = $2 AND a.attnum > 0 AND NOT a.attisdropped
+                 UNION ALL
+                 SELECT b.name, t.typbasetype, CASE WHEN b.modifier < 0 THEN t.typtypmod ELSE b.modifier END, b.required OR t.typnotnull, NULL -- Debezium has no DEFAULT for a domain
+                 FROM base b JOIN pg_type t ON t.oid = b.type AND t.typtype = 'd')
+               SELECT b.name, t.oid, b.modifier, b.required, b.preset,
+                      ARRAY(SELECT e.enumlabel::text FROM pg_enum e WHERE e.enumtypid = t.oid ORDER BY e.enumsortorder)
+               FROM base b JOIN pg_type t ON t.oid = b.type AND t.typtype <> 'd'";
+    let rows = client.query(sql, &[&table.schema, &table.table]).await;
+    let column = |row: &Row| Column {
+        name: row.get(0),
+        type_oid: row.get(1),
+        type_modifier: row.get(2),
+        optional: !row.get::<_, bool>(3),
+        default: row.get(4),
+        labels: row.get(5),
+        decimals: table.decimals,
+    };
+    Ok(rows.map_err(|e| sql_error("cannot read the columns", e))?.iter().map(column).collect())
+}

@@ -1,0 +1,205 @@
+//! What was changed since publication and tables were accepted.
+
+use std::collections::BTreeMap;
+
+use crate::catalog::descriptor::{Descriptor, Leaf, Table};
+
+/// What `now` differs in from what was accepted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Difference {
+    None,
+    /// Partitions made since: accepted, and announced.
+    NewLeaves(BTreeMap<String, Leaf>),
+    /// Rows may have been left out of the stream.
+    Changed(String),
+}
+
+impl Descriptor {
+    /// Compares what was accepted with what is there now.
+    pub fn difference(&self, now: &Descriptor, publication: &str) -> Difference {
+        if let Some(change) =
+            self.publication_change(now, publication).or_else(|| self.table_change(now, publication))
+        {
+            // One that is gone is made again by what clears the refusal; the rest is for whoever changed it.
+            let meant = Descriptor { filtered: self.has_filters(), ..now.clone() };
+            let fix = now.publication.as_ref().and_then(|_| meant.problem(publication)?.fix);
+            return Difference::Changed(match fix {
+                Some(fix) => format!("{change} (`{fix}` puts that right)"),
+                None => change,
+            });
+        }
+        let mut new = BTreeMap::new();
+        for (leaf, found) in &now.leaves {
+            match self.leaves.get(leaf) {
+                _ if !found.is_logged() => {
+                    return Difference::Changed(format!(
+                        "partition {leaf} is not logged, its rows are not in the stream"
+                    ));
+                }
+                Some(accepted) if accepted.is_same(found) => {}
+                Some(_) => {
+                    return Difference::Changed(format!(
+                        "partition {leaf} was detached and attached again; what was written to it between is not in the stream"
+                    ));
+                }
+                None => {
+                    new.insert(leaf.clone(), found.clone());
+                }
+            }
+        }
+        if new.is_empty() { Difference::None } else { Difference::NewLeaves(new) }
+    }
+
+    /// A table that is configured under the new name that it has got.
+    pub fn renamed(&self, now: &Descriptor) -> Option<String> {
+        let others = |descriptor: &Descriptor, other: &Descriptor| {
+            let is_other = |(name, _): &(&String, &Option<Table>)| !other.tables.contains_key(*name);
+            let oid = |(name, table): (&String, &Option<Table>)| Some((table.as_ref()?.oid, name.clone()));
+            descriptor.tables.iter().filter(is_other).filter_map(oid).collect::<BTreeMap<_, _>>()
+        };
+        let new = others(now, self);
+        let (old, new) = others(self, now).into_iter().find_map(|(oid, old)| Some((old, new.get(&oid)?)))?;
+        Some(format!("table {old} is {new} now"))
+    }
+
+    fn publication_change(&self, now: &Descriptor, name: &str) -> Option<String> {
+        match (&self.publication, &now.publication) {
+            (_, None) => Some(format!("publication {name} does not exist any more")),
+            (Some(was), Some(is)) if was.oid != is.oid => {
+                Some(format!("publication {name} was dropped and made again"))
+            }
+            (Some(was), Some(is)) if was.xmin != is.xmin => {
+                Some(format!("publication {name} was altered (it publishes {} now)", is.operations()))
+            }
+            (was, is) if was != is => Some(format!("publication {name} is not the one that was accepted")),
+            _ => None,
+        }
+    }
+
+    fn table_change(&self, now: &Descriptor, publication: &str) -> Option<String> {
+        for (name, was) in &self.tables {
+            let Some(is) = now.tables.get(name) else {
+                return Some(format!(
+                    "table {name} is published but not in this worker's configuration (was it added by `init`?)"
+                ));
+            };
+            let (Some(was), Some(is)) = (was, is) else {
+                return Some(format!(
+                    "table {name} does not exist any more (if it was renamed, put its new name into [[outbox]] and restart)"
+                ));
+            };
+            if was.oid != is.oid {
+                return Some(format!("{name} is another table now (OID {}, it was {})", is.oid, was.oid));
+            }
+            if let Some(problem) = is.unsuitable(name) {
+                return Some(problem);
+            }
+            match (&was.member, &is.member) {
+                (_, Some(is)) if is.excluded => {
+                    return Some(format!(
+                        "table {name} is now in the EXCEPT list of publication {publication}"
+                    ));
+                }
+                (Some(_), None) => {
+                    return Some(format!("table {name} was taken out of publication {publication}"));
+                }
+                (Some(was), Some(is)) if was.oid != is.oid => {
+                    return Some(format!(
+                        "table {name} was taken out of publication {publication} and put in again"
+                    ));
+                }
+                (was, is) if was != is => {
+                    return Some(format!(
+                        "the row filter or column list of table {name} in publication {publication} was changed"
+                    ));
+                }
+                _ => {}
+            }
+        }
+        let added = now.tables.keys().find(|name| !self.tables.contains_key(*name));
+        added.map(|name| {
+            format!("table {name} is configured but not part of what `init` set up; run `init` again")
+        })
+    }
+}
+
+/// Whether the publication or a table is another one of the same name.
+pub(crate) fn is_made_anew(accepted: &Descriptor, now: &Descriptor) -> bool {
+    let oids = |descriptor: &Descriptor| {
+        let tables = descriptor.tables.values().map(|table| table.as_ref().map(|table| table.oid));
+        (descriptor.publication.as_ref().map(|publication| publication.oid), tables.collect::<Vec<_>>())
+    };
+    oids(accepted) != oids(now)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::descriptor::Member;
+    use crate::catalog::descriptor::tests::descriptor;
+
+    fn changed(edit: impl FnOnce(&mut Descriptor)) -> Difference {
+        let mut now = descriptor();
+        edit(&mut now);
+        descriptor().difference(&now, "p")
+    }
+
+    fn check(edit: impl FnOnce(&mut Descriptor), says: &str) {
+        match changed(edit) {
+            Difference::Changed(what) => assert!(what.contains(says), "{what}"),
+            other => panic!("{other:?} instead of {says:?}"),
+        }
+    }
+
+    #[test]
+    fn every_change_that_may_have_left_rows_out_is_named() {
+        assert_eq!(changed(|_| {}), Difference::None);
+        check(|d| d.publication = None, "does not exist any more");
+        check(|d| d.publication.as_mut().unwrap().oid = 9, "dropped and made again");
+        check(|d| d.publication.as_mut().unwrap().xmin = "701".into(), "was altered");
+        let member = |d: &mut Descriptor, m: Option<Member>| {
+            d.tables.get_mut("public.o").unwrap().as_mut().unwrap().member = m
+        };
+        check(|d| member(d, None), "taken out of publication");
+        let again = Member { oid: 5, xmin: "701".into(), filter: None, columns: None, excluded: false };
+        check(|d| member(d, Some(again)), "put in again");
+        let filtered =
+            Member { oid: 2, xmin: "701".into(), filter: Some("x".into()), columns: None, excluded: false };
+        check(|d| member(d, Some(filtered)), "row filter");
+        check(|d| d.tables.get_mut("public.o").unwrap().as_mut().unwrap().oid = 8, "another table now");
+        check(|d| *d.tables.get_mut("public.o").unwrap() = None, "does not exist any more");
+        check(|d| drop(d.tables.insert("public.new".into(), None)), "is configured but not");
+        check(|d| d.tables.clear(), "not in this worker's configuration");
+        check(|d| d.leaves.get_mut("public.o/4").unwrap().xmin = "702".into(), "attached again");
+        check(|d| d.leaves.get_mut("public.o/4").unwrap().persistence = "u".into(), "not logged");
+    }
+
+    #[test]
+    fn a_change_that_a_statement_puts_right_is_told_with_it() {
+        check(
+            |d| d.tables.get_mut("public.o").unwrap().as_mut().unwrap().member = None,
+            r#"(`ALTER PUBLICATION "p" ADD TABLE "public"."o";` puts that right)"#,
+        );
+        check(|d| d.publication.as_mut().unwrap().xmin = "701".into(), "it publishes insert now)");
+    }
+
+    #[test]
+    fn what_is_known_of_a_partitions_rows_is_no_change_of_it() {
+        assert_eq!(changed(|d| d.leaves.get_mut("public.o/4").unwrap().traced = false), Difference::None);
+        let mut accepted = descriptor();
+        accepted.leaves.get_mut("public.o/4").unwrap().traced = false;
+        assert_eq!(accepted.difference(&descriptor(), "p"), Difference::None);
+        assert_eq!(accepted.trace(), descriptor());
+    }
+
+    #[test]
+    fn new_partitions_are_accepted_and_gone_ones_are_no_change() {
+        let leaf = Leaf { kind: "r".into(), persistence: "p".into(), xmin: "705".into(), traced: false };
+        let new = leaf.clone();
+        assert_eq!(
+            changed(|d| drop(d.leaves.insert("public.o/9".into(), new))),
+            Difference::NewLeaves([("public.o/9".to_owned(), leaf)].into())
+        );
+        assert_eq!(changed(|d| d.leaves.clear()), Difference::None);
+    }
+}

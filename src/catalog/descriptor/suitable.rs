@@ -1,0 +1,158 @@
+//! Whether a worker can rely on publication and tables.
+
+use crate::catalog::descriptor::{Descriptor, Table};
+use crate::core::quote;
+use crate::error::{Error, Result};
+
+/// What is wrong with a publication or its tables, and the statement that puts it right where there is one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Problem {
+    pub what: String,
+    pub fix: Option<String>,
+}
+
+impl Descriptor {
+    /// Why this is not a set-up the worker can rely on, on one line with what puts it right; `None` when it
+    /// is.
+    pub fn unsuitable(&self, publication: &str) -> Option<String> {
+        let Problem { what, fix } = self.problem(publication)?;
+        Some(match fix {
+            Some(fix) => format!("{what}: `{fix}`"),
+            None => what,
+        })
+    }
+
+    /// The first thing that keeps the worker from relying on it.
+    pub fn problem(&self, publication: &str) -> Option<Problem> {
+        let without_fix = |what| Some(Problem { what, fix: None });
+        let Some(p) = &self.publication else {
+            let by_hand = "with postgres.row_filter it is made by hand (docs/scaling.md)";
+            let by_hand = if self.filtered { format!(", and {by_hand}") } else { String::new() };
+            return without_fix(format!("publication {publication} does not exist{by_hand}"));
+        };
+        let alter = format!("ALTER PUBLICATION {}", quote::quoted_identifier(publication));
+        if !p.insert {
+            let what = format!(
+                "publication {publication} does not publish inserts (it publishes {})",
+                p.operations()
+            );
+            return Some(Problem { what, fix: Some(format!("{alter} SET (publish = 'insert');")) });
+        }
+        for (name, table) in &self.tables {
+            let Some(table) = table else { return without_fix(format!("table {name} does not exist")) };
+            if let Some(problem) = table.unsuitable(name) {
+                return without_fix(problem);
+            }
+            let filter = if self.filtered { " WHERE (...)" } else { "" };
+            let add = format!("{alter} ADD TABLE {}{filter};", quoted(name));
+            let anew = format!("{alter} DROP TABLE {}; {add}", quoted(name));
+            let member = table.member.as_ref();
+            if member.is_some_and(|member| member.excluded) {
+                return without_fix(format!(
+                    "table {name} is in the EXCEPT list of publication {publication}, so its rows are not published: remove it from that list"
+                ));
+            }
+            let has_filter = member.is_some_and(|member| member.filter.is_some());
+            let (what, fix) = if member.is_none() && !p.all_tables {
+                (format!("table {name} is not in publication {publication}"), add)
+            } else if has_filter && !self.filtered {
+                let what = format!(
+                    "publication {publication} has a row filter on {name}: rows outside it would never come, unless other slots carry them (postgres.row_filter)"
+                );
+                (what, anew)
+            } else if self.filtered && !has_filter {
+                let what = format!(
+                    "publication {publication} has no row filter on {name}, and by postgres.row_filter other slots carry a part of its rows"
+                );
+                (what, anew)
+            } else if member.is_some_and(|member| member.columns.is_some()) {
+                let what = format!(
+                    "publication {publication} has a column list on {name}: a column may be missing from the stream"
+                );
+                (what, anew)
+            } else if table.kind == "p" && !p.via_root {
+                let what = format!(
+                    "publication {publication} sends the rows of the partitioned table {name} under its partitions' names"
+                );
+                (what, format!("{alter} SET (publish_via_partition_root = true);"))
+            } else {
+                continue;
+            };
+            return Some(Problem { what, fix: Some(fix) });
+        }
+        let (name, _) = self.leaves.iter().find(|(_, leaf)| !leaf.is_logged())?;
+        without_fix(format!("partition {name} is not logged, its rows are not in the stream"))
+    }
+
+    pub(super) fn has_filters(&self) -> bool {
+        let mut members = self.tables.values().flatten().filter_map(|table| table.member.as_ref());
+        members.any(|member| member.filter.is_some())
+    }
+
+    /// What a publication made by others sends besides what is needed.
+    pub fn excess(&self) -> Option<String> {
+        let p = self.publication.as_ref()?;
+        let operations = p.update || p.delete || p.truncate;
+        match (p.all_tables, operations) {
+            (true, _) => Some("it publishes every table of the database".to_owned()),
+            (false, true) => Some(format!("it publishes {}, only inserts are needed", p.operations())),
+            _ => None,
+        }
+    }
+}
+
+impl Table {
+    pub fn unsuitable(&self, name: &str) -> Option<String> {
+        match (self.kind.as_str(), self.persistence.as_str()) {
+            ("r", "p") if self.children => Some(format!(
+                "table {name} has child tables (INHERITS), whose rows come under their own names and would be missed: publish them as outbox tables of their own, or make {name} a partitioned table"
+            )),
+            ("r" | "p", "p") if self.child => Some(format!(
+                "table {name} is a partition or child of another table, under whose name its rows may come: configure that one"
+            )),
+            ("r" | "p", "p") => None,
+            ("r" | "p", _) => Some(format!(
+                "table {name} is not logged (UNLOGGED or temporary), its rows are not in the WAL"
+            )),
+            _ => Some(format!(
+                "{name} is not a table (relkind {}): put the table with the events into [[outbox]]",
+                self.kind
+            )),
+        }
+    }
+}
+
+/// # Errors
+/// A mistake that names a table whose rows would not come.
+pub(crate) fn check_table_kinds(now: &Descriptor) -> Result<()> {
+    let problem = now.tables.iter().find_map(|(name, table)| table.as_ref()?.unsuitable(name));
+    problem.map_or(Ok(()), |problem| Err(Error::mistake(problem)))
+}
+
+/// A configured name in a statement that is proposed. A schema with a dot in its name would be cut there.
+fn quoted(name: &str) -> String {
+    let (schema, table) = name.split_once('.').unwrap_or(("public", name));
+    format!("{}.{}", quote::quoted_identifier(schema), quote::quoted_identifier(table))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::catalog::descriptor::Descriptor;
+    use crate::catalog::descriptor::tests::descriptor;
+
+    #[test]
+    fn a_row_filter_is_right_only_where_it_is_meant() {
+        let says = |filter: Option<&str>, filtered, expected: Option<&str>| {
+            let mut now = Descriptor { filtered, ..descriptor() };
+            let member = now.tables.get_mut("public.o").unwrap().as_mut().unwrap().member.as_mut().unwrap();
+            member.filter = filter.map(str::to_owned);
+            let problem = now.unsuitable("p");
+            assert_eq!(problem.is_some(), expected.is_some(), "{problem:?}");
+            assert!(problem.is_none_or(|p| p.contains(expected.unwrap_or_default())));
+        };
+        says(None, false, None);
+        says(Some("x"), true, None);
+        says(Some("x"), false, Some("has a row filter"));
+        says(None, true, Some("has no row filter"));
+    }
+}

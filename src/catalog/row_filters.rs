@@ -1,0 +1,72 @@
+//! Which rows of the outbox publications carry: all, or those that a row filter lets through.
+//!
+//! Several slots share the work when the publication of each has a filter by the key. Of any one of them
+//! no more than its own rows may be expected: the others are neither missing there nor delivered by it.
+
+use std::collections::BTreeMap;
+
+use tokio_postgres::{Client, GenericClient};
+
+use crate::config::Config;
+use crate::core::quote;
+use crate::error::{Error, Result};
+use crate::postgres::sql_error;
+
+/// The condition for the rows that are carried, by the OID of the table; one that is not here is carried
+/// whole.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct RowFilters(BTreeMap<u32, String>);
+
+impl RowFilters {
+    /// Of all these publications together.
+    ///
+    /// # Errors
+    /// By SQLSTATE.
+    pub(crate) async fn read(client: &impl GenericClient, publications: &[&str]) -> Result<Self> {
+        // Before PostgreSQL 15 there is no such column. A row for which the filter gives NULL is left out.
+        let sql = "SELECT c.oid, string_agg('(' || f.filter || ') IS TRUE', ' OR ')
+                   FROM pg_publication_tables t
+                   CROSS JOIN LATERAL (SELECT to_jsonb(t)->>'rowfilter') f(filter)
+                   JOIN pg_namespace n ON n.nspname = t.schemaname
+                   JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = t.tablename
+                   WHERE t.pubname::text = ANY ($1::text[])
+                   GROUP BY c.oid HAVING bool_and(f.filter IS NOT NULL)";
+        let rows = client.query(sql, &[&publications]).await;
+        let rows = rows.map_err(|e| sql_error("cannot read the publication's row filters", e))?;
+        Ok(RowFilters(rows.iter().map(|row| (row.get(0), row.get(1))).collect()))
+    }
+
+    /// For a statement in which no other table has columns of these names.
+    pub(crate) fn condition(&self, table: u32) -> String {
+        self.0.get(&table).map_or_else(|| "true".to_owned(), |filter| format!("({filter})"))
+    }
+}
+
+/// With row filters every event needs a key: where that is NULL no filter is true, and nobody would ever
+/// publish it.
+///
+/// # Errors
+/// A mistake that names the column.
+pub(crate) async fn check_keys(client: &Client, config: &Config) -> Result<()> {
+    if !config.postgres.row_filter {
+        return Ok(());
+    }
+    let sql = "SELECT a.attname::text, format('ALTER TABLE %s ALTER COLUMN %I SET NOT NULL;', c.oid::regclass, a.attname),
+                      a.attnotnull
+               FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid JOIN pg_namespace n ON n.oid = c.relnamespace
+               WHERE n.nspname = $1 AND c.relname = $2 AND a.attname::text = ANY ($3::text[]) AND NOT a.attisdropped
+               ORDER BY array_position($3::text[], a.attname::text) LIMIT 1";
+    for table in &config.tables {
+        let found = client.query_opt(sql, &[&table.schema, &table.table, &table.key.0]).await;
+        let found = found.map_err(|e| sql_error("cannot read the columns", e))?;
+        if let Some(row) = found.filter(|row| !row.get::<_, bool>(2)) {
+            let (column, fix): (String, String) =
+                (quote::text(row.get(0)).into_owned(), quote::sql(row.get(1)));
+            return Err(Error::mistake(format!(
+                "column {column} of table {} may be NULL, and an event without a key is in no row filter: it would be lost without a word: `{fix}`",
+                table.name()
+            )));
+        }
+    }
+    Ok(())
+}

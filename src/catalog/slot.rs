@@ -1,0 +1,50 @@
+//! The slot's row in `pg_replication_slots`.
+
+use tokio_postgres::Client;
+
+use crate::core::start_check::Slot;
+use crate::error::Result;
+use crate::postgres::sql_error;
+
+/// # Errors
+/// By SQLSTATE.
+pub(crate) async fn database(client: &Client) -> Result<String> {
+    let row = client.query_one("SELECT current_database()::text", &[]).await;
+    Ok(row.map_err(|e| sql_error("cannot read the database's name", e))?.get(0))
+}
+
+/// How much of the log the slot has not confirmed; `None` without a slot.
+///
+/// # Errors
+/// By SQLSTATE.
+pub(crate) async fn unconfirmed_bytes(client: &Client, slot: &str) -> Result<Option<u64>> {
+    let sql =
+        "SELECT greatest(pg_current_wal_lsn() - confirmed_flush_lsn, 0)::bigint FROM pg_replication_slots
+               WHERE slot_name = $1";
+    let row = client.query_opt(sql, &[&slot]).await.map_err(|e| sql_error("cannot read the slot", e))?;
+    Ok(row.and_then(|row| u64::try_from(row.get::<_, Option<i64>>(0)?).ok()))
+}
+
+/// The slot's row; reads columns by name, so that it works on all versions.
+///
+/// # Errors
+/// By SQLSTATE.
+pub(crate) async fn read_slot(client: &Client, slot: &str) -> Result<Option<Slot>> {
+    let sql = "SELECT plugin::text, slot_type, database::text, temporary, two_phase, active_pid, wal_status,
+                      to_jsonb(s)->>'invalidation_reason', confirmed_flush_lsn,
+                      (SELECT application_name FROM pg_stat_activity WHERE pid = s.active_pid)
+               FROM pg_replication_slots s WHERE slot_name = $1";
+    let row = client.query_opt(sql, &[&slot]).await.map_err(|e| sql_error("cannot read the slot", e))?;
+    Ok(row.map(|row| Slot {
+        plugin: row.get(0),
+        slot_type: row.get(1),
+        database: row.get(2),
+        temporary: row.get(3),
+        two_phase: row.get(4),
+        active_pid: row.get(5),
+        wal_status: row.get(6),
+        invalidation_reason: row.get(7),
+        confirmed: row.get(8),
+        holder: row.get(9),
+    }))
+}

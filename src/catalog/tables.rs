@@ -1,0 +1,55 @@
+//! The configured tables as the relay wants them.
+
+use std::collections::BTreeMap;
+
+use tokio_postgres::GenericClient;
+
+use crate::catalog::columns::described;
+use crate::catalog::descriptor::Descriptor;
+use crate::config::Config;
+use crate::core::router::{Limits, TopicName};
+use crate::core::{Source, Sources};
+use crate::error::{Error, Result};
+use crate::kafka::{Preflight, TopicFacts};
+
+/// Binds the configured tables to what the publication holds and to the topics that are known.
+///
+/// # Errors
+/// By SQLSTATE, and a bug when one of them was not described.
+pub(crate) async fn tables(
+    client: &impl GenericClient,
+    config: &Config,
+    accepted: &Descriptor,
+    kafka: &Preflight,
+    placement: &BTreeMap<String, i32>,
+    client_limit_bytes: usize,
+) -> Result<Sources> {
+    let mut tables = Vec::new();
+    for table in &config.tables {
+        let oid = accepted.table(&table.name()).map(|table| table.oid);
+        let oid = oid.ok_or_else(|| Error::bug(format!("table {} is not described", table.name())))?;
+        let columns = described(client, table).await?;
+        tables.push(Source { outbox: table.outbox.clone(), oid, shared: None, columns });
+    }
+    let topic = |(name, facts): (&String, &TopicFacts)| {
+        let partitions = placement.get(name).copied().unwrap_or(facts.partitions);
+        topic(config, name, partitions, facts.max_message_bytes, client_limit_bytes)
+    };
+    Ok(Sources { tables, topics: kafka.topics.iter().map(topic).collect() })
+}
+
+/// A topic as the relay wants it.
+pub(crate) fn topic(
+    config: &Config,
+    name: &str,
+    partitions: i32,
+    max_message_bytes: Option<usize>,
+    client_limit_bytes: usize,
+) -> TopicName {
+    let (client, compressed) = (client_limit_bytes, config.kafka.compresses());
+    TopicName {
+        name: name.to_owned(),
+        partitions,
+        limits: Limits { topic: max_message_bytes, client, compressed },
+    }
+}

@@ -1,0 +1,6 @@
+//! Old paths and deprecated entry points of the library, one file for each subject.
+//!
+//! A `core` module keeps an old path alive with `pub use crate::compat::…`. Nothing else in this crate uses this module.
+#![allow(deprecated)]
+
+pub mod relay;

@@ -1,0 +1,19 @@
+//! Translates the configuration of a Debezium connector into ours, and compares the records that each produces.
+
+pub(crate) mod alike;
+pub(crate) mod columns;
+pub(crate) mod compare;
+pub(crate) mod connector;
+mod converters;
+mod database;
+mod delivery;
+mod event_router;
+mod file;
+mod ledger;
+mod new_topics;
+mod outbox;
+pub(crate) mod plan;
+mod predicates;
+mod server;
+mod tables;
+mod transforms;

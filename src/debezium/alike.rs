@@ -1,0 +1,272 @@
+//! Whether our messages will be Debezium's: where the configuration says something else than the connector's,
+//! and where Debezium writes values in a way of its own.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+
+use tokio_postgres::Client;
+
+use super::columns::ByType;
+use super::outbox::Outbox;
+use super::plan::{Part, Plan};
+use crate::config::{self, Overrides, TableConfig};
+use crate::core::convert::{Decimals, Form};
+use crate::core::event::{Header, NullKey};
+use crate::core::outbox::ColumnName;
+use crate::error::Result;
+use crate::postgres::sql_error;
+
+/// What consumers would notice: where that comes from, and what it is.
+pub(crate) type Noticed = (String, String);
+
+/// What the connector makes of a table, as the configuration would have it. `None`: with an expression for the topic that
+/// only Debezium can apply.
+pub(crate) fn theirs(plan: &Plan, table: &TableConfig) -> Option<TableConfig> {
+    let part = plan.part(&table.name())?;
+    configuration(part, part.tables.first().map(std::slice::from_ref).unwrap_or_default()).pop()
+}
+
+/// What a router's tables become.
+pub(crate) fn made(part: &Part) -> Vec<TableConfig> {
+    configuration(part, &part.tables)
+}
+
+fn configuration(part: &Part, tables: &[String]) -> Vec<TableConfig> {
+    let servers = "[postgres]\nurl = 'postgres://u:p@localhost/db'\n[kafka]\nbrokers = 'localhost:9092'\n";
+    let file = format!("{servers}{}", part.outbox.sections(tables));
+    let read =
+        config::parse(Some(&file), "the connector".to_owned(), std::iter::empty(), &Overrides::default());
+    read.map(|config| config.tables).unwrap_or_default()
+}
+
+/// Where the configuration is not what the connector becomes.
+pub(crate) fn configured(tables: &[TableConfig], plan: &Plan) -> Vec<Noticed> {
+    let mut noticed = Vec::new();
+    for table in tables {
+        let Some((theirs, part)) = theirs(plan, table).zip(plan.part(&table.name())) else { continue };
+        let keys: BTreeMap<&str, String> = part.outbox.keys().into_iter().collect();
+        // What the connector's file leaves open the records tell.
+        let is_open = |key: &&str| {
+            converter(key).is_some_and(|converter| plan.unsure.iter().any(|name| name == converter))
+        };
+        for key in others(table, &theirs).into_iter().filter(|key| !is_open(key)) {
+            let value = keys.get(key).map_or("the default".to_owned(), |value| format!("{key} = {value}"));
+            noticed.push((
+                format!("outbox.{key}"),
+                format!("another one for {} than Debezium's, which is {value}", table.name()),
+            ));
+        }
+    }
+    for table in plan.tables().filter(|name| tables.iter().all(|table| table.name() != **name)) {
+        noticed.push((
+            "table.include.list".to_owned(),
+            format!("nobody will publish what comes from {table}: it is not in the configuration"),
+        ));
+    }
+    noticed
+}
+
+/// Debezium's setting for a form.
+fn converter(key: &str) -> Option<&'static str> {
+    match key {
+        "key_format" => Some("key.converter"),
+        "payload_format" => Some("value.converter"),
+        "header_format" => Some("header.converter"),
+        _ => None,
+    }
+}
+
+/// The keys that make a difference. What depends on the stored rows or on the columns' types is looked at there.
+fn others(ours: &TableConfig, theirs: &TableConfig) -> Vec<&'static str> {
+    // A column may have several names here.
+    let column = |ours: &ColumnName, theirs: &ColumnName| theirs.0.iter().all(|name| ours.0.contains(name));
+    let header = |(ours, theirs): (&Header, &Header)| match (ours, theirs) {
+        (Header::Column(name, ours), Header::Column(theirs_name, theirs)) => {
+            name == theirs_name && column(ours, theirs)
+        }
+        _ => ours == theirs,
+    };
+    let same_headers =
+        ours.headers.len() == theirs.headers.len() && ours.headers.iter().zip(&theirs.headers).all(header);
+    // With the columns' types it is seen where they differ.
+    let is_text = |form: Form| matches!(form, Form::Text | Form::Connect(_) | Form::Java(_));
+    let same_form = |ours: Form, theirs: Form| ours == theirs || (is_text(ours) && is_text(theirs));
+    let same_topic = same(&ours.topic.clone().only([]), &theirs.topic.clone().only([]))
+        || ours.topic.fixed().is_some_and(|topic| theirs.topic.may_be(topic)); // the rows tell
+    let keys = [
+        ("topic", same_topic),
+        ("id", column(&ours.id, &theirs.id)),
+        ("id_header", ours.id_header == theirs.id_header),
+        ("key", column(&ours.key, &theirs.key)),
+        ("key_format", same_form(ours.key_form, theirs.key_form)),
+        ("partition", same(&ours.partition, &theirs.partition)),
+        ("payload", column(&ours.payload, &theirs.payload)),
+        (
+            "payload_format",
+            ours.payload_form == theirs.payload_form
+                || (theirs.envelope.is_empty() && same_form(ours.payload_form, theirs.payload_form)),
+        ),
+        ("empty_payload", ours.tombstones == theirs.tombstones),
+        ("envelope", same(&ours.envelope, &theirs.envelope)),
+        ("headers", same_headers),
+        ("header_format", same_form(ours.header_form, theirs.header_form)),
+        ("decimals", ours.decimals == theirs.decimals),
+        ("timestamp_column", same(&ours.timestamp, &theirs.timestamp)),
+    ];
+    keys.into_iter().filter(|(_, same)| !same).map(|(key, _)| key).collect()
+}
+
+fn same(ours: &impl Debug, theirs: &impl Debug) -> bool {
+    format!("{ours:?}") == format!("{theirs:?}")
+}
+
+/// A column's part in the messages.
+struct Use<'a> {
+    column: &'a ColumnName,
+    form: Form,
+    /// Whose converter writes it: `key`, `value` or `header`.
+    part: &'static str,
+    /// Debezium has a converter for bytes there.
+    bytes: bool,
+}
+
+fn uses<'a>(table: &'a TableConfig, theirs: Option<&Outbox>) -> Vec<Use<'a>> {
+    let key_bytes = theirs.is_some_and(|theirs| theirs.key_format == "text"); // which a column of bytes has then
+    let value_bytes = theirs.is_some_and(|theirs| theirs.payload_format == "bytes");
+    let header = |column| Use { column, form: table.header_form, part: "header", bytes: false };
+    let member = |(_, column)| Use { column, form: table.payload_form, part: "value", bytes: false };
+    let mut uses = vec![
+        Use { column: &table.key, form: table.key_form, part: "key", bytes: key_bytes },
+        Use { column: &table.payload, form: table.payload_form, part: "value", bytes: value_bytes },
+    ];
+    uses.extend(table.headers.iter().filter_map(Header::column).map(header));
+    uses.extend(table.envelope.iter().map(|(name, column)| (name, column)).map(member));
+    uses
+}
+
+/// What the types of the columns make different.
+///
+/// # Errors
+/// By SQLSTATE.
+pub(crate) async fn stored(
+    client: &Client,
+    table: &TableConfig,
+    oid: u32,
+    plan: &Plan,
+) -> Result<Vec<Noticed>> {
+    let sql = "SELECT a.attname::text, format_type(a.atttypid, a.atttypmod), a.attnotnull, t.typname::text,
+                      t.typcategory IN ('S', 'E', 'I') OR t.typname IN ('int2', 'int4', 'int8', 'uuid', 'json', 'jsonb')
+                        OR (t.typname = 'numeric' AND a.atttypmod > 0),
+                      a.atthasdef AND a.attgenerated = ''
+                        AND pg_get_expr(d.adbin, d.adrelid) ~ '^(\''|-?[0-9]|true|false)', -- Debezium knows constants only
+                      t.typname IN ('hstore', 'point', 'name') OR (t.typcategory = 'A' AND t.typelem >= 16384)
+               FROM pg_attribute a JOIN pg_type t ON t.oid = a.atttypid
+               LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
+               WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum";
+    let columns = client.query(sql, &[&oid]).await.map_err(|e| sql_error("cannot read the columns", e))?;
+    let printed = printed(client).await?;
+    let mut noticed = Vec::new();
+    let uses = uses(table, plan.part(&table.name()).map(|part| &part.outbox));
+    for column in &columns {
+        let (name, kind, never_null): (String, String, bool) = (column.get(0), column.get(1), column.get(2));
+        let (type_name, same, default): (String, bool, Option<bool>) =
+            (column.get(3), column.get(4), column.get(5));
+        let unlike: bool = column.get(6); // whatever the format
+        let place = format!("{}.{name}", table.name());
+        let mut notice = |why: String| noticed.push((place.clone(), why));
+        let used: Vec<&Use<'_>> = uses.iter().filter(|used| used.column.0.contains(&name)).collect();
+        if used.is_empty() {
+            continue;
+        }
+        let is_bytea = type_name == "bytea";
+        let as_printed = used.iter().any(|used| used.form == Form::Text && !(is_bytea && used.bytes));
+        if unlike {
+            notice(format!("Debezium writes a {kind} in another way, for which there is no format"));
+        } else if !same && as_printed {
+            notice(format!(
+                "Debezium may write a {kind} in another way: format \"java\" is that of StringConverter"
+            ));
+        }
+        if !is_bytea && table.payload.0.contains(&name) && used.iter().any(|used| used.bytes) {
+            notice(format!("a converter for bytes does not write a {kind} as it is"));
+        }
+        let is_precise = table.decimals == Decimals::Precise;
+        if kind == "numeric" && is_precise && used.iter().any(|used| matches!(used.form, Form::Java(_))) {
+            notice("StringConverter writes no number for a numeric without a scale, and the worker stops at it; decimals = \"string\" writes the number".to_owned());
+        }
+        let concerns = |by_type: &&ByType| {
+            by_type.kind == type_name
+                && by_type.part().is_none_or(|part| used.iter().any(|used| used.part == part))
+                && !(by_type.needs_scale() && (kind == "numeric" || !is_precise))
+        };
+        for by_type in plan.by_type.iter().chain(&printed).filter(concerns) {
+            noticed.push((by_type.setting.clone(), format!("{} is {kind}: {}", place, by_type.why)));
+        }
+        if default == Some(true) && !never_null && as_printed {
+            let why = "where it is NULL, Debezium writes the column's DEFAULT, and so does format \"java\"";
+            noticed.push((place.clone(), why.to_owned()));
+        }
+        if !never_null && table.key.0.contains(&name) && table.null_key == NullKey::Refuse {
+            noticed.push((
+                place,
+                "the key may be NULL: Debezium publishes such an event, the worker stops at it".to_owned(),
+            ));
+        }
+    }
+    Ok(noticed)
+}
+
+/// Settings of the database or of this role by which PostgreSQL prints values for Debezium in a way that it does not
+/// read. The worker's sessions have their own.
+async fn printed(client: &Client) -> Result<Vec<ByType>> {
+    let sql = "SELECT bool_or(lower(name) = 'bytea_output' AND lower(value) = 'escape'),
+                      bool_or(lower(name) = 'intervalstyle' AND lower(value) <> 'postgres')
+               FROM pg_db_role_setting, unnest(setconfig) AS set, split_part(set, '=', 1) AS name, split_part(set, '=', 2) AS value
+               WHERE setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
+                 AND setrole IN (0, (SELECT oid FROM pg_roles WHERE rolname = current_user))";
+    let row = client.query_one(sql, &[]).await;
+    let row = row.map_err(|e| sql_error("cannot read the database's settings", e))?;
+    let why = "the database prints it in another way, and Debezium writes another value";
+    let kinds = [("bytea_output", "bytea"), ("intervalstyle", "interval")].into_iter().enumerate();
+    let set = kinds.filter(|(at, _)| row.get::<_, Option<bool>>(*at) == Some(true));
+    Ok(set.map(|(_, (setting, kind))| ByType { setting: setting.to_owned(), kind, why }).collect())
+}
+
+/// What Debezium's publication leaves out.
+///
+/// # Errors
+/// By SQLSTATE.
+pub(crate) async fn published(
+    client: &Client,
+    table: &TableConfig,
+    oid: u32,
+    publication: &str,
+) -> Result<Vec<Noticed>> {
+    // Before PostgreSQL 15 there are no such columns. With partitions, it may hold those.
+    let sql = "SELECT to_jsonb(t)->>'rowfilter', ARRAY(
+                 SELECT a.attname::text FROM pg_attribute a
+                 WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = ''
+                   AND NOT coalesce(to_jsonb(t)->'attnames' ? a.attname::text, true))
+               FROM pg_publication_tables t JOIN pg_namespace n ON n.nspname = t.schemaname
+               JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = t.tablename
+               WHERE t.pubname = $1::text AND (c.oid = $2 OR c.oid IN (SELECT relid FROM pg_partition_tree($2)))";
+    let rows = client.query(sql, &[&publication, &oid]).await;
+    let rows = rows.map_err(|e| sql_error("cannot read Debezium's publication", e))?;
+    let mut noticed = Vec::new();
+    for row in &rows {
+        let (filter, hidden): (Option<String>, Vec<String>) = (row.get(0), row.get(1));
+        let whole = format!("publication {publication} leaves out");
+        if let Some(filter) = filter {
+            let why =
+                format!("{whole} rows of {}, all but WHERE {filter}: the worker publishes all", table.name());
+            noticed.push(("publication.name".to_owned(), why));
+        }
+        let is_hidden = |column: &ColumnName| column.0.iter().any(|name| hidden.contains(name));
+        for (column, _) in table.columns().filter(|(column, _)| is_hidden(column)) {
+            let why = format!("{whole} column {column} of {}: the worker has it", table.name());
+            noticed.push(("publication.name".to_owned(), why));
+        }
+    }
+    noticed.dedup(); // partitions are alike
+    Ok(noticed)
+}

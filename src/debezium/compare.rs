@@ -1,0 +1,459 @@
+//! The newest records in the topics beside what the worker would write for the same stored rows, byte for byte.
+//!
+//! Each row goes through the relay as the stream would bring it, so that its record is made as all others are.
+
+use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
+
+use postgres_protocol::escape::escape_identifier;
+use rdkafka::consumer::Consumer as _;
+use rdkafka::message::{BorrowedMessage, Headers as _, Message as _};
+use serde_json::Value;
+use tokio_postgres::{Client, Row};
+
+use super::alike::Noticed;
+use crate::catalog::columns::described;
+use crate::config::{Config, Kafka, TableConfig, qualified};
+use crate::core::convert::{Column, Form};
+use crate::core::event::Time;
+use crate::core::pgoutput::{Begin, encode};
+use crate::core::relay::Wait;
+use crate::core::router::{ID_HEADER, Limits, Record, TopicName};
+use crate::core::topics::TopicPattern;
+use crate::core::{Checks, Input, Lsn, Output, Relay, Source, Sources};
+use crate::error::{Error, Result};
+use crate::kafka;
+use crate::postgres::sql_error;
+use crate::stored::reading::{self, text};
+use crate::stored::topic::{Since, read_topic};
+use crate::terminal::visible;
+
+/// So many of the newest rows of a table are looked for.
+const ROWS: i64 = 100;
+/// In so many of the newest messages of each partition.
+const MESSAGES: i64 = 1000;
+/// Of the table in the messages that are made here, one table at a time.
+const OID: u32 = 1;
+/// So many differences are shown.
+const SHOWN: usize = 5;
+const ASK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Debezium's own, which tell of the connector (`extended.headers.enabled`).
+const CONTEXT: &str = "__debezium.context.";
+
+/// A record, as a consumer gets it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Message {
+    topic: String,
+    partition: i32,
+    key: Option<Vec<u8>>,
+    value: Option<Vec<u8>>,
+    headers: Vec<(String, Option<Vec<u8>>)>,
+    timestamp_ms: Option<i64>,
+}
+
+/// What the worker would write for a row.
+struct Written {
+    /// Where Debezium publishes it.
+    topic: String,
+    /// Debezium may have written it in another form.
+    id: String,
+    message: std::result::Result<Message, String>,
+    /// Its payload is expanded, to JSON.
+    expanded: bool,
+}
+
+/// A table with its newest rows.
+struct Read {
+    ours: Source,
+    /// Where Debezium publishes its events.
+    theirs: TopicPattern,
+    rows: Vec<Row>,
+}
+
+/// What was found.
+#[derive(Debug, Default)]
+pub(crate) struct Compared {
+    /// How many records.
+    pub records: usize,
+    /// Those that differ, and how the first of them do.
+    pub differ: usize,
+    /// Those whose members have another order, as after each start of Debezium.
+    reordered: usize,
+    pub differences: Vec<Noticed>,
+    /// Why there is no comparison.
+    failed: Option<String>,
+    rows: usize,
+    topics: BTreeSet<String>,
+}
+
+impl std::fmt::Display for Compared {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if let Some(why) = &self.failed {
+            return write!(f, "compared no record: {}", visible(why));
+        }
+        let topics: Vec<&str> = self.topics.iter().take(SHOWN).map(String::as_str).collect();
+        let more = if self.topics.len() > SHOWN { ", ..." } else { "" };
+        let topics = format!("{}{more}", topics.join(", "));
+        match (self.rows, self.records, self.differ) {
+            (0, ..) => write!(f, "compared no record: the outbox holds no rows to make one from"),
+            (rows, ..) if self.topics.is_empty() => {
+                write!(f, "compared no record: the {rows} newest rows lead to no topic that is there")
+            }
+            (rows, 0, _) => write!(
+                f,
+                "compared no record: of the {rows} newest rows none is among the newest records of {}",
+                visible(&topics)
+            ),
+            (_, records, 0) if self.reordered > 0 => write!(
+                f,
+                "compared {records} of the newest records in {} with what the worker writes for the same rows: all are equal, but for the order of members in {}, which Debezium changes from start to start",
+                visible(&topics),
+                self.reordered
+            ),
+            (_, records, 0) => write!(
+                f,
+                "compared {records} of the newest records in {} with what the worker writes for the same rows: all are equal, byte for byte",
+                visible(&topics)
+            ),
+            (_, records, differ) => write!(
+                f,
+                "compared {records} of the newest records in {} with what the worker writes for the same rows, as they are now: {differ} differ",
+                visible(&topics)
+            ),
+        }
+    }
+}
+
+impl Compared {
+    pub(crate) fn failed(e: &Error) -> Self {
+        Compared { failed: Some(e.line()), ..Compared::default() }
+    }
+
+    /// Nothing that the files leave open makes a difference.
+    pub(crate) fn proves(&self) -> bool {
+        self.records > 0 && self.differ == 0
+    }
+}
+
+/// Reads tables and topics; changes nothing. `theirs`: where Debezium publishes the events of a table, if that is known.
+///
+/// # Errors
+/// By SQLSTATE; a mistake when a topic may not be read, a wait when Kafka does not answer.
+pub(crate) async fn compare(
+    config: &Config,
+    client: &mut Client,
+    theirs: impl Fn(&TableConfig) -> Option<TopicPattern>,
+) -> Result<Compared> {
+    let mut read = Vec::new();
+    for table in &config.tables {
+        let columns = described(client, table).await?;
+        let rows = newest(client, table, &columns).await?;
+        let theirs = theirs(table).unwrap_or_else(|| table.topic.clone());
+        read.push(Read {
+            ours: Source { outbox: table.outbox.clone(), oid: OID, shared: None, columns },
+            theirs,
+            rows,
+        });
+    }
+    let settings = config.kafka.clone();
+    let compared = tokio::task::spawn_blocking(move || compare_with_topics(&settings, &read)).await;
+    compared.map_err(|e| Error::bug("comparing records").because(e))?
+}
+
+/// The newest rows, by the age of their transactions.
+async fn newest(client: &mut Client, table: &TableConfig, columns: &[Column]) -> Result<Vec<Row>> {
+    let failed = |e| sql_error("cannot read the outbox", e);
+    let transaction = client.transaction().await.map_err(failed)?;
+    reading::without_limits(&transaction).await?;
+    let values = columns.iter().map(|column| text(&format!("r.{}", escape_identifier(&column.name))));
+    let sql = format!(
+        "SELECT {} FROM {} r ORDER BY age(r.xmin), r.ctid DESC LIMIT {ROWS}",
+        values.collect::<Vec<_>>().join(", "),
+        qualified(table)
+    );
+    let mut stream = std::pin::pin!(reading::rows(&transaction, &sql).await?);
+    let mut rows = Vec::new();
+    while let Some(row) = reading::next(&mut stream).await? {
+        rows.push(row);
+    }
+    Ok(rows)
+}
+
+fn compare_with_topics(kafka: &Kafka, tables: &[Read]) -> Result<Compared> {
+    let reader = kafka::consumer(kafka, &[])?;
+    let mut partitions: HashMap<String, Option<i32>> = HashMap::new();
+    let mut count = |topic: &str| {
+        *partitions.entry(topic.to_owned()).or_insert_with(|| {
+            let metadata = reader.fetch_metadata(Some(topic), ASK_TIMEOUT).ok()?;
+            let found =
+                metadata.topics().iter().find(|found| found.name() == topic && found.error().is_none())?;
+            i32::try_from(found.partitions().len()).ok().filter(|count| *count > 0)
+        })
+    };
+    let mut compared = Compared::default();
+    let mut written = Vec::new();
+    for Read { ours, theirs, rows } in tables {
+        compared.rows += rows.len();
+        let mut debezium = ours.clone();
+        debezium.outbox.topic = theirs.clone();
+        for row in rows {
+            let message = write(ours, row, &mut count);
+            let topic = write(&debezium, row, &mut count).map(|message| message.topic).unwrap_or_default();
+            let expanded = matches!(ours.outbox.payload_form, Form::Expanded { .. });
+            written.push(Written { topic, id: id(ours, row), message, expanded });
+        }
+    }
+    compared.topics =
+        written.iter().map(|written| written.topic.clone()).filter(|topic| !topic.is_empty()).collect();
+    let has_time = tables.iter().any(|table| matches!(table.ours.outbox.timestamp, Time::Column(..)));
+    let mut found = HashMap::new();
+    for topic in compared.topics.iter().filter(|topic| count(topic).is_some()) {
+        read_topic(kafka, topic, Since::Last(MESSAGES), |message| {
+            let message = theirs(message, has_time);
+            let named = message.headers.iter().find(|(name, _)| name == ID_HEADER);
+            if let Some((_, Some(id))) = named.or(message.headers.first()) {
+                found.insert((topic.clone(), plain(id)), message);
+            }
+        })?;
+    }
+    for written in written {
+        let Some(theirs) = found.get_mut(&(written.topic.clone(), written.id.clone())) else { continue };
+        compared.records += 1;
+        if let Ok(ours) = &written.message
+            && written.expanded
+            && is_reordered(theirs.value.as_deref(), ours.value.as_deref())
+        {
+            theirs.value.clone_from(&ours.value);
+            compared.reordered += 1;
+        }
+        let Some(what) = difference(theirs, written.message.as_ref()) else { continue };
+        compared.differ += 1;
+        if compared.differences.len() < SHOWN {
+            compared.differences.push((format!("event {} in {}", written.id, written.topic), what));
+        }
+    }
+    Ok(compared)
+}
+
+fn id(source: &Source, row: &Row) -> String {
+    let at = source.columns.iter().position(|column| source.outbox.id.0.contains(&column.name));
+    let id: Option<&[u8]> = at.and_then(|at| row.get(at));
+    String::from_utf8_lossy(id.unwrap_or_default()).into_owned()
+}
+
+fn write(
+    source: &Source,
+    row: &Row,
+    count: &mut impl FnMut(&str) -> Option<i32>,
+) -> std::result::Result<Message, String> {
+    let sources = Sources { tables: vec![source.clone()], topics: Vec::new() };
+    let mut relay = Relay::of(sources, [].into(), Checks::default());
+    let columns = source.columns.iter().map(|column| (&*column.name, column.type_oid, column.type_modifier));
+    let relation = encode::relation(OID, &source.outbox.schema, &source.outbox.table, columns);
+    let mut insert = Vec::new();
+    encode::insert(OID, (0..source.columns.len()).map(|at| row.get(at)), &mut insert);
+    // The event is given again once its topic is known.
+    for message in [
+        &Begin { commit_lsn: Lsn::from(1), commit_time_micros: 0, xid: 0 }.encode(),
+        &relation,
+        &insert,
+        &insert,
+    ] {
+        match relay.handle(Input::Wal(message)) {
+            Ok(Some(Output::Publish { record, .. })) => {
+                return Ok(ours(&record, matches!(source.outbox.timestamp, Time::Column(..))));
+            }
+            Ok(_) => {}
+            Err(e) => return Err(e.to_string()),
+        }
+        if let Some(Wait::Topic(name)) = relay.waits().cloned() {
+            let partitions = count(&name).ok_or_else(|| format!("there is no topic {name}"))?;
+            let limits = Limits { topic: None, client: usize::MAX, compressed: false };
+            relay.meet(TopicName { name, partitions, limits });
+        }
+    }
+    Err("the worker makes no record of it".to_owned())
+}
+
+fn ours(record: &Record<'_>, has_time: bool) -> Message {
+    let bytes = |bytes: Option<&[u8]>| bytes.map(<[u8]>::to_vec);
+    Message {
+        topic: record.topic.to_owned(),
+        partition: record.partition,
+        key: record.has_key.then(|| record.key.to_vec()),
+        value: bytes(record.value),
+        headers: record.headers.iter().map(|(name, value)| ((*name).to_owned(), bytes(*value))).collect(),
+        timestamp_ms: record.timestamp_ms.filter(|_| has_time),
+    }
+}
+
+fn theirs(message: &BorrowedMessage<'_>, has_time: bool) -> Message {
+    let bytes = |bytes: Option<&[u8]>| bytes.map(<[u8]>::to_vec);
+    let headers = message.headers().into_iter().flat_map(|headers| headers.iter());
+    let headers = headers.filter(|header| !header.key.starts_with(CONTEXT));
+    Message {
+        topic: message.topic().to_owned(),
+        partition: message.partition(),
+        key: bytes(message.key()),
+        value: bytes(message.payload()),
+        headers: headers.map(|header| (header.key.to_owned(), bytes(header.value))).collect(),
+        timestamp_ms: message.timestamp().to_millis().filter(|_| has_time),
+    }
+}
+
+/// An id as PostgreSQL prints it, whatever converter has written it.
+fn plain(id: &[u8]) -> String {
+    let text = String::from_utf8_lossy(id).into_owned();
+    match serde_json::from_slice(id) {
+        Ok(serde_json::Value::String(id)) => id,
+        Ok(serde_json::Value::Object(envelope)) => match envelope.get("payload") {
+            Some(serde_json::Value::String(id)) => id.clone(),
+            Some(id) => id.to_string(),
+            None => text,
+        },
+        _ => text,
+    }
+}
+
+/// Whether two JSON texts differ only in the order of members, and of their schemas.
+fn is_reordered(theirs: Option<&[u8]>, ours: Option<&[u8]>) -> bool {
+    let read = |text: Option<&[u8]>| {
+        let mut value: Value = serde_json::from_slice(text?).ok()?;
+        if let Some(schema) = value.get_mut("schema") {
+            sort_fields(schema);
+        }
+        Some(value)
+    };
+    theirs != ours && read(theirs).is_some_and(|theirs| Some(theirs) == read(ours))
+}
+
+fn sort_fields(schema: &mut Value) {
+    match schema {
+        Value::Array(all) => {
+            all.iter_mut().for_each(sort_fields);
+            all.sort_by_cached_key(|field| field["field"].to_string());
+        }
+        Value::Object(members) => members.values_mut().for_each(sort_fields),
+        _ => {}
+    }
+}
+
+/// The first part that is not the same.
+fn difference(theirs: &Message, ours: std::result::Result<&Message, &String>) -> Option<String> {
+    let ours = match ours {
+        Ok(ours) => ours,
+        Err(why) => return Some(why.clone()),
+    };
+    if theirs.topic != ours.topic {
+        return Some(format!("the worker writes it to {}", ours.topic));
+    }
+    if theirs.key != ours.key {
+        return Some(beside("key", theirs.key.as_deref(), ours.key.as_deref()));
+    }
+    // Without a key any partition is as good.
+    if theirs.partition != ours.partition && theirs.key.is_some() {
+        return Some(format!(
+            "it is in partition {}, the worker puts it into {}",
+            theirs.partition, ours.partition
+        ));
+    }
+    if theirs.value != ours.value {
+        return Some(beside("value", theirs.value.as_deref(), ours.value.as_deref()));
+    }
+    if theirs.headers != ours.headers {
+        let names =
+            |message: &Message| message.headers.iter().map(|(name, _)| name.clone()).collect::<Vec<_>>();
+        let (there, here) = (names(theirs), names(ours));
+        if there != here {
+            return Some(format!("its headers are {}, the worker's {}", there.join(", "), here.join(", ")));
+        }
+        let mut pairs = theirs.headers.iter().zip(&ours.headers);
+        let ((name, theirs), (_, ours)) = pairs.find(|(theirs, ours)| theirs != ours)?;
+        return Some(beside(&format!("header {name}"), theirs.as_deref(), ours.as_deref()));
+    }
+    (theirs.timestamp_ms != ours.timestamp_ms)
+        .then(|| format!("its time is {:?}, the worker's {:?}", theirs.timestamp_ms, ours.timestamp_ms))
+}
+
+/// Both from a little before the first byte that differs.
+fn beside(part: &str, theirs: Option<&[u8]>, ours: Option<&[u8]>) -> String {
+    const BEFORE: usize = 20;
+    const LENGTH: usize = 60;
+    let (there, here) = (theirs.unwrap_or_default(), ours.unwrap_or_default());
+    let same = there.iter().zip(here).take_while(|(there, here)| there == here).count();
+    let from = same.saturating_sub(BEFORE);
+    let shown = |bytes: Option<&[u8]>| {
+        let Some(bytes) = bytes else { return "none".to_owned() };
+        let end = bytes.len().min(from + LENGTH);
+        let (before, after) = (if from > 0 { "..." } else { "" }, if end < bytes.len() { "..." } else { "" });
+        format!("{before}{}{after}", String::from_utf8_lossy(&bytes[from.min(end)..end]))
+    };
+    format!("its {part} is {}, the worker's {}", shown(theirs), shown(ours))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn message(key: &str, value: &str) -> Message {
+        let bytes = |text: &str| Some(text.as_bytes().to_vec());
+        let headers = vec![("id".to_owned(), bytes("1"))];
+        Message {
+            topic: "t".to_owned(),
+            partition: 0,
+            key: bytes(key),
+            value: bytes(value),
+            headers,
+            timestamp_ms: None,
+        }
+    }
+
+    #[test]
+    fn the_first_difference_is_shown_with_what_is_around_it() {
+        let (there, here) = (message("k", "{\"a\":1}"), message("k", "{\"a\": 1}"));
+        assert_eq!(difference(&there, Ok(&there)), None);
+        let what = difference(&there, Ok(&here)).unwrap();
+        assert_eq!(what, "its value is {\"a\":1}, the worker's {\"a\": 1}");
+        let long = format!("{}x{}", "a".repeat(100), "b".repeat(100));
+        let what = difference(&message("k", &long), Ok(&message("k", &long.replace('x', "y")))).unwrap();
+        assert!(what.contains("...aaaaaaaaaaaaaaaaaaaaxbbb") && what.len() < 200, "{what}");
+        let elsewhere = Message { partition: 3, ..there.clone() };
+        assert_eq!(
+            difference(&there, Ok(&elsewhere)).unwrap(),
+            "it is in partition 0, the worker puts it into 3"
+        );
+        let without_key = |partition| Message { key: None, partition, ..there.clone() };
+        assert_eq!(difference(&without_key(1), Ok(&without_key(2))), None);
+    }
+
+    #[test]
+    fn members_in_another_order_are_told_from_other_members() {
+        let alike = |one: &str, other: &str| is_reordered(Some(one.as_bytes()), Some(other.as_bytes()));
+        assert!(alike(r#"{"a":[{"x":1,"y":2}]}"#, r#"{"a":[{"y":2,"x":1}]}"#));
+        assert!(alike(
+            r#"{"schema":{"fields":[{"field":"x"},{"field":"y"}]},"payload":{"x":1,"y":2}}"#,
+            r#"{"schema":{"fields":[{"field":"y"},{"field":"x"}]},"payload":{"y":2,"x":1}}"#
+        ));
+        assert!(!alike(r#"{"a":[1,2]}"#, r#"{"a":[2,1]}"#) && !alike("{}", "{}") && !alike("{", "["));
+    }
+
+    #[test]
+    fn an_id_is_known_in_whatever_form_it_was_written() {
+        for id in ["7f", "\"7f\"", "{\"schema\":{\"type\":\"string\"},\"payload\":\"7f\"}"] {
+            assert_eq!(plain(id.as_bytes()), "7f");
+        }
+        assert_eq!(plain(b"42"), "42");
+    }
+
+    #[test]
+    fn none_compared_is_not_called_equal() {
+        let none = Compared { rows: 3, topics: ["t".to_owned()].into(), ..Compared::default() };
+        assert_eq!(
+            none.to_string(),
+            "compared no record: of the 3 newest rows none is among the newest records of t"
+        );
+        assert!(Compared::default().to_string().contains("no rows"));
+        let nowhere = Compared { rows: 3, ..Compared::default() }.to_string();
+        assert_eq!(nowhere, "compared no record: the 3 newest rows lead to no topic that is there");
+    }
+}

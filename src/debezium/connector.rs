@@ -1,0 +1,598 @@
+//! The configuration of a Debezium connector, and what each of its settings becomes here.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+
+use super::columns;
+use super::converters;
+use super::database::Database;
+use super::file::{self, Connector, Settings, Way};
+use super::ledger::Ledger;
+use super::outbox::{Outbox, text};
+use super::plan::{Part, Plan};
+use super::server::{server, set};
+use super::tables::{self, Tables};
+use super::{delivery, event_router, new_topics, predicates, transforms};
+use crate::cli::AdoptArgs;
+use crate::config::Postgres;
+use crate::error::{Error, Result};
+use crate::terminal::visible;
+
+const CONNECTOR: &str = "io.debezium.connector.postgresql.PostgresConnector";
+
+/// Settings, or beginnings of their names, without a meaning here that a consumer of events could notice. Module
+/// [`delivery`] has already taken those whose value makes a difference.
+const NOT_NEEDED: &[&str] = &[
+    "config.action.reload",
+    "config.providers",
+    "connection.validation.timeout.ms",
+    "connector.class",
+    "connector.plugin.version",
+    "custom.metric.tags",
+    "custom.sanitize.pattern",
+    "database.initial.statements",
+    "database.query.timeout.ms",
+    "database.server.name",
+    "database.tcpKeepAlive",
+    "errors.",
+    "event.processing.failure.handling.mode",
+    "executor.",
+    "flush.lsn.source",
+    "guardrail.",
+    "hstore.handling.mode", // every hstore is told by its column
+    "include.schema.changes",
+    "include.schema.comments",
+    "include.unknown.datatypes",
+    "incremental.snapshot.",
+    "internal.",
+    "legacy.snapshot.max.threads",
+    "lsn.flush.",
+    "max.batch.size",
+    "max.queue.size",
+    "max.queue.size.in.bytes",
+    "memory.management.",
+    "message.prefix.exclude.list",
+    "message.prefix.include.list",
+    "name",
+    "notification.",
+    "offset.",
+    "offsets.storage.topic",
+    "openlineage.",
+    "plugin.name",
+    "poll.interval.ms",
+    "provide.transaction.metadata",
+    "publication.autocreate.mode",
+    "publish.via.partition.root",
+    "query.fetch.size",
+    "read.only",
+    "record.processing.",
+    "replica.identity.autoset.values",
+    "retriable.restart.connector.wait.ms",
+    "schema.exclude.list",
+    "schema.include.list",
+    "schema.refresh.mode",
+    "signal.",
+    "skipped.operations",
+    "slot.drop.on.stop",
+    "slot.max.retries",
+    "slot.retry.delay.ms",
+    "slot.stream.params",
+    "snapshot.",
+    "sourceinfo.struct.maker",
+    "statistics.metrics.enabled",
+    "status.update.interval.ms",
+    "streaming.delay.ms",
+    "table.exclude.list",
+    "table.ignore.builtin",
+    "table.whitelist",
+    "tasks.max",
+    "tasks.max.enforce",
+    "tombstones.on.delete",
+    "topic.cache.size",
+    "topic.delimiter",
+    "topic.heartbeat.prefix",
+    "topic.naming.strategy",
+    "topic.prefix",
+    "topic.transaction",
+    "transaction.",
+    "unavailable.value.placeholder",
+    "xmin.fetch.interval.ms",
+];
+/// The same among the router's own.
+const NOT_NEEDED_OF_ROUTER: &[&str] = &[
+    "table.op.invalid.behavior",
+    "table.json.payload.null.behavior",
+    "table.json.payload.empty.array.behavior",
+    "table.field.event.schema.version",
+];
+/// They say how schemas and members are named; `none` is the default.
+const NAMING: &[&str] =
+    &["field.name.adjustment.mode", "schema.name.adjustment.mode", "sanitize.field.names"];
+/// Of Connect's producer; librdkafka calls them alike.
+const PRODUCER: &[&str] = &["batch.size", "compression.type", "linger.ms"];
+
+/// Reads a connector's configuration and says what becomes of it. `brokers`: for the configuration file, where neither the
+/// connector nor its worker knows them. `ours`: the server that is asked for what the file leaves open, else it is the
+/// connector's own.
+///
+/// # Errors
+/// A mistake when it is none of Debezium's for PostgreSQL with the outbox event router, or when nobody tells its tables.
+pub(crate) async fn read(
+    args: &AdoptArgs,
+    brokers: Option<&str>,
+    ours: Option<&Postgres>,
+) -> Result<(Plan, Result<Database>)> {
+    let mut connector = file::read(&args.connector, args.worker.as_deref())?;
+    // As Debezium 1 called it.
+    if let Some(list) = connector.settings.get("table.whitelist").cloned() {
+        connector.settings.entry("table.include.list".to_owned()).or_insert(list);
+    }
+    let mistake = |what| Error::mistake(format!("{}: {what}", args.connector.display()));
+    check(&connector.settings).map_err(mistake)?;
+    let database = match ours {
+        Some(ours) => Ok(Database::open(ours).await?),
+        None => Database::of(&connector.settings).await,
+    };
+    let tables = match (tables::named(&connector.settings), &database) {
+        (Some(named), Ok(database)) => database.spelled(named),
+        (Some(named), Err(_)) => named,
+        (None, Ok(database)) => tables::find(&connector.settings, &database.tables).map_err(mistake)?,
+        (None, Err(e)) => {
+            let why = format!("{} (the database, which could tell, does not: {})", tables::UNKNOWN, e.line());
+            return Err(mistake(why));
+        }
+    };
+    Ok((plan(connector, tables, brokers).map_err(mistake)?, database))
+}
+
+/// Whether its slot can be taken over.
+fn check(settings: &Settings) -> Result<(), String> {
+    let is = |name: &str, value: &str| {
+        settings.get(name).is_some_and(|found| found.trim().eq_ignore_ascii_case(value))
+    };
+    if !is("connector.class", CONNECTOR) && !is("connector.class", "PostgresConnector") {
+        return Err(format!("connector.class is not {CONNECTOR}"));
+    }
+    if is("slot.drop.on.stop", "true") {
+        return Err("slot.drop.on.stop is true: the slot would go with Debezium; set it to false and restart the connector first".to_owned());
+    }
+    transforms::find(&mut Ledger::new(settings.clone())).map(drop)
+}
+
+fn plan(connector: Connector, mut tables: Tables, brokers: Option<&str>) -> Result<Plan, String> {
+    let Connector { settings, worker, brokers: known, way } = connector;
+    let brokers = brokers.or(known.as_deref());
+    let source = |settings: &Settings, table: &str| sources(settings, &[table.to_owned()]).remove(0);
+    let has_predicates = settings.contains_key("predicates");
+    let own = tables::take_own(&settings, &mut tables);
+    let (shares, left) = predicates::share(settings.clone(), tables, source)?;
+    let plans = shares
+        .into_iter()
+        .map(|(settings, tables)| of_router(settings, &worker, way, tables, brokers, has_predicates));
+    let plans = plans.collect::<Result<Vec<_>, _>>()?.into_iter().reduce(Plan::and);
+    let mut plan = plans.ok_or("no outbox event router gets the events of its tables")?;
+    let mut ledger = Ledger::new(settings);
+    for table in own {
+        ledger
+            .lines
+            .push(format!("  {table}: not needed: Debezium's own heartbeats or signals are written into it"));
+    }
+    for table in left {
+        ledger.differs("transforms", &format!("Debezium also publishes the changes of {table}, which is no outbox of its router: those records will stop"));
+    }
+    tables::later(&mut ledger);
+    tables::excluded(&mut ledger);
+    let topics: Vec<&str> = plan.parts.iter().map(|part| part.outbox.led_to()).collect();
+    plan.file.push_str(&new_topics::read(&mut ledger, &topics));
+    plan.lines.extend(ledger.lines);
+    plan.differences.extend(ledger.differences);
+    let sections = plan.parts.iter().map(|part| part.outbox.sections(&part.tables));
+    plan.file = sections.fold(plan.file.clone(), |file, section| file + &section);
+    Ok(plan)
+}
+
+/// Of a connector with one router.
+fn of_router(
+    settings: Settings,
+    worker: &Settings,
+    way: Way,
+    tables: Tables,
+    brokers: Option<&str>,
+    has_predicates: bool,
+) -> Result<Plan, String> {
+    let mut ledger = Ledger::new(settings);
+    ledger.take(new_topics::BEFORE); // they are the same for all
+    let chain = transforms::find(&mut ledger)?;
+    let connector = ledger.left.get("name").cloned().unwrap_or_else(|| "?".to_owned());
+    let database = ledger.left.get("database.dbname").cloned();
+    let mut file = String::from("[postgres]\n");
+    let plugin = ledger.get("plugin.name").unwrap_or("decoderbufs").to_owned();
+    let other_plugin = Some(plugin).filter(|plugin| plugin != "pgoutput");
+    let slot = server(&mut ledger, &mut file, other_plugin.as_deref());
+    let publication =
+        ledger.becomes("publication.name", "stays as it is, for the way back; ours is postgres.publication");
+    let exactly_once = delivery::exactly_once(&mut ledger, worker);
+    kafka(&mut ledger, &mut file, brokers, exactly_once);
+    ledger.becomes("table.include.list", "outbox.table");
+    let Tables { names: tables, captured } = tables;
+    let sources = sources(&ledger.left, &captured);
+    let mut by_type = columns::options(&mut ledger);
+    let decimals = columns::decimals(&mut ledger, &mut by_type);
+    let set: Vec<String> = ledger.left.keys().chain(worker.keys()).cloned().collect();
+    // A comparison of records can settle what the file leaves open, but not a delivery guarantee.
+    let is_set = |name: &String| set.contains(name) || name.starts_with("exactly.once.");
+    let forms = converters::read(&mut ledger, worker);
+    let unsure = ledger.differences.iter().filter(|name| !is_set(name)).cloned().collect();
+    let mut outbox = event_router::read(&mut ledger, &chain.router, forms, way);
+    outbox.prefix = ledger.get("topic.prefix").unwrap_or_default().to_owned();
+    transforms::read(&mut ledger, &chain, &sources, forms, &mut outbox);
+    event_router::check_topic(&mut ledger, &chain.router, &outbox);
+    columns::read(&mut ledger, &tables, &mut outbox);
+    outbox.decimals = decimals;
+    outbox.name_schema();
+    if ledger.left.contains_key("time.precision.mode") {
+        let mode = ledger.becomes("time.precision.mode", "outbox.time_precision");
+        outbox.time_precision = mode.filter(|mode| mode != "adaptive");
+    }
+    besides(&mut ledger);
+    delivery::read(&mut ledger, has_predicates || outbox.has_envelope_schema());
+    dropped(&mut ledger);
+    rest(&mut ledger, &chain.router, &outbox);
+    let Ledger { lines, differences, .. } = ledger;
+    Ok(Plan {
+        lines,
+        differences,
+        unsure,
+        by_type,
+        connector,
+        exactly_once,
+        slot,
+        other_plugin,
+        publication: publication.unwrap_or_else(|| "dbz_publication".to_owned()),
+        database,
+        file,
+        parts: vec![Part { tables, outbox }],
+    })
+}
+
+fn kafka(ledger: &mut Ledger, file: &mut String, brokers: Option<&str>, exactly_once: bool) {
+    file.push_str("\n[kafka]\n");
+    match brokers {
+        Some(brokers) => set(file, "brokers", brokers),
+        None => file.push_str("# bootstrap.servers of the Connect worker\nbrokers = \"\"\n"),
+    }
+    if exactly_once {
+        set(file, "delivery", "exactly_once");
+    }
+    let mut properties = String::new();
+    for name in PRODUCER {
+        let theirs = format!("producer.override.{name}");
+        if let Some(value) = ledger.becomes(&theirs, "kafka.properties") {
+            let _ = writeln!(properties, "\"{name}\" = {}", text(&value));
+        }
+    }
+    if !properties.is_empty() {
+        let _ = write!(file, "\n[kafka.properties]\n{properties}");
+    }
+    let others: Vec<String> =
+        ledger.left.keys().filter(|name| name.starts_with("producer.override.")).cloned().collect();
+    for name in others {
+        if name.starts_with("producer.override.partitioner.") {
+            ledger.differs(
+                &name,
+                "keys may be in other partitions: here they are where Kafka's default puts them",
+            );
+        } else {
+            ledger.note(&name, "not copied: kafka.properties takes librdkafka's names");
+        }
+    }
+}
+
+/// The topics that Debezium would publish the changes of the tables to (`SchemaTopicNamingStrategy`).
+fn sources(settings: &Settings, tables: &[String]) -> Vec<String> {
+    let get = |name: &str| settings.get(name).map(|value| value.trim());
+    let prefix = get("topic.prefix").or(get("database.server.name")).unwrap_or_default();
+    let delimiter = get("topic.delimiter").unwrap_or(".");
+    let legal = |c: char| if c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-') { c } else { '_' };
+    let source = |table: &String| format!("{prefix}{delimiter}{}", table.replacen('.', delimiter, 1));
+    tables.iter().map(|table| source(table).chars().map(legal).collect()).collect()
+}
+
+/// What Connect leaves out where it is told to go on.
+fn dropped(ledger: &mut Ledger) {
+    if ledger.is("errors.tolerance", "all") {
+        ledger.note("errors.tolerance", "what cannot be converted is left out there; here the worker stops at such an event and names it, until `outbox-tailer skip` goes past it");
+    }
+}
+
+/// What Debezium publishes besides events.
+fn besides(ledger: &mut Ledger) {
+    let prefix = ledger.get("topic.prefix").unwrap_or_default().to_owned();
+    if ledger.get("heartbeat.interval.ms").is_some_and(|interval| interval != "0") {
+        let before = ledger.get("topic.heartbeat.prefix").unwrap_or("__debezium-heartbeat").to_owned();
+        ledger.note(
+            "heartbeat.interval.ms",
+            &format!(
+                "not needed: there are no more heartbeats in topic {}",
+                visible(&format!("{before}.{prefix}"))
+            ),
+        );
+    }
+    if ledger.left.contains_key("heartbeat.action.query") {
+        ledger.note("heartbeat.action.query", "not needed: the statement is not run any more");
+    }
+    if ledger.is("provide.transaction.metadata", "true") {
+        let topic = ledger.get("topic.transaction").unwrap_or("transaction").to_owned();
+        ledger.note(
+            "provide.transaction.metadata",
+            &format!("there are no more transactions in topic {}", visible(&format!("{prefix}.{topic}"))),
+        );
+    }
+    if ledger.left.contains_key("message.key.columns") {
+        let why = "not needed: it is the key of changes; an event whose row gets another one by UPDATE is not published again here";
+        ledger.note("message.key.columns", why);
+    }
+    if ledger.is("extended.headers.enabled", "false") {
+        ledger.note("extended.headers.enabled", "not needed");
+    } else {
+        ledger.note(
+            "extended.headers.enabled",
+            "the headers __debezium.context.* of newer versions are left out",
+        );
+    }
+}
+
+/// What is not needed, and what nobody here knows.
+fn rest(ledger: &mut Ledger, router: &str, outbox: &Outbox) {
+    let known = |name: &str| {
+        let matches = |list: &[&str], name: &str| {
+            list.iter().any(|known| name == *known || (known.ends_with('.') && name.starts_with(known)))
+        };
+        let own = || matches(NOT_NEEDED, name) || name.starts_with("heartbeat.");
+        name.strip_prefix(router).map_or_else(own, |own| matches(NOT_NEEDED_OF_ROUTER, own))
+    };
+    let has_schemas = [outbox.key_format, outbox.payload_format, outbox.header_format]
+        .iter()
+        .any(|form| form.ends_with("-schema"));
+    let has_members = outbox.payload_format.starts_with("expanded");
+    let names: BTreeSet<String> = ledger.left.keys().cloned().collect();
+    for name in names {
+        let own = name.strip_prefix(router).unwrap_or(&name);
+        let is_off = ledger.is(&name, "none") || ledger.is(&name, "false");
+        if known(&name) || (NAMING.contains(&own) && (is_off || !(has_schemas || has_members))) {
+            ledger.note(&name, "not needed");
+        } else if own.starts_with("tracing.") {
+            ledger.note(&name, "only where OpenTelemetry is installed does Debezium write a trace: add { column = \"tracingspancontext\", span_context = true } to outbox.headers if consumers get traceparent");
+        } else if NAMING.contains(&own) {
+            ledger.differs(&name, "names are not adjusted here");
+        } else if own.ends_with(".propagate.source.type") {
+            if has_schemas {
+                ledger.differs(&name, "schemas do not tell the columns' types here");
+            } else {
+                ledger.note(&name, "not needed");
+            }
+        } else {
+            ledger.differs(&name, "not known here: see whether it changes messages");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SETTINGS: &str = "
+        name=shop
+        connector.class=io.debezium.connector.postgresql.PostgresConnector
+        plugin.name=pgoutput
+        topic.prefix=shop
+        table.include.list=public.outbox
+        key.converter=org.apache.kafka.connect.storage.StringConverter
+        value.converter=org.apache.kafka.connect.storage.StringConverter
+        transforms=outbox
+        transforms.outbox.type=io.debezium.transforms.outbox.EventRouter
+        ";
+
+    /// The settings with these; later ones win.
+    fn planned(more: &str) -> Plan {
+        let connector = file::parse(&format!("{SETTINGS}\n{more}")).unwrap();
+        let tables = tables::named(&connector.settings).unwrap();
+        plan(connector, tables, Some("k:9092")).unwrap()
+    }
+
+    /// What a setting of the router becomes.
+    fn becomes(setting: &str, keys: &[(&str, &str)]) {
+        let plan = planned(&format!("transforms.outbox.{setting}"));
+        let found = plan.parts[0].outbox.keys();
+        for (key, value) in keys {
+            let is =
+                found.iter().find(|(name, _)| name == key).map(|(_, value)| value.trim_matches(['"', '\'']));
+            assert_eq!(is, Some(*value), "{setting}: {key}");
+        }
+        assert!(plan.differences.is_empty(), "{setting}: {:?}", plan.lines);
+    }
+
+    #[test]
+    fn what_the_router_is_told_becomes_ours() {
+        becomes(
+            "table.op.invalid.behavior=warn",
+            &[("topic", "outbox.event.{aggregatetype}"), ("headers", "[]"), ("null_key", "spread")],
+        );
+        becomes("route.by.field=kind", &[("topic", "outbox.event.{kind}")]);
+        becomes("route.topic.replacement=orders", &[("topic", "orders")]);
+        becomes(
+            "route.topic.replacement=${routedByValue}.v${routedByValue}",
+            &[("topic", "{aggregatetype}.v{aggregatetype}")],
+        );
+        becomes(
+            "route.topic.regex=(.*)\ntransforms.outbox.route.topic.replacement=a.$1",
+            &[("topic", "a.{aggregatetype}")],
+        );
+        becomes(
+            "route.topic.regex=(?<a>.)(.*)\ntransforms.outbox.route.topic.replacement=${a}-$2",
+            &[("topic", "{aggregatetype}"), ("topic_regex", "(?<a>.)(.*)"), ("topic_replacement", "${a}-$2")],
+        );
+        becomes("table.field.event.type=anything", &[("payload", "payload")]);
+        becomes("table.field.event.timestamp=at", &[("timestamp_column", "at")]);
+        becomes("route.tombstone.on.empty.payload=true", &[("empty_payload", "tombstone")]);
+        becomes("table.expand.json.payload=false", &[("payload", "payload")]);
+        becomes(
+            "table.expand.json.payload=true\ntransforms.outbox.table.json.payload.null.behavior=optional_bytes\n\
+             transforms.outbox.table.json.payload.empty.array.behavior=optional_string",
+            &[("payload_format", "expanded-java"), ("expanded_keeps", r#"["nulls", "empty_arrays"]"#)],
+        );
+        becomes("table.field.additional.missing=ignore", &[("missing_columns", "ignore")]);
+        becomes(
+            "table.fields.additional.placement= type:Header , n:partition ,a:header:b",
+            &[
+                ("headers", r#"[{ name = "type", column = "type" }, { name = "b", column = "a" }]"#),
+                ("partition", "n"),
+            ],
+        );
+    }
+
+    #[test]
+    fn converters_decide_on_the_formats() {
+        let of = |more: &str| {
+            let mut plan = planned(more);
+            let Outbox { key_format, payload_format, header_format, .. } = plan.parts.remove(0).outbox;
+            ([key_format, payload_format, header_format], plan.differences)
+        };
+        let json = "value.converter=a.JsonConverter\n";
+        let expand = "transforms.outbox.table.expand.json.payload=true\n";
+        let envelope = "transforms.outbox.table.fields.additional.placement=type:envelope\n";
+        for (more, formats) in [
+            (String::new(), ["java", "java", "connect"]),
+            (json.to_owned(), ["java", "json-schema", "connect"]),
+            (format!("{json}value.converter.schemas.enable=false"), ["java", "json", "connect"]),
+            (format!("{json}{expand}"), ["java", "expanded-schema", "connect"]),
+            (format!("{json}{expand}value.converter.schemas.enable=false"), ["java", "expanded", "connect"]),
+            ("value.converter=a.ByteArrayConverter".to_owned(), ["java", "bytes", "connect"]),
+            ("key.converter=a.JsonConverter".to_owned(), ["json-schema", "java", "connect"]),
+            ("header.converter=a.JsonConverter".to_owned(), ["java", "java", "json-schema"]),
+            ("header.converter=a.StringConverter".to_owned(), ["java", "java", "java"]),
+        ] {
+            assert_eq!(of(&more), (formats, Vec::new()), "{more}");
+        }
+        assert!(planned("decimal.handling.mode=String").file.contains("decimals = \"string\""));
+        for (more, payload) in [(expand, "expanded-java"), (envelope, "java")] {
+            assert_eq!(of(more), (["java", payload, "connect"], Vec::new()));
+        }
+    }
+
+    #[test]
+    fn what_is_left_to_the_connect_worker_is_told_unless_its_settings_are_there() {
+        let unset = SETTINGS.replace("key.converter=", "not.a.key=");
+        let read = |worker: Settings| {
+            let mut connector = file::parse(&format!("{unset}\nkey.converter.schemas.enable=false")).unwrap();
+            connector.settings.remove("not.a.key");
+            connector.worker = worker;
+            let tables = tables::named(&connector.settings).unwrap();
+            plan(connector, tables, None).unwrap()
+        };
+        let alone = read(Settings::new());
+        assert_eq!(
+            (alone.parts[0].outbox.key_format, &*alone.unsure),
+            ("json-schema", &["key.converter".to_owned()][..])
+        );
+        let worker = [("key.converter", "a.JsonConverter"), ("key.converter.schemas.enable", "false")];
+        let known = read(worker.map(|(name, value)| (name.to_owned(), value.to_owned())).into());
+        assert_eq!(
+            (known.parts[0].outbox.key_format, known.differences.len()),
+            ("json", 0),
+            "{:?}",
+            known.lines
+        );
+    }
+
+    #[test]
+    fn what_consumers_would_notice_is_named_and_nothing_else() {
+        for (more, named) in [
+            ("transforms=outbox,mask\ntransforms.mask.type=a.MaskField", &["transforms.mask"][..]),
+            (
+                "transforms.outbox.table.fields.additional.placement=id:header",
+                &["transforms.outbox.table.fields.additional.placement"],
+            ),
+            ("column.exclude.list=public.outbox.payload", &["column.exclude.list"]),
+            ("column.exclude.list=public.outbox.note", &[]),
+            ("column.mask.with.4.chars=public.outbox.aggregate.*", &["column.mask.with.4.chars"]),
+            ("heartbeat.interval.ms=1000", &[]),
+            ("max.queue.size.in.bytes=1\ninternal.a=1\ntasks.max.enforce=true", &[]),
+            ("transforms=outbox,named\ntransforms.named.type=a.SetSchemaMetadata$Value", &[]),
+            (
+                "value.converter=a.JsonConverter\ntransforms=outbox,named\ntransforms.named.type=a.SetSchemaMetadata$Value",
+                &["transforms.named"],
+            ),
+            ("decimal.handling.mode=double", &[]),
+            ("schema.name.adjustment.mode=avro", &[]),
+            (
+                "predicates=p\npredicates.p.type=a.TopicNameMatches\npredicates.p.pattern=shop.public.outbox\ntransforms.outbox.predicate=p",
+                &[],
+            ),
+            (
+                "predicates=p\npredicates.p.type=a.TopicNameMatches\npredicates.p.pattern=other\ntransforms.outbox.predicate=p",
+                &["transforms.outbox.predicate"],
+            ),
+            ("value.converter=io.confluent.connect.avro.AvroConverter", &["value.converter"]),
+            ("something.new=1", &["something.new"]),
+        ] {
+            assert_eq!(planned(more).differences, named, "{more}");
+        }
+    }
+
+    #[test]
+    fn each_router_has_the_tables_whose_events_it_gets() {
+        let class = "io.debezium.transforms.outbox.EventRouter";
+        let two = format!(
+            "table.include.list=public.orders,public.users,public.notes\ntransforms=outbox,users\n\
+             transforms.users.type={class}\ntransforms.users.table.field.event.key=user_id\n\
+             predicates=o,u\npredicates.o.type=a.TopicNameMatches\npredicates.o.pattern=shop.public.orders\n\
+             predicates.u.type=a.TopicNameMatches\npredicates.u.pattern=shop.public.users\n\
+             transforms.outbox.predicate=o\ntransforms.users.predicate=u"
+        );
+        let plan = planned(&two);
+        let keys: Vec<_> = plan.parts.iter().map(|part| (&*part.tables[0], &*part.outbox.key)).collect();
+        assert_eq!(keys, [("public.orders", "aggregateid"), ("public.users", "user_id")]);
+        assert_eq!(plan.differences, ["transforms"], "the notes are nobody's: {:?}", plan.lines);
+        assert!(plan.file.contains("table = \"public.users\"\ntopic = \"outbox.event.{aggregatetype}\"\nid = \"id\"\nkey = \"user_id\""));
+
+        let unclear = two.replace("predicates.o.type=a.TopicNameMatches", "predicates.o.type=a.HasHeaderKey");
+        let connector = file::parse(&format!("{SETTINGS}\n{unclear}")).unwrap();
+        let tables = tables::named(&connector.settings).unwrap();
+        let refused = super::plan(connector, tables, None).err().unwrap();
+        assert!(refused.starts_with("transforms outbox and users are outbox event routers"), "{refused}");
+    }
+
+    #[test]
+    fn a_table_beside_the_outbox_that_the_router_does_not_get_is_no_outbox() {
+        let predicate = "predicates=o,h\npredicates.o.type=a.TopicNameMatches\npredicates.o.pattern=shop.public.outbox\n\
+                         transforms.outbox.predicate=o\n";
+        let beats = "table.include.list=public.outbox,public.beats\nheartbeat.action.query=UPDATE beats SET at = now()\n";
+        let dropped = "transforms=drop,outbox\ntransforms.drop.type=org.apache.kafka.connect.transforms.Filter\n\
+                       transforms.drop.predicate=h\npredicates.h.type=a.TopicNameMatches\npredicates.h.pattern=.*beats";
+        let orders = format!("table.include.list=public.orders,public.outbox\n{predicate}");
+        for (more, named) in [
+            (beats.to_owned(), &[][..]),
+            (format!("{beats}{predicate}{dropped}"), &[]),
+            (orders, &["transforms"]),
+        ] {
+            let plan = planned(&more);
+            assert_eq!(plan.parts[0].tables, ["public.outbox"], "{more}");
+            assert_eq!(plan.differences, named, "{more}: {:?}", plan.lines);
+        }
+    }
+
+    #[test]
+    fn the_schema_of_an_envelope_is_named_by_the_routed_value_also_where_the_topic_is_fixed() {
+        let plan = planned(
+            "value.converter=a.JsonConverter\ntransforms.outbox.route.topic.replacement=orders\n\
+             transforms.outbox.table.fields.additional.placement=type:envelope",
+        );
+        let rewrite = Some((".*".to_owned(), "orders".to_owned()));
+        assert_eq!(
+            (&*plan.parts[0].outbox.topic, plan.parts[0].outbox.rewrite.clone()),
+            ("{aggregatetype}", rewrite)
+        );
+        assert!(plan.file.contains("envelope_schema = \"shop.public.outbox\""), "{}", plan.file);
+    }
+}

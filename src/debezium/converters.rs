@@ -1,0 +1,116 @@
+//! What the converters of Kafka Connect make of keys, values and headers.
+
+use super::file::Settings;
+use super::ledger::Ledger;
+use crate::terminal::visible;
+
+/// What a converter writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Form {
+    Text,
+    /// `SimpleHeaderConverter`, which prints some types in another way than `StringConverter`.
+    Header,
+    Json {
+        schema: bool,
+    },
+    Bytes,
+    Integer,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Forms {
+    pub key: Form,
+    pub value: Form,
+    pub header: Form,
+}
+
+impl Form {
+    /// As our configuration calls it.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Form::Text => "java", // for a NULL it has the DEFAULT, which "text" has not
+            Form::Header => "connect",
+            Form::Bytes => "bytes",
+            Form::Integer => "integer",
+            Form::Json { schema: false } => "json",
+            Form::Json { schema: true } => "json-schema",
+        }
+    }
+}
+
+/// `worker`: the Connect worker's settings, where they are known.
+pub(crate) fn read(ledger: &mut Ledger, worker: &Settings) -> Forms {
+    Forms {
+        key: converter(ledger, worker, "key.converter"),
+        value: converter(ledger, worker, "value.converter"),
+        header: converter(ledger, worker, "header.converter"),
+    }
+}
+
+fn converter(ledger: &mut Ledger, worker: &Settings, name: &str) -> Form {
+    let mut options = ledger.take(&format!("{name}."));
+    let (class, place) = match (ledger.left.remove(name), worker.get(name)) {
+        (Some(class), _) => (class, ""),
+        (None, theirs) => {
+            // Connect reads them only where the converter itself is set (`Plugins.newConverter`).
+            for option in options.keys() {
+                ledger.note(&format!("{name}.{option}"), &format!("has no effect without {name}"));
+            }
+            let before = format!("{name}.");
+            let own = |(option, value): (&String, &String)| {
+                Some((option.strip_prefix(&before)?.to_owned(), value.clone()))
+            };
+            options = worker.iter().filter_map(own).collect();
+            match theirs {
+                Some(class) => (class.clone(), " of the Connect worker"),
+                None => return not_set(ledger, name),
+            }
+        }
+    };
+    let schema =
+        options.get("schemas.enable").is_none_or(|value| !value.trim().eq_ignore_ascii_case("false"));
+    let is_utf_8 = |encoding: &String| encoding.trim().to_lowercase().replace('-', "") == "utf8";
+    if class.ends_with("StringConverter")
+        && options.get("converter.encoding").is_some_and(|name| !is_utf_8(name))
+    {
+        ledger.differs(&format!("{name}.converter.encoding"), "here all text is UTF-8");
+    }
+    let form = match class.trim().rsplit('.').next().unwrap_or_default() {
+        "StringConverter" => Form::Text,
+        "SimpleHeaderConverter" => Form::Header,
+        "JsonConverter" => Form::Json { schema },
+        "ShortConverter" | "IntegerConverter" | "LongConverter" => Form::Integer,
+        "ByteArrayConverter" | "ByteBufferConverter" | "BinaryDataConverter" => Form::Bytes,
+        _ => {
+            ledger.differs(name, &format!("{} has no counterpart: ours is the text", visible(&class)));
+            return Form::Text;
+        }
+    };
+    let what = match form {
+        Form::Text | Form::Header => "the text",
+        Form::Bytes => "the bytes",
+        Form::Integer => "the bytes of the number",
+        Form::Json { schema: false } => "JSON without schemas",
+        Form::Json { schema: true } => "JSON with schemas",
+    };
+    ledger.lines.push(format!("  {name} = {}{place}: {what}", visible(&class)));
+    form
+}
+
+/// Kafka's own `connect-distributed.properties`, and Debezium's image, have `JsonConverter` with schemas for both; for
+/// headers Connect has a default (`WorkerConfig`).
+fn not_set(ledger: &mut Ledger, name: &str) -> Form {
+    if name == "header.converter" {
+        ledger.note(name, "not set here: taken is Connect's default, SimpleHeaderConverter");
+        return Form::Header;
+    }
+    let what =
+        if name == "key.converter" { "the key's bytes and its partition" } else { "the value's bytes" };
+    ledger.differs(
+        name,
+        &format!(
+            "not set here, so the Connect worker's decides on {what}; taken is JsonConverter with schemas, as in Kafka's connect-distributed.properties: name the worker's own file with --worker if it is another"
+        ),
+    );
+    Form::Json { schema: true }
+}

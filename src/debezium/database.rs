@@ -1,0 +1,102 @@
+//! The database that a connector reads. It knows what the connector's file does not: which tables an expression means,
+//! how their names are spelled, and the types of their columns.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+use tokio_postgres::Row;
+
+use super::alike::{self, Noticed};
+use super::file::Settings;
+use super::plan::Plan;
+use super::server::login;
+use super::tables::{Captured, Tables};
+use crate::config::{self, Overrides, Postgres};
+use crate::error::{Error, Result};
+use crate::postgres::{self, Sql, sql_error};
+
+/// It may be known only where the connector runs.
+const LIMIT: Duration = Duration::from_secs(5);
+
+pub(crate) struct Database {
+    sql: Sql,
+    pub tables: Vec<Captured>,
+}
+
+impl Database {
+    /// With the connector's own login.
+    ///
+    /// # Errors
+    /// Why it cannot be asked.
+    pub(crate) async fn of(settings: &Settings) -> Result<Self> {
+        let is_open = |name: &&str| settings.get(*name).is_some_and(|value| value.contains("${"));
+        if let Some(name) = ["database.hostname", "database.port", "database.user", "database.dbname"]
+            .into_iter()
+            .find(is_open)
+        {
+            return Err(Error::mistake(format!("{name} is filled in elsewhere")));
+        }
+        let file = format!("{}\n[kafka]\nbrokers = 'localhost:9092'\n", login(settings));
+        let place = "the connector's database".to_owned();
+        let config = config::parse(Some(&file), place, config::environment(), &Overrides::default())?;
+        let late = |_| Error::wait(format!("no answer within {} s", LIMIT.as_secs()));
+        timeout(LIMIT, Self::open(&config.postgres)).await.map_err(late)?
+    }
+
+    /// # Errors
+    /// By SQLSTATE, or when no server answers.
+    pub(crate) async fn open(settings: &Postgres) -> Result<Self> {
+        let sql = postgres::connect(settings).await?;
+        let tables = "SELECT n.nspname::text, c.relname::text, coalesce(rn.nspname || '.' || r.relname, n.nspname || '.' || c.relname),
+                             array(SELECT attname::text FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped)
+                      FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+                      LEFT JOIN pg_class r ON c.relispartition AND r.oid = pg_partition_root(c.oid)
+                      LEFT JOIN pg_namespace rn ON rn.oid = r.relnamespace
+                      WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND n.nspname !~ '^pg_' AND n.nspname <> 'information_schema'
+                      ORDER BY 1, 2";
+        let rows = sql.client.query(tables, &[]).await;
+        let captured = |row: &Row| Captured {
+            schema: row.get(0),
+            table: row.get(1),
+            root: row.get(2),
+            columns: row.get(3),
+        };
+        let tables =
+            rows.map_err(|e| sql_error("cannot look the tables up", e))?.iter().map(captured).collect();
+        Ok(Database { sql, tables })
+    }
+
+    /// Debezium takes names in any case, and PostgreSQL only one.
+    pub(crate) fn spelled(&self, tables: Tables) -> Tables {
+        let spelled = |name: String| {
+            let known = || self.tables.iter().flat_map(|table| [table.name(), table.root.clone()]);
+            let alike = |other: &String| other.to_lowercase() == name.to_lowercase();
+            if known().any(|other| other == name) { name } else { known().find(alike).unwrap_or(name) }
+        };
+        let [names, captured] =
+            [tables.names, tables.captured].map(|names| names.into_iter().map(spelled).collect());
+        Tables { names, captured }
+    }
+
+    /// Where the worker's messages would not be Debezium's, with the configuration that the connector becomes.
+    ///
+    /// # Errors
+    /// By SQLSTATE.
+    pub(crate) async fn differences(&self, plan: &Plan) -> Result<Vec<Noticed>> {
+        let mut noticed = Vec::new();
+        for table in plan.parts.iter().flat_map(alike::made) {
+            let oid = "SELECT coalesce(to_regclass(format('%I.%I', $1::text, $2::text)), 0)::oid";
+            let oid = self.sql.client.query_one(oid, &[&table.schema, &table.table]).await;
+            let oid: u32 = oid.map_err(|e| sql_error("cannot look a table up", e))?.get(0);
+            if oid == 0 {
+                let place = "table.include.list".to_owned();
+                noticed
+                    .push((place, format!("there is no table {} in the connector's database", table.name())));
+                continue;
+            }
+            noticed.extend(alike::stored(&self.sql.client, &table, oid, plan).await?);
+            noticed.extend(alike::published(&self.sql.client, &table, oid, &plan.publication).await?);
+        }
+        Ok(noticed)
+    }
+}

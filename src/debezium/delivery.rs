@@ -1,0 +1,129 @@
+//! Connector settings that decide which records are published, and with which guarantee.
+//!
+//! The source is Debezium's manual: "Connector properties" of the PostgreSQL connector, and "Exactly once delivery". Most of
+//! these settings have no effect here with their default, and matter only with another value.
+
+use super::file::Settings;
+use super::ledger::{Ledger, listed};
+use crate::terminal::visible;
+
+const EXACTLY_ONCE: &str = "exactly.once.support";
+/// The Connect worker's setting. It applies to every source connector of that worker (KIP-618).
+const OF_WORKER: &str = "exactly.once.source.support";
+
+/// Returns whether the connector delivers exactly once. `worker` is empty if the Connect worker's settings are unknown.
+pub(crate) fn exactly_once(ledger: &mut Ledger, worker: &Settings) -> bool {
+    let is_enabled = worker.get(OF_WORKER).is_some_and(|value| value.trim().eq_ignore_ascii_case("enabled"));
+    if is_enabled || ledger.is(EXACTLY_ONCE, "required") {
+        let name = if ledger.left.contains_key(EXACTLY_ONCE) { EXACTLY_ONCE } else { OF_WORKER };
+        ledger.differs(
+            name,
+            "becomes kafka.delivery = \"exactly_once\", but the takeover itself is at least once: events that Debezium has published and not yet confirmed to the slot are published again. To avoid that, pause the producers until the slot has caught up",
+        );
+        return true;
+    }
+    if worker.is_empty() && ledger.left.contains_key(EXACTLY_ONCE) {
+        ledger.differs(
+            EXACTLY_ONCE,
+            "Debezium delivers exactly once if the Connect worker has exactly.once.source.support = enabled: name its file with --worker, or set kafka.delivery = \"exactly_once\"",
+        );
+    } else if ledger.left.contains_key(EXACTLY_ONCE) {
+        ledger.note(EXACTLY_ONCE, "has no effect: the Connect worker does not enable exactly-once delivery");
+    }
+    false
+}
+
+/// Reports the settings whose value changes what is published. `uses_source_topics`: predicates or schema names depend on
+/// the names of Debezium's own topics.
+pub(crate) fn read(ledger: &mut Ledger, uses_source_topics: bool) {
+    logical_messages(ledger);
+    let names: Vec<String> = ledger.left.keys().cloned().collect();
+    for name in names {
+        let value = ledger.get(&name).unwrap_or_default().to_ascii_lowercase();
+        if let Some(why) = difference(&name, &value, uses_source_topics) {
+            ledger.differs(&name, why);
+        } else if let Some(why) = remark(&name, &value) {
+            ledger.note(&name, why);
+        }
+    }
+}
+
+/// Debezium publishes every logical decoding message unless a prefix list excludes it, and the event router passes it on.
+fn logical_messages(ledger: &mut Ledger) {
+    const LISTS: [&str; 2] = ["message.prefix.include.list", "message.prefix.exclude.list"];
+    if ledger.get(LISTS[1]).is_some_and(|list| listed(list).any(|pattern| pattern == ".*")) {
+        return ledger.note(LISTS[1], "not needed: the worker publishes no logical decoding messages either");
+    }
+    let prefix = ledger.get("topic.prefix").or(ledger.get("database.server.name")).unwrap_or_default();
+    let why = format!(
+        "the worker does not publish logical decoding messages (pg_logical_emit_message): any such records in topic {}.message will stop",
+        visible(prefix)
+    );
+    match LISTS.into_iter().find(|name| ledger.get(name).is_some_and(|list| !list.is_empty())) {
+        Some(name) => ledger.differs(name, &why),
+        None if ledger.is("plugin.name", "pgoutput") => {
+            ledger.note("message.prefix.*", &format!("not set; {why}"))
+        }
+        None => {}
+    }
+}
+
+/// Returns what consumers could notice with this lowercase value.
+fn difference(name: &str, value: &str, uses_source_topics: bool) -> Option<&'static str> {
+    let is_harmless = |parameter: &str| {
+        let parameter = parameter.replace(' ', "");
+        parameter.is_empty() || parameter == "origin=any" || parameter.starts_with("debug-mode=")
+    };
+    Some(match (name, value) {
+        ("skipped.operations", _) if listed(value).any(|operation| operation == "c") => {
+            "Debezium skips inserts, and the worker publishes every insert"
+        }
+        ("slot.stream.params", _) if !value.split(';').all(is_harmless) => {
+            "the worker passes no parameters to pgoutput: it also publishes rows that were replicated from another server"
+        }
+        ("snapshot.mode", "always") => {
+            "Debezium publishes all stored rows again at each start, and the worker does not; `outbox-tailer backfill` does that on request"
+        }
+        ("snapshot.mode", "initial_only") => {
+            "Debezium stops after its snapshot, and the worker publishes every new event"
+        }
+        ("snapshot.mode", "custom" | "configuration_based") => {
+            "this mode may take snapshots or turn streaming off; the worker takes no snapshot and always streams"
+        }
+        ("lsn.flush.mode", "manual") | ("flush.lsn.source", "false") => {
+            "Debezium does not confirm its position to the slot, but adopt waits for that, and the worker publishes everything after the confirmed position: let the connector confirm first"
+        }
+        ("topic.naming.strategy", _)
+            if uses_source_topics && !value.ends_with(".schematopicnamingstrategy") =>
+        {
+            "predicates and schema names were derived for SchemaTopicNamingStrategy: check the tables and envelope_schema in [[outbox]]"
+        }
+        _ => return None,
+    })
+}
+
+/// Returns what changes for the operator with this lowercase value, though not for the consumers of events.
+fn remark(name: &str, value: &str) -> Option<&'static str> {
+    Some(match (name, value) {
+        ("snapshot.mode", "when_needed") => {
+            "the worker takes no snapshot: if the slot is lost, it halts until `outbox-tailer recover` has published the missing events"
+        }
+        ("event.processing.failure.handling.mode", "warn" | "skip" | "ignore") => {
+            "Debezium skips an event that it cannot process; the worker halts at such an event, unless on_poison in [[outbox]] is set"
+        }
+        ("include.unknown.datatypes", "true") => {
+            "Debezium writes a column of a type that it does not know as bytes, which may differ here: the comparison of --dry-run shows that"
+        }
+        ("signal.data.collection" | "signal.enabled.channels" | "signal.kafka.topic", _) => {
+            "the worker reads no signals; `outbox-tailer backfill` replaces an ad hoc snapshot"
+        }
+        ("notification.enabled.channels" | "notification.sink.topic.name", _) => {
+            "the worker sends no notifications"
+        }
+        ("openlineage.integration.enabled", "true") => "the worker sends no lineage events",
+        _ if name.ends_with(".table.op.invalid.behavior") && value == "fatal" => {
+            "an UPDATE of the outbox stops Debezium; the worker ignores it"
+        }
+        _ => return None,
+    })
+}

@@ -1,0 +1,242 @@
+//! The settings of the outbox event router (`io.debezium.transforms.outbox.EventRouterConfigDefinition`).
+
+use super::converters::{Form, Forms};
+use super::file::Way;
+use super::ledger::{Ledger, listed};
+use super::outbox::{From, Header, Outbox};
+use crate::core::topics::TopicPattern;
+
+/// Name of the header with the id.
+const ID: &str = "id";
+
+/// `router`: the beginning of its settings' names.
+pub(crate) fn read(ledger: &mut Ledger, router: &str, forms: Forms, way: Way) -> Outbox {
+    let mut outbox = Outbox::default();
+    topic(ledger, router, &mut outbox);
+    let mut column = |theirs: &str, default: &str, ours: &str| {
+        let value = ledger.becomes(&format!("{router}table.field.event.{theirs}"), &format!("outbox.{ours}"));
+        value.map_or(default.to_owned(), |value| value.trim().to_owned())
+    };
+    outbox.id = column("id", "id", "id");
+    outbox.key = column("key", "aggregateid", "key");
+    outbox.payload = column("payload", "payload", "payload");
+    ledger.left.remove(&format!("{router}table.field.event.type")); // never read
+    placements(ledger, router, way, &mut outbox);
+    missing(ledger, router, &mut outbox);
+    timestamp(ledger, router, way, &mut outbox);
+    if switched(ledger, &format!("{router}route.tombstone.on.empty.payload"), "outbox.empty_payload") {
+        outbox.tombstones = true;
+    }
+    outbox.key_format = forms.key.name();
+    if forms.key == Form::Bytes {
+        outbox.key_format = "text"; // a column of bytes has no other form
+    }
+    outbox.header_format = forms.header.name();
+    payload(ledger, router, forms.value, &mut outbox);
+    outbox
+}
+
+/// Whether it is on; off it changes nothing.
+fn switched(ledger: &mut Ledger, name: &str, ours: &str) -> bool {
+    if ledger.is(name, "true") {
+        return ledger.becomes(name, ours).is_some();
+    }
+    if ledger.left.contains_key(name) {
+        ledger.note(name, "not needed");
+    }
+    false
+}
+
+fn topic(ledger: &mut Ledger, router: &str, outbox: &mut Outbox) {
+    let regex_name = format!("{router}route.topic.regex");
+    let column = ledger.becomes(&format!("{router}route.by.field"), "outbox.topic");
+    let column = column.map_or("aggregatetype".to_owned(), |column| column.trim().to_owned());
+    let regex = ledger.becomes(&regex_name, "outbox.topic");
+    let replacement = ledger.becomes(&format!("{router}route.topic.replacement"), "outbox.topic");
+    let regex = regex.unwrap_or_else(|| "(?<routedByValue>.*)".to_owned());
+    let replacement = replacement.unwrap_or_else(|| "outbox.event.${routedByValue}".to_owned());
+    outbox.routed_by.clone_from(&column);
+    match replaced(&column, &regex, &replacement) {
+        Some(topic) => outbox.topic = topic,
+        None => {
+            outbox.topic = format!("{{{column}}}");
+            rewrite(ledger, &regex_name, regex, replacement, outbox);
+        }
+    }
+}
+
+/// Replaces topics that match. An expression that only Java knows stays in the file, which `init` refuses then.
+pub(crate) fn rewrite(
+    ledger: &mut Ledger,
+    name: &str,
+    regex: String,
+    replacement: String,
+    outbox: &mut Outbox,
+) {
+    let tried = TopicPattern::parse(&outbox.topic).and_then(|topic| topic.rewritten(&regex, &replacement));
+    match tried {
+        Ok(topic) => match topic.fixed() {
+            Some(fixed) => outbox.topic = fixed.to_owned(),
+            None => outbox.rewrite = Some((regex, replacement)),
+        },
+        Err(why) => {
+            ledger
+                .differs(name, &format!("only Debezium can apply it ({why}): write outbox.topic_regex anew"));
+            outbox.rewrite = Some((regex, replacement));
+        }
+    }
+}
+
+/// Marks a topic that the configuration would reject, after all transforms have been applied to it.
+pub(crate) fn check_topic(ledger: &mut Ledger, router: &str, outbox: &Outbox) {
+    let topic = TopicPattern::parse(&outbox.topic).and_then(|topic| match &outbox.rewrite {
+        Some((regex, replacement)) => topic.rewritten(regex, replacement),
+        None => Ok(topic),
+    });
+    if let Ok(Err(why)) = topic.map(|topic| topic.check_constant_text()) {
+        let why = format!("the topic is invalid, correct it in the configuration: {why}");
+        ledger.differs(&format!("{router}route.topic.replacement"), &why);
+    }
+}
+
+/// The topic's text, where the expression matches every value as a whole, so that only the replacement counts.
+fn replaced(column: &str, regex: &str, replacement: &str) -> Option<String> {
+    let named = regex.strip_prefix("(?<").and_then(|rest| rest.strip_suffix(">.*)"));
+    let groups: &[&str] = match (regex, named) {
+        (_, Some(name)) => &["$0", "$1", &format!("${{{name}}}")],
+        ("(.*)", _) => &["$0", "$1"],
+        (".*", _) => &["$0"],
+        _ => return None,
+    };
+    let (mut topic, mut rest) = (String::new(), replacement);
+    while let Some(c) = rest.chars().next() {
+        if let Some(group) = groups.iter().find(|group| rest.starts_with(**group)) {
+            topic.push_str(&format!("{{{column}}}"));
+            rest = &rest[group.len()..];
+            continue;
+        }
+        match c {
+            '$' => return None,
+            '\\' => {
+                rest = &rest[1..];
+                topic.push(rest.chars().next()?);
+                rest = &rest[rest.chars().next()?.len_utf8()..];
+            }
+            _ => {
+                topic.push(c);
+                rest = &rest[c.len_utf8()..];
+            }
+        }
+    }
+    Some(topic)
+}
+
+/// `column:header:alias`, separated by commas.
+fn placements(ledger: &mut Ledger, router: &str, way: Way, outbox: &mut Outbox) {
+    let name = format!("{router}table.fields.additional.placement");
+    let placements = ledger.left.get(&name).cloned().unwrap_or_default();
+    let lower = placements.to_lowercase();
+    let places = [("header", "headers"), ("envelope", "envelope"), ("partition", "partition")];
+    let ours: Vec<String> = places
+        .iter()
+        .filter(|(place, _)| lower.contains(&format!(":{place}")))
+        .map(|(_, ours)| format!("outbox.{ours}"))
+        .collect();
+    ledger.becomes(&name, &ours.join(", "));
+    for placement in listed(&placements) {
+        let mut parts = placement.split(':').map(str::trim);
+        let (column, place) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+        let alias = parts.next().unwrap_or(column).to_owned();
+        match place.to_ascii_lowercase().as_str() {
+            "header" => {
+                header(ledger, &name, Header { name: alias, from: From::Column(column.to_owned()) }, outbox);
+            }
+            "envelope" => outbox.envelope.push((alias, column.to_owned())),
+            "partition" if way == Way::Server => ledger
+                .lines
+                .push(format!("  {column} as the partition: Debezium Server leaves that to the key, too")),
+            "partition" => outbox.partition = Some(column.to_owned()),
+            _ => ledger.differs(&name, &format!("{placement} names no place that is known here")),
+        }
+    }
+}
+
+/// Connect adds a header whatever there is; consumers ask for the last one of a name.
+pub(crate) fn header(ledger: &mut Ledger, setting: &str, header: Header, outbox: &mut Outbox) {
+    let name = &header.name;
+    if name == ID {
+        ledger.differs(
+            setting,
+            "a second header id is left out: outbox.id_header can call the first another name",
+        );
+        return;
+    }
+    if outbox.headers.iter().any(|other| other.name == *name) {
+        ledger.differs(setting, &format!("of two headers {name} only the last is written"));
+        outbox.headers.retain(|other| other.name != *name);
+    }
+    outbox.headers.push(header);
+}
+
+fn missing(ledger: &mut Ledger, router: &str, outbox: &mut Outbox) {
+    let now = format!("{router}table.field.additional.missing");
+    let before = format!("{router}table.fields.additional.error.on.missing");
+    outbox.missing_ignored = ledger.is(&now, "ignore") || ledger.is(&before, "false");
+    for name in [now, before] {
+        ledger.becomes(&name, "outbox.missing_columns");
+    }
+}
+
+fn timestamp(ledger: &mut Ledger, router: &str, way: Way, outbox: &mut Outbox) {
+    let name = format!("{router}table.field.event.timestamp");
+    if way == Way::Server {
+        if ledger.left.contains_key(&name) {
+            ledger.note(&name, "not needed: Debezium Server does not pass it on");
+        }
+        return;
+    }
+    outbox.timestamp_column =
+        ledger.becomes(&name, "outbox.timestamp_column").map(|column| column.trim().to_owned());
+}
+
+fn payload(ledger: &mut Ledger, router: &str, form: Form, outbox: &mut Outbox) {
+    let name = format!("{router}table.expand.json.payload");
+    let expanded = switched(
+        ledger,
+        &name,
+        "outbox.payload_format, as Debezium writes it: without members that are null, without empty arrays, numbers as Java prints them, and in an array of unlike objects the members in any order; \"text\" is the payload as it was stored",
+    );
+    let enveloped = !outbox.envelope.is_empty();
+    if form == Form::Text && (expanded || enveloped) {
+        ledger.lines.push("  value.converter writes Struct{...} for an object, which is no JSON, and so does the worker; outbox.payload_format = \"expanded\" is JSON".to_owned());
+    }
+    if form == Form::Bytes && enveloped {
+        ledger.differs("value.converter", "it has no bytes for an envelope: here it is JSON");
+    }
+    let schema = form == Form::Json { schema: true };
+    outbox.payload_format = match form {
+        Form::Bytes | Form::Integer if !enveloped => form.name(),
+        Form::Text if expanded => "expanded-java",
+        Form::Text => form.name(),
+        _ if expanded && schema => "expanded-schema",
+        _ if expanded => "expanded",
+        _ => Form::Json { schema }.name(),
+    };
+    for (option, value, kept) in [
+        ("table.json.payload.null.behavior", "optional_bytes", "nulls"),
+        ("table.json.payload.empty.array.behavior", "optional_string", "empty_arrays"),
+    ] {
+        let name = format!("{router}{option}");
+        if expanded && ledger.is(&name, value) {
+            ledger.becomes(&name, "outbox.expanded_keeps");
+            outbox.expanded_keeps.push(kept);
+        }
+    }
+    if enveloped && schema {
+        ledger.lines.push(format!("  the schema in the value is named after each event's own {}; Debezium keeps the name that the first event since its start gave it", outbox.routed_by));
+    }
+    let version = format!("{router}table.field.event.schema.version");
+    if ledger.left.contains_key(&version) && enveloped && schema {
+        ledger.differs(&version, "the schema in the value has no \"version\" here; all else is the same");
+    }
+}

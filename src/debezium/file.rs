@@ -1,0 +1,630 @@
+//! The files in which people keep a connector's configuration: what they send to Kafka Connect, what it reads
+//! at its start, Strimzi's `KafkaConnector`, and Debezium Server's `application.properties`, variables or `DebeziumServer`.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use regex::Regex;
+use serde_json::Value;
+
+use crate::config;
+use crate::error::{Error, Result};
+
+/// A connector's settings, by Kafka Connect's names.
+pub(crate) type Settings = BTreeMap<String, String>;
+
+/// How events get to their topics and partitions, beyond the router's own settings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Way {
+    Connect,
+    /// Its sink passes neither partition nor time on to the producer (`KafkaChangeConsumer`).
+    Server,
+}
+
+pub(crate) struct Connector {
+    pub settings: Settings,
+    /// Of the Connect worker, where the file holds them, too. What a connector does not set they decide.
+    pub worker: Settings,
+    /// The worker and Debezium Server know them.
+    pub brokers: Option<String>,
+    pub way: Way,
+}
+
+/// `worker`: the Connect worker's own file, where there is one.
+///
+/// # Errors
+/// A mistake when one cannot be read, or holds no connector or several, or no worker.
+pub(crate) fn read(path: &Path, worker: Option<&Path>) -> Result<Connector> {
+    let connector = read_connector(path)?;
+    let Some(path) = worker else { return Ok(connector) };
+    let bytes = bytes(path)?;
+    let worker = parse_worker(&config::decode(&bytes).unwrap_or_else(|_| latin1(&bytes)))
+        .ok_or_else(|| Error::mistake(format!("{}: it holds no key.converter: is it the Connect worker's file, such as connect-distributed.properties?", path.display())))?;
+    Ok(Connector {
+        brokers: worker.get("bootstrap.servers").cloned().or(connector.brokers),
+        worker,
+        ..connector
+    })
+}
+
+fn bytes(path: &Path) -> Result<Vec<u8>> {
+    config::read_limited(path)
+        .map_err(|e| Error::mistake(format!("cannot read {}", path.display())).because(e))
+}
+
+fn read_connector(path: &Path) -> Result<Connector> {
+    let bytes = bytes(path)?;
+    let text = config::decode(&bytes).or_else(|what| {
+        // Kafka Connect reads a properties file as Latin-1 (`Properties.load(InputStream)`). JSON and YAML are Unicode.
+        let latin1 = latin1(&bytes);
+        if is_connector(&properties(&latin1)) || other_format(&latin1).is_some() {
+            Ok(latin1)
+        } else {
+            Err(Error::mistake(format!("{}{what}", path.display())))
+        }
+    })?;
+    parse(&text).map_err(|what| Error::mistake(format!("{}: {what}", path.display())))
+}
+
+/// Decodes ISO 8859-1, whose bytes are the first 256 code points of Unicode.
+fn latin1(bytes: &[u8]) -> String {
+    bytes.iter().copied().map(char::from).collect()
+}
+
+/// Properties, a `KafkaConnect`, or the variables of an image (`CONNECT_KEY_CONVERTER`).
+fn parse_worker(text: &str) -> Option<Settings> {
+    let documents: Vec<Value> = serde_saphyr::from_multiple(text).unwrap_or_default();
+    let mut found = Vec::new();
+    documents.iter().for_each(|document| collect(document, &mut found));
+    found.push(properties(text));
+    found.into_iter().map(connects).find(|settings: &Settings| settings.contains_key("key.converter"))
+}
+
+/// Variables of an image of Kafka Connect under the names of its settings.
+fn connects(settings: Settings) -> Settings {
+    let name =
+        |name: String| match name.strip_prefix("CONNECT_").or(VARIABLES.contains(&&*name).then_some(&name)) {
+            Some(variable) => variable.to_lowercase().replace('_', "."),
+            None => name,
+        };
+    settings.into_iter().map(|(variable, value)| (name(variable), value)).collect()
+}
+
+/// Debezium's own image takes these without `CONNECT_`.
+const VARIABLES: [&str; 3] = ["BOOTSTRAP_SERVERS", "KEY_CONVERTER", "VALUE_CONVERTER"];
+
+/// Files that register a connector but that are not read: a pattern that identifies each, and its name.
+const OTHER_FORMATS: [(&str, &str); 3] = [
+    (r"(?i)\bCREATE\s+(SOURCE|SINK)\s+CONNECTOR\b", "a ksqlDB statement"),
+    (r"(?m)^[^#\r\n]*\bcurl(\.exe)?\s", "a script with a curl command"),
+    (r#"(?m)^\s*resource\s+"\w+"\s"#, "a Terraform configuration"),
+];
+
+/// Returns what the text is, if it is one of [`OTHER_FORMATS`].
+fn other_format(text: &str) -> Option<&'static str> {
+    let matches = |pattern| Regex::new(pattern).is_ok_and(|pattern| pattern.is_match(text));
+    let found = OTHER_FORMATS.iter().find(|(pattern, _)| !is_json(text) && matches(pattern));
+    found.map(|(_, name)| *name)
+}
+
+fn is_json(text: &str) -> bool {
+    text.trim_start().starts_with(['{', '['])
+}
+
+pub(crate) fn parse(text: &str) -> Result<Connector, String> {
+    let other = |why| match other_format(text) {
+        Some(format) => format!(
+            "this is {format}, which adopt does not read: save the JSON that Kafka Connect returns for GET /connectors/NAME, and use that file"
+        ),
+        None => why,
+    };
+    parse_connector(text).map_err(|why| if is_connector(&properties(text)) { why } else { other(why) })
+}
+
+fn parse_connector(text: &str) -> Result<Connector, String> {
+    let mut found = Vec::new();
+    if is_json(text) {
+        // serde's message names a place, never a value.
+        let json: Value = serde_json::from_str(text)
+            .map_err(|e| format!("it is no JSON, which has no comments and no comma before a }}: {e}"))?;
+        collect(&json, &mut found);
+    } else {
+        // Properties with colons look much like YAML, where quotes do not belong to a value. With = they are none.
+        let documents: Vec<Value> = serde_saphyr::from_multiple(text).unwrap_or_default();
+        documents.iter().for_each(|document| collect(document, &mut found));
+        let settings = properties(text);
+        if found.is_empty() && !settings.keys().any(|name| names_class(name)) {
+            return Err("it holds no connector.class: a connector is JSON as Kafka Connect takes it, a KafkaConnector of Strimzi, or properties (JSON has no comments, YAML no tabs)".to_owned());
+        }
+        if found.is_empty() {
+            found.push(settings);
+        }
+    }
+    let (found, mut workers): (Vec<_>, Vec<_>) =
+        found.into_iter().partition(|settings: &Settings| settings.keys().any(|name| names_class(name)));
+    let mut connectors: Vec<Connector> = found.into_iter().map(connector).collect::<Result<_, _>>()?;
+    if connectors.len() > 1 {
+        connectors.retain(|connector| is_connector(&connector.settings));
+    }
+    match connectors.len() {
+        0 => Err("it holds no connector of Debezium for PostgreSQL".to_owned()),
+        1 if workers.len() == 1 => {
+            let worker = workers.remove(0);
+            let brokers = worker.get("bootstrap.servers").cloned();
+            Ok(Connector { worker, brokers, ..connectors.remove(0) })
+        }
+        1 => Ok(connectors.remove(0)),
+        _ => Err("it holds several connectors of Debezium for PostgreSQL: adopt them one by one, each from a file of its own".to_owned()),
+    }
+}
+
+/// Also among the variables of Debezium Server.
+fn names_class(name: &str) -> bool {
+    name.to_lowercase().replace('_', ".").ends_with("connector.class")
+}
+
+fn is_connector(settings: &Settings) -> bool {
+    settings.iter().any(|(name, value)| names_class(name) && value.trim_end().ends_with("PostgresConnector"))
+}
+
+/// The connectors among what a document holds: in an envelope `{"name": ..., "config": {...}}`, without it,
+/// as a `KafkaConnector`, or in a list of any of these; and the Connect worker, as a `KafkaConnect` or by its settings.
+fn collect(value: &Value, found: &mut Vec<Settings>) {
+    let Some(object) = value.as_object() else {
+        let variables: Settings = value.as_array().into_iter().flatten().filter_map(variable).collect();
+        if variables.keys().any(|name| is_variable(name)) {
+            return found.push(connects(variables));
+        }
+        return value.as_array().into_iter().flatten().for_each(|value| collect(value, found));
+    };
+    if value["kind"] == "DebeziumServer" {
+        return found.push(of_operator(&value["spec"]));
+    }
+    if value["kind"] == "KafkaConnect" {
+        let mut settings = Settings::new();
+        flatten("", &value["spec"]["config"], &mut settings);
+        settings.insert("bootstrap.servers".to_owned(), text(&value["spec"]["bootstrapServers"]));
+        found.push(settings);
+        return;
+    }
+    let of_strimzi = (value["kind"] == "KafkaConnector").then(|| &value["spec"]);
+    let envelope = of_strimzi.unwrap_or(value);
+    let named = |settings: &mut Settings, name: &str, value: &Value| {
+        if !value.is_null() {
+            settings.entry(name.to_owned()).or_insert_with(|| text(value));
+        }
+    };
+    if of_strimzi.is_some() || envelope["config"].is_object() {
+        let mut settings = Settings::new();
+        flatten("", &envelope["config"], &mut settings);
+        named(&mut settings, "connector.class", &envelope["class"]);
+        named(
+            &mut settings,
+            "name",
+            if of_strimzi.is_some() { &value["metadata"]["name"] } else { &value["name"] },
+        );
+        found.push(settings);
+    } else if object
+        .keys()
+        .any(|key| is_server(key, &value[key]) || is_variable(key) || SETTINGS.contains(&key.as_str()))
+    {
+        let mut settings = Settings::new();
+        flatten("", value, &mut settings);
+        found.push(connects(settings));
+    } else {
+        object.values().for_each(|value| collect(value, found));
+    }
+}
+
+/// Of a container: `NAME=value`, or a name and a value.
+fn variable(value: &Value) -> Option<(String, String)> {
+    if let Some(text) = value.as_str() {
+        return text.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
+    }
+    let value = value.as_object()?;
+    Some((value.get("name")?.as_str()?.to_owned(), text(value.get("value")?)))
+}
+
+/// `debezium.source.connector.class`, also as YAML; a container may be called `debezium`, too.
+fn is_server(key: &str, value: &Value) -> bool {
+    let parts = value.as_object().into_iter().flatten();
+    key.starts_with("debezium.")
+        || (key == "debezium" && parts.into_iter().any(|(part, _)| part.starts_with("source")))
+}
+
+fn is_variable(name: &str) -> bool {
+    ["DEBEZIUM_", "CONNECT_"].iter().any(|before| name.starts_with(before)) || VARIABLES.contains(&name)
+}
+
+/// What Debezium's operator makes of a `DebeziumServer`.
+fn of_operator(spec: &Value) -> Settings {
+    let mut settings = Settings::new();
+    let mut put = |name: String, value: &Value| flatten(&format!("debezium.{name}"), value, &mut settings);
+    put("source.connector.class".to_owned(), &spec["source"]["class"]);
+    put("source".to_owned(), &spec["source"]["config"]);
+    put("sink.type".to_owned(), &spec["sink"]["type"]);
+    put(format!("sink.{}", text(&spec["sink"]["type"])), &spec["sink"]["config"]);
+    for part in ["key", "value", "header"] {
+        put(format!("format.{part}"), &spec["format"][part]["type"]);
+        put(format!("format.{part}"), &spec["format"][part]["config"]);
+    }
+    let transforms = spec["transforms"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let names: Vec<Value> = (0..transforms.len()).map(|at| format!("t{at}").into()).collect();
+    for (name, transform) in names.iter().zip(transforms) {
+        let name = format!("transforms.{}", text(name));
+        for option in ["type", "predicate", "negate"] {
+            put(format!("{name}.{option}"), &transform[option]);
+        }
+        put(name, &transform["config"]);
+    }
+    put("transforms".to_owned(), &names.into());
+    for (name, predicate) in spec["predicates"].as_object().into_iter().flatten() {
+        put(format!("predicates.{name}.type"), &predicate["type"]);
+        put(format!("predicates.{name}"), &predicate["config"]);
+    }
+    settings
+}
+
+/// What a connector has, and what a Connect worker has.
+const SETTINGS: [&str; 2] = ["connector.class", "bootstrap.servers"];
+
+/// `{"a": {"b": 1}}` is `a.b = 1`.
+fn flatten(before: &str, value: &Value, settings: &mut Settings) {
+    match value {
+        Value::Null => {}
+        Value::Object(inner) => {
+            for (name, value) in inner {
+                let dot = if before.is_empty() { "" } else { "." };
+                flatten(&format!("{before}{dot}{name}"), value, settings);
+            }
+        }
+        _ => drop(settings.insert(before.to_owned(), text(value))),
+    }
+}
+
+fn text(value: &Value) -> String {
+    match value {
+        Value::String(text) => text.clone(),
+        Value::Array(values) => values.iter().map(text).collect::<Vec<_>>().join(","),
+        _ => value.to_string(),
+    }
+}
+
+/// Debezium Server's settings under Kafka Connect's names; others are Connect's already.
+fn connector(settings: Settings) -> Result<Connector, String> {
+    let mut theirs = Settings::new();
+    for (name, value) in &settings {
+        // Also as variables of its environment.
+        let shell = name.starts_with("DEBEZIUM_");
+        let name = if shell { name.to_lowercase().replace('_', ".") } else { name.clone() };
+        if name.starts_with("debezium.") {
+            theirs.entry(name).or_insert_with(|| written_out(value));
+        }
+    }
+    // A profile's own value wins; in a container the profile is prod.
+    for (name, value) in &settings {
+        if let Some(name) = name.strip_prefix("%prod.").filter(|name| name.starts_with("debezium.")) {
+            theirs.insert(name.to_owned(), written_out(value));
+        }
+    }
+    if theirs.is_empty() {
+        return Ok(Connector { settings, worker: Settings::new(), brokers: None, way: Way::Connect });
+    }
+    let sink = theirs.get("debezium.sink.type").map_or("kafka", |sink| sink.trim());
+    if sink != "kafka" {
+        return Err("debezium.sink.type is not kafka: the worker publishes to Kafka only".to_owned());
+    }
+    let brokers = theirs.remove("debezium.sink.kafka.producer.bootstrap.servers");
+    let mut settings = Settings::from([("name".to_owned(), "of Debezium Server".to_owned())]);
+    for part in ["key", "value", "header"] {
+        format(&mut theirs, part, &mut settings)?;
+    }
+    for (name, value) in theirs {
+        let name = name.trim_start_matches("debezium.");
+        let name = match name.strip_prefix("sink.kafka.producer.") {
+            Some(name) => format!("producer.override.{name}"),
+            None => name.trim_start_matches("source.").to_owned(),
+        };
+        if !["sink.", "format.", "termination.wait"].iter().any(|start| name.starts_with(start)) {
+            settings.insert(name, value);
+        }
+    }
+    Ok(Connector { settings, worker: Settings::new(), brokers, way: Way::Server })
+}
+
+/// `debezium.format.key = json` is a converter (`ConverterBuilder`); `debezium.format.schemas.enable` is an option of all.
+fn format(theirs: &mut Settings, part: &str, settings: &mut Settings) -> Result<(), String> {
+    let name = format!("debezium.format.{part}");
+    let format = theirs.remove(&name);
+    let format = format.as_deref().map_or("json", str::trim).to_lowercase();
+    let own = format!("{name}.");
+    let class = match format.as_str() {
+        "json" | "jsonbytearray" => "org.apache.kafka.connect.json.JsonConverter",
+        "simplestring" => "org.apache.kafka.connect.storage.StringConverter",
+        "binary" => "io.debezium.converters.BinaryDataConverter",
+        "clientprovided" => theirs.get(&format!("{own}class")).map(String::as_str).unwrap_or_default(),
+        _ => &format,
+    };
+    settings.insert(format!("{part}.converter"), class.to_owned());
+    let parts = ["key", "value", "header"].map(|part| format!("debezium.format.{part}."));
+    for (name, value) in theirs.iter() {
+        let option = name.strip_prefix(&own).or_else(|| {
+            let common = name.strip_prefix("debezium.format.")?;
+            (!parts.iter().any(|part| name.starts_with(part))).then_some(common)
+        });
+        let Some(option) = option else { continue };
+        let option = format!("{part}.converter.{option}");
+        if name.starts_with(&own) {
+            settings.insert(option, value.clone());
+        } else {
+            settings.entry(option).or_insert_with(|| value.clone());
+        }
+    }
+    Ok(())
+}
+
+/// Quarkus fills in `${NAME:default}`: the default, where there is one. What is escaped is Debezium's own.
+fn written_out(value: &str) -> String {
+    let (mut out, mut rest) = (String::new(), value);
+    while let Some((before, after)) = rest.split_once("${") {
+        if let Some(before) = ["\\$", "$", "\\"].iter().find_map(|escape| before.strip_suffix(escape)) {
+            out.extend([before, "${"]);
+            rest = after;
+            continue;
+        }
+        let Some((name, behind)) = after.split_once('}') else { break };
+        match name.split_once(':') {
+            Some((_, default)) => out.extend([before, default]),
+            None => out.extend([before, "${", name, "}"]),
+        }
+        rest = behind;
+    }
+    out + rest
+}
+
+/// Java's format (`java.util.Properties`, "load").
+fn properties(text: &str) -> Settings {
+    let mut settings = Settings::new();
+    // A line ends with LF, CR LF or CR.
+    let text = text.replace("\r\n", "\n");
+    let mut lines = text.split(['\n', '\r']).map(str::trim_start);
+    while let Some(mut part) = lines.next() {
+        if part.is_empty() || part.starts_with(['#', '!']) {
+            continue;
+        }
+        let mut line = part.to_owned();
+        // An odd number of backslashes at its end: it goes on.
+        while part.bytes().rev().take_while(|b| *b == b'\\').count() % 2 == 1 {
+            line.pop();
+            part = lines.next().unwrap_or_default();
+            line.push_str(part);
+        }
+        let (mut name, mut value) = (String::new(), String::new());
+        let mut chars = line.chars().peekable();
+        while let Some(c) = chars.next_if(|c| !matches!(c, '=' | ':') && !c.is_whitespace()) {
+            name.push(if c == '\\' { escaped(&mut chars) } else { c });
+        }
+        while chars.next_if(|c| c.is_whitespace()).is_some() {}
+        if chars.next_if(|c| matches!(c, '=' | ':')).is_some() {
+            while chars.next_if(|c| c.is_whitespace()).is_some() {}
+        }
+        while let Some(c) = chars.next() {
+            value.push(if c == '\\' { escaped(&mut chars) } else { c });
+        }
+        settings.insert(name, value);
+    }
+    settings
+}
+
+/// What follows a backslash; half a surrogate pair is no character.
+fn escaped(chars: &mut impl Iterator<Item = char>) -> char {
+    match chars.next() {
+        Some('n') => '\n',
+        Some('t') => '\t',
+        Some('r') => '\r',
+        Some('f') => '\u{c}',
+        Some('u') => {
+            let digits: String = chars.take(4).collect();
+            let code = u32::from_str_radix(&digits, 16).ok();
+            code.and_then(char::from_u32).unwrap_or(char::REPLACEMENT_CHARACTER)
+        }
+        other => other.unwrap_or('\\'),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn properties_are_read_as_java_does() {
+        let settings = properties("# a comment\na\\ b = \\u0061\\tc\\=d\nlist: one,\\\n   two\n");
+        assert_eq!(settings["a b"], "a\tc=d");
+        assert_eq!(settings["list"], "one,two");
+    }
+
+    const CLASS: &str = "io.debezium.connector.postgresql.PostgresConnector";
+
+    fn settings(text: &str) -> Settings {
+        parse(text).unwrap_or_else(|e| panic!("{text}: {e}")).settings
+    }
+
+    #[test]
+    fn a_connector_is_found_in_what_people_keep_it_in() {
+        let strimzi = format!(
+            "# ours\n---\nkind: ConfigMap\ndata: {{ a: b }}\n---\napiVersion: kafka.strimzi.io/v1beta2\nkind: KafkaConnector\nmetadata:\n  name: shop\n  labels: {{ strimzi.io/cluster: c }}\nspec:\n  class: {CLASS}\n  tasksMax: 1\n  config:\n    database.port: 5432\n    slot.drop.on.stop: false\n    slot.name: \"s\"\n"
+        );
+        let flat = format!("\"connector.class\": \"{CLASS}\", \"slot.name\": \"s\", \"database.port\": 5432");
+        for text in [
+            strimzi,
+            format!("{{\"name\": \"shop\", \"config\": {{{flat}}}}}"),
+            format!(
+                "{{\"shop\": {{\"info\": {{\"name\": \"shop\", \"config\": {{{flat}}}, \"tasks\": []}}}}}}"
+            ),
+            format!(
+                "{{\"kind\": \"List\", \"items\": [{{\"kind\": \"KafkaConnector\", \"metadata\": {{\"name\": \"shop\"}}, \"spec\": {{\"class\": \"{CLASS}\", \"config\": {{{flat}}}}}}}]}}"
+            ),
+            format!("name=shop\r\nconnector.class={CLASS}\r\nslot.name=s\r\ndatabase.port=5432\r\n"),
+            format!(
+                "name: shop\nconfig:\n  connector.class: \"{CLASS}\"\n  slot.name: s\n  database.port: 5432\n"
+            ),
+            format!("name: shop\nconnector.class: \"{CLASS}\"\nslot.name: s\ndatabase.port: '5432'\n"),
+        ] {
+            let settings = settings(&text);
+            assert_eq!(settings["connector.class"], CLASS, "{text}");
+            assert_eq!(
+                [&settings["name"], &settings["slot.name"], &settings["database.port"]],
+                ["shop", "s", "5432"]
+            );
+        }
+        let two = format!(
+            "name: a\nconfig: {{ connector.class: {CLASS} }}\n---\nname: b\nconfig: {{ connector.class: {CLASS} }}\n"
+        );
+        assert!(parse(&two).err().unwrap().contains("several connectors"));
+    }
+
+    #[test]
+    fn a_connect_worker_is_found_beside_the_connector_or_in_its_own_file() {
+        let worker = "kind: KafkaConnect\nspec:\n  bootstrapServers: k:9092\n  config:\n    key.converter: a.StringConverter\n";
+        let both = format!("{worker}---\nkind: KafkaConnector\nspec:\n  class: {CLASS}\n  config: {{}}\n");
+        let found = parse(&both).unwrap();
+        assert_eq!(
+            (found.brokers.as_deref(), &*found.worker["key.converter"]),
+            (Some("k:9092"), "a.StringConverter")
+        );
+        let variables = "CONNECT_BOOTSTRAP_SERVERS=k:9092\nCONNECT_KEY_CONVERTER=a.StringConverter\n";
+        for text in [worker, variables, "bootstrap.servers=k:9092\nkey.converter=a.StringConverter\n"] {
+            let found = parse_worker(text).unwrap();
+            assert_eq!(
+                (&*found["bootstrap.servers"], &*found["key.converter"]),
+                ("k:9092", "a.StringConverter")
+            );
+        }
+        assert!(parse_worker("a=b\n").is_none());
+    }
+
+    #[test]
+    fn debezium_servers_properties_become_those_of_a_connector() {
+        let file = format!(
+            "debezium.sink.type=kafka\ndebezium.sink.kafka.producer.bootstrap.servers=k:9092\ndebezium.sink.kafka.producer.linger.ms=5\n\
+             debezium.source.connector.class={CLASS}\ndebezium.source.database.hostname=${{DB_HOST:db}}\n%prod.debezium.source.slot.name=live\n\
+             debezium.source.slot.name=local\n%dev.debezium.source.slot.name=dev\ndebezium.format.value=simplestring\ndebezium.transforms=outbox\n\
+             debezium.transforms.outbox.route.topic.replacement=outbox.$${{routedByValue}}\nquarkus.log.level=INFO\n"
+        );
+        let connector = parse(&file).unwrap();
+        assert_eq!(connector.brokers.as_deref(), Some("k:9092"));
+        let settings = connector.settings;
+        let of = |name: &str| settings[name].as_str();
+        assert_eq!((of("connector.class"), of("database.hostname"), of("slot.name")), (CLASS, "db", "live"));
+        assert_eq!(of("key.converter"), "org.apache.kafka.connect.json.JsonConverter");
+        assert_eq!(of("value.converter"), "org.apache.kafka.connect.storage.StringConverter");
+        assert_eq!(of("transforms.outbox.route.topic.replacement"), "outbox.${routedByValue}");
+        assert_eq!(of("producer.override.linger.ms"), "5");
+        assert!(!settings.keys().any(|name| name.starts_with("quarkus") || name.starts_with("debezium")));
+        // The same as variables, and as YAML.
+        let variables = format!(
+            "DEBEZIUM_SINK_TYPE=kafka\nDEBEZIUM_SOURCE_CONNECTOR_CLASS={CLASS}\nDEBEZIUM_SOURCE_SLOT_NAME=s\n"
+        );
+        let yaml = format!(
+            "debezium:\n  sink: {{ type: kafka }}\n  source:\n    connector: {{ class: {CLASS} }}\n    slot.name: s\n"
+        );
+        for text in [variables, yaml] {
+            let settings = parse(&text).unwrap().settings;
+            assert_eq!((settings["connector.class"].as_str(), settings["slot.name"].as_str()), (CLASS, "s"));
+        }
+        assert!(
+            parse(&file.replace("type=kafka", "type=kinesis"))
+                .err()
+                .unwrap()
+                .contains("publishes to Kafka only")
+        );
+    }
+
+    #[test]
+    fn what_is_escaped_is_left_to_debezium() {
+        for escaped in ["$${x}", "\\${x}", "\\$${x}"] {
+            assert_eq!(written_out(&format!("a.{escaped}.{escaped}")), "a.${x}.${x}", "{escaped}");
+        }
+    }
+
+    #[test]
+    fn containers_have_the_same_in_their_variables() {
+        let variables = [
+            ("DEBEZIUM_SINK_TYPE", "kafka"),
+            ("DEBEZIUM_SOURCE_CONNECTOR_CLASS", CLASS),
+            ("DEBEZIUM_SOURCE_SLOT_NAME", "s"),
+        ];
+        let lines = |each: &dyn Fn(&str, &str) -> String| {
+            variables.iter().map(|(name, value)| each(name, value)).collect::<String>()
+        };
+        let listed = lines(&|name, value| format!("      - {name}={value}\n"));
+        let named = lines(&|name, value| format!("      \"{name}\": \"{value}\"\n"));
+        let unquoted =
+            lines(&|name, value| format!("      {name}: {}\n", if value == "s" { "\"s\"" } else { value }));
+        let of_a_pod = lines(&|name, value| format!("    - name: {name}\n      value: \"{value}\"\n"));
+        for text in [
+            format!("services:\n  debezium:\n    environment:\n{listed}"),
+            format!("services:\n  cdc:\n    environment:\n{named}"),
+            format!("services:\n  cdc:\n    environment:\n{unquoted}"),
+            format!("kind: Deployment\nspec:\n  containers:\n  - name: cdc\n    env:\n{of_a_pod}"),
+        ] {
+            let settings = settings(&text);
+            assert_eq!((&*settings["connector.class"], &*settings["slot.name"]), (CLASS, "s"), "{text}");
+        }
+        let worker = "services:\n  connect:\n    environment:\n      - BOOTSTRAP_SERVERS=k:9092\n      - KEY_CONVERTER=a.StringConverter\n      - CONNECT_KEY_CONVERTER_SCHEMAS_ENABLE=false\n";
+        let found = parse_worker(worker).unwrap();
+        let of = |name: &str| found[name].as_str();
+        assert_eq!(
+            [of("bootstrap.servers"), of("key.converter"), of("key.converter.schemas.enable")],
+            ["k:9092", "a.StringConverter", "false"]
+        );
+    }
+
+    #[test]
+    fn the_operators_resource_is_what_it_makes_of_it() {
+        let text = format!(
+            "apiVersion: debezium.io/v1alpha1
+kind: DebeziumServer
+spec:
+  sink: {{ type: kafka, config: {{ producer.bootstrap.servers: 'k:9092' }} }}
+  source: {{ class: {CLASS}, config: {{ slot.name: s, database.port: 5432 }} }}
+  format: {{ value: {{ type: simplestring }}, key: {{ config: {{ schemas.enable: false }} }} }}
+  transforms:
+  - {{ type: a.Filter, predicate: p, negate: true }}
+  - {{ type: a.EventRouter, config: {{ route.topic.replacement: all }} }}
+  predicates: {{ p: {{ type: a.TopicNameMatches, config: {{ pattern: shop.* }} }} }}
+"
+        );
+        let found = parse(&text).unwrap();
+        assert_eq!((found.brokers.as_deref(), found.way), (Some("k:9092"), Way::Server));
+        for (name, value) in [
+            ("connector.class", CLASS),
+            ("slot.name", "s"),
+            ("key.converter", "org.apache.kafka.connect.json.JsonConverter"),
+            ("key.converter.schemas.enable", "false"),
+            ("value.converter", "org.apache.kafka.connect.storage.StringConverter"),
+            ("transforms", "t0,t1"),
+            ("transforms.t0.negate", "true"),
+            ("transforms.t1.route.topic.replacement", "all"),
+            ("predicates.p.pattern", "shop.*"),
+        ] {
+            assert_eq!(found.settings.get(name).map(String::as_str), Some(value), "{name}");
+        }
+    }
+
+    #[test]
+    fn properties_may_be_latin_1_but_json_may_not() {
+        let path = std::env::temp_dir().join(format!("outbox-tailer-latin1-{}", std::process::id()));
+        let file = |line: &[u8]| [format!("connector.class={CLASS}\nname=shop\n").as_bytes(), line].concat();
+        std::fs::write(&path, file(b"# f\xfcr den Shop\n")).unwrap();
+        assert_eq!(read(&path, None).unwrap().settings["name"], "shop");
+        std::fs::write(&path, file(b"slot.name=b\xfccher\n")).unwrap();
+        assert_eq!(read(&path, None).unwrap().settings["slot.name"], "bücher");
+        std::fs::write(&path, b"{\"name\": \"b\xfccher\"}").unwrap();
+        assert!(read(&path, None).err().unwrap().line().contains("line 1: this is not UTF-8"));
+        std::fs::write(&path, format!("\u{feff}{{\"config\": {{\"connector.class\": \"{CLASS}\"}}}}"))
+            .unwrap();
+        assert_eq!(read(&path, None).unwrap().settings["connector.class"], CLASS);
+        std::fs::remove_file(&path).unwrap();
+    }
+}

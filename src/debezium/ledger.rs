@@ -1,0 +1,67 @@
+//! Takes settings out of what is left, and notes what became of each.
+//!
+//! Only names of settings are printed, and the values of those that cannot hold a secret.
+
+use super::file::Settings;
+use crate::terminal::visible;
+
+pub(crate) struct Ledger {
+    pub left: Settings,
+    pub lines: Vec<String>,
+    /// Settings of which consumers notice something.
+    pub differences: Vec<String>,
+}
+
+impl Ledger {
+    pub(crate) fn new(left: Settings) -> Self {
+        Ledger { left, lines: Vec::new(), differences: Vec::new() }
+    }
+
+    /// A setting that becomes `ours`. The value is trimmed, as by Kafka Connect (`ConfigDef.parseType`).
+    pub(crate) fn becomes(&mut self, name: &str, ours: &str) -> Option<String> {
+        let value = self.left.remove(name)?;
+        let note = if trimmed(&value) == value { "" } else { " (without the surrounding white space)" };
+        let value = trimmed(&value).to_owned();
+        self.lines.push(format!("  {name} = {}: {ours}{note}", visible(&value)));
+        Some(value)
+    }
+
+    /// A setting of which consumers notice that it is not there, or not the same.
+    pub(crate) fn differs(&mut self, name: &str, why: &str) {
+        self.left.remove(name);
+        self.lines.push(format!("! {}: {why}", visible(name)));
+        if !self.differences.iter().any(|told| told == name) {
+            self.differences.push(name.to_owned());
+        }
+    }
+
+    pub(crate) fn note(&mut self, name: &str, why: &str) {
+        self.left.remove(name);
+        self.lines.push(format!("  {}: {why}", visible(name)));
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+        self.left.get(name).map(|value| value.trim())
+    }
+
+    pub(crate) fn is(&self, name: &str, value: &str) -> bool {
+        self.get(name).is_some_and(|found| found.eq_ignore_ascii_case(value))
+    }
+
+    /// Takes all settings whose names begin so; gives them without that.
+    pub(crate) fn take(&mut self, before: &str) -> Settings {
+        let names: Vec<String> = self.left.keys().filter(|name| name.starts_with(before)).cloned().collect();
+        let taken = names.into_iter().filter_map(|name| self.left.remove_entry(&name));
+        taken.map(|(name, value)| (name[before.len()..].to_owned(), value)).collect()
+    }
+}
+
+/// Trims a value like Java's `String.trim`.
+pub(crate) fn trimmed(value: &str) -> &str {
+    value.trim_matches(|c| c <= ' ')
+}
+
+/// A list, as Kafka and Debezium write it.
+pub(crate) fn listed(text: &str) -> impl Iterator<Item = &str> {
+    text.split(',').map(str::trim).filter(|item| !item.is_empty())
+}

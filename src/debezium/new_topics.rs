@@ -1,0 +1,179 @@
+//! How Connect makes topics that are missing (`topic.creation.*`), in words of `kafka.new_topics`.
+//!
+//! Connect may treat groups of topics differently, and the worker makes all alike.
+
+use std::fmt::Write as _;
+
+use regex::Regex;
+
+use super::ledger::{Ledger, listed};
+use super::outbox::text;
+
+pub(crate) const BEFORE: &str = "topic.creation.";
+const DEFAULT: &str = "topic.creation.default.";
+const COMMENTED_OUT: &str = "\n# Uncomment to create missing topics with the brokers' defaults, like auto.create.topics.enable\n# [kafka.new_topics]\n";
+
+/// The section of the configuration file. `topics`: where the events go, with columns in braces.
+pub(crate) fn read(ledger: &mut Ledger, topics: &[&str]) -> String {
+    let group = group(ledger, topics);
+    let mut section = String::from("\n[kafka.new_topics]\n");
+    if !ledger.left.keys().any(|name| name.starts_with(DEFAULT)) {
+        // Connect creates no topics then, but its producer lets the brokers create them. Ours never does.
+        ledger.note(
+            "topic.creation.*",
+            "not set. If the brokers create your topics (auto.create.topics.enable), add [kafka.new_topics] to the configuration: without it, the stream waits at the first event for a missing topic",
+        );
+        section = COMMENTED_OUT.to_owned();
+    }
+    for (theirs, ours) in [("partitions", "partitions"), ("replication.factor", "replication_factor")] {
+        let own = format!("{group}{theirs}");
+        let name = if ledger.left.contains_key(&own) { own } else { format!("{DEFAULT}{theirs}") };
+        let Some(value) = ledger.becomes(&name, &format!("kafka.new_topics.{ours}")) else { continue };
+        match value.trim().parse::<i32>() {
+            Ok(-1) => {} // the brokers' default is ours
+            Ok(count) => drop(writeln!(section, "{ours} = {count}")),
+            Err(_) => {
+                ledger.lines.push(format!("  {name} is filled in elsewhere: write its value into the file"))
+            }
+        }
+    }
+    let mut settings = ledger.take(&group);
+    settings.retain(|name, _| !["include", "exclude", "partitions", "replication.factor"].contains(&&**name));
+    if !settings.is_empty() {
+        let settings: Vec<String> =
+            settings.iter().map(|(name, value)| format!("{} = {}", text(name), text(value))).collect();
+        ledger.lines.push(format!("  {group}*: kafka.new_topics.settings"));
+        let _ = writeln!(section, "settings = {{ {} }}", settings.join(", "));
+    }
+    ledger.take(BEFORE);
+    section
+}
+
+/// The beginning of the settings that all the topics are made with. Connect takes the first group that a topic is in.
+fn group(ledger: &mut Ledger, topics: &[&str]) -> String {
+    let groups = ledger.left.remove(&format!("{BEFORE}groups")).unwrap_or_default();
+    let mut chosen = None;
+    for group in listed(&groups).filter(|group| *group != "default") {
+        let before = format!("{BEFORE}{group}.");
+        let list = |name: &str| ledger.get(&format!("{before}{name}")).unwrap_or_default();
+        let means =
+            if chosen.is_some() { Some(false) } else { meant(list("include"), list("exclude"), topics) };
+        if means == Some(true) {
+            chosen = Some(before);
+            continue;
+        }
+        ledger.take(&before);
+        let name = format!("{before}*");
+        if means == Some(false) {
+            ledger.note(&name, "not needed: no topic of the events is made by it");
+        } else {
+            ledger.differs(
+                &name,
+                "it may mean some topics of the events, and the worker makes all alike: make those by hand",
+            );
+        }
+    }
+    chosen.unwrap_or_else(|| DEFAULT.to_owned())
+}
+
+/// Whether a group holds all the topics, or none; `None`: some, or nobody knows.
+fn meant(include: &str, exclude: &str, topics: &[&str]) -> Option<bool> {
+    let one = |topic: &&str| match (matches(include, topic), matches(exclude, topic)) {
+        (Some(false), _) | (_, Some(true)) => Some(false),
+        (Some(true), Some(false)) => Some(true),
+        _ => None,
+    };
+    let first = one(topics.first()?);
+    first.filter(|_| topics.iter().all(|topic| one(topic) == first))
+}
+
+/// Whether a list of expressions has the topic, whatever its columns hold.
+fn matches(list: &str, topic: &str) -> Option<bool> {
+    /// No expression is made for it.
+    const ANYTHING: &str = "Zq7";
+    let whole = Regex::new(&format!("^(?:{})$", listed(list).collect::<Vec<_>>().join("|"))).ok()?;
+    let Some((before, _)) = topic.split_once('{') else { return Some(whole.is_match(topic)) };
+    let mut filled = String::new();
+    for part in topic.split('}') {
+        let (text, column) = part.split_once('{').map_or((part, ""), |(text, _)| (text, ANYTHING));
+        filled.extend([text, column]);
+    }
+    let may_begin = |pattern: &str| {
+        let literal = literal(pattern);
+        before.starts_with(&literal) || literal.starts_with(before)
+    };
+    match whole.is_match(&filled) {
+        true => Some(true),
+        false if !listed(list).any(may_begin) => Some(false),
+        false => None,
+    }
+}
+
+/// What every text begins with that matches.
+fn literal(pattern: &str) -> String {
+    if pattern.contains('|') {
+        return String::new();
+    }
+    let (mut literal, mut chars) = (String::new(), pattern.chars());
+    while let Some(c) = chars.next() {
+        match c {
+            '\\' => match chars.next() {
+                Some(escaped) if !escaped.is_alphanumeric() => literal.push(escaped),
+                _ => return literal,
+            },
+            '*' | '?' | '{' => {
+                literal.pop(); // it may be missing
+                return literal;
+            }
+            '.' | '[' | '(' | '+' | '^' | '$' => return literal,
+            _ => literal.push(c),
+        }
+    }
+    literal
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TOPICS: &[&str] = &["outbox.event.{aggregatetype}"];
+
+    /// The section, and what is named.
+    fn read(settings: &str, topics: &[&str]) -> (String, Vec<String>) {
+        let settings = settings.split_whitespace().map(|line| line.split_once('=').unwrap());
+        let settings = settings.map(|(name, value)| (format!("{BEFORE}{name}"), value.to_owned()));
+        let mut ledger = Ledger::new(settings.collect());
+        let section = super::read(&mut ledger, topics);
+        assert!(ledger.left.is_empty(), "{:?}", ledger.left);
+        (section.trim_start().replace('\n', ";"), ledger.differences)
+    }
+
+    #[test]
+    fn topics_are_made_as_by_the_group_that_they_are_in() {
+        let of = |settings: &str| read(settings, TOPICS);
+        let default = "default.partitions=12 default.replication.factor=-1 default.cleanup.policy=compact";
+        let as_default =
+            "[kafka.new_topics];partitions = 12;settings = { \"cleanup.policy\" = \"compact\" };".to_owned();
+        assert_eq!(of(default), (as_default.clone(), vec![]));
+        assert_eq!(of("default.partitions=-1 default.replication.factor=-1").0, "[kafka.new_topics];");
+        assert!(of("").0.ends_with(";# [kafka.new_topics];") && of("").1.is_empty());
+        let group = |include: &str| {
+            of(&format!("{default} groups=g g.include={include} g.retention.ms=9 g.replication.factor=3"))
+        };
+        let as_group = "[kafka.new_topics];partitions = 12;replication_factor = 3;settings = { \"retention.ms\" = \"9\" };";
+        assert_eq!(group(r"outbox\.event\..*"), (as_group.to_owned(), vec![]));
+        assert_eq!(group("__debezium-heartbeat.*"), (as_default.clone(), vec![]));
+        assert_eq!(
+            group(r"outbox\.event\.(Order|User)"),
+            (as_default, vec!["topic.creation.g.*".to_owned()])
+        );
+    }
+
+    #[test]
+    fn all_topics_of_the_events_have_to_be_in_one_group() {
+        let group = "default.partitions=1 groups=g g.include=a.* g.partitions=2";
+        assert!(read(group, &["a1", "a2"]).0.contains("partitions = 2"));
+        let (section, named) = read(group, &["a1", "b"]);
+        assert!(section.contains("partitions = 1") && named.len() == 1, "{section} {named:?}");
+    }
+}

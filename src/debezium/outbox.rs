@@ -1,0 +1,148 @@
+//! What a connector makes of the rows, in the words of our configuration.
+
+use std::fmt::Write as _;
+
+/// Of every table of the connector's.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub(crate) struct Outbox {
+    pub topic: String,
+    /// The column that Debezium chooses the topic by.
+    pub routed_by: String,
+    /// An expression, and what replaces a topic that matches it.
+    pub rewrite: Option<(String, String)>,
+    pub id: String,
+    pub key: String,
+    pub key_format: &'static str,
+    pub partition: Option<String>,
+    pub payload: String,
+    pub payload_format: &'static str,
+    /// What an expanded payload does not lose.
+    pub expanded_keeps: Vec<&'static str>,
+    /// Also blank payloads become records without a value.
+    pub tombstones: bool,
+    /// With the member's name first.
+    pub envelope: Vec<(String, String)>,
+    /// Before the table's name in the name of the envelope's schema.
+    pub prefix: String,
+    pub headers: Vec<Header>,
+    pub header_format: &'static str,
+    pub time_precision: Option<String>,
+    pub decimals: Option<String>,
+    pub missing_ignored: bool,
+    pub timestamp_column: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Header {
+    pub name: String,
+    pub from: From,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum From {
+    Column(String),
+    Constant(String),
+}
+
+impl Outbox {
+    pub(crate) fn has_envelope_schema(&self) -> bool {
+        !self.envelope.is_empty() && self.payload_format.ends_with("-schema")
+    }
+
+    /// An envelope's schema has the value in its name that the topic is chosen by, also where all go to one topic.
+    pub(crate) fn name_schema(&mut self) {
+        if self.has_envelope_schema() && !self.topic.contains('{') {
+            let column = format!("{{{}}}", self.routed_by);
+            self.rewrite = Some((".*".to_owned(), std::mem::replace(&mut self.topic, column)));
+        }
+    }
+
+    /// The topic, with columns in braces; what an expression makes of them may be anything.
+    pub(crate) fn led_to(&self) -> &str {
+        if self.rewrite.is_some() { "{topic}" } else { &self.topic }
+    }
+
+    /// The columns that become a part of the messages, besides the key.
+    pub(crate) fn shown(&self) -> impl Iterator<Item = &str> {
+        let envelope = self.envelope.iter().map(|(_, column)| column);
+        [&self.id, &self.payload]
+            .into_iter()
+            .chain(self.columns_in_headers())
+            .chain(envelope)
+            .map(String::as_str)
+    }
+
+    fn columns_in_headers(&self) -> impl Iterator<Item = &String> {
+        self.headers.iter().filter_map(|header| match &header.from {
+            From::Column(column) => Some(column),
+            From::Constant(_) => None,
+        })
+    }
+
+    /// Keys of an `[[outbox]]` section, and their values as TOML. What is the default is left out, but for the columns.
+    pub(crate) fn keys(&self) -> Vec<(&'static str, String)> {
+        let mut keys = vec![("topic", text(&self.topic))];
+        if let Some((regex, replacement)) = &self.rewrite {
+            keys.extend([("topic_regex", text(regex)), ("topic_replacement", text(replacement))]);
+        }
+        keys.extend([("id", text(&self.id)), ("key", text(&self.key))]);
+        let form = |key, form: &str| (form != "text").then(|| (key, text(form)));
+        keys.extend(form("key_format", self.key_format));
+        // Debezium publishes events without a key, too.
+        keys.push(("null_key", text("spread")));
+        keys.extend(self.partition.as_ref().map(|column| ("partition", text(column))));
+        keys.push(("payload", text(&self.payload)));
+        keys.extend(form("payload_format", self.payload_format));
+        if !self.expanded_keeps.is_empty() {
+            let kept: Vec<String> = self.expanded_keeps.iter().map(|kept| text(kept)).collect();
+            keys.push(("expanded_keeps", format!("[{}]", kept.join(", "))));
+        }
+        keys.extend(self.tombstones.then(|| ("empty_payload", text("tombstone"))));
+        let pair = |name: &str, kind: &str, value: &str| {
+            format!("{{ name = {}, {kind} = {} }}", text(name), text(value))
+        };
+        if !self.envelope.is_empty() {
+            let members: Vec<String> =
+                self.envelope.iter().map(|(name, column)| pair(name, "column", column)).collect();
+            keys.push(("envelope", format!("[{}]", members.join(", "))));
+        }
+        let headers = self.headers.iter().map(|header| match &header.from {
+            From::Column(column) => pair(&header.name, "column", column),
+            From::Constant(value) => pair(&header.name, "value", value),
+        });
+        keys.push(("headers", format!("[{}]", headers.collect::<Vec<_>>().join(", "))));
+        // Every id is printed alike.
+        let is_text = matches!(self.header_format, "connect" | "java");
+        let converted = !is_text || self.columns_in_headers().next().is_some();
+        keys.extend(form("header_format", self.header_format).filter(|_| converted));
+        keys.extend(self.time_precision.as_ref().map(|mode| ("time_precision", text(mode))));
+        keys.extend(self.decimals.as_ref().map(|mode| ("decimals", text(mode))));
+        keys.extend(self.missing_ignored.then(|| ("missing_columns", text("ignore"))));
+        keys.extend(self.timestamp_column.as_ref().map(|column| ("timestamp_column", text(column))));
+        keys
+    }
+
+    /// The sections of these tables.
+    pub(crate) fn sections(&self, tables: &[String]) -> String {
+        let mut file = String::new();
+        for table in tables {
+            // Writing to a string cannot fail.
+            let _ = writeln!(file, "\n[[outbox]]\ntable = {}", text(table));
+            if self.has_envelope_schema() {
+                let _ = writeln!(file, "envelope_schema = {}", text(&format!("{}.{table}", self.prefix)));
+            }
+            for (key, value) in self.keys() {
+                let _ = writeln!(file, "{key} = {value}");
+            }
+            if !self.headers.iter().any(|header| header.name == "revision") {
+                file.push_str("# a column that grows with each event of a key, for recover, backfill and handover\n# order = \"\"\n");
+            }
+        }
+        file
+    }
+}
+
+/// A TOML string.
+pub(crate) fn text(text: &str) -> String {
+    toml::Value::String(text.to_owned()).to_string()
+}

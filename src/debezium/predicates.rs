@@ -1,0 +1,72 @@
+//! Which outbox event router gets the events of which tables: a connector may have several, or read more than outboxes.
+
+use super::file::Settings;
+use super::ledger::{Ledger, listed};
+use super::tables::{self, Tables};
+use super::transforms::{ROUTER, gets_all};
+
+/// The connector as each of its routers sees it, with the tables whose events that one gets.
+pub(crate) type Shares = Vec<(Settings, Tables)>;
+
+/// Gives also the tables whose events no router gets. `source`: the topic that Debezium publishes a table's changes to.
+///
+/// # Errors
+/// When nobody can tell which router gets the events of a table.
+pub(crate) fn share(
+    settings: Settings,
+    tables: Tables,
+    source: impl Fn(&Settings, &str) -> String,
+) -> Result<(Shares, Vec<String>), String> {
+    let transforms = settings.get("transforms").cloned().unwrap_or_default();
+    let is_router = |name: &&str| {
+        settings.get(&format!("transforms.{name}.type")).is_some_and(|class| class.trim() == ROUTER)
+    };
+    let routers: Vec<&str> = listed(&transforms).filter(is_router).collect();
+    if let [router] = &*routers {
+        let leaves = |table: &String| gets_all(&settings, router, &source(&settings, table)) == Some(false);
+        let (left, kept): (Vec<String>, Vec<String>) = tables.names.iter().cloned().partition(leaves);
+        // Whose partitions are meant, and what none of them leads to, is told with the predicate.
+        if kept.is_empty() || tables.captured != tables.names {
+            return Ok((vec![(settings, tables)], Vec::new()));
+        }
+        return Ok((vec![(settings, Tables { captured: kept.clone(), names: kept })], left));
+    }
+    let are_named = tables::named(&settings).is_some();
+    let (mut shares, mut left) = (vec![Vec::new(); routers.len()], Vec::new());
+    for table in tables.names {
+        let topic = source(&settings, &table);
+        // What one has made an event of the next leaves alone.
+        let gets = |name: &&str| gets_all(&settings, name, &topic);
+        match routers.iter().position(|name| gets(name) != Some(false)) {
+            None => left.push(table),
+            Some(at) if are_named && gets(&routers[at]).is_some() => shares[at].push(table),
+            Some(_) => {
+                return Err(format!(
+                    "transforms {} are outbox event routers, and which of them gets the events of {table} is not clear: in a copy of the file name each table in table.include.list, and give each router a predicate TopicNameMatches",
+                    routers.join(" and ")
+                ));
+            }
+        }
+    }
+    let used = routers.iter().zip(shares).filter(|(_, tables)| !tables.is_empty());
+    let shares = used.map(|(router, tables)| {
+        let others = |name: &&str| name != router && routers.contains(name);
+        (seen(&settings, &transforms, router, others), Tables { captured: tables.clone(), names: tables })
+    });
+    Ok((shares.collect(), left))
+}
+
+/// The connector without the other routers.
+fn seen(settings: &Settings, transforms: &str, router: &str, is_other: impl Fn(&&str) -> bool) -> Settings {
+    let mut ledger = Ledger::new(settings.clone());
+    for name in listed(transforms).filter(&is_other) {
+        ledger.take(&format!("transforms.{name}."));
+    }
+    // It gets all events of its tables.
+    for option in ["predicate", "negate"] {
+        ledger.left.remove(&format!("transforms.{router}.{option}"));
+    }
+    let kept: Vec<&str> = listed(transforms).filter(|name| !is_other(name)).collect();
+    ledger.left.insert("transforms".to_owned(), kept.join(","));
+    ledger.left
+}

@@ -1,0 +1,90 @@
+//! The server that a connector reads from, as the section `[postgres]` names it.
+
+use std::fmt::Write as _;
+
+use super::file::Settings;
+use super::ledger::{Ledger, trimmed};
+use super::outbox::text;
+
+/// The section of a configuration file with which the connector's database can be asked.
+pub(crate) fn login(settings: &Settings) -> String {
+    let mut section = String::from("[postgres]\n");
+    // What is filled in elsewhere is known to the connector only.
+    if let Some(password) = settings.get("database.password").filter(|password| !password.contains("${")) {
+        set(&mut section, "password", password);
+    }
+    let mut ledger = Ledger::new(settings.clone());
+    ledger.left.remove("slot.name");
+    ledger.left.remove("slot.failover");
+    server(&mut ledger, &mut section, Some("any"));
+    section
+}
+
+/// Settings, and the names of the same in a connection string.
+const URL: [(&str, &str); 4] = [
+    ("database.hostname", "host"),
+    ("database.port", "port"),
+    ("database.user", "user"),
+    ("database.dbname", "dbname"),
+];
+
+fn url(settings: &Settings) -> String {
+    let part =
+        |(theirs, ours): &(&str, &str)| Some(format!("{ours}={}", quoted(trimmed(settings.get(*theirs)?))));
+    URL.iter().filter_map(part).collect::<Vec<_>>().join(" ")
+}
+
+/// Gives the slot's name.
+pub(crate) fn server(ledger: &mut Ledger, file: &mut String, other_plugin: Option<&str>) -> String {
+    set(file, "url", &url(&ledger.left));
+    for (theirs, _) in URL {
+        if let Some(value) = ledger.becomes(theirs, "postgres.url")
+            && value.contains("${")
+        {
+            ledger.lines.push(format!("  {theirs} is filled in elsewhere: write its value into the file"));
+        }
+    }
+    if ledger.left.contains_key("database.password") {
+        ledger
+            .note("database.password", "not copied: put it into the file that postgres.password_file names");
+        file.push_str("# password_file = \"/run/secrets/postgres\"\n");
+    }
+    let tls = [
+        ("database.sslmode", "tls_mode"),
+        ("database.sslrootcert", "tls_ca_file"),
+        ("database.sslcert", "tls_certificate_file"),
+        ("database.sslkey", "tls_key_file"),
+    ];
+    for (theirs, ours) in tls {
+        if let Some(value) = ledger.becomes(theirs, &format!("postgres.{ours}")) {
+            set(file, ours, &value);
+        }
+    }
+    let slot = match other_plugin {
+        Some(_) => ledger.becomes("slot.name", "stays Debezium's: the worker has one of its own"),
+        None => ledger.becomes("slot.name", "postgres.slot"),
+    };
+    let slot = slot.unwrap_or_else(|| "debezium".to_owned());
+    if other_plugin.is_none() {
+        set(file, "slot", &slot);
+    }
+    if let Some(failover) = ledger.becomes("slot.failover", "postgres.failover") {
+        let _ = writeln!(file, "failover = {}", failover.trim() == "true");
+    }
+    slot
+}
+
+pub(crate) fn set(file: &mut String, name: &str, value: &str) {
+    // Writing to a string cannot fail.
+    let _ = writeln!(file, "{name} = {}", text(value));
+}
+
+/// A value of a connection string (PostgreSQL manual, "Connection Strings").
+fn quoted(value: &str) -> String {
+    if !value.is_empty()
+        && value.chars().all(|c| c.is_alphanumeric() || matches!(c, '.' | '_' | '-' | '/' | ':'))
+    {
+        return value.to_owned();
+    }
+    format!("'{}'", value.replace('\\', "\\\\").replace('\'', "\\'"))
+}

@@ -1,0 +1,257 @@
+//! Which tables a connector reads: by their names, or by expressions, which only the database can resolve.
+
+use std::collections::BTreeSet;
+
+use regex::Regex;
+
+use super::file::Settings;
+use super::ledger::{Ledger, listed};
+
+/// A table of which the server publishes rows.
+#[derive(Debug, Clone)]
+pub(crate) struct Captured {
+    pub schema: String,
+    pub table: String,
+    /// The partitioned table that it belongs to, or itself.
+    pub root: String,
+    pub columns: Vec<String>,
+}
+
+impl Captured {
+    pub(crate) fn name(&self) -> String {
+        format!("{}.{}", self.schema, self.table)
+    }
+}
+
+/// The tables of a connector.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Tables {
+    /// As the configuration names them.
+    pub names: Vec<String>,
+    /// As Debezium names them in its own topics: a partition has its own name there.
+    pub captured: Vec<String>,
+}
+
+/// Debezium takes expressions; most are a name.
+pub(crate) fn named(settings: &Settings) -> Option<Tables> {
+    let list = settings.get("table.include.list")?;
+    let names: Vec<String> = listed(list).flat_map(alternatives).collect();
+    let is_name = |name: &String| name.chars().all(|c| c.is_alphanumeric() || matches!(c, '.' | '_' | '-'));
+    let all = !names.is_empty() && names.iter().all(is_name);
+    all.then(|| Tables { captured: names.clone(), names })
+}
+
+/// Takes out the tables that a connector reads for itself, because heartbeats or signals are written into them; gives
+/// these.
+pub(crate) fn take_own(settings: &Settings, tables: &mut Tables) -> Vec<String> {
+    let of =
+        |name: &str| settings.get(name).map(|text| text.replace('"', "").to_lowercase()).unwrap_or_default();
+    let (statement, signals) = (of("heartbeat.action.query"), of("signal.data.collection"));
+    let written: Vec<&str> = statement
+        .split(|c: char| !c.is_alphanumeric() && !matches!(c, '.' | '_' | '$'))
+        .chain(signals.split(',').map(str::trim))
+        .collect();
+    let is_own = |table: &String| {
+        let (name, alone) =
+            (table.to_lowercase(), table.rsplit('.').next().unwrap_or_default().to_lowercase());
+        written.iter().any(|word| *word == name || *word == alone)
+    };
+    // Some write their heartbeats into the outbox.
+    if tables.names.iter().all(is_own) {
+        return Vec::new();
+    }
+    tables.captured.retain(|table| !is_own(table));
+    tables.names.extract_if(.., |table| is_own(table)).collect()
+}
+
+/// `public\.(a|b)` is two names.
+fn alternatives(pattern: &str) -> Vec<String> {
+    let plain = pattern.replace("\\.", ".").replace("[.]", ".");
+    let plain = plain.trim_start_matches('^').trim_end_matches('$');
+    let group = plain.split_once('(').and_then(|(before, rest)| Some((before, rest.split_once(')')?)));
+    match group {
+        Some((before, (inner, after))) if !inner.contains('(') && !after.contains('(') => {
+            inner.trim_start_matches("?:").split('|').map(|one| format!("{before}{one}{after}")).collect()
+        }
+        _ => vec![plain.to_owned()],
+    }
+}
+
+pub(crate) const UNKNOWN: &str = "table.include.list does not name the outbox table: replace the pattern by schema.table in a copy of the file";
+
+/// The tables that the connector's expressions mean, and that have the columns of its events.
+///
+/// # Errors
+/// When there are none; it says how to name them instead.
+pub(crate) fn find(settings: &Settings, all: &[Captured]) -> Result<Tables, String> {
+    let rule = Rule::of(settings);
+    let events = [("id", "id"), ("payload", "payload")].map(|(field, default)| {
+        let setting =
+            settings.iter().find(|(name, _)| name.ends_with(&format!(".table.field.event.{field}")));
+        setting.map_or(default, |(_, column)| column.trim())
+    });
+    let has = |table: &&Captured, column: &str| table.columns.iter().any(|name| name == column);
+    let meant = all.iter().filter(|table| rule.takes(&table.schema, &table.table));
+    let meant: Vec<&Captured> =
+        meant.filter(|table| events.iter().all(|column| has(table, column))).collect();
+    if meant.is_empty() {
+        return Err(format!("{UNKNOWN}; no table that it means has columns {}", events.join(" and ")));
+    }
+    let names: BTreeSet<String> = meant.iter().map(|table| table.root.clone()).collect();
+    Ok(Tables {
+        names: names.into_iter().collect(),
+        captured: meant.iter().map(|table| table.name()).collect(),
+    })
+}
+
+/// An expression also means tables that are still to come; the worker publishes those that it names.
+pub(crate) fn later(ledger: &mut Ledger) {
+    const LIST: &str = "table.include.list";
+    let Some(list) = ledger.left.get(LIST).filter(|_| named(&ledger.left).is_none()).cloned() else { return };
+    if listed(&list).all(names_schema) {
+        let why = "an expression: here are the tables that it means today; name later ones and run `init`";
+        ledger.note(LIST, why);
+    } else {
+        let why = "the outboxes of schemas that are still to come are not published: name each in the configuration and run `init` before its first event";
+        ledger.differs(LIST, why);
+    }
+}
+
+/// Marks each table that `table.include.list` names but that another list keeps Debezium from capturing.
+pub(crate) fn excluded(ledger: &mut Ledger) {
+    let rule = Rule::of(&ledger.left);
+    for name in named(&ledger.left).map(|tables| tables.names).unwrap_or_default() {
+        if name.split_once('.').is_some_and(|(schema, table)| !rule.takes(schema, table)) {
+            let why = format!(
+                "the schema and table lists exclude {name}, but the worker would publish it: remove it from [[outbox]]"
+            );
+            ledger.differs("table.include.list", &why);
+        }
+    }
+}
+
+/// Whether the schema is a name, and only the table an expression.
+fn names_schema(pattern: &str) -> bool {
+    let pattern = pattern.trim_start_matches(['^', '(']);
+    let end =
+        pattern.find(|c: char| !c.is_alphanumeric() && !matches!(c, '_' | '-')).unwrap_or(pattern.len());
+    let (schema, rest) = pattern.split_at(end);
+    let rest = ["\\.", "[.]", "."].iter().find_map(|dot| rest.strip_prefix(dot));
+    !schema.is_empty() && rest.is_some_and(|rest| !rest.starts_with(['*', '+', '?', '{']))
+}
+
+/// Whole names, in any case (`io.debezium.relational.RelationalTableFilters`).
+struct Rule {
+    schemas: Vec<(Regex, bool)>,
+    tables: Vec<(Regex, bool)>,
+    /// Something has to be included.
+    only: [bool; 2],
+}
+
+impl Rule {
+    fn of(settings: &Settings) -> Self {
+        let read = |kind: &str| {
+            let mut all = Vec::new();
+            for (list, includes) in [("include", true), ("exclude", false)] {
+                let text =
+                    settings.get(&format!("{kind}.{list}.list")).map(String::as_str).unwrap_or_default();
+                let whole = |pattern: &str| Regex::new(&format!("(?i)^(?:{pattern})$")).ok();
+                all.extend(listed(text).filter_map(whole).map(|whole| (whole, includes)));
+            }
+            all
+        };
+        let (schemas, tables) = (read("schema"), read("table"));
+        let only = [&schemas, &tables].map(|all| all.iter().any(|(_, includes)| *includes));
+        Rule { schemas, tables, only }
+    }
+
+    fn takes(&self, schema: &str, table: &str) -> bool {
+        let by = |all: &[(Regex, bool)], name: &str, only: bool| {
+            let found = |wanted: bool| {
+                all.iter().any(|(whole, includes)| *includes == wanted && whole.is_match(name))
+            };
+            !found(false) && (!only || found(true))
+        };
+        by(&self.schemas, schema, self.only[0])
+            && by(&self.tables, &format!("{schema}.{table}"), self.only[1])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn settings(pairs: &[(&str, &str)]) -> Settings {
+        pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+    }
+
+    #[test]
+    fn names_are_taken_out_of_simple_expressions() {
+        for (list, names) in [
+            ("public.outbox", Some(vec!["public.outbox"])),
+            (r"public\.outbox, sales[.]events", Some(vec!["public.outbox", "sales.events"])),
+            (r"^public\.(a|b)_outbox$", Some(vec!["public.a_outbox", "public.b_outbox"])),
+            ("public.outbox.*", None),
+            ("", None),
+        ] {
+            let found = named(&settings(&[("table.include.list", list)]));
+            assert_eq!(
+                found.map(|tables| tables.names),
+                names.map(|all| all.into_iter().map(str::to_owned).collect())
+            );
+        }
+        assert_eq!(named(&Settings::new()), None);
+    }
+
+    #[test]
+    fn an_expression_for_the_schema_means_outboxes_that_are_still_to_come() {
+        for (list, named) in [
+            ("public.outbox_.*", false),
+            (r"^shop\.(outbox|events)_\d+$, public.outbox", false),
+            ("public.outbox", false),
+            (r".*\.outbox", true),
+            (".*outbox", true),
+            (r"tenant_\d+\.outbox", true),
+            (r"public.outbox, (a|b.*)\.outbox", true),
+        ] {
+            let mut ledger = Ledger::new(settings(&[("table.include.list", list)]));
+            later(&mut ledger);
+            assert_eq!(!ledger.differences.is_empty(), named, "{list}: {:?}", ledger.lines);
+        }
+    }
+
+    #[test]
+    fn what_heartbeats_and_signals_are_written_into_is_no_outbox() {
+        for (setting, value, own) in [
+            ("heartbeat.action.query", "UPDATE \"public\".\"Beats\" SET at = now()", &["public.beats"][..]),
+            (
+                "heartbeat.action.query",
+                "INSERT INTO beats(id) VALUES (1) ON CONFLICT DO NOTHING",
+                &["public.beats"],
+            ),
+            ("heartbeat.action.query", "SELECT pg_logical_emit_message(false, 'beats_', now()::text)", &[]),
+            ("heartbeat.action.query", "INSERT INTO outbox SELECT * FROM beats", &[]),
+            ("signal.data.collection", "public.beats", &["public.beats"]),
+        ] {
+            let all = vec!["public.outbox".to_owned(), "public.beats".to_owned()];
+            let mut tables = Tables { captured: all.clone(), names: all };
+            assert_eq!(take_own(&settings(&[(setting, value)]), &mut tables), own, "{value}");
+            assert_eq!((tables.names.len(), tables.captured.len()), (2 - own.len(), 2 - own.len()));
+        }
+    }
+
+    #[test]
+    fn lists_take_whole_names_in_any_case() {
+        let rule =
+            Rule::of(&settings(&[("table.include.list", "public.OutBox.*"), ("schema.exclude.list", "old")]));
+        assert!(rule.takes("public", "outbox_2024") && !rule.takes("public", "an_outbox"));
+        assert!(!rule.takes("old", "outbox"));
+        let all = Rule::of(&settings(&[
+            ("table.exclude.list", "public.orders"),
+            ("schema.include.list", "public"),
+        ]));
+        assert!(
+            all.takes("public", "outbox") && !all.takes("public", "orders") && !all.takes("other", "outbox")
+        );
+    }
+}

@@ -1,0 +1,283 @@
+//! The transforms beside the outbox event router, and the predicates that say which records each one gets.
+
+use regex::Regex;
+
+use super::converters::{Form, Forms};
+use super::event_router;
+use super::file::Settings;
+use super::ledger::{Ledger, listed, trimmed};
+use super::outbox::{From, Header, Outbox};
+use crate::terminal::visible;
+
+pub(crate) const ROUTER: &str = "io.debezium.transforms.outbox.EventRouter";
+
+/// The transforms in their order, by the beginning of the names of their settings.
+pub(crate) struct Chain {
+    before: Vec<String>,
+    pub router: String,
+    after: Vec<String>,
+}
+
+/// Which events of the outbox a transform gets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Gets {
+    All,
+    None,
+    /// Some, or nobody knows.
+    Some,
+}
+
+/// # Errors
+/// When there is no outbox event router among them.
+pub(crate) fn find(ledger: &mut Ledger) -> Result<Chain, String> {
+    let names = ledger.left.remove("transforms").unwrap_or_default();
+    let mut transforms: Vec<String> = listed(&names).map(|name| format!("transforms.{name}.")).collect();
+    let is_router = |prefix: &String| ledger.is(&format!("{prefix}type"), ROUTER);
+    let at = transforms.iter().position(is_router).ok_or_else(|| {
+        format!("no transform is {ROUTER}: it publishes changes of rows, not events of an outbox")
+    })?;
+    let after = transforms.split_off(at + 1);
+    let router = transforms.pop().unwrap_or_default();
+    ledger.left.remove(&format!("{router}type"));
+    Ok(Chain { before: transforms, router, after })
+}
+
+/// Says what becomes of the others, and whether the router gets all events. `sources`: the topics that Debezium
+/// would publish the tables' changes to.
+pub(crate) fn read(
+    ledger: &mut Ledger,
+    chain: &Chain,
+    sources: &[String],
+    forms: Forms,
+    outbox: &mut Outbox,
+) {
+    let predicates = ledger.take("predicates");
+    let gets = |ledger: &mut Ledger, prefix: &str, topics: Option<&[String]>| {
+        gets(ledger, &predicates, prefix, topics)
+    };
+    let name = format!("{}predicate", chain.router);
+    let is_there = ledger.left.contains_key(&name);
+    match gets(ledger, &chain.router, Some(sources)) {
+        Gets::All if is_there => ledger.note(&name, "it picks all events of the outbox"),
+        Gets::All => {}
+        _ => ledger.differs(
+            &name,
+            "it leaves events of the outbox to Debezium's own topics: here all of them are published as events",
+        ),
+    }
+    for prefix in &chain.before {
+        let gets = gets(ledger, prefix, Some(sources));
+        transform(ledger, prefix, gets, true, forms, outbox);
+    }
+    for prefix in &chain.after {
+        let fixed = (!outbox.topic.contains('{')).then(|| vec![outbox.topic.clone()]);
+        let gets = gets(ledger, prefix, fixed.as_deref());
+        transform(ledger, prefix, gets, false, forms, outbox);
+    }
+}
+
+/// Whether a transform gets the changes that Debezium would publish to this topic; `None`: nobody knows.
+pub(crate) fn gets_all(settings: &Settings, name: &str, topic: &str) -> Option<bool> {
+    let mut ledger = Ledger::new(settings.clone());
+    let predicates = ledger.take("predicates");
+    match gets(&mut ledger, &predicates, &format!("transforms.{name}."), Some(&[topic.to_owned()])) {
+        Gets::All => Some(true),
+        Gets::None => Some(false),
+        Gets::Some => None,
+    }
+}
+
+fn gets(ledger: &mut Ledger, predicates: &Settings, prefix: &str, topics: Option<&[String]>) -> Gets {
+    let of = |option: &str| predicates.get(option).map(|value| value.trim());
+    let predicate = ledger.left.remove(&format!("{prefix}predicate"));
+    let negated = ledger.left.remove(&format!("{prefix}negate")).is_some_and(|value| value.trim() == "true");
+    let Some(predicate) = predicate else { return Gets::All };
+    let predicate = predicate.trim();
+    let kind = of(&format!(".{predicate}.type")).unwrap_or_default();
+    picked(kind, of(&format!(".{predicate}.pattern")), topics, negated)
+}
+
+fn picked(kind: &str, pattern: Option<&str>, topics: Option<&[String]>, negated: bool) -> Gets {
+    let picks = match kind.rsplit('.').next().unwrap_or_default() {
+        // The router drops deletes, and what follows them.
+        "RecordIsTombstone" if topics.is_some() => Some(false),
+        "TopicNameMatches" => {
+            let whole = pattern.and_then(|pattern| Regex::new(&format!("^(?:{pattern})$")).ok());
+            whole.zip(topics).and_then(|(whole, topics)| {
+                let matching = topics.iter().filter(|topic| whole.is_match(topic)).count();
+                (matching == 0 || matching == topics.len()).then_some(matching > 0)
+            })
+        }
+        _ => None,
+    };
+    match picks {
+        Some(picks) if picks != negated => Gets::All,
+        Some(_) => Gets::None,
+        None => Gets::Some,
+    }
+}
+
+fn transform(ledger: &mut Ledger, prefix: &str, gets: Gets, before: bool, forms: Forms, outbox: &mut Outbox) {
+    let settings = ledger.take(prefix);
+    let of = |name: &str| settings.get(name).map(String::as_str).unwrap_or_default();
+    let setting = prefix.trim_end_matches('.');
+    let class = of("type").trim();
+    let kind = class.rsplit('.').next().unwrap_or_default().trim_end_matches("$Value").to_owned();
+    match (kind.as_str(), gets) {
+        (_, Gets::None) => ledger.note(setting, "not needed: it gets no events of the outbox"),
+        ("InsertHeader", Gets::All) => {
+            // Connect trims every setting (`ConfigDef.parseType`).
+            let (name, literal) = (of("header").trim().to_owned(), of("value.literal").trim());
+            ledger.note(setting, "outbox.headers");
+            let value = constant(literal, forms.header).unwrap_or_else(|| {
+                ledger.differs(setting, &format!("Connect may print {} in another way", visible(literal)));
+                literal.to_owned()
+            });
+            event_router::header(ledger, setting, Header { name, from: From::Constant(value) }, outbox);
+            if before {
+                ledger.differs(setting, "its header comes before the id there, behind it here");
+            }
+        }
+        ("DropHeaders", Gets::All) if before => ledger.note(setting, "not needed: there are none yet"),
+        ("DropHeaders", Gets::All) => {
+            let dropped: Vec<&str> = listed(of("headers")).collect();
+            outbox.headers.retain(|header| !dropped.contains(&header.name.as_str()));
+            if dropped.contains(&"id") {
+                ledger.differs(setting, "the header with the id stays: recover knows events by it");
+            } else {
+                ledger.note(setting, "outbox.headers");
+            }
+        }
+        ("RegexRouter", Gets::All) if !before && outbox.rewrite.is_none() => {
+            ledger.note(setting, "outbox.topic_regex");
+            let (regex, replacement) =
+                (trimmed(of("regex")).to_owned(), trimmed(of("replacement")).to_owned());
+            event_router::rewrite(ledger, setting, regex, replacement, outbox);
+        }
+        ("RegexRouter" | "TimestampRouter" | "ByLogicalTableRouter", _) if before => {
+            ledger.note(setting, "not needed: the outbox event router chooses the topic");
+        }
+        // They know changes of rows, and leave events as they are.
+        ("ExtractNewRecordState", _) if !before => {
+            ledger.note(setting, "not needed: it does not change events")
+        }
+        ("SetSchemaMetadata" | "SetSchemaMetadata$Key", _) if !has_schema(class, forms) => {
+            ledger.note(setting, "not needed: the messages have no schemas")
+        }
+        _ if class.is_empty() => {
+            ledger.differs(setting, "the file does not say what it is: its type is missing")
+        }
+        _ => ledger.differs(setting, &format!("{} has no counterpart", visible(class))),
+    }
+}
+
+/// Whether there is a schema in the part that the transform is for.
+fn has_schema(class: &str, forms: Forms) -> bool {
+    let form = if class.ends_with("$Key") { forms.key } else { forms.value };
+    form == Form::Json { schema: true }
+}
+
+/// The bytes of a literal: Connect reads numbers and the like out of it (`Values.parseString`), and prints them anew.
+/// `None`: nobody here knows how.
+fn constant(literal: &str, form: Form) -> Option<String> {
+    // Connect makes a date of it, which only `SimpleHeaderConverter` prints so.
+    let is_date = literal.len() == 10
+        && literal
+            .char_indices()
+            .all(|(at, c)| if matches!(at, 4 | 7) { c == '-' } else { c.is_ascii_digit() });
+    if (is_date && form != Form::Header) || form == Form::Integer {
+        return None;
+    }
+    let is_number = literal.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '+' | '-'));
+    let (kind, printed) = match literal {
+        "true" | "false" => ("boolean", literal.to_owned()),
+        "null" => return None,
+        _ if literal.starts_with(['[', '{']) => return None,
+        _ if is_number && literal.contains([':', ',', '{', '[']) => return None,
+        _ if is_number => match number(literal) {
+            Some(Some(number)) => number,
+            Some(None) => return None,
+            None => ("string", literal.to_owned()),
+        },
+        _ => ("string", literal.to_owned()),
+    };
+    let Form::Json { schema } = form else { return Some(printed) };
+    let json = if kind == "string" { serde_json::Value::from(printed).to_string() } else { printed };
+    Some(if schema {
+        format!("{{\"schema\":{{\"type\":\"{kind}\",\"optional\":false}},\"payload\":{json}}}")
+    } else {
+        json
+    })
+}
+
+/// As `java.math.BigDecimal` and then the smallest type that holds it. `None`: no number; inside: none that is sure to
+/// be printed alike.
+fn number(text: &str) -> Option<Option<(&'static str, String)>> {
+    text.parse::<f64>().ok().filter(|number| number.is_finite() && !text.ends_with('.'))?;
+    let plain = text.trim_start_matches('+');
+    let (whole, fraction) = plain.split_once('.').unwrap_or((plain, ""));
+    if plain.contains(['e', 'E']) {
+        return Some(None);
+    }
+    if fraction.bytes().all(|b| b == b'0') {
+        let Ok(whole) = whole.parse::<i64>() else { return Some(None) };
+        let kind = match whole {
+            -128..=127 => "int8",
+            -32768..=32767 => "int16",
+            -2_147_483_648..=2_147_483_647 => "int32",
+            _ => "int64",
+        };
+        return Some(Some((kind, whole.to_string())));
+    }
+    let float = plain.parse::<f32>().ok()?;
+    // Beyond these Java writes an exponent (`Float.toString`).
+    Some((1e-3..1e7).contains(&float.abs()).then(|| ("float", format!("{float:?}"))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn constants_are_printed_as_connect_prints_what_it_has_read_out_of_them() {
+        for (literal, printed) in [
+            ("plant-service", "plant-service"),
+            ("1", "1"),
+            ("1.0", "1"),
+            ("007", "7"),
+            ("2.10", "2.1"),
+            ("1.2.3", "1.2.3"),
+            ("2024-01-01", "2024-01-01"),
+            ("v1: a", "v1: a"),
+            ("", ""),
+        ] {
+            assert_eq!(constant(literal, Form::Header).as_deref(), Some(printed), "{literal}");
+        }
+        for unknown in ["null", "[1,2]", "{}", "10:30", "1e3", "2024-01-01"] {
+            assert_eq!(constant(unknown, Form::Text), None, "{unknown}");
+        }
+        assert_eq!(constant("a", Form::Json { schema: false }).as_deref(), Some("\"a\""));
+        let schema = constant("300", Form::Json { schema: true });
+        assert_eq!(schema.as_deref(), Some(r#"{"schema":{"type":"int16","optional":false},"payload":300}"#));
+    }
+
+    #[test]
+    fn a_predicate_picks_all_events_none_or_some() {
+        let topics = ["grid.public.outbox".to_owned(), "grid.public.returns".to_owned()];
+        let by = |pattern, negated| {
+            picked(
+                "org.apache.kafka.connect.transforms.predicates.TopicNameMatches",
+                Some(pattern),
+                Some(&topics),
+                negated,
+            )
+        };
+        assert_eq!(by(r"grid\.public\..*", false), Gets::All);
+        assert_eq!(by(r"grid\.public\..*", true), Gets::None);
+        assert_eq!(by("__debezium-heartbeat.*", true), Gets::All);
+        assert_eq!(by("grid.public.outbox", false), Gets::Some);
+        assert_eq!(by("(?!x)", false), Gets::Some);
+        assert_eq!(picked("a.RecordIsTombstone", None, Some(&topics), true), Gets::All);
+        assert_eq!(picked("a.HasHeaderKey", None, Some(&topics), false), Gets::Some);
+    }
+}

@@ -1,0 +1,19 @@
+//! What the binary and the tests in `tests/` use beyond the library. Not a stable interface.
+
+pub use crate::catalog::descriptor::{Descriptor, Difference};
+pub use crate::error::{Kind, Result};
+pub use crate::inspect::default_partition::default_partition;
+pub use crate::kafka::transactions::transactional_id;
+pub use crate::kafka::witness::{Notary, Record, Writer, greater};
+pub use crate::postgres::replication::{Received, take};
+pub use crate::program::main;
+pub use crate::stored::topic::{Since, read_topic};
+pub use crate::worker::run::run;
+
+pub mod cli {
+    pub use crate::cli::{Cli, Command};
+}
+
+pub mod config {
+    pub use crate::config::{Config, Overrides, TlsMode, load, parse};
+}

@@ -1,0 +1,162 @@
+//! Parses the command line, sets up logs and signals, maps errors to exit codes.
+
+use std::io::IsTerminal;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::Parser;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+
+use crate::cli::{Cli, Command, LogFormat};
+use crate::commands::{
+    accept_gap, adopt, backfill, check, cutover, demo, drop, handback, handover, init, manual, parked, peek,
+    prune, recover, skip, status,
+};
+use crate::config::{self, Config, Overrides};
+use crate::error::{Error, Result};
+use crate::terminal;
+use crate::terminal::logs::{EscapedFields, EscapedJson};
+use crate::worker::run;
+
+/// Exit code after a second signal.
+const FORCED: i32 = 5;
+
+/// Runs the command that the command line names.
+pub fn main() -> ExitCode {
+    let cli = Cli::parse();
+    let result = set_up_logs(&cli).and_then(|()| {
+        let runtime = match cli.command {
+            // Stream, position and witness on one thread: nothing is handed from one to another.
+            Command::Run(_) => tokio::runtime::Builder::new_current_thread().enable_all().build(),
+            _ => tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build(),
+        };
+        let runtime = runtime.map_err(|e| Error::bug("cannot start the runtime").because(e))?;
+        let result = runtime.block_on(command(cli));
+        // A blocked call into librdkafka must not hold up the exit.
+        runtime.shutdown_timeout(std::time::Duration::from_secs(1));
+        result
+    });
+    match result {
+        Ok(code) => ExitCode::from(code),
+        Err(error) => {
+            say(&error.line());
+            ExitCode::from(error.exit_code())
+        }
+    }
+}
+
+/// Gives the exit code of a command that has done its work.
+async fn command(cli: Cli) -> Result<u8> {
+    if changes_something(&cli.command) {
+        terminal::end_when_interrupted()?;
+    }
+    if let Command::Demo(args) = &cli.command {
+        return demo::demo(&cli.common, args, stop_on_signals()?).await.map(|()| 0);
+    }
+    if let Command::Adopt(args) = &cli.command {
+        return adopt::adopt(&cli.common, args).await.map(|()| 0);
+    }
+    if let Command::Manual(args) = &cli.command {
+        return manual::manual(args).map(|()| 0);
+    }
+    let mut overrides = cli.common.overrides();
+    if let Command::Run(args) = &cli.command {
+        overrides.exit_on_refusal = args.exit_on_refusal;
+    }
+    let file = configuration_file(&cli, &overrides)?;
+    let config: Config = config::load(file.as_deref(), config::environment(), &overrides)?;
+    match cli.command {
+        Command::Run(_) => run::run(&config, stop_on_signals()?).await?,
+        Command::Init(args) => init::init(&config, &args).await?,
+        Command::Parked(args) => parked::parked(&config, &args).await?,
+        Command::Skip(args) => skip::skip(&config, &args).await?,
+        Command::Check(args) => return check::check(&config, &args).await,
+        Command::Status(args) => return status::status(&config, &args).await,
+        Command::Peek(args) => peek::peek(&config, &args).await?,
+        Command::Cutover(args) => cutover::cutover(&config, &args).await?,
+        Command::Handback(args) => handback::handback(&config, &args).await?,
+        Command::Recover(args) => recover::recover(&config, &args).await?,
+        Command::Backfill(args) => backfill::backfill(&config, &args).await?,
+        Command::Prune(args) => prune::prune(&config, &args).await?,
+        Command::AcceptGap(args) => accept_gap::accept_gap(&config, &args).await?,
+        Command::Drop(args) => drop::drop_slot(&config, &args).await?,
+        Command::Handover(args) => handover::handover(&config, &args).await?,
+        Command::Demo(_) | Command::Adopt(_) | Command::Manual(_) => unreachable!("handled above"),
+    }
+    Ok(0)
+}
+
+/// Whoever ends it wants to know that it can go on. `run` and `demo` stop in their own way.
+fn changes_something(command: &Command) -> bool {
+    use Command::{Check, Demo, Manual, Peek, Run, Status};
+    !matches!(command, Run(_) | Demo(_) | Check(_) | Status(_) | Peek(_) | Manual(_))
+}
+
+/// The one that is named, else the one that is here, else the system's.
+fn configuration_file(cli: &Cli, overrides: &Overrides) -> Result<Option<PathBuf>> {
+    if let Some(named) = &cli.common.config {
+        return Ok(Some(named.clone()));
+    }
+    let environment: Vec<_> = config::environment().collect();
+    let found = config::file_in(&config::FOLDERS, &environment, overrides)?;
+    if let Some(path) = &found {
+        let line = match path.strip_prefix(".") {
+            Ok(name) => format!("the configuration is {}, which is in this directory", name.display()),
+            Err(_) => format!("the configuration is {}", path.display()),
+        };
+        match cli.command {
+            Command::Run(_) => tracing::info!("{line}"),
+            _ => say(&line),
+        }
+    }
+    Ok(found)
+}
+
+/// The first SIGTERM or SIGINT asks to stop, the second one forces.
+fn stop_on_signals() -> Result<watch::Receiver<bool>> {
+    let failed = |e| Error::bug("cannot listen for signals").because(e);
+    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
+    let (stop, stopped) = watch::channel(false);
+    tokio::spawn(async move {
+        for forced in [false, true] {
+            tokio::select! {
+                _ = terminate.recv() => {}
+                _ = interrupt.recv() => {}
+            }
+            if forced {
+                say("forced to stop; what was in flight follows at the next start");
+                std::process::exit(FORCED);
+            }
+            let _ = stop.send(true);
+            terminal::interrupt_who_waits(); // the demo's `init`
+        }
+    });
+    Ok(stopped)
+}
+
+/// For people; nobody may be there to read it (`eprintln!` would panic).
+fn say(line: &str) {
+    terminal::note(&format!("outbox-tailer: {line}"));
+}
+
+fn set_up_logs(cli: &Cli) -> Result<()> {
+    // Commands print what they do; only the worker's log is for reading along.
+    let default = if matches!(cli.command, Command::Run(_)) { "info" } else { "warn" };
+    let given = cli.common.log.as_deref().filter(|given| !given.trim().is_empty());
+    let filter = config::log_filter(given.unwrap_or(default))?;
+    let logs = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr)
+        .with_target(false)
+        // It would say on stderr that stderr cannot be written, and panic.
+        .log_internal_errors(false);
+    match cli.common.log_format {
+        LogFormat::Json => logs.json().flatten_event(true).with_writer(|| EscapedJson).init(),
+        LogFormat::Auto | LogFormat::Text => {
+            logs.with_ansi(std::io::stderr().is_terminal()).fmt_fields(EscapedFields).init()
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,312 @@
+//! `prune`: deletes stored events that are in Kafka for certain and older than the retention.
+//!
+//! What is certain is decided in [`crate::state::acknowledged`]. Rows go in small transactions, page after page, so
+//! that nobody waits long and each page is read once. A partition whose time is over goes as a whole when
+//! every row in it is proven.
+
+pub(crate) mod bounds;
+mod references;
+mod rows;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::sleep;
+use tokio_postgres::Client;
+use tokio_postgres::error::SqlState;
+
+use crate::catalog::descriptor::Difference;
+use crate::config::{Config, TableConfig};
+use crate::error::{Error, Kind, Result};
+use crate::postgres::{self, sql_error};
+use crate::prune::bounds::{Bounds, LOCKED, Report, is, lock};
+use crate::prune::references::References;
+use crate::prune::rows::delete_rows;
+use crate::state::acknowledged::Proof;
+use crate::state::carrier::Carrier;
+use crate::state::heap::Heap;
+use crate::state::lost_topics::{self, TopicNotes, publishes_to};
+use crate::state::position;
+use crate::state::refusal::publication_refusal;
+use crate::terminal::note;
+
+/// Without `--retention` and `prune.retention`.
+pub(crate) const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Somebody may hold a row; it is left for the next time.
+const ROW_LOCK: &str = "2s";
+/// Writers wait as long as a partition's own table waits to be locked.
+const PARTITION_LOCK: &str = "300ms";
+const PARTITION_TRIES: u32 = 5;
+/// What would wait for the look through a whole partition waits no longer than that; its rows go one by
+/// one then.
+const PARTITION_LOOK: &str = "10s";
+/// All partitions wait while the server looks for rows of other tables that refer to this one.
+const DETACH_LOOK: &str = "1s";
+
+/// How long Kafka may take to show that its topics still have their events.
+const KAFKA_LIMIT: Duration = Duration::from_secs(20);
+
+/// The look took too long; another one owns it; something depends on it, or refers to its rows.
+const NOT_FOR_US: &[SqlState] = &[
+    SqlState::QUERY_CANCELED,
+    SqlState::INSUFFICIENT_PRIVILEGE,
+    SqlState::DEPENDENT_OBJECTS_STILL_EXIST,
+    SqlState::FOREIGN_KEY_VIOLATION,
+];
+
+/// Prunes while the worker runs: whenever a newer watermark is old enough.
+///
+/// # Errors
+/// None: what goes wrong is told and tried again.
+pub(crate) async fn keep_pruning(config: Config, retention: Duration) -> Result<()> {
+    let bounds = Bounds {
+        retention,
+        rows_max: u64::MAX,
+        batch_rows: 1_000,
+        pause: Duration::from_millis(100),
+        dry_run: false,
+        tells: false,
+    };
+    let interval = (retention / 20).clamp(Duration::from_secs(1), Duration::from_secs(60));
+    let (mut done, mut told, mut kept) = (None, String::new(), BTreeSet::new());
+    loop {
+        sleep(interval).await;
+        let passed = async {
+            let mut sql = connect(&config).await?;
+            pass(&config, &mut sql.client, &bounds, done).await
+        };
+        match passed.await {
+            Ok(report) => {
+                if report.rows > 0 || !report.partitions.is_empty() {
+                    tracing::info!(rows = report.rows, partitions = ?report.partitions, "pruned");
+                }
+                if report.before.is_some() {
+                    // An operator may accept a lost topic before the next watermark.
+                    done = (!report.has_lost_topics).then_some(report.xid);
+                    for text in report.kept.difference(&kept) {
+                        tracing::warn!("delivered events stay in the outbox: {text}");
+                    }
+                    kept = report.kept;
+                }
+                told.clear();
+            }
+            Err(e) if e.kind == Kind::Standby => {}
+            Err(e) => {
+                let line = e.line();
+                if line != told {
+                    tracing::warn!("nothing is pruned: {line}");
+                    told = line;
+                }
+            }
+        }
+    }
+}
+
+/// A session in which a look through a large table may take its time; locks are waited for briefly.
+pub(crate) async fn connect(config: &Config) -> Result<postgres::Sql> {
+    let sql = postgres::connect(&config.postgres).await?;
+    let set = format!("SET statement_timeout = 0; SET lock_timeout = '{ROW_LOCK}'");
+    sql.client.batch_execute(&set).await.map_err(|e| sql_error("cannot set the time limits", e))?;
+    Ok(sql)
+}
+
+/// Goes through all tables once; not again for the watermark `done`.
+pub(crate) async fn pass(
+    config: &Config,
+    client: &mut Client,
+    bounds: &Bounds,
+    done: Option<i64>,
+) -> Result<Report> {
+    let mut report = Report { dry_run: bounds.dry_run, ..Report::default() };
+    if !bounds.dry_run {
+        // One that has just ended may hold it for a moment.
+        let lock = "SELECT pg_advisory_lock(hashtextextended('outbox-tailer prune', 0))";
+        client.execute(lock, &[]).await.map_err(|e| match e.code() {
+            Some(&SqlState::LOCK_NOT_AVAILABLE) => Error::new(
+                Kind::Standby,
+                "another `outbox-tailer prune`, or a backfill, is at work in this database",
+            ),
+            _ => sql_error("cannot lock out others", e),
+        })?;
+    }
+    let carriers = Carrier::all(client, &config.postgres.slot).await?;
+    let Some(proof) = Proof::new(client, &carriers, bounds.retention).await? else { return Ok(report) };
+    if done == Some(proof.watermark.xid) {
+        return Ok(report);
+    }
+    report.before = Some(proof.watermark.taken_at.clone());
+    report.xid = proof.watermark.xid;
+    let now = position::describe(client, config).await?;
+    if let Difference::Changed(what) =
+        carriers[0].row.descriptor.difference(&now, &config.postgres.publication)
+    {
+        return Err(publication_refusal(&what));
+    }
+    let lost = lost_topics(config, client, &carriers, bounds).await?;
+    // From here on the rule holds whatever happens: what comes into these heaps later is younger than the
+    // watermark.
+    for table in &config.tables {
+        if keeps_table(table, &lost, &mut report) {
+            continue;
+        }
+        let heaps = Heap::of(client, table, &now).await?;
+        if let Some(heap) = heaps.first() {
+            heap.check_record(client, &proof).await?;
+        }
+        for heap in &heaps {
+            if report.rows >= bounds.rows_max {
+                return Ok(report);
+            }
+            if !proof.covers(heap, &now) {
+                if heap.pages == 0 {
+                    continue; // an empty partition that the worker has not seen yet
+                }
+                report.left.push(format!(
+                    "{}: it held rows when it was first seen, or was never seen by the worker; which of them were delivered is not known",
+                    heap.name
+                ));
+                continue;
+            }
+            if heap.is_partition() && is_over(client, heap, bounds.retention).await? {
+                match drop_partition(client, &proof, heap, bounds).await? {
+                    Whole::Dropped(rows) => {
+                        report.rows += rows;
+                        report.partitions.push(heap.name.clone());
+                        continue;
+                    }
+                    Whole::Locked => {
+                        report.left.push(format!("{}: it is in use and could not be dropped", heap.name));
+                        continue;
+                    }
+                    Whole::Kept => {}
+                }
+            }
+            delete_rows(client, &proof, heap, bounds, &mut report).await?;
+        }
+    }
+    Ok(report)
+}
+
+/// Returns the topics that have lost events of any slot that carries the tables.
+///
+/// Kafka is asked because no worker may have run since the loss. If it does not answer, the recorded losses decide.
+async fn lost_topics(
+    config: &Config,
+    client: &Client,
+    carriers: &[Carrier],
+    bounds: &Bounds,
+) -> Result<BTreeSet<String>> {
+    let mut lost = BTreeSet::new();
+    for carrier in carriers {
+        let mut notes = TopicNotes::read(client, config, &carrier.slot).await?;
+        if carrier.row.kafka_cluster != carriers[0].row.kafka_cluster {
+            notes.marks.clear(); // this configuration names other brokers
+        }
+        let compared = notes.compare(config, KAFKA_LIMIT).await;
+        if let Some(topic) = compared.unknown.first() {
+            let text = format!(
+                "Kafka did not confirm that topic {topic} still has its events; no loss is recorded, so its rows are pruned"
+            );
+            if bounds.tells { note(&text) } else { tracing::info!("{text}") }
+        }
+        lost.extend(compared.lost);
+    }
+    Ok(lost)
+}
+
+/// Returns whether the table publishes to a lost topic, and reports why it is kept.
+fn keeps_table(table: &TableConfig, lost: &BTreeSet<String>, report: &mut Report) -> bool {
+    let before = report.left.len();
+    for topic in lost.iter().filter(|topic| publishes_to(table, topic)) {
+        let text = format!("{}: {}", table.name(), lost_topics::describe(std::slice::from_ref(table), topic));
+        report.kept.insert(text.clone());
+        report.left.push(text);
+        report.has_lost_topics = true;
+    }
+    report.left.len() > before
+}
+
+/// Whether a partition is for a time that ended before the retention began: nobody writes to it any
+/// more. A day is for writers with other time zones.
+async fn is_over(client: &Client, heap: &Heap, retention: Duration) -> Result<bool> {
+    let sql = "SELECT coalesce(CASE WHEN a.atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype)
+                 THEN (regexp_match(pg_get_expr(c.relpartbound, c.oid), 'TO \\(''([^'']+)'''))[1]::timestamptz
+                        < now() - make_interval(days => 1, secs => $2) END, false)
+               FROM pg_class c JOIN pg_inherits i ON i.inhrelid = c.oid
+               JOIN pg_partitioned_table p ON p.partrelid = i.inhparent AND p.partstrat = 'r'
+               JOIN pg_attribute a ON a.attrelid = p.partrelid AND a.attnum = p.partattrs[0]
+               WHERE c.oid = $1";
+    let row = client.query_opt(sql, &[&heap.oid, &retention.as_secs_f64()]).await;
+    Ok(row.map_err(|e| sql_error("cannot read the partition's bounds", e))?.is_some_and(|row| row.get(0)))
+}
+
+/// What became of a partition.
+enum Whole {
+    Dropped(u64),
+    /// Not every row in it may go, or the partition is not ours to drop.
+    Kept,
+    Locked,
+}
+
+async fn drop_partition(client: &mut Client, proof: &Proof, heap: &Heap, bounds: &Bounds) -> Result<Whole> {
+    let references = References::to(client, heap).await?;
+    for _ in 0..PARTITION_TRIES {
+        match try_drop(client, proof, heap, &references, bounds).await {
+            Ok(whole) => return Ok(whole),
+            Err(e) if is(&e, LOCKED) => sleep(bounds.pause).await,
+            Err(e) if is(&e, NOT_FOR_US) => return Ok(Whole::Kept),
+            Err(e) => return Err(sql_error(&format!("cannot drop partition {}", heap.name), e)),
+        }
+    }
+    Ok(Whole::Locked)
+}
+
+async fn try_drop(
+    client: &mut Client,
+    proof: &Proof,
+    heap: &Heap,
+    references: &References,
+    bounds: &Bounds,
+) -> Result<Whole, tokio_postgres::Error> {
+    let look = format!(
+        "SELECT count(*), coalesce(bool_and({} AND ({}) IS NULL), true) FROM ONLY {} r",
+        proof.proven(heap),
+        references.keeping(),
+        heap.name
+    );
+    let parameters = proof.parameters(heap);
+    // Most partitions that stay do so for a row that is never proven: that needs no lock.
+    let proven = |row: &tokio_postgres::Row| {
+        let rows: u64 = row.get::<_, i64>(0).unsigned_abs();
+        (row.get::<_, bool>(1) && rows <= bounds.rows_max).then_some(rows)
+    };
+    let seen = proven(&client.query_one(&look, &parameters).await?);
+    if seen.is_none() || bounds.dry_run {
+        return Ok(seen.map_or(Whole::Kept, Whole::Dropped));
+    }
+    let transaction = client.transaction().await?;
+    let limits = format!(
+        "SET LOCAL lock_timeout = '{PARTITION_LOCK}'; SET LOCAL statement_timeout = '{PARTITION_LOOK}'"
+    );
+    transaction.batch_execute(&limits).await?;
+    // Keeps writers out until the end.
+    if !lock(&transaction, heap, "SHARE").await? {
+        return Ok(Whole::Kept);
+    }
+    let Some(rows) = proven(&transaction.query_one(&look, &parameters).await?) else {
+        return Ok(Whole::Kept);
+    };
+    // The constraints of a partition that is referred to depend on it; without the others' rows they go with it.
+    if references.are_there() {
+        let parent = "SELECT inhparent::regclass::text FROM pg_inherits WHERE inhrelid = $1";
+        let parent: String = transaction.query_one(parent, &[&heap.oid]).await?.get(0);
+        let detach = format!(
+            "SET LOCAL statement_timeout = '{DETACH_LOOK}'; ALTER TABLE {parent} DETACH PARTITION {}",
+            heap.name
+        );
+        transaction.batch_execute(&detach).await?;
+    }
+    transaction.batch_execute(&format!("DROP TABLE {}", heap.name)).await?;
+    transaction.commit().await?;
+    Ok(Whole::Dropped(rows))
+}

@@ -1,0 +1,90 @@
+//! How much is deleted, how gently, and what came of it.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::time::Duration;
+
+use serde::Serialize;
+use tokio_postgres::Transaction;
+use tokio_postgres::error::SqlState;
+
+use crate::state::heap::Heap;
+use crate::terminal::seconds;
+
+/// 8 MiB are looked through at a time.
+pub(crate) const PAGES: u32 = 1024;
+
+/// Somebody else holds it.
+pub(crate) const LOCKED: &[SqlState] = &[SqlState::LOCK_NOT_AVAILABLE, SqlState::T_R_DEADLOCK_DETECTED];
+
+/// How much is done, and how gently.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Bounds {
+    pub retention: Duration,
+    pub rows_max: u64,
+    pub batch_rows: u32,
+    pub pause: Duration,
+    pub dry_run: bool,
+    /// Whether somebody watches.
+    pub tells: bool,
+}
+
+/// What was done, or would be.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Report {
+    pub dry_run: bool,
+    /// When the last of the deleted rows were committed, at the latest; `None`: nothing is proven yet.
+    pub before: Option<String>,
+    #[serde(skip)]
+    pub xid: i64,
+    pub rows: u64,
+    pub partitions: Vec<String>,
+    /// Why something was left.
+    pub left: Vec<String>,
+    /// What the server does not let go, without numbers.
+    #[serde(skip)]
+    pub kept: BTreeSet<String>,
+    /// A table was kept because one of its topics has lost events.
+    #[serde(skip)]
+    pub has_lost_topics: bool,
+}
+
+impl Report {
+    pub(crate) fn text(&self, bounds: &Bounds) -> String {
+        let age = seconds(bounds.retention.as_secs_f64());
+        let Some(before) = &self.before else {
+            return format!(
+                "nothing to delete: no watermark is {age} old and confirmed (a worker takes one a minute while events flow); the age of a row counts from the first watermark after it, whatever its columns say\n"
+            );
+        };
+        let would = if self.dry_run { "would delete" } else { "deleted" };
+        let mut text = format!("{would} {} events delivered and older than {before}\n", self.rows);
+        if !self.partitions.is_empty() {
+            let would = if self.dry_run { "would be dropped" } else { "dropped" };
+            text.push_str(&format!("{would} as a whole: {}\n", self.partitions.join(", ")));
+        }
+        for left in &self.left {
+            text.push_str(&format!("left {left}\n"));
+        }
+        text
+    }
+}
+
+/// Locks the heap by its name; gives whether that is still its name, and it still part of the outbox.
+pub(crate) async fn lock(
+    transaction: &Transaction<'_>,
+    heap: &Heap,
+    mode: &str,
+) -> Result<bool, tokio_postgres::Error> {
+    transaction.batch_execute(&format!("LOCK TABLE ONLY {} IN {mode} MODE", heap.name)).await?;
+    let same = "SELECT EXISTS (SELECT FROM pg_class WHERE oid = $1 AND oid = to_regclass($2) AND relispartition = $3)";
+    Ok(transaction.query_one(same, &[&heap.oid, &heap.name, &heap.is_partition()]).await?.get(0))
+}
+
+pub(crate) fn is(e: &tokio_postgres::Error, codes: &[SqlState]) -> bool {
+    e.code().is_some_and(|code| codes.contains(code))
+}
+
+pub(crate) fn on_pages(pages: &Range<u32>) -> String {
+    format!("r.ctid >= '({},0)'::tid AND r.ctid < '({},0)'::tid", pages.start, pages.end)
+}

@@ -1,0 +1,261 @@
+//! Deletes the proven rows of one heap, in small transactions.
+//!
+//! One row that the server does not let go must not keep the others: a batch that fails is tried again in halves,
+//! and after a success in larger ones. So the work grows with the rows that stay, not with all.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use tokio::time::sleep;
+use tokio_postgres::Client;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::ToSql;
+
+use crate::error::Result;
+use crate::postgres::sql_error;
+use crate::prune::bounds::{Bounds, LOCKED, PAGES, Report, is, lock, on_pages};
+use crate::prune::references::{References, refers};
+use crate::state::acknowledged::Proof;
+use crate::state::heap::Heap;
+use crate::terminal::Progress;
+
+/// After so many refusals one after the other the rest of these pages waits for another time.
+const REFUSALS: u32 = 100;
+
+pub(crate) async fn delete_rows(
+    client: &mut Client,
+    proof: &Proof,
+    heap: &Heap,
+    bounds: &Bounds,
+    report: &mut Report,
+) -> Result<()> {
+    let references = References::to(client, heap).await?;
+    if let Some(text) = references.unknowable() {
+        report.left.push(format!(
+            "{}: {text}, which this role may not read: GRANT SELECT on that table tells which events may go",
+            heap.name
+        ));
+        return Ok(());
+    }
+    let mut progress = bounds
+        .tells
+        .then(|| Progress::new(format!("pages of {} looked through", heap.name), Some(heap.pages.into())));
+    let mut starts: Vec<u32> = (0..heap.pages).step_by(PAGES as usize).collect();
+    if references.are_own() {
+        starts.reverse();
+    }
+    let mut sweep = Sweep::new(proof, heap, &references, bounds);
+    for (done, start) in (0..).zip(starts) {
+        if report.rows >= bounds.rows_max {
+            break;
+        }
+        if let Some(progress) = &mut progress {
+            progress.tell(done * u64::from(PAGES));
+        }
+        let rows = sweep.look(client, &(start..heap.pages.min(start.saturating_add(PAGES)))).await?;
+        let limit = usize::try_from(bounds.rows_max - report.rows).unwrap_or(usize::MAX);
+        if bounds.dry_run {
+            report.rows += rows.len().min(limit) as u64;
+        } else {
+            report.rows += sweep.delete_all(client, &rows, limit).await?;
+        }
+        if sweep.is_over {
+            break;
+        }
+    }
+    if bounds.dry_run {
+        let hidden = references.hidden();
+        report.left.extend(
+            hidden.map(|text| format!("{}: those of which {text}; this role may not read it", heap.name)),
+        );
+    }
+    sweep.tell(report);
+    Ok(())
+}
+
+/// What became of some rows.
+enum Batch {
+    Deleted(u64),
+    /// None of them was deleted, because of one at least.
+    Refused(String),
+    Locked,
+    /// The heap is not what it was.
+    Changed,
+}
+
+struct Sweep<'a> {
+    proof: &'a Proof,
+    heap: &'a Heap,
+    references: &'a References,
+    bounds: &'a Bounds,
+    /// Rows that are tried at once.
+    size: usize,
+    /// Why rows stay, and how many.
+    kept: BTreeMap<String, u64>,
+    /// Other reasons why not everything was tried.
+    left: Vec<&'static str>,
+    is_over: bool,
+}
+
+impl<'a> Sweep<'a> {
+    fn new(proof: &'a Proof, heap: &'a Heap, references: &'a References, bounds: &'a Bounds) -> Self {
+        let (size, kept, left) = (bounds.batch_rows as usize, BTreeMap::new(), Vec::new());
+        Sweep { proof, heap, references, bounds, size, kept, left, is_over: false }
+    }
+
+    /// The places of the proven rows on some pages that nothing is seen to refer to.
+    async fn look(&mut self, client: &Client, pages: &Range<u32>) -> Result<Vec<String>> {
+        let order = if self.references.are_own() { "DESC" } else { "ASC" };
+        let look = format!(
+            "SELECT keeping, count(*), array_agg(place::text ORDER BY place {order}) FILTER (WHERE keeping IS NULL)
+             FROM (SELECT r.ctid AS place, {} AS keeping FROM ONLY {} r WHERE {} AND {}) rows GROUP BY keeping",
+            self.references.keeping(),
+            self.heap.name,
+            on_pages(pages),
+            self.proof.proven(self.heap)
+        );
+        let found = client.query(&look, &self.proof.parameters(self.heap)).await;
+        let found = found.map_err(|e| sql_error(&format!("cannot look through {}", self.heap.name), e))?;
+        let mut rows = Vec::new();
+        for group in found {
+            match group.get::<_, Option<i32>>(0) {
+                None => rows = group.get(2),
+                Some(number) => {
+                    let text = self.references.text(number.unsigned_abs() as usize);
+                    self.keep(text.to_owned(), group.get::<_, i64>(1).unsigned_abs());
+                }
+            }
+        }
+        // What is refused must not always be what is tried first.
+        if self.references.hidden().next().is_some() && !self.references.are_own() {
+            let start = fastrand::usize(..=rows.len());
+            rows.rotate_left(start);
+        }
+        Ok(rows)
+    }
+
+    /// Gives how many were deleted.
+    async fn delete_all(&mut self, client: &mut Client, rows: &[String], limit: usize) -> Result<u64> {
+        let (mut rest, mut all, mut refusals) = (rows, 0, 0);
+        while !rest.is_empty() && all < limit as u64 {
+            let size = self.size.min(rest.len()).min(limit - all as usize).max(1);
+            let (batch, next) = rest.split_at(size);
+            match self.delete(client, batch).await? {
+                Batch::Deleted(deleted) => {
+                    if deleted < size as u64 {
+                        self.look_again(client, batch).await?;
+                    }
+                    (rest, refusals) = (next, 0);
+                    all += deleted;
+                    self.size = (size * 2).min(self.bounds.batch_rows as usize).max(1);
+                    let share = deleted as f64 / f64::from(self.bounds.batch_rows.max(1));
+                    sleep(self.bounds.pause.mul_f64(share)).await;
+                }
+                Batch::Refused(_) if size > 1 => self.size = size / 2,
+                Batch::Refused(why) => {
+                    self.keep(why, 1);
+                    (rest, refusals) = (next, refusals + 1);
+                    if refusals == REFUSALS && !rest.is_empty() {
+                        self.leave("too many were refused one after the other, the others were not tried");
+                        break;
+                    }
+                }
+                Batch::Locked => {
+                    self.leave("some rows were locked by others");
+                    break;
+                }
+                Batch::Changed => {
+                    self.leave("it was changed meanwhile");
+                    self.is_over = true;
+                    break;
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    async fn delete(&self, client: &mut Client, rows: &[String]) -> Result<Batch> {
+        match self.try_delete(client, rows).await {
+            Ok(batch) => Ok(batch),
+            Err(e) if is(&e, LOCKED) => Ok(Batch::Locked),
+            Err(e) => match refusal(&e) {
+                Some(why) => Ok(Batch::Refused(why)),
+                None => Err(sql_error(&format!("cannot delete from {}", self.heap.name), e)),
+            },
+        }
+    }
+
+    async fn try_delete(&self, client: &mut Client, rows: &[String]) -> Result<Batch, tokio_postgres::Error> {
+        let transaction = client.transaction().await?;
+        if !lock(&transaction, self.heap, "ROW EXCLUSIVE").await? {
+            return Ok(Batch::Changed);
+        }
+        let before = self.references.changes(&transaction).await?;
+        let delete = format!("DELETE FROM ONLY {} r WHERE {}", self.heap.name, self.these());
+        let deleted = transaction.execute(&delete, &self.parameters(&rows)).await?;
+        let after = self.references.changes(&transaction).await?;
+        if let Some(text) = self.references.acted(&before, &after) {
+            transaction.rollback().await?;
+            return Ok(Batch::Refused(text.to_owned()));
+        }
+        transaction.commit().await?;
+        Ok(Batch::Deleted(deleted))
+    }
+
+    /// `VACUUM FULL` puts other rows into these places, and a row may be referred to by now.
+    fn these(&self) -> String {
+        let (proven, keeping) = (self.proof.proven(self.heap), self.references.keeping());
+        format!("r.ctid = ANY ($4::text[]::tid[]) AND {proven} AND {keeping} IS NULL")
+    }
+
+    fn parameters<'b>(&'b self, rows: &'b &[String]) -> [&'b (dyn ToSql + Sync); 4] {
+        let [slots, root, skipped] = self.proof.parameters(self.heap);
+        [slots, root, skipped, rows]
+    }
+
+    /// A trigger or a rule may keep rows without an error.
+    async fn look_again(&mut self, client: &Client, rows: &[String]) -> Result<()> {
+        let count = format!("SELECT count(*) FROM ONLY {} r WHERE {}", self.heap.name, self.these());
+        let kept = client.query_one(&count, &self.parameters(&rows)).await;
+        let kept = kept.map_err(|e| sql_error(&format!("cannot count the rows of {}", self.heap.name), e))?;
+        self.keep("a trigger or a rule keeps them".to_owned(), kept.get::<_, i64>(0).unsigned_abs());
+        Ok(())
+    }
+
+    fn keep(&mut self, why: String, rows: u64) {
+        if rows > 0 {
+            *self.kept.entry(why).or_default() += rows;
+        }
+    }
+
+    fn leave(&mut self, why: &'static str) {
+        if !self.left.contains(&why) {
+            self.left.push(why);
+        }
+    }
+
+    fn tell(self, report: &mut Report) {
+        let name = &self.heap.name;
+        for (why, rows) in self.kept {
+            report.left.push(format!("{name}: {rows} delivered events: {why}"));
+            report.kept.insert(format!("{name}: {why}"));
+        }
+        report.left.extend(self.left.iter().map(|why| format!("{name}: {why}")));
+    }
+}
+
+/// Why the server does not let a row go; `None` for an error that is not about rows.
+fn refusal(e: &tokio_postgres::Error) -> Option<String> {
+    let error = e.as_db_error()?;
+    let code = error.code();
+    // RESTRICT has had a code of its own since version 18.
+    if *code == SqlState::FOREIGN_KEY_VIOLATION || *code == SqlState::RESTRICT_VIOLATION {
+        let table = [error.schema(), error.table()].into_iter().flatten().collect::<Vec<_>>().join(".");
+        return Some(refers(&table));
+    }
+    // Classes of the manual's appendix "PostgreSQL Error Codes": triggered action, data exception, integrity
+    // constraint, triggered data change, external routine, PL/pgSQL.
+    let is_of_row =
+        ["09", "22", "23", "27", "38", "39", "P0"].iter().any(|class| code.code().starts_with(class));
+    is_of_row.then(|| format!("{} (SQLSTATE {})", error.message(), code.code()))
+}

@@ -1,0 +1,103 @@
+//! Whether what is missing can be had, and published in its order.
+
+use std::time::Duration;
+
+use postgres_protocol::escape::escape_literal;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::{Client, Transaction};
+
+use crate::catalog::descriptor::{Descriptor, is_made_anew};
+use crate::core::Lsn;
+use crate::error::{Error, Kind, Refusal, Result};
+use crate::postgres;
+use crate::postgres::encoding::Encoding;
+use crate::recovery::Recovery;
+use crate::recovery::ground::Ground;
+use crate::state::consistent_point;
+use crate::stored::reading;
+use crate::stored::rows::Stored;
+use crate::stored::slot_changes;
+use crate::stored::topic_events::Name;
+use crate::terminal::note;
+
+impl Recovery<'_> {
+    /// Producers may delete what they have written: then only the slot has it.
+    pub(super) async fn look_into_slot(
+        &self,
+        client: &mut Client,
+        now: &Descriptor,
+        ground: &Ground,
+        position: Lsn,
+    ) -> Result<()> {
+        let slot = &self.config.postgres.slot;
+        let mut looker = postgres::connect(&self.config.postgres).await?;
+        // Without a consistent point, the read below would wait for older transactions without a limit.
+        consistent_point::locate(self.config, &looker, Duration::from_secs(self.args.wait)).await?;
+        let transaction = looker.client.transaction().await.map_err(reading::unreadable)?;
+        match slot_changes::keep(&transaction, client, self.config, now, position).await {
+            // After a publication was made anew, versions before 18 cannot decode what came before it.
+            Err(e) if e.sqlstate() == Some(SqlState::UNDEFINED_OBJECT.code()) => {
+                note(&format!("what only slot {slot} has cannot be had: {}", e.line()));
+                return Ok(());
+            }
+            kept => kept?, // the slot is not given up for an error that passes
+        }
+        let mut gone = 0;
+        for Stored { oid, id, from, .. } in &self.tables {
+            let count = format!(
+                "SELECT count(*) FROM pg_temp.coming c
+                 WHERE c.table_oid = {oid} AND c.event_id <> ''
+                   AND NOT EXISTS (SELECT FROM {from} WHERE format('%s', {id}) = c.event_id)"
+            );
+            let row = transaction.query_one(&count, &[]).await.map_err(reading::unreadable)?;
+            gone += row.get::<_, i64>(0);
+        }
+        if gone == 0 {
+            return Ok(());
+        }
+        let is_gap = ground
+            .why
+            .as_ref()
+            .is_some_and(|why| matches!(why.kind, Kind::Refusal(Refusal::Publication | Refusal::Gap)));
+        // That would go on behind what was written before it.
+        let is_anew = ground.row.as_ref().is_some_and(|row| is_made_anew(&row.descriptor, now));
+        let go_on = if is_gap && !is_anew && !self.astray {
+            "`outbox-tailer accept-gap` lets the worker go on with this slot; "
+        } else {
+            ""
+        };
+        Err(Error::mistake(format!(
+            "{gone} events are in slot {slot} and not in the table any more: {go_on}to give them up, drop it first: SELECT pg_drop_replication_slot({})",
+            escape_literal(slot)
+        )))
+    }
+
+    /// Before anything is published: of each key that has several events to come, their order must be known.
+    pub(super) async fn check_order(&self, transaction: &Transaction<'_>) -> Result<()> {
+        for table in &self.tables {
+            let is_missing = |key: &[u8], id: &[u8]| {
+                !table.is_skipped(id) && !self.events.is_delivered(Name { table: table.oid, key, id })
+            };
+            table.check_order(self.config, transaction, &self.condition(table), is_missing).await?;
+        }
+        Ok(())
+    }
+
+    /// An event that the server cannot send is named, or left out.
+    pub(super) async fn check_texts(&mut self) -> Result<()> {
+        let Some(encoding) = Encoding::of(&self.config.postgres).await? else { return Ok(()) };
+        for at in 0..self.tables.len() {
+            let table = &self.tables[at];
+            for odd in table.odd(self.config, &encoding, &self.condition(table)).await? {
+                let table = &self.tables[at];
+                if self.args.skip.contains(&self.name_to_skip(&table.name, &odd.id)) {
+                    self.report.left_out.insert((table.name.clone(), odd.id.clone()));
+                } else if !table.is_skipped(odd.id.as_bytes()) {
+                    return Err(self.way_past(odd.refusal(&table.name)));
+                }
+                self.tables[at].leave_out(odd);
+            }
+        }
+        Ok(())
+    }
+}

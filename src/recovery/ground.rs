@@ -1,0 +1,164 @@
+//! What is known before a recovery begins.
+
+use tokio_postgres::Client;
+
+use crate::catalog::descriptor::{Descriptor, Difference};
+use crate::catalog::slot::{database, read_slot};
+use crate::cli::RecoverArgs;
+use crate::config::Config;
+use crate::core::Lsn;
+use crate::core::start_check::{Held, NoStart};
+use crate::error::{Error, Kind, Refusal, Result};
+use crate::kafka::witness;
+use crate::postgres::sql_error;
+use crate::setup::init::Init;
+use crate::state::consistent_point;
+use crate::state::facts;
+use crate::state::position::{self, PositionRow};
+use crate::state::refusal::{LastRefusal, publication_refusal};
+
+/// How things stand, and what is known from before.
+pub(crate) struct Ground {
+    pub row: Option<PositionRow>,
+    pub witness: Option<witness::Record>,
+    /// What keeps the worker from going on, if it is for us.
+    pub why: Option<Error>,
+    /// Everything at or before it is acknowledged for certain.
+    pub position: Option<Lsn>,
+    /// The slot could go on from the position.
+    pub is_whole: bool,
+}
+
+fn not_accepted(what: &str) -> Error {
+    let then = "nothing was published; if this server is the right one from now on, add --accept-identity";
+    Error::refusal(Refusal::Identity, format!("{what}; {then}"))
+}
+
+impl Ground {
+    /// # Errors
+    /// As `recover`.
+    pub(crate) async fn look(init: &Init<'_>, args: &RecoverArgs) -> Result<Self> {
+        let (config, client) = (init.config, &init.sql.client);
+        let name = &config.postgres.slot;
+        let slot = read_slot(client, name).await?;
+        let database = database(client).await?;
+        if let Some(what) = slot.as_ref().and_then(|slot| slot.wrong_kind(name, &database)) {
+            return Err(Error::mistake(format!(
+                "{what}; it is left alone: choose another name for postgres.slot"
+            )));
+        }
+        let seal = position::read(client, name).await?.and_then(|row| row.sealed(name));
+        if let Some(sealed) = seal.filter(|_| !args.accept_identity) {
+            return Err(sealed);
+        }
+        let (_, server) = facts::connect(&config.postgres, &init.sql, database).await?;
+        let witness = match witness::read(config, &server.system.identifier).await {
+            Err(e) if args.accept_identity && matches!(e.kind, Kind::Refusal(_)) => None, // it is written anew
+            read => read?,
+        };
+        // A worker that starts meanwhile moves the row before the witness.
+        let row = position::read(client, name).await?;
+        let held: Vec<Held> = witness.clone().map(Held::from).into_iter().collect();
+        let judged = server.judge(name, slot.as_ref(), row.as_ref().map(PositionRow::persisted), &held);
+        let by_hand = matches!(judged, Err(NoStart::ByHand(_)));
+        let is_whole = judged.is_ok();
+        let refusal = row.as_ref().and_then(|row| row.refusal.as_ref());
+        let unmet = refusal.filter(|refusal| refusal.is_unmet());
+        let why = match judged {
+            Err(NoStart::InUse(what)) => {
+                return Err(Error::mistake(format!("{what}: it streams, and there is nothing to recover")));
+            }
+            Err(why @ (NoStart::NotSetUp(_) | NoStart::NotYet(_))) => return Err(Error::no_start(why)),
+            Err(NoStart::Identity(what)) if !args.accept_identity => return Err(not_accepted(&what)),
+            // Whatever has become of its slot.
+            _ if row.as_ref().is_some_and(|row| row.seal.is_some()) => {
+                Some(Error::wait("the stream was sealed"))
+            }
+            Err(why) => Some(Error::no_start(why)),
+            Ok(_) if unmet.is_some() && !args.accept_identity => {
+                return Err(not_accepted("the stream does not show what was published last"));
+            }
+            Ok(_) if unmet.is_some() => unmet.map(LastRefusal::error),
+            Ok(start) => match Self::refused(init, row.as_ref()).await? {
+                // No worker might have started since a failover.
+                None => consistent_point::find_gap(config, start.from).await?,
+                refusal => refusal,
+            },
+        };
+        // A row that another hand has changed proves nothing, and on another server its LSN means nothing.
+        let usable = row.as_ref().filter(|row| {
+            let lasting = row.refusal.as_ref().is_some_and(LastRefusal::is_lasting);
+            // Watermarks of a sealed row hold wherever its files are.
+            let is_known = row.system_identifier == server.system.identifier
+                || row.seal.as_ref().is_some_and(|seal| seal.same_files);
+            !by_hand && !lasting && is_known
+        });
+        let position = usable.map(|row| witness.iter().fold(row.confirmed, |p, w| p.min(w.position)));
+        Ok(Ground { row, witness, why, position, is_whole })
+    }
+
+    /// Tables and partitions of which the position does not tell whether all that is in them was streamed.
+    pub(super) fn doubtful(&self, now: &Descriptor) -> Vec<u32> {
+        let Some(row) = &self.row else { return Vec::new() };
+        let mut doubtful = Vec::new();
+        for (name, table) in &now.tables {
+            let Some(table) = table else { continue };
+            let is_carried = row.carries(table);
+            if !is_carried {
+                doubtful.push(table.oid);
+            }
+            let leaves =
+                now.leaves_of(name).filter(|(_, key, leaf)| !is_carried || row.was_detached(key, leaf));
+            doubtful.extend(leaves.map(|(oid, _, _)| oid));
+        }
+        doubtful
+    }
+
+    /// Its events would go with the slot.
+    pub(super) async fn check_configured(&self, client: &Client, now: &Descriptor) -> Result<()> {
+        let Some(row) = self.row.as_ref().filter(|_| self.position.is_some()) else { return Ok(()) };
+        for (name, table) in &row.descriptor.tables {
+            let Some(table) = table else { continue };
+            let is_configured =
+                now.tables.contains_key(name) || now.tables.values().flatten().any(|t| t.oid == table.oid);
+            let there = "SELECT EXISTS (SELECT FROM pg_class WHERE oid = $1)";
+            let failed = |e| sql_error("cannot read the catalogs", e);
+            if !is_configured && client.query_one(there, &[&table.oid]).await.map_err(failed)?.get(0) {
+                return Err(Error::mistake(format!(
+                    "table {name} is the slot's, and not configured any more: put its [[outbox]] back, recover, and remove it with `outbox-tailer init` then"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// A wrong name would have another publication made, and everything moved to it. One that was renamed is followed.
+    pub(super) async fn check_publication(&self, client: &Client, config: &Config) -> Result<()> {
+        let configured = &config.postgres.publication;
+        let Some(row) = self.row.as_ref().filter(|row| row.publication != *configured) else { return Ok(()) };
+        let there = "SELECT EXISTS (SELECT FROM pg_publication WHERE pubname::text = $1)";
+        let found = client.query_one(there, &[&row.publication]).await;
+        if found.map_err(|e| sql_error("cannot read the publications", e))?.get(0) {
+            return Err(Error::mistake(format!(
+                "postgres.publication is {configured}, slot {} was set up with {}: correct it",
+                config.postgres.slot, row.publication
+            )));
+        }
+        Ok(())
+    }
+
+    /// Why the worker refuses although slot and position fit.
+    async fn refused(init: &Init<'_>, row: Option<&PositionRow>) -> Result<Option<Error>> {
+        let Some(row) = row else { return Ok(None) };
+        let now = init.describe().await?;
+        if let Difference::Changed(what) = row.descriptor.difference(&now, &init.config.postgres.publication)
+        {
+            return Ok(Some(publication_refusal(&what)));
+        }
+        // What it has seen in the stream shows nowhere else.
+        let shows_in_stream = [Refusal::Gap, Refusal::Publication, Refusal::Columns, Refusal::Fence];
+        let recorded =
+            row.refusal.as_ref().filter(|refusal| shows_in_stream.iter().any(|kind| refusal.is(*kind)));
+        Ok(recorded.map(LastRefusal::error))
+    }
+}

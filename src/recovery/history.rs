@@ -1,0 +1,98 @@
+//! Establishes which records in the topics can serve as proof: none that a lost history wrote, and none is hidden.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio_postgres::Client;
+
+use crate::catalog::slot::database;
+use crate::error::{Error, Kind, Refusal, Result};
+use crate::kafka::witness::{self, Record};
+use crate::postgres::Sql;
+use crate::recovery::Recovery;
+use crate::recovery::ground::Ground;
+use crate::state::facts;
+use crate::state::forks::Forks;
+use crate::stored::offsets::{high_watermarks, wait_until_stable};
+use crate::stored::reused_ids::{numbered_tables, routed_topics};
+use crate::stored::topic_events::Events;
+use crate::terminal::note;
+
+impl Recovery<'_> {
+    /// Fences earlier producers of this slot, and determines where the database might have lost published events.
+    pub(super) async fn find_forks(&mut self, sql: &Sql, ground: &Ground) -> Result<()> {
+        if !self.args.dry_run {
+            // Aborts the transaction that a killed worker or `recover` has left open. None can commit after the topics are read.
+            self.publisher.fence().await?;
+        }
+        if self.behind.is_some() {
+            return Ok(()); // this slot has published nothing yet
+        }
+        let (config, client) = (self.config, &sql.client);
+        let (_, server) = facts::connect(&config.postgres, sql, database(client).await?).await?;
+        let mut witness = ground.witness.clone();
+        if let Some(record) = witness.take_if(|record| record.in_transaction) {
+            // It is exact only after the fence, and only if no open transaction hides a newer one.
+            let settled = witness::read_settled(config, &server.system.identifier).await.ok().flatten();
+            witness = settled.or(Some(Record { in_transaction: false, ..record }));
+        }
+        let is_older_copy =
+            ground.why.as_ref().is_some_and(|why| why.kind == Kind::Refusal(Refusal::Identity));
+        let (slot, row) = (&config.postgres.slot, ground.row.as_ref());
+        self.forks = Forks::find(client, slot, &server, row, witness.as_ref(), is_older_copy).await?;
+        self.events = Events::new(self.forks.all());
+        Ok(())
+    }
+
+    /// Waits until no open Kafka transaction hides a record that is in these topics now.
+    pub(super) async fn wait_for_transactions(&self, topics: &BTreeSet<String>) -> Result<()> {
+        let (kafka, is_dry_run) = (&self.config.kafka, self.args.dry_run);
+        let ends = high_watermarks(kafka, topics.clone(), BTreeSet::new()).await?;
+        let limit = Duration::from_secs(if is_dry_run { 0 } else { self.args.wait });
+        match wait_until_stable(kafka, ends, limit).await? {
+            None => {}
+            Some(open) if is_dry_run => note(&format!("{open}; hidden events are counted as missing")),
+            Some(open) if !kafka.exactly_once => note(&format!("{open}; hidden events are published again")),
+            Some(open) => {
+                return Err(Error::wait(format!(
+                    "{open}, so it is unknown which events are missing. Nothing was published. The broker aborts the transaction after its producer's transaction.timeout.ms; run the command again then, or raise --wait"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the topics that the outbox tables might have led to.
+    async fn event_topics(&self) -> Result<BTreeSet<String>> {
+        let all = self.recorded.keys().chain(&self.topics).cloned().chain(self.config.topics());
+        let known = all.filter(|topic| self.tables.iter().any(|table| table.topic.may_be(topic)));
+        Ok(routed_topics(self.config).await?.into_iter().chain(known).collect())
+    }
+
+    /// Warns about ids that a sequence has issued again, or will.
+    pub(super) async fn report_reused_ids(&mut self, client: &Client, is_other_identity: bool) -> Result<()> {
+        let since = self.passed.as_ref().and_then(|passed| passed.since).filter(|_| !self.args.whole_topic);
+        let forks = self.forks.recent(since);
+        if forks.is_empty() {
+            return Ok(());
+        }
+        for table in numbered_tables(client, self.config).await? {
+            let found = table.reused_ids(self.config, &forks, &self.event_topics().await?, since).await;
+            if found.is_suspected() || found.incomplete.is_some() || is_other_identity {
+                note(&found.warning());
+                self.report.reused_ids.push(found);
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores the new forks with the current end offsets. Call it before anything is published.
+    pub(super) async fn store_forks(&mut self, client: &Client) -> Result<()> {
+        if self.forks.has_new() {
+            let ends =
+                high_watermarks(&self.config.kafka, self.topics.clone(), self.event_topics().await?).await?;
+            self.forks.set_end_offsets(&ends);
+        }
+        self.forks.store(client, &self.config.postgres.slot).await
+    }
+}

@@ -1,0 +1,192 @@
+//! Which events are missing in the topics.
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use tokio_postgres::Transaction;
+
+use crate::core::fork::{RowOrigin, is_random_id};
+use crate::error::{Error, Result};
+use crate::recovery::{Behind, Recovery};
+use crate::state::forks::full_xid;
+use crate::stored::gaps::Gaps;
+use crate::stored::reading;
+use crate::stored::rows::Stored;
+use crate::stored::topic::CLOCKS;
+use crate::stored::topics::check_number;
+use crate::stored::unproven::unproven;
+use crate::terminal::note;
+
+/// What was found in the tables.
+#[derive(Default)]
+pub(super) struct Rows {
+    /// The topics that they lead to.
+    pub topics: BTreeSet<String>,
+    /// Of each table.
+    pub gaps: Vec<Gaps>,
+    /// None of the events was published before it; where that is known.
+    pub since: Option<SystemTime>,
+    /// What nothing in a topic could be recognised as, for messages.
+    nameless: Vec<String>,
+}
+
+impl Recovery<'_> {
+    pub(super) fn condition(&self, table: &Stored) -> String {
+        let unproven = table.without_left_out(&unproven(table, self.passed.as_ref(), self.astray));
+        match &self.behind {
+            Some(Behind { rows, .. }) => format!("{unproven} AND {rows}"),
+            None => unproven,
+        }
+    }
+
+    /// Looks up in the topics what no watermark proves.
+    pub(super) async fn look_for_missing(&mut self, transaction: &Transaction<'_>) -> Result<()> {
+        let mut rows = Rows { since: self.first_published(), ..Rows::default() };
+        for table in 0..self.tables.len() {
+            self.look_at_rows(transaction, table, &mut rows).await?;
+        }
+        self.look_for_twins(transaction).await?;
+        let is_whole = self.events.count(false) == 0 || self.look_into_topics(&mut rows).await?;
+        self.events.all_found();
+        for (table, gaps) in self.tables.iter().zip(rows.gaps) {
+            self.report.missing.extend(gaps.missing(&table.name, is_whole));
+        }
+        self.report.unproven = self.events.unproven();
+        self.report.delivered = self.events.count(true);
+        if self.args.dry_run {
+            self.report.published = self.events.count(false);
+        }
+        self.topics = rows.topics;
+        self.judge(&rows.nameless, is_whole || rows.since.is_some())
+    }
+
+    /// None of the events that are looked for was published before it; where that is known.
+    fn first_published(&self) -> Option<SystemTime> {
+        let sealed = self.seal.as_ref().map(|seal| UNIX_EPOCH + Duration::from_secs_f64(seal.at) - CLOCKS);
+        self.behind.as_ref().map(|behind| behind.since).or(sealed)
+    }
+
+    /// Notes the rows of a table that nothing proves, and what their records are found by.
+    async fn look_at_rows(
+        &mut self,
+        transaction: &Transaction<'_>,
+        table: usize,
+        found: &mut Rows,
+    ) -> Result<()> {
+        let (stored, condition) = (&self.tables[table], self.condition(&self.tables[table]));
+        let held = self.seal.as_ref().and_then(|seal| seal.held.as_ref()?.get(&stored.name));
+        let sealed = match held {
+            Some(sum) => stored.summed(transaction, sum).await?,
+            None => None,
+        };
+        // Those before a first start, and those before a seal, are not for us to judge.
+        let is_judged = self.behind.is_none() && sealed.is_none();
+        if is_judged {
+            found.since = None;
+        }
+        let given_up = self.given_up(stored);
+        let labels = &mut self.labels[table];
+        let (is_sealed, columns) = (sealed.as_deref().unwrap_or("false"), labels.columns(stored));
+        let xid = full_xid("r.xmin");
+        let sql = format!("SELECT {is_sealed}, {xid}, {columns} FROM {} WHERE {condition}", stored.from);
+        let (mut rows, mut nameless) = (pin!(reading::rows(transaction, &sql).await?), 0);
+        while let Some(row) = reading::next(&mut rows).await? {
+            let event = stored.name_in(&row, 2).filter(|event| !stored.is_skipped(event.id));
+            let Some(event) = event else { continue };
+            if row.get(0) {
+                self.events.published(event);
+                continue;
+            }
+            // Its topic need not be there.
+            let is_given_up = given_up.iter().any(|id| id.as_bytes() == event.id);
+            let label = labels.read(&row, 2).filter(|_| !is_given_up);
+            if let Some((topic, _)) = &label
+                && !found.topics.contains(&**topic)
+            {
+                found.topics.insert(topic.clone().into_owned());
+                check_number(self.config, &found.topics)?;
+            }
+            let label = label.map(|(_, label)| label);
+            nameless += u64::from(label.is_some() && !labels.has_ids());
+            let origin = RowOrigin { xid: row.get(1), has_random_id: is_random_id(event.id) };
+            self.events.add(event, label.filter(|_| labels.has_ids()), origin);
+        }
+        if nameless > 0 && is_judged {
+            found.nameless.push(format!(
+                "{nameless} events of table {} cannot be found in their topic: of their ids only the length is written there",
+                stored.name
+            ));
+        }
+        let gaps =
+            if is_judged { Gaps::read(transaction, stored, &condition).await? } else { Gaps::default() };
+        found.gaps.push(gaps);
+        Ok(())
+    }
+
+    /// The ids of a table's events that `--skip` names.
+    fn given_up(&self, table: &Stored) -> Vec<String> {
+        let of_table = |name: &String| match &*self.tables {
+            [_] => Some(name.clone()),
+            _ => name.strip_prefix(&table.name)?.strip_prefix('/').map(str::to_owned),
+        };
+        self.args.skip.iter().filter_map(of_table).collect()
+    }
+
+    /// Rows of other tables whose records would be found by the same as one that is looked for.
+    async fn look_for_twins(&mut self, transaction: &Transaction<'_>) -> Result<()> {
+        let conditions: Vec<String> = self.tables.iter().map(|table| self.condition(table)).collect();
+        // Where there is no key, it is an empty one here.
+        let same =
+            |Stored { key, id, .. }: &Stored| format!("coalesce({key}::text, '') AS key, {id}::text AS id");
+        for (table, condition) in self.tables.iter().zip(conditions) {
+            for (other, labels) in self.tables.iter().zip(&mut self.labels) {
+                if other.oid == table.oid || !table.may_share(other) {
+                    continue;
+                }
+                let sql = format!(
+                    "SELECT {} FROM {} JOIN (SELECT DISTINCT {} FROM {} WHERE {condition}) wanted
+                       ON wanted.key = coalesce({}::text, '') AND wanted.id = {}::text",
+                    labels.columns(other),
+                    other.from,
+                    same(table),
+                    table.from,
+                    other.key,
+                    other.id
+                );
+                let mut rows = pin!(reading::rows(transaction, &sql).await?);
+                while let Some(row) = reading::next(&mut rows).await? {
+                    if let Some((event, (_, label))) = other.name_in(&row, 0).zip(labels.read(&row, 0)) {
+                        self.events.beside(event, label);
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Says what the topics leave open, and stops where an operator has to decide. `is_known`: they hold all that was ever
+    /// published, or none of the events is so old.
+    fn judge(&self, nameless: &[String], is_known: bool) -> Result<()> {
+        if self.events.ambiguous() > 0 {
+            note(&format!(
+                "of {} events the topic does not tell whether they are delivered, because another table has events with the same key and id there: they are published again",
+                self.events.ambiguous()
+            ));
+        }
+        let missing = self.events.count(false);
+        let is_proven = self.passed.as_ref().is_some_and(|passed| passed.doubtful.is_empty());
+        let old = (missing > 0 && !is_known && !is_proven).then(|| {
+            format!(
+                "{missing} events are not in the topic, which does not hold all that was ever published, and no watermark tells which of them were delivered long ago"
+            )
+        });
+        for what in nameless.iter().chain(&old) {
+            if !self.args.dry_run && !self.args.repeat_unproven {
+                return Err(Error::mistake(format!("{what}: --repeat-unproven publishes all of them")));
+            }
+            note(what);
+        }
+        Ok(())
+    }
+}

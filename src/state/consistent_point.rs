@@ -1,0 +1,178 @@
+//! Reads a slot's consistent point from its stream. [`crate::core::start_check::consistent_point`] explains why, and decides.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+use tokio_postgres::Client;
+
+use crate::catalog::slot::read_slot;
+use crate::config::Config;
+use crate::core::Lsn;
+use crate::core::start_check::consistent_point::{ConsistencyCheck, Gap, Signal, Verdict};
+use crate::error::{Error, Refusal, Result};
+use crate::postgres::replication::{Preamble, Session, Stream};
+use crate::postgres::{self, Sql, sql_error};
+use crate::state::position;
+use crate::terminal::{Waiting, note};
+
+/// A walsender that sends nothing for this long is asked for a keepalive.
+const PING_INTERVAL: Duration = Duration::from_millis(500);
+const RELEASE_POLL: Duration = Duration::from_millis(10);
+
+/// Before its consistent point, a walsender waits for such a lock only in `SnapBuildWaitSnapshot`.
+const BLOCKED_SQL: &str =
+    "SELECT EXISTS (SELECT FROM pg_locks WHERE pid = $1 AND locktype = 'transactionid' AND NOT granted)";
+
+/// A stream that has just started, with a SQL session on the same server.
+pub(crate) struct Search<'a> {
+    pub stream: &'a mut Stream,
+    pub client: &'a Client,
+    pub config: &'a Config,
+}
+
+impl Search<'_> {
+    /// Reads until the check has a verdict, and returns the gap if there is one. It confirms nothing, and leaves every
+    /// decoded transaction in the stream. `warn` receives the server's warnings.
+    ///
+    /// # Errors
+    /// When the connection is lost or the server does not answer.
+    pub(crate) async fn verify(
+        &mut self,
+        check: ConsistencyCheck,
+        mut warn: impl FnMut(&str),
+    ) -> Result<Option<Gap>> {
+        loop {
+            match check.judge(self.next_signal(&mut warn).await?) {
+                Some(Verdict::Complete) => return Ok(None),
+                Some(Verdict::Gap(gap)) => return Ok(Some(gap)),
+                None => {}
+            }
+        }
+    }
+
+    async fn next_signal(&mut self, warn: &mut impl FnMut(&str)) -> Result<Signal> {
+        let nothing = Lsn::from(0);
+        let mut heard = Instant::now();
+        loop {
+            match self.stream.take_preamble()? {
+                Some(Preamble::Signal { signal, reply_requested }) => {
+                    if reply_requested {
+                        self.stream.status(nothing, nothing, false).await?;
+                    }
+                    return Ok(signal);
+                }
+                Some(Preamble::Warning(text)) => warn(&text),
+                None => {
+                    if let Ok(filled) = timeout(PING_INTERVAL, self.stream.fill(false)).await {
+                        filled?;
+                        heard = Instant::now();
+                    } else if self.is_blocked().await? {
+                        return Ok(Signal::Blocked);
+                    } else if heard.elapsed() >= self.config.postgres.silence_timeout.max(PING_INTERVAL * 2) {
+                        let silent = heard.elapsed().as_secs();
+                        return Err(Error::wait(format!(
+                            "PostgreSQL has said nothing for {silent} s, although asked"
+                        )));
+                    } else {
+                        self.stream.status(nothing, nothing, true).await?;
+                    }
+                }
+            }
+        }
+    }
+
+    async fn is_blocked(&self) -> Result<bool> {
+        let (limit, walsender) = (self.config.postgres.connect_timeout, self.stream.walsender());
+        let row = timeout(limit, self.client.query_one(BLOCKED_SQL, &[&walsender])).await;
+        let row = row.map_err(|_| Error::wait("reading pg_locks: PostgreSQL does not answer"))?;
+        Ok(row.map_err(|e| sql_error("cannot read pg_locks", e))?.get(0))
+    }
+
+    /// Reads until the search has ended, and returns the signal that says how.
+    async fn outcome(&mut self, limit: Duration) -> Result<Signal> {
+        let waiting = Waiting::new(limit);
+        loop {
+            match self.next_signal(&mut print_warning).await? {
+                Signal::Searching(_) | Signal::ReadUpTo(_) | Signal::Blocked if waiting.is_over() => {
+                    return Err(Error::wait(format!(
+                        "slot {} has not reached a consistent point in {} s. PostgreSQL waits for older transactions to end, including prepared ones: end them, or raise --wait",
+                        self.config.postgres.slot,
+                        limit.as_secs()
+                    )));
+                }
+                Signal::Searching(_) | Signal::ReadUpTo(_) | Signal::Blocked => {}
+                signal => return Ok(signal),
+            }
+        }
+    }
+}
+
+/// Ends a stream and waits until its slot is free. A walsender that waits for a transaction does not notice that its
+/// client is gone, so it is terminated; a role may do that to its own sessions (PostgreSQL manual, "Server Signaling
+/// Functions").
+///
+/// # Errors
+/// When the slot cannot be read.
+pub(crate) async fn release(stream: Stream, client: &Client, config: &Config, slot: &str) -> Result<()> {
+    let walsender = stream.walsender();
+    stream.finish().await;
+    let waiting = Waiting::new(config.postgres.connect_timeout);
+    let is_held = async || {
+        let slot = read_slot(client, slot).await?;
+        Ok::<_, Error>(slot.is_some_and(|slot| slot.active_pid == Some(walsender)))
+    };
+    if is_held().await? && client.execute("SELECT pg_terminate_backend($1)", &[&walsender]).await.is_ok() {
+        while is_held().await? && !waiting.is_over() {
+            sleep(RELEASE_POLL).await;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the refusal for a gap after position `from`.
+pub(crate) fn refusal(gap: Gap, slot: &str, from: Lsn) -> Error {
+    Error::refusal(Refusal::Gap, gap.why(slot, from))
+}
+
+/// Prints a warning of the server for the user of a command.
+pub(crate) fn print_warning(text: &str) {
+    note(&format!("PostgreSQL says: {text}"));
+}
+
+/// Starts the configured slot, which must not be in use. Also returns the server's timeline.
+async fn start(config: &Config, sql: &Sql) -> Result<(Stream, u32)> {
+    let settings = &config.postgres;
+    let mut session = Session::connect(settings, &sql.endpoint).await?;
+    let timeline = session.identify_system().await?.timeline;
+    Ok((session.start(&settings.slot, &settings.publication, Lsn::from(0)).await?, timeline))
+}
+
+/// Returns the refusal that a worker would meet when it starts at `from`, if the slot skips commits after that LSN. The
+/// slot must not be in use, and stays where it is.
+///
+/// # Errors
+/// When the slot cannot be streamed.
+pub(crate) async fn find_gap(config: &Config, from: Lsn) -> Result<Option<Error>> {
+    let slot = &config.postgres.slot;
+    let sql = postgres::connect(&config.postgres).await?;
+    let row = position::read(&sql.client, slot).await?;
+    // A seal confirms the slot beyond the position. The stream starts there, and so does its first keepalive.
+    let from = read_slot(&sql.client, slot).await?.and_then(|slot| slot.confirmed).unwrap_or(from).max(from);
+    let (mut stream, timeline) = start(config, &sql).await?;
+    let check = ConsistencyCheck::new(from, row.map_or(timeline, |row| row.timeline), timeline);
+    let gap = Search { stream: &mut stream, client: &sql.client, config }.verify(check, print_warning).await;
+    release(stream, &sql.client, config, slot).await?;
+    Ok(gap?.map(|gap| refusal(gap, slot, from)))
+}
+
+/// Waits until the slot has a consistent point, and returns the signal that ended the search. The slot must not be in use,
+/// and stays where it is.
+///
+/// # Errors
+/// When the slot cannot be streamed, or the search takes longer than `limit`.
+pub(crate) async fn locate(config: &Config, sql: &Sql, limit: Duration) -> Result<Signal> {
+    let (mut stream, _) = start(config, sql).await?;
+    let outcome = Search { stream: &mut stream, client: &sql.client, config }.outcome(limit).await;
+    release(stream, &sql.client, config, &config.postgres.slot).await?;
+    outcome
+}

@@ -1,0 +1,226 @@
+//! Moves the position, or says why it did not move.
+
+use tokio::time::Instant;
+use tokio_postgres::Row;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::{Json, ToSql};
+
+use crate::catalog::descriptor::{Descriptor, Difference};
+use crate::core::Lsn;
+use crate::core::aside::{Aside, Way};
+use crate::core::line::Advance;
+use crate::core::pgoutput::texts;
+use crate::error::{Error, Refusal, Result};
+use crate::postgres::sql_error;
+use crate::postgres::time::system_time;
+use crate::state::aside::Columns;
+use crate::state::parked;
+use crate::state::position::{IS_OURS_SQL, accept_leaves};
+use crate::state::refusal::publication_refusal;
+use crate::state::watermark;
+use crate::worker::keeper::{AdvanceError, Moved, Request, Store};
+
+/// Row and publication, as a statement has found them.
+struct Found {
+    now: Descriptor,
+    epoch: Option<i64>,
+    confirmed: Option<Lsn>,
+    accepted: Option<Descriptor>,
+}
+
+impl Store {
+    pub(super) async fn advance(&mut self, request: Request) -> Result<Moved> {
+        match self.try_advance(&request).await {
+            Err(AdvanceError::Sql(e)) if is_busy(&e) => {
+                Ok(Moved::Busy(sql_error("the position row is locked", e).line()))
+            }
+            Err(AdvanceError::Sql(e)) => Err(sql_error("cannot move the position", e)),
+            Err(AdvanceError::Other(e)) => Err(e),
+            Ok(moved) => Ok(moved),
+        }
+    }
+
+    async fn try_advance(&mut self, request: &Request) -> Result<Moved, AdvanceError> {
+        let Advance { position, if_awaited } = request.advance;
+        let kept = Columns::new(&request.asides);
+        if if_awaited && !self.is_awaited(position.lsn).await? {
+            return Ok(Moved::To { lsn: self.confirmed, wal_end: self.wal_end });
+        }
+        for _ in 0..3 {
+            let mut lsn = position.lsn;
+            if self.is_changing().await? {
+                match self.before_change(lsn).await? {
+                    Ok(before) => lsn = before,
+                    Err(why) => return Ok(Moved::Busy(why)),
+                }
+            }
+            // The time is that of the last event before the position.
+            let committed_at = position.commit_time_micros.filter(|_| lsn == position.lsn).map(system_time);
+            let mut parameters: Vec<&(dyn ToSql + Sync)> = vec![
+                &self.publication,
+                &self.schemas,
+                &self.tables,
+                &self.slot,
+                &self.epoch,
+                &self.confirmed,
+                &lsn,
+                &committed_at,
+            ];
+            let mut statement = &self.advance;
+            if !request.asides.is_empty() {
+                statement =
+                    self.advance_and_keep.as_ref().ok_or_else(|| Error::bug("nothing can be set aside"))?;
+                parameters.extend(kept.parameters());
+            }
+            let row = self.answered(self.sql.client.query_one(statement, &parameters)).await?;
+            let found = self.found(&row)?;
+            if row.get(6) {
+                request
+                    .asides
+                    .iter()
+                    .filter(|aside| aside.place.commit_lsn < lsn)
+                    .for_each(|aside| tell(aside));
+                self.confirmed = lsn;
+                self.written = Instant::now();
+                return Ok(Moved::To { lsn, wal_end: self.wal_end });
+            }
+            self.explain(found).await?;
+        }
+        Ok(Moved::Busy("what is accepted changed at every look".to_owned()))
+    }
+
+    /// Whether row and publication are what they were. Only reads, unless there are new partitions.
+    pub(super) async fn look(&mut self) -> Result<()> {
+        match self.try_look().await {
+            // Somebody has the catalogs locked: there will be another look.
+            Err(AdvanceError::Sql(e)) if !is_busy(&e) => Err(sql_error("cannot look at the publication", e)),
+            Err(AdvanceError::Other(e)) => Err(e),
+            _ => Ok(()),
+        }
+    }
+
+    async fn try_look(&mut self) -> Result<(), AdvanceError> {
+        if self.is_changing().await? {
+            return Ok(());
+        }
+        let parameters: [&(dyn ToSql + Sync); 4] =
+            [&self.publication, &self.schemas, &self.tables, &self.slot];
+        let row = self.answered(self.sql.client.query_one(&self.look, &parameters)).await?;
+        let found = self.found(&row)?;
+        self.explain(found).await
+    }
+
+    fn found(&mut self, row: &Row) -> Result<Found, AdvanceError> {
+        self.note_standby(row.get(4));
+        self.wal_end = row.get(5);
+        let Json(now) = row.try_get(0)?;
+        let accepted: Option<Json<Descriptor>> = row.try_get(3)?;
+        Ok(Found { now, epoch: row.get(1), confirmed: row.get(2), accepted: accepted.map(|Json(d)| d) })
+    }
+
+    /// Whether an operator wants something done about what is parked.
+    pub(super) async fn is_asked(&self) -> Result<bool> {
+        match self.answered(parked::is_wanted(&self.sql.client, &self.slot)).await {
+            Ok(is_wanted) => Ok(is_wanted),
+            Err(AdvanceError::Sql(e)) => Err(sql_error("cannot read what is parked", e)),
+            Err(AdvanceError::Other(e)) => Err(e),
+        }
+    }
+
+    /// An error when the row was taken from this worker.
+    pub(super) async fn is_ours(&self) -> Result<()> {
+        match self.answered(self.sql.client.query_one(IS_OURS_SQL, &[&self.slot, &self.epoch])).await {
+            Ok(row) if row.get(0) => Ok(()),
+            Ok(_) => {
+                Err(Error::wait(format!("the position of slot {} was taken from this worker", self.slot)))
+            }
+            Err(AdvanceError::Sql(e)) => Err(sql_error("cannot read the position", e)),
+            Err(AdvanceError::Other(e)) => Err(e),
+        }
+    }
+
+    /// Takes a watermark for `prune` when the position has passed the last one. The stream does not depend
+    /// on it: what fails is told once, and tried again later.
+    pub(super) async fn watch(&mut self, reached: Lsn) {
+        let due = |(lsn, at): (Lsn, Instant)| lsn <= reached && at.elapsed() >= self.watermark_interval;
+        if !self.watermark.is_none_or(due) {
+            return;
+        }
+        let asked = Instant::now();
+        let taken = self.answered(watermark::take(&self.sql.client, &self.slot)).await;
+        let lsn = match taken {
+            Ok(lsn) => lsn,
+            Err(e) => {
+                let error = match e {
+                    AdvanceError::Sql(e) => sql_error("cannot take a watermark", e),
+                    AdvanceError::Other(e) => e,
+                };
+                if !std::mem::replace(&mut self.is_blind, true) {
+                    tracing::warn!("`outbox-tailer prune` will find nothing to delete: {}", error.line());
+                }
+                Lsn::from(0)
+            }
+        };
+        self.watermark = Some((lsn, asked));
+    }
+
+    /// Why the row did not move, or may not. Returns only when trying again makes sense.
+    async fn explain(&mut self, found: Found) -> Result<(), AdvanceError> {
+        let Found { now, epoch, confirmed, accepted } = found;
+        let (Some(epoch), Some(confirmed), Some(accepted)) = (epoch, confirmed, accepted) else {
+            return Err(Error::refusal(
+                Refusal::Gap,
+                format!("the position row of slot {} was deleted", self.slot),
+            )
+            .into());
+        };
+        if epoch != self.epoch {
+            return Err(Error::wait(format!(
+                "another worker or command has taken slot {} (epoch {epoch}, ours was {})",
+                self.slot, self.epoch
+            ))
+            .into());
+        }
+        if confirmed != self.confirmed {
+            return Err(Error::lasting(
+                Refusal::Gap,
+                format!(
+                    "the position of slot {} was changed from {} to {confirmed} by another hand",
+                    self.slot, self.confirmed
+                ),
+            )
+            .into());
+        }
+        self.accepted = accepted;
+        match self.accepted.difference(&now, &self.publication) {
+            Difference::None => Ok(()), // it was changed and accepted between the two looks
+            Difference::Changed(what) => Err(publication_refusal(&what).into()),
+            Difference::NewLeaves(leaves) => {
+                accept_leaves(&self.sql.client, &self.slot, &leaves).await?;
+                Ok(())
+            }
+        }
+    }
+}
+
+/// Of a key, the event that is at fault.
+fn tell(aside: &Aside) {
+    let Some(why) = &aside.why else { return };
+    let then = match aside.way {
+        Way::Parked if aside.key.is_none() => "it is parked: see `outbox-tailer parked`",
+        Way::Parked => "it is parked, and so are the later ones of its key: see `outbox-tailer parked`",
+        Way::DeadLetter => "it is among the dead letters",
+    };
+    let key = aside.key.as_deref().map(texts::display);
+    tracing::warn!(
+        table = aside.table_name,
+        event_id = aside.event_id,
+        key = key.as_deref(),
+        "an event cannot be published: {why}; {then}"
+    );
+}
+
+fn is_busy(e: &tokio_postgres::Error) -> bool {
+    let busy = [SqlState::LOCK_NOT_AVAILABLE, SqlState::QUERY_CANCELED, SqlState::T_R_DEADLOCK_DETECTED];
+    e.code().is_some_and(|code| busy.contains(code))
+}

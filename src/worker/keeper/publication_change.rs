@@ -1,0 +1,90 @@
+//! A change of the publication that is under way: written, and not visible yet.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tokio_postgres::types::ToSql;
+
+use crate::core::Lsn;
+use crate::error::Result;
+use crate::postgres::sql_error;
+use crate::state::refusal::publication_refusal;
+use crate::worker::keeper::{AdvanceError, Store, invisible_commit};
+
+/// A change of the publication that waits for us is over after this, or a transaction has it open. So often the log
+/// is looked into.
+const CHANGE_PATIENCE: Duration = Duration::from_secs(1);
+/// Where the log cannot be looked into.
+const CHANGE_PATIENCE_MAX: Duration = Duration::from_secs(15);
+
+impl Store {
+    /// Whether a change of the publication is written, and not visible yet.
+    pub(super) async fn is_changing(&mut self) -> Result<bool, AdvanceError> {
+        let described: [&(dyn ToSql + Sync); 3] = [&self.publication, &self.schemas, &self.tables];
+        let is_changing: bool =
+            self.answered(self.sql.client.query_one(&self.in_flight, &described)).await?.get(0);
+        if is_changing && !self.is_standby {
+            let names = "SELECT current_setting('synchronous_standby_names')";
+            let row = self.answered(self.sql.client.query_one(names, &[])).await?;
+            self.note_standby(row.get(0));
+        }
+        if !is_changing {
+            (self.change, self.held_at, self.knows_log) = (None, None, true);
+        }
+        Ok(is_changing)
+    }
+
+    /// How far the position may go beside a change that is under way; or why it stays. Its commit may wait for
+    /// synchronous replication, and so for us.
+    pub(super) async fn before_change(&mut self, lsn: Lsn) -> Result<Result<Lsn, String>, AdvanceError> {
+        let now = Instant::now();
+        let (since, due) = *self.change.get_or_insert((now, now + CHANGE_PATIENCE));
+        let why = format!("a change of publication {} is under way", self.publication);
+        if !self.is_standby || now < due {
+            return Ok(Err(why));
+        }
+        if let Some(xid) = &self.held_at
+            && self.answered(invisible_commit::is_running(&self.sql.client, xid)).await?
+        {
+            return Ok(Err(why));
+        }
+        let looked = invisible_commit::first_invisible(&self.sql.client, &self.slot, self.confirmed, lsn);
+        match self.answered(looked).await {
+            Ok(Some(first)) if first.is_change && first.writes => {
+                let what = format!(
+                    "a change of publication {} waits for synchronous replication, which counts this worker as a standby, and rows were written in the same transaction",
+                    self.publication
+                );
+                Err(publication_refusal(&what).into())
+            }
+            Ok(Some(first)) => {
+                // Those who wait are let go one after the other.
+                self.change = Some((since, now));
+                self.held_at = first.is_change.then_some(first.xid);
+                Ok(Ok(first.end.min(lsn)))
+            }
+            Ok(None) if !self.knows_log => Ok(Err(why)),
+            Ok(None) => {
+                self.change = Some((since, now + CHANGE_PATIENCE)); // an open transaction may take long
+                Ok(Ok(lsn))
+            }
+            Err(AdvanceError::Sql(e)) if !self.sql.client.is_closed() => {
+                let e = sql_error("the log cannot be looked into", e);
+                if since.elapsed() < CHANGE_PATIENCE_MAX {
+                    self.change = Some((since, now + CHANGE_PATIENCE));
+                    return Ok(Err(format!(
+                        "{why}, and may wait for this worker to confirm it: {}",
+                        e.line()
+                    )));
+                }
+                let what = format!(
+                    "a change of publication {} waits for synchronous replication, which counts this worker as a standby, and how much may be confirmed is not known ({})",
+                    self.publication,
+                    e.line()
+                );
+                Err(publication_refusal(&what).into())
+            }
+            Err(e) => Err(e),
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! Those whose commits wait for us, as for any synchronous standby.
+
+use crate::catalog::synchronous_standby::{COUNTED, WAITING_SQL, Waiting, Waits, counts_us};
+use crate::core::Lsn;
+use crate::error::Result;
+use crate::worker::keeper::{AdvanceError, Store};
+
+impl Store {
+    pub(super) fn note_standby(&mut self, names: &str) {
+        let was_standby = std::mem::replace(&mut self.is_standby, counts_us(names));
+        if self.is_standby && !was_standby {
+            tracing::warn!("{COUNTED}");
+        }
+    }
+
+    /// Whether somebody's commit may wait until we have confirmed so much.
+    pub(super) async fn is_awaited(&mut self, lsn: Lsn) -> Result<bool, AdvanceError> {
+        if !self.is_standby || self.waits.is_clear(lsn) {
+            return Ok(false);
+        }
+        let waiting = self.who_waits().await?;
+        Ok(self.waits.call(&waiting, self.written.elapsed()))
+    }
+
+    /// After a write: what has come since then is of others.
+    pub(super) async fn note_who_waits(&mut self) {
+        if self.is_standby {
+            // An error of the session shows at the next statement.
+            match self.who_waits().await {
+                Ok(waiting) => self.waits.wrote(waiting),
+                Err(_) => self.waits = Waits::default(),
+            }
+        }
+    }
+
+    async fn who_waits(&self) -> Result<Waiting, AdvanceError> {
+        let row = self.answered(self.sql.client.query_one(WAITING_SQL, &[])).await?;
+        Ok(Waiting { wal_end: row.get(0), who: row.get(1) })
+    }
+}
