@@ -193,7 +193,7 @@ mod page;
 pub(crate) mod tests {
     use super::*;
 
-    pub fn with(file: &str, env: &[(&str, &str)]) -> Result<Config> {
+    pub(crate) fn with(file: &str, env: &[(&str, &str)]) -> Result<Config> {
         let dir = std::env::temp_dir().join(format!(
             "outbox-tailer-config-{}-{:?}",
             std::process::id(),
@@ -206,9 +206,10 @@ pub(crate) mod tests {
         load(Some(&path), env, &Overrides::default())
     }
 
-    pub const BASE: &str = "[postgres]\nurl = 'postgres://u:p@localhost/db'\n[kafka]\nbrokers = 'b:9092'\n";
+    pub(crate) const BASE: &str =
+        "[postgres]\nurl = 'postgres://u:p@localhost/db'\n[kafka]\nbrokers = 'b:9092'\n";
 
-    pub fn refused(file: &str, env: &[(&str, &str)]) -> String {
+    pub(crate) fn refused(file: &str, env: &[(&str, &str)]) -> String {
         with(file, env).expect_err("should be refused").line()
     }
 

@@ -241,7 +241,7 @@ pub(crate) async fn describe(client: &impl GenericClient, config: &Config) -> Re
 mod tests {
     use super::*;
 
-    pub fn descriptor() -> Descriptor {
+    pub(crate) fn descriptor() -> Descriptor {
         let publication = Publication {
             oid: 1,
             xmin: "700".into(),

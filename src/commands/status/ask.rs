@@ -245,13 +245,13 @@ pub(crate) async fn lost_topics(config: &Config, notes: TopicNotes) -> BTreeSet<
 }
 
 #[cfg(test)]
-pub mod tests {
+pub(crate) mod tests {
     use super::*;
 
     const MINUTE: Duration = Duration::from_secs(60);
 
     /// A checkpoint 100 s ago at 1 MB, the log's end at 3 MB, the last position write a second ago.
-    pub fn server(confirmed: u64, active_pid: Option<i32>) -> Server {
+    pub(crate) fn server(confirmed: u64, active_pid: Option<i32>) -> Server {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
         let confirmed = Lsn::from(confirmed);
         let slot = slot::Slot {
