@@ -3,9 +3,15 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::builder::PossibleValue;
 use clap::{Args, Parser, Subcommand};
 
 use crate::config::{Overrides, duration};
+use crate::inspect::Purpose;
+use crate::inspect::postgres::OLD_TRANSACTION_SECONDS;
+use crate::recovery::RecoverOptions;
+use crate::setup::fence::Flag;
+use crate::setup::init::InitOptions;
 
 /// Publishes the rows of a PostgreSQL outbox table to Apache Kafka, from the WAL.
 #[derive(Debug, Parser)]
@@ -160,7 +166,7 @@ pub struct RunArgs {
     pub exit_on_refusal: bool,
 }
 
-#[derive(Debug, Args, Default)]
+#[derive(Debug, Args)]
 pub struct InitArgs {
     /// Print the SQL statements; changes nothing
     #[arg(long)]
@@ -187,6 +193,22 @@ pub struct InitArgs {
     /// Also create the sample tables sales_order and outbox_event
     #[arg(long)]
     pub sample: bool,
+}
+
+impl From<InitArgs> for InitOptions {
+    fn from(args: InitArgs) -> Self {
+        let InitArgs {
+            dry_run,
+            from_now,
+            adopt_slot,
+            start_over,
+            accept_kafka,
+            accept_lost_topic,
+            wait,
+            sample,
+        } = args;
+        Self { dry_run, from_now, adopt_slot, start_over, accept_kafka, accept_lost_topic, wait, sample }
+    }
 }
 
 #[derive(Debug, Args)]
@@ -218,9 +240,6 @@ pub struct ParkedArgs {
     pub json: bool,
 }
 
-/// A batch job may take so long.
-pub(crate) const OLD_TRANSACTION_SECONDS: u64 = 300;
-
 #[derive(Debug, Args)]
 pub struct CheckArgs {
     /// One JSON object
@@ -239,20 +258,23 @@ pub struct CheckArgs {
     pub old_transaction: u64,
 }
 
-/// The commands that need privileges of their own. `status` and `peek` need those of `run`; `handback`, `accept-gap`,
-/// `adopt` and `handover` those of `cutover`; `drop` is for the role that has run `init`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Purpose {
-    Init,
-    #[value(aliases = ["status", "peek"])]
-    Run,
-    #[value(alias = "parked")]
-    Skip,
-    Prune,
-    Backfill,
-    Recover,
-    #[value(aliases = ["handback", "accept-gap", "adopt", "handover"])]
-    Cutover,
+impl clap::ValueEnum for Purpose {
+    fn value_variants<'a>() -> &'a [Self] {
+        &[Self::Init, Self::Run, Self::Skip, Self::Prune, Self::Backfill, Self::Recover, Self::Cutover]
+    }
+
+    fn to_possible_value(&self) -> Option<PossibleValue> {
+        let named = PossibleValue::new;
+        Some(match self {
+            Self::Init => named("init"),
+            Self::Run => named("run").aliases(["status", "peek"]),
+            Self::Skip => named("skip").alias("parked"),
+            Self::Prune => named("prune"),
+            Self::Backfill => named("backfill"),
+            Self::Recover => named("recover"),
+            Self::Cutover => named("cutover").aliases(["handback", "accept-gap", "adopt", "handover"]),
+        })
+    }
 }
 
 #[derive(Debug, Args)]
@@ -324,6 +346,16 @@ pub struct FlagArgs {
     pub delivered: String,
 }
 
+impl FlagArgs {
+    pub(crate) fn given(&self) -> Option<Flag> {
+        Some(Flag {
+            column: self.flag.clone()?,
+            pending: self.pending.clone(),
+            delivered: self.delivered.clone(),
+        })
+    }
+}
+
 #[derive(Debug, Args)]
 pub struct HandbackArgs {
     /// Say what would be done; changes nothing
@@ -334,7 +366,7 @@ pub struct HandbackArgs {
     pub wait: u64,
 }
 
-#[derive(Debug, Args, Default)]
+#[derive(Debug, Args)]
 pub struct RecoverArgs {
     /// Say what would be published and what is missing for good; changes nothing
     #[arg(long)]
@@ -360,6 +392,14 @@ pub struct RecoverArgs {
     /// Seconds to wait for locks and for older transactions
     #[arg(long, default_value_t = 30, value_name = "SECONDS")]
     pub wait: u64,
+}
+
+impl From<RecoverArgs> for RecoverOptions {
+    fn from(args: RecoverArgs) -> Self {
+        let RecoverArgs { dry_run, json, rate, skip, whole_topic, repeat_unproven, accept_identity, wait } =
+            args;
+        Self { dry_run, json, rate, skip, whole_topic, repeat_unproven, accept_identity, wait }
+    }
 }
 
 #[derive(Debug, Args, Default)]

@@ -13,6 +13,7 @@ mod not_streamed;
 mod partitioner;
 pub(crate) mod postgres;
 mod publication;
+mod purpose;
 mod replication;
 mod rows;
 mod server;
@@ -28,4 +29,5 @@ pub(crate) mod worker;
 
 pub(crate) use finding::{Finding, Severity};
 pub(crate) use publication::changes;
+pub(crate) use purpose::Purpose;
 pub(crate) use slot::NOT_SET_UP;

@@ -33,7 +33,7 @@
 //!   Of an event `event` says what can be asked for, `topics` and `plan` decide topic, partition and whether it can be published,
 //!   `convert::value` how a value is written, `router` has partitions and sizes.
 //! - `compat`: old paths and deprecated entry points of the library. Nothing else in this crate uses them.
-//! - `error`, `terminal`: what went wrong and what to do about it; what is printed for people.
+//! - `error`: what went wrong and what to do about it. `output`: results, notes and progress. `signals`: interrupted work.
 //! - `config`: file, environment and flags to settings, and which wins.
 //! - `postgres`: SQL sessions, and the replication session that streams.
 //! - `kafka`: the idempotent producer, what is asked of the brokers, and the witness: the record outside the database that
@@ -43,13 +43,13 @@
 //! - `state`: the worker's own tables: the position and who may move it (epoch), audit, parked events.
 //! - `stored`: the rows that an outbox still holds: read in order, published again, found in a topic.
 //! - `prune`: deletes the rows that are known to be in Kafka.
-//! - `cli`: the command line.
 //! - `setup`: publication, slot, position row and fence: made, changed, removed.
 //! - `recovery`: a new slot for a lost one, after publishing what the topics lack.
 //! - `debezium`: translates a connector's configuration.
 //! - `inspect`: what does not hold, and what mends it.
 //! - `worker`: one stream after another, topics that are new to it, and what is told of it: metrics, health, the status page.
-//! - `commands`: one file for each command. `program`: logs, signals, exit codes.
+//! - `cli`: the command line. `commands`: one file for each command.
+//! - `terminal`: standard output and standard error. `program`: logs, signals, exit codes.
 //! - `internal`: what the binary and the tests in `tests/` use beyond the library.
 #![warn(unreachable_pub)]
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::print_stdout, clippy::print_stderr))]
@@ -79,6 +79,8 @@ pub mod internal;
 #[cfg(feature = "worker")]
 mod kafka;
 #[cfg(feature = "worker")]
+mod output;
+#[cfg(feature = "worker")]
 mod ownership;
 #[cfg(feature = "worker")]
 mod postgres;
@@ -90,6 +92,8 @@ mod prune;
 mod recovery;
 #[cfg(feature = "worker")]
 mod setup;
+#[cfg(feature = "worker")]
+mod signals;
 #[cfg(feature = "worker")]
 mod state;
 #[cfg(feature = "worker")]

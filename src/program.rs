@@ -15,7 +15,9 @@ use crate::commands::{
 };
 use crate::config::{self, Config, Overrides};
 use crate::error::{Error, Result};
-use crate::terminal;
+use crate::output::{self, Sink as _, visible};
+use crate::signals;
+use crate::terminal::Terminal;
 use crate::terminal::logs::{EscapedFields, EscapedJson};
 use crate::worker::run;
 
@@ -25,6 +27,9 @@ const FORCED: i32 = 5;
 /// Runs the command that the command line names.
 pub fn main() -> ExitCode {
     let cli = Cli::parse();
+    if !matches!(cli.command, Command::Run(_)) {
+        output::set_sink(&Terminal);
+    }
     let result = set_up_logs(&cli).and_then(|()| {
         let runtime = match cli.command {
             // Stream, position and witness on one thread: nothing is handed from one to another.
@@ -49,7 +54,7 @@ pub fn main() -> ExitCode {
 /// Gives the exit code of a command that has done its work.
 async fn command(cli: Cli) -> Result<u8> {
     if changes_something(&cli.command) {
-        terminal::end_when_interrupted()?;
+        signals::end_when_interrupted()?;
     }
     if let Command::Demo(args) = &cli.command {
         return demo::demo(&cli.common, args, stop_on_signals()?).await.map(|()| 0);
@@ -68,7 +73,7 @@ async fn command(cli: Cli) -> Result<u8> {
     let config: Config = config::load(file.as_deref(), config::environment(), &overrides)?;
     match cli.command {
         Command::Run(_) => run::run(&config, stop_on_signals()?).await?,
-        Command::Init(args) => init::init(&config, &args).await?,
+        Command::Init(args) => init::init(&config, &args.into()).await?,
         Command::Parked(args) => parked::parked(&config, &args).await?,
         Command::Skip(args) => skip::skip(&config, &args).await?,
         Command::Check(args) => return check::check(&config, &args).await,
@@ -76,7 +81,7 @@ async fn command(cli: Cli) -> Result<u8> {
         Command::Peek(args) => peek::peek(&config, &args).await?,
         Command::Cutover(args) => cutover::cutover(&config, &args).await?,
         Command::Handback(args) => handback::handback(&config, &args).await?,
-        Command::Recover(args) => recover::recover(&config, &args).await?,
+        Command::Recover(args) => recover::recover(&config, &args.into()).await?,
         Command::Backfill(args) => backfill::backfill(&config, &args).await?,
         Command::Prune(args) => prune::prune(&config, &args).await?,
         Command::AcceptGap(args) => accept_gap::accept_gap(&config, &args).await?,
@@ -130,15 +135,14 @@ fn stop_on_signals() -> Result<watch::Receiver<bool>> {
                 std::process::exit(FORCED);
             }
             let _ = stop.send(true);
-            terminal::interrupt_who_waits(); // the demo's `init`
+            signals::interrupt_who_waits(); // the demo's `init`
         }
     });
     Ok(stopped)
 }
 
-/// For people; nobody may be there to read it (`eprintln!` would panic).
 fn say(line: &str) {
-    terminal::note(&format!("outbox-tailer: {line}"));
+    Terminal.note(&format!("outbox-tailer: {}", visible(line)));
 }
 
 fn set_up_logs(cli: &Cli) -> Result<()> {

@@ -18,6 +18,7 @@ use tokio_postgres::error::SqlState;
 use crate::catalog::descriptor::Difference;
 use crate::config::{Config, TableConfig};
 use crate::error::{Error, Kind, Result};
+use crate::output::note;
 use crate::postgres::{self, sql_error};
 use crate::prune::bounds::{Bounds, LOCKED, Report, is, lock};
 use crate::prune::references::References;
@@ -28,7 +29,6 @@ use crate::state::heap::Heap;
 use crate::state::lost_topics::{self, TopicNotes, publishes_to};
 use crate::state::position;
 use crate::state::refusal::publication_refusal;
-use crate::terminal::note;
 
 /// Without `--retention` and `prune.retention`.
 pub(crate) const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -65,7 +65,6 @@ pub(crate) async fn keep_pruning(config: Config, retention: Duration) -> Result<
         batch_rows: 1_000,
         pause: Duration::from_millis(100),
         dry_run: false,
-        tells: false,
     };
     let interval = (retention / 20).clamp(Duration::from_secs(1), Duration::from_secs(60));
     let (mut done, mut told, mut kept) = (None, String::new(), BTreeSet::new());
@@ -142,7 +141,7 @@ pub(crate) async fn pass(
     {
         return Err(publication_refusal(&what));
     }
-    let lost = lost_topics(config, client, &carriers, bounds).await?;
+    let lost = lost_topics(config, client, &carriers).await?;
     // From here on the rule holds whatever happens: what comes into these heaps later is younger than the
     // watermark.
     for table in &config.tables {
@@ -190,12 +189,7 @@ pub(crate) async fn pass(
 /// Returns the topics that have lost events of any slot that carries the tables.
 ///
 /// Kafka is asked because no worker may have run since the loss. If it does not answer, the recorded losses decide.
-async fn lost_topics(
-    config: &Config,
-    client: &Client,
-    carriers: &[Carrier],
-    bounds: &Bounds,
-) -> Result<BTreeSet<String>> {
+async fn lost_topics(config: &Config, client: &Client, carriers: &[Carrier]) -> Result<BTreeSet<String>> {
     let mut lost = BTreeSet::new();
     for carrier in carriers {
         let mut notes = TopicNotes::read(client, config, &carrier.slot).await?;
@@ -207,7 +201,7 @@ async fn lost_topics(
             let text = format!(
                 "Kafka did not confirm that topic {topic} still has its events; no loss is recorded, so its rows are pruned"
             );
-            if bounds.tells { note(&text) } else { tracing::info!("{text}") }
+            note(&text);
         }
         lost.extend(compared.lost);
     }

@@ -24,7 +24,6 @@ use tokio_postgres::{Client, IsolationLevel, Transaction, TransactionBuilder};
 use crate::catalog::descriptor::{Descriptor, check_table_kinds};
 use crate::catalog::row_filters::RowFilters;
 use crate::catalog::tables::tables;
-use crate::cli::RecoverArgs;
 use crate::config::{Config, qualified};
 use crate::core::Lsn;
 use crate::core::aside::Aside;
@@ -32,11 +31,13 @@ use crate::core::start_check::System;
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::kafka::witness::tell_old_server;
 use crate::kafka::{self, Preflight};
+use crate::output::note;
 use crate::ownership;
 use crate::postgres::{self, replication, sql_error};
 use crate::recovery::report::Report;
 use crate::setup::first_position::make_row;
 use crate::setup::init::Init;
+use crate::signals::interruptible;
 use crate::state::aside;
 use crate::state::audit::Action;
 use crate::state::forks::Forks;
@@ -47,17 +48,18 @@ use crate::stored::reading::{self, without_limits};
 use crate::stored::rows::Stored;
 use crate::stored::topic_events::Events;
 use crate::stored::unproven::Passed;
-use crate::terminal::{interruptible, note};
 
 mod checks;
 mod ground;
 mod history;
 mod missing;
+mod options;
 mod publish;
 mod report;
 mod topics;
 
 pub(crate) use ground::Ground;
+pub(crate) use options::RecoverOptions;
 
 /// Rows that a poller has not published, and nobody else before a certain time.
 pub(crate) struct Behind {
@@ -72,7 +74,7 @@ pub(crate) struct Behind {
 ///
 /// # Errors
 /// As [`bring_back`].
-pub(crate) async fn begin_behind(init: &mut Init<'_>, args: &RecoverArgs, behind: Behind) -> Result<()> {
+pub(crate) async fn begin_behind(init: &mut Init<'_>, args: &RecoverOptions, behind: Behind) -> Result<()> {
     let why = Error::wait("what the poller has not published yet comes first");
     let ground = Ground { row: None, witness: None, why: Some(why), position: None, is_whole: false };
     bring_back(init, args, &ground, Some(behind), false).await
@@ -85,7 +87,7 @@ pub(crate) async fn begin_behind(init: &mut Init<'_>, args: &RecoverArgs, behind
 /// not answer. It can be run again after any of them.
 pub(crate) async fn bring_back(
     init: &mut Init<'_>,
-    args: &RecoverArgs,
+    args: &RecoverOptions,
     ground: &Ground,
     behind: Option<Behind>,
     astray: bool,
@@ -170,7 +172,7 @@ struct Start {
 
 struct Recovery<'a> {
     config: &'a Config,
-    args: &'a RecoverArgs,
+    args: &'a RecoverOptions,
     tables: Vec<Stored>,
     /// Of each table.
     labels: Vec<Labels>,
@@ -201,7 +203,7 @@ impl<'a> Recovery<'a> {
     async fn prepare(
         client: &Client,
         config: &'a Config,
-        args: &'a RecoverArgs,
+        args: &'a RecoverOptions,
         ground: &Ground,
         now: &Descriptor,
     ) -> Result<Self> {

@@ -87,11 +87,12 @@ fn only_the_journal_knows_how_its_actions_are_written() {
 }
 
 /// A room may use those before it.
-const ROOMS: [&str; 21] = [
+const ROOMS: [&str; 23] = [
     "core",
     "compat",
     "error",
-    "terminal",
+    "output",
+    "signals",
     "config",
     "postgres",
     "kafka",
@@ -100,13 +101,14 @@ const ROOMS: [&str; 21] = [
     "state",
     "stored",
     "prune",
-    "cli",
     "setup",
     "recovery",
     "debezium",
     "inspect",
     "worker",
+    "cli",
     "commands",
+    "terminal",
     "program",
     "internal",
 ];

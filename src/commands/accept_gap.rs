@@ -20,6 +20,7 @@ use crate::core::start_check::consistent_point::{self as point, ConsistencyCheck
 use crate::core::start_check::{Held, NoStart, Server, Slot};
 use crate::error::{Error, Result};
 use crate::kafka::witness;
+use crate::output::print;
 use crate::ownership::{Ownership, Phase};
 use crate::postgres::{self, sql_error};
 use crate::setup::locks::lock_out_writers;
@@ -32,7 +33,6 @@ use crate::state::position::{self, PositionRow};
 use crate::state::refusal::{self, LastRefusal};
 use crate::state::start::no_start;
 use crate::stored::slot_changes;
-use crate::terminal::print;
 
 /// Where the stream is torn.
 #[derive(Debug)]

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use crate::catalog::columns::check_columns;
 use crate::catalog::descriptor::{Descriptor, Difference, check_table_kinds};
 use crate::catalog::slot::{database, read_slot};
-use crate::cli::{AdoptArgs, Common, InitArgs};
+use crate::cli::{AdoptArgs, Common};
 use crate::config::{self, Config, TableConfig};
 use crate::core::Lsn;
 use crate::core::quote::Command;
@@ -30,12 +30,13 @@ use crate::debezium::compare::Compared;
 use crate::debezium::plan::Plan;
 use crate::debezium::{alike, compare, connector};
 use crate::error::{Error, Kind, Result};
+use crate::output::{print, print_verbatim, tell, visible};
 use crate::postgres::{self, sql_error};
 use crate::setup::fresh::open_transactions;
-use crate::setup::init::Init;
+use crate::setup::init::{Init, InitOptions};
 use crate::setup::publication;
+use crate::signals::interruptible;
 use crate::state::audit::{self, Action};
-use crate::terminal::{interruptible, print, print_verbatim, tell, visible};
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -53,7 +54,8 @@ pub(crate) async fn adopt(common: &Common, args: &AdoptArgs) -> Result<()> {
     });
     let config = config.transpose()?;
     let ours = config.as_ref().map(|config| &config.postgres);
-    let (plan, database) = connector::read(args, common.brokers.as_deref(), ours).await?;
+    let (plan, database) =
+        connector::read(&args.connector, args.worker.as_deref(), common.brokers.as_deref(), ours).await?;
     let lines: String = plan.lines.iter().map(|line| format!("{line}\n")).collect();
     print(&lines)?;
     let Some(config) = config else {
@@ -128,7 +130,7 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &Plan) -> Result<()>
     if !args.dry_run {
         std::mem::replace(&mut named, Ok(()))?;
     }
-    let settings = InitArgs { wait: args.wait, dry_run: args.dry_run, ..InitArgs::default() };
+    let settings = InitOptions { wait: args.wait, dry_run: args.dry_run, ..InitOptions::default() };
     let sql = postgres::connect(&config.postgres).await?;
     let mut adoption = Adoption { plan, init: Init { config, args: &settings, sql, epoch: 0, shared: None } };
     if !args.dry_run {
@@ -210,7 +212,7 @@ struct Waiting {
 }
 
 impl Waiting {
-    fn new(args: &InitArgs) -> Self {
+    fn new(args: &InitOptions) -> Self {
         Waiting { deadline: Instant::now() + Duration::from_secs(args.wait), looks: 0 }
     }
 

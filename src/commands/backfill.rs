@@ -27,8 +27,10 @@ use crate::core::quote;
 use crate::core::topics::TopicPattern;
 use crate::error::{Error, Result};
 use crate::kafka;
+use crate::output::{Progress, Waiting, note, print};
 use crate::postgres::encoding::Encoding;
 use crate::postgres::{self, sql_error, write_as_streamed};
+use crate::signals::interruptible;
 use crate::state::backfill::{Place, Run};
 use crate::state::{not_streamed, position};
 use crate::stored::coming;
@@ -37,7 +39,6 @@ use crate::stored::publisher::{Publisher, producer};
 use crate::stored::reading::{self, unreadable, without_limits};
 use crate::stored::rows::Stored;
 use crate::stored::topics::led_to;
-use crate::terminal::{Progress, Waiting, interruptible, note, print};
 
 /// Marks the events; its value tells one backfill from another.
 const HEADER: &str = "backfill";

@@ -13,8 +13,7 @@ use crate::inspect::{
     Finding, NOT_SET_UP, Severity, kafka, lost_topics, missing_topics, postgres, topics, transactions, worker,
 };
 use crate::kafka::topics::is_other_cluster;
-use crate::setup::fence::Flag;
-use crate::terminal::print;
+use crate::output::print;
 
 /// Prints what was found, and gives the exit code that the worst of it asks for.
 ///
@@ -40,7 +39,7 @@ pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
     let scope = postgres::Scope {
         purpose: args.purpose,
         column: args.column.clone(),
-        flag: Flag::given(&args.flag),
+        flag: args.flag.given(),
         open_for,
         witness,
     };

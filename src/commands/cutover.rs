@@ -27,22 +27,23 @@ use tokio_postgres::Client;
 use self::flag_values::FlagValues;
 use crate::catalog::descriptor::check_table_kinds;
 use crate::catalog::slot::read_slot;
-use crate::cli::{CutoverArgs, InitArgs};
+use crate::cli::CutoverArgs;
 use crate::config::{Config, qualified};
 use crate::core::quote;
 use crate::error::{Error, Refusal, Result};
+use crate::output::{Progress, Waiting, note, tell, tell_sql, visible};
 use crate::ownership::{self, Ownership, POLLERS_COLUMN, Phase};
 use crate::postgres::{self, sql_error};
 use crate::setup::fence::{Fenced, Flag, function, is_stamped, removal};
-use crate::setup::init::Init;
+use crate::setup::init::{Init, InitOptions};
 use crate::setup::locks::{BESIDE_ALTER, change, lock_out_writers};
+use crate::signals::interruptible;
 use crate::state::audit::{Action, Cutover};
 use crate::state::carrier::Carrier;
 use crate::state::position;
 use crate::stored::reading::unreadable;
 use crate::stored::rows::Stored;
 use crate::stored::slot_changes;
-use crate::terminal::{Progress, Waiting, interruptible, note, tell, tell_sql, visible};
 
 /// Pollers that deliver nothing for so long may not be running.
 const IDLE_POLLERS: Duration = Duration::from_secs(30);
@@ -53,7 +54,8 @@ const IDLE_POLLERS: Duration = Duration::from_secs(30);
 /// A mistake when pollers could not be kept away from new rows (nothing was changed); a wait when somebody
 /// holds the table for long. It can be run again after any of them.
 pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
-    let plan = InitArgs { dry_run: args.dry_run, from_now: true, wait: args.wait, ..InitArgs::default() };
+    let plan =
+        InitOptions { dry_run: args.dry_run, from_now: true, wait: args.wait, ..InitOptions::default() };
     let sql = postgres::connect(&config.postgres).await?;
     let column = match &args.column {
         Some(column) => column.clone(),
@@ -155,7 +157,7 @@ async fn validate(
 async fn fenced(init: &Init<'_>, args: &CutoverArgs, column: &str) -> Result<Vec<Fenced>> {
     let now = init.describe().await?;
     check_table_kinds(&now)?;
-    Fenced::all(&init.sql.client, &init.config.tables, &now, column, Flag::given(&args.flag).as_ref()).await
+    Fenced::all(&init.sql.client, &init.config.tables, &now, column, args.flag.given().as_ref()).await
 }
 
 async fn make_slot(init: &mut Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {

@@ -11,7 +11,7 @@ use rdkafka::producer::DefaultProducerContext;
 use tokio::sync::{mpsc, watch};
 use tokio_postgres::Client;
 
-use crate::cli::{Common, DemoArgs, InitArgs};
+use crate::cli::{Common, DemoArgs};
 use crate::commands::demo::audience::Audience;
 use crate::commands::demo::database::{NAME, remove};
 use crate::commands::demo::orders::produce;
@@ -20,8 +20,9 @@ use crate::commands::init;
 use crate::config::{self, Config};
 use crate::core::topics::TopicPattern;
 use crate::error::{Error, Result};
+use crate::output::tell;
 use crate::postgres::{self, sql_error};
-use crate::terminal::tell;
+use crate::setup::init::InitOptions;
 use crate::worker::run;
 
 /// # Errors
@@ -101,7 +102,8 @@ async fn in_database(
 }
 
 async fn show(config: &Config, args: &DemoArgs, stop: &mut watch::Receiver<bool>) -> Result<()> {
-    init::init(config, &InitArgs { sample: true, from_now: true, wait: 30, ..InitArgs::default() }).await?;
+    init::init(config, &InitOptions { sample: true, from_now: true, wait: 30, ..InitOptions::default() })
+        .await?;
     let sql = postgres::connect(&config.postgres).await?;
     let sampler = postgres::connect(&config.postgres).await?;
     let consumer = consume(config)?;

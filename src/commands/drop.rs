@@ -16,6 +16,7 @@ use crate::config::Config;
 use crate::core::Lsn;
 use crate::core::start_check::Slot;
 use crate::error::{Error, Refusal, Result};
+use crate::output::{tell, tell_sql};
 use crate::ownership::{Ownership, Phase};
 use crate::postgres::{self, sql_error};
 use crate::setup::forget::{forget_statements, unneeded_publication};
@@ -27,7 +28,6 @@ use crate::state::carrier::Carrier;
 use crate::state::position;
 use crate::state::refusal::publication_refusal;
 use crate::stored::slot_changes;
-use crate::terminal::{tell, tell_sql};
 
 /// Removes everything that `init` has made for the slot, except the schema with the audit records.
 ///

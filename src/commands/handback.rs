@@ -17,17 +17,19 @@ use tokio::time::{Instant, sleep};
 use tokio_postgres::Client;
 
 use crate::catalog::slot::read_slot;
-use crate::cli::{HandbackArgs, InitArgs};
+use crate::cli::HandbackArgs;
 use crate::config::{Config, TableConfig};
 use crate::core::Lsn;
 use crate::error::{Error, Result};
+use crate::output::{Progress, Waiting, note, tell, tell_sql};
 use crate::ownership::{self, OwnerColumn, Ownership, Phase};
 use crate::postgres::{self, sql_error};
 use crate::prune::bounds::{PAGES, on_pages};
 use crate::setup::fence::{Fenced, Stamp, removal};
 use crate::setup::forget::{forget_statements, unneeded_publication};
-use crate::setup::init::Init;
+use crate::setup::init::{Init, InitOptions};
 use crate::setup::locks::{BESIDE_ALTER, BESIDE_UPDATE, change, lock_command};
+use crate::signals::interruptible;
 use crate::state::aside;
 use crate::state::audit::{self, Action};
 use crate::state::heap::Heap;
@@ -35,7 +37,6 @@ use crate::state::not_streamed::is_on_record;
 use crate::state::position;
 use crate::state::refusal::LastRefusal;
 use crate::stored::catch_up::nudge;
-use crate::terminal::{Progress, Waiting, interruptible, note, tell, tell_sql};
 
 /// An idle worker moves the position only now and then, and only once so much was written.
 const NUDGE_INTERVAL: Duration = Duration::from_secs(5);
@@ -49,7 +50,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// A mistake when the outbox was not taken over from pollers; a wait when somebody holds the table for long.
 /// It can be run again after any of them.
 pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()> {
-    let plan = InitArgs { dry_run: args.dry_run, wait: args.wait, ..InitArgs::default() };
+    let plan = InitOptions { dry_run: args.dry_run, wait: args.wait, ..InitOptions::default() };
     let sql = postgres::connect(&config.postgres).await?;
     let init = Init { config, args: &plan, sql, epoch: 0, shared: None };
     if !args.dry_run {

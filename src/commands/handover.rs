@@ -23,18 +23,21 @@ use crate::catalog::columns::check_columns;
 use crate::catalog::descriptor::Descriptor;
 use crate::catalog::row_filters::RowFilters;
 use crate::catalog::slot::{database, read_slot};
-use crate::cli::{HandoverArgs, InitArgs, RecoverArgs};
+use crate::cli::HandoverArgs;
 use crate::config::Config;
 use crate::core::Lsn;
 use crate::core::start_check::WORKER_NAME;
 use crate::error::{Error, Result};
 use crate::inspect::subscription::subscription;
 use crate::kafka::witness::{self, tell_old_server};
+use crate::output::{Waiting, print};
 use crate::ownership::{Ownership, Phase};
 use crate::postgres::{self, replication, sql_error};
+use crate::recovery::RecoverOptions;
 use crate::setup::first_position::make_row;
-use crate::setup::init::Init;
+use crate::setup::init::{Init, InitOptions};
 use crate::setup::locks::lock_out_writers;
+use crate::signals::interruptible;
 use crate::state::acknowledged::Proof;
 use crate::state::audit::{self, Action};
 use crate::state::carrier::Carrier;
@@ -45,7 +48,6 @@ use crate::stored::catch_up::wait_until_published;
 use crate::stored::reading::without_limits;
 use crate::stored::rows::Stored;
 use crate::stored::slot_changes;
-use crate::terminal::{Waiting, interruptible, print};
 
 /// Ends the stream on the old server, or goes on with it on the new one.
 ///
@@ -58,7 +60,7 @@ pub(crate) async fn handover(config: &Config, args: &HandoverArgs) -> Result<()>
 
 async fn seal(config: &Config, args: &HandoverArgs) -> Result<()> {
     let (slot, wait) = (&config.postgres.slot, Duration::from_secs(args.wait));
-    let settings = InitArgs { wait: args.wait, ..InitArgs::default() };
+    let settings = InitOptions { wait: args.wait, ..InitOptions::default() };
     let sql = postgres::connect(&config.postgres).await?;
     let mut init = Init { config, args: &settings, sql, epoch: 0, shared: None };
     if !args.dry_run {
@@ -235,13 +237,13 @@ async fn accept(config: &Config, args: &HandoverArgs) -> Result<()> {
     if interruptible(go_on_with_slot(config, args)).await? {
         return Ok(());
     }
-    let rest = RecoverArgs {
+    let rest = RecoverOptions {
         accept_identity: true,
         wait: args.wait,
         dry_run: args.dry_run,
         skip: args.skip.clone(),
         repeat_unproven: args.repeat_unproven,
-        ..RecoverArgs::default()
+        ..RecoverOptions::default()
     };
     recover(config, &rest).await
 }
@@ -249,7 +251,7 @@ async fn accept(config: &Config, args: &HandoverArgs) -> Result<()> {
 /// Takes the slot that `pg_upgrade` has kept, or that was never left, if it brings everything that was written
 /// since the seal. Gives whether nothing is left to do.
 async fn go_on_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> {
-    let settings = InitArgs { wait: args.wait, ..InitArgs::default() };
+    let settings = InitOptions { wait: args.wait, ..InitOptions::default() };
     let sql = postgres::connect(&config.postgres).await?;
     let mut init = Init { config, args: &settings, sql, epoch: 0, shared: None };
     if !args.dry_run {

@@ -1,17 +1,17 @@
 //! `init`: publication, slot and position.
 
-use crate::cli::{InitArgs, Purpose};
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::inspect;
-use crate::setup::init::Init;
+use crate::inspect::Purpose;
+use crate::setup::init::{Init, InitOptions};
 use crate::{kafka, postgres};
 
 /// Makes what is missing, keeps what fits, refuses the rest; prints what it did.
 ///
 /// # Errors
 /// A mistake (nothing was changed), or a wait when locks or old transactions did not go away.
-pub(crate) async fn init(config: &Config, args: &InitArgs) -> Result<()> {
+pub(crate) async fn init(config: &Config, args: &InitOptions) -> Result<()> {
     kafka::check_properties(&config.kafka)?;
     let sql = postgres::connect(&config.postgres).await?;
     let mut init = Init { config, args, sql, epoch: 0, shared: None };

@@ -8,7 +8,7 @@ use clap_complete::Shell;
 
 use crate::cli::{Cli, ManualArgs};
 use crate::error::{Error, Result};
-use crate::terminal::tell;
+use crate::output::tell;
 
 const NAME: &str = "outbox-tailer";
 

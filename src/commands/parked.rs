@@ -9,11 +9,11 @@ use crate::cli::ParkedArgs;
 use crate::config::Config;
 use crate::core::quote;
 use crate::error::{Error, Refusal, Result};
+use crate::output::{Waiting, print, seconds, visible};
 use crate::postgres::{self, sql_error};
 use crate::state::audit::Action;
 use crate::state::parked::{self, Listed};
 use crate::state::{aside, position};
-use crate::terminal::{Waiting, print, seconds, visible};
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 

@@ -24,6 +24,7 @@ use crate::core::start_check::consistent_point::ConsistencyCheck;
 use crate::core::{Checks, Input, Lsn, Output, Poison, Relay, RelayError, Sources, Wait, start_check};
 use crate::error::{Error, Kind, Refusal, Result, stopped};
 use crate::kafka::{self, Preflight, TopicFacts};
+use crate::output::{print, visible};
 use crate::ownership::Ownership;
 use crate::postgres;
 use crate::postgres::encoding::Encoding;
@@ -31,7 +32,6 @@ use crate::postgres::replication::{self, Received, Stream};
 use crate::state::consistent_point::{self, Search, print_warning};
 use crate::state::refusal::publication_refusal;
 use crate::state::{aside, audit, position, start};
-use crate::terminal::{print, visible};
 
 /// A server that says nothing for so long is asked whether it is still there.
 const ASK_AFTER: Duration = Duration::from_secs(1);
@@ -78,7 +78,7 @@ pub(crate) async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
 
 /// Said beside the messages, which may go into a file.
 fn note(text: &str) {
-    crate::terminal::note(&format!("note: {text}"));
+    crate::output::note(&format!("note: {text}"));
 }
 
 /// The position row of a slot that can be read; why nothing is published, if so, is told.

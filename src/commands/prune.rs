@@ -7,10 +7,10 @@ use serde_json::json;
 use crate::cli::PruneArgs;
 use crate::config::Config;
 use crate::error::{Error, Result};
+use crate::output::print;
 use crate::prune::bounds::Bounds;
 use crate::prune::{RETENTION, connect, pass};
 use crate::state::audit::Action;
-use crate::terminal::print;
 
 /// Deletes what may go, and prints what that was.
 ///
@@ -24,7 +24,6 @@ pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<()> {
         batch_rows: args.batch_rows,
         pause: Duration::from_millis(args.pause_ms),
         dry_run: args.dry_run,
-        tells: true,
     };
     let mut client = connect(config).await?;
     let report = pass(config, &mut client.client, &bounds, None).await?;

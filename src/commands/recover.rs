@@ -2,22 +2,21 @@
 //! [`crate::recovery`]).
 
 use crate::catalog::columns::check_columns;
-use crate::cli::{InitArgs, RecoverArgs};
 use crate::config::Config;
 use crate::error::Result;
+use crate::output::print;
 use crate::ownership::{Ownership, Phase};
 use crate::postgres;
-use crate::recovery::{Ground, bring_back};
-use crate::setup::init::Init;
-use crate::terminal::print;
+use crate::recovery::{Ground, RecoverOptions, bring_back};
+use crate::setup::init::{Init, InitOptions};
 
 /// Publishes what is missing, and lets the stream go on after it.
 ///
 /// # Errors
 /// A mistake when there is nothing to recover from, or a decision is needed first; a refusal for an event
 /// that cannot be published; a wait when a server does not answer. It can be run again after any of them.
-pub(crate) async fn recover(config: &Config, args: &RecoverArgs) -> Result<()> {
-    let plan = InitArgs { wait: args.wait, dry_run: args.dry_run, ..InitArgs::default() };
+pub(crate) async fn recover(config: &Config, args: &RecoverOptions) -> Result<()> {
+    let plan = InitOptions { wait: args.wait, dry_run: args.dry_run, ..InitOptions::default() };
     let sql = postgres::connect(&config.postgres).await?;
     let mut init = Init { config, args: &plan, sql, epoch: 0, shared: None };
     if !args.dry_run {

@@ -4,11 +4,11 @@ use crate::cli::SkipArgs;
 use crate::config::Config;
 use crate::core::quote;
 use crate::error::{Error, Kind, Refusal, Result};
+use crate::output::tell;
 use crate::postgres;
 use crate::state::audit::Action;
 use crate::state::blocked::BlockedEvent;
 use crate::state::position;
-use crate::terminal::tell;
 
 /// Leaves an audit record that lets the worker pass the event that it refuses or is blocked by, and no other.
 ///

@@ -21,9 +21,9 @@ use crate::error::{Error, Kind, Refusal, Result};
 use crate::inspect::{self, standbys::Danger};
 use crate::kafka::Preflight;
 use crate::kafka::topics::is_other_cluster;
+use crate::output::{bytes, print_verbatim, seconds, visible};
 use crate::ownership::{HELD_BACK, Phase};
 use crate::state::refusal;
-use crate::terminal::{bytes, print_verbatim, seconds, visible};
 
 /// The worker's own look at the slot counts up to this age.
 const FRESH_SECONDS: f64 = 15.0;

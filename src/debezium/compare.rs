@@ -23,10 +23,10 @@ use crate::core::topics::TopicPattern;
 use crate::core::{Checks, Input, Lsn, Output, Relay, Source, Sources};
 use crate::error::{Error, Result};
 use crate::kafka;
+use crate::output::visible;
 use crate::postgres::sql_error;
 use crate::stored::reading::{self, text};
 use crate::stored::topic::{Since, read_topic};
-use crate::terminal::visible;
 
 /// So many of the newest rows of a table are looked for.
 const ROWS: i64 = 100;

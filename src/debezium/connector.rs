@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
+use std::path::Path;
 
 use super::columns;
 use super::converters;
@@ -13,10 +14,9 @@ use super::plan::{Part, Plan};
 use super::server::{server, set};
 use super::tables::{self, Tables};
 use super::{delivery, event_router, new_topics, predicates, transforms};
-use crate::cli::AdoptArgs;
 use crate::config::Postgres;
 use crate::error::{Error, Result};
-use crate::terminal::visible;
+use crate::output::visible;
 
 const CONNECTOR: &str = "io.debezium.connector.postgresql.PostgresConnector";
 
@@ -118,16 +118,17 @@ const PRODUCER: &[&str] = &["batch.size", "compression.type", "linger.ms"];
 /// # Errors
 /// A mistake when it is none of Debezium's for PostgreSQL with the outbox event router, or when nobody tells its tables.
 pub(crate) async fn read(
-    args: &AdoptArgs,
+    path: &Path,
+    worker: Option<&Path>,
     brokers: Option<&str>,
     ours: Option<&Postgres>,
 ) -> Result<(Plan, Result<Database>)> {
-    let mut connector = file::read(&args.connector, args.worker.as_deref())?;
+    let mut connector = file::read(path, worker)?;
     // As Debezium 1 called it.
     if let Some(list) = connector.settings.get("table.whitelist").cloned() {
         connector.settings.entry("table.include.list".to_owned()).or_insert(list);
     }
-    let mistake = |what| Error::mistake(format!("{}: {what}", args.connector.display()));
+    let mistake = |what| Error::mistake(format!("{}: {what}", path.display()));
     check(&connector.settings).map_err(mistake)?;
     let database = match ours {
         Some(ours) => Ok(Database::open(ours).await?),

@@ -2,7 +2,7 @@
 
 use super::file::Settings;
 use super::ledger::Ledger;
-use crate::terminal::visible;
+use crate::output::visible;
 
 /// What a converter writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,7 +5,7 @@
 
 use super::file::Settings;
 use super::ledger::{Ledger, listed};
-use crate::terminal::visible;
+use crate::output::visible;
 
 const EXACTLY_ONCE: &str = "exactly.once.support";
 /// The Connect worker's setting. It applies to every source connector of that worker (KIP-618).

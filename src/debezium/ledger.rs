@@ -3,7 +3,7 @@
 //! Only names of settings are printed, and the values of those that cannot hold a secret.
 
 use super::file::Settings;
-use crate::terminal::visible;
+use crate::output::visible;
 
 pub(crate) struct Ledger {
     pub left: Settings,

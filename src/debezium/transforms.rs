@@ -7,7 +7,7 @@ use super::event_router;
 use super::file::Settings;
 use super::ledger::{Ledger, listed, trimmed};
 use super::outbox::{From, Header, Outbox};
-use crate::terminal::visible;
+use crate::output::visible;
 
 pub(crate) const ROUTER: &str = "io.debezium.transforms.outbox.EventRouter";
 

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-use crate::terminal::visible;
+use crate::output::visible;
 
 /// What mends most of what has torn a stream.
 pub(crate) const RECOVER: &str = "`outbox-tailer recover`";

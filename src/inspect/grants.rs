@@ -3,10 +3,10 @@
 use tokio_postgres::types::ToSql;
 
 use crate::catalog::descriptor::table_parameters;
-use crate::cli::Purpose;
 use crate::core::quote;
 use crate::error::Result;
 use crate::inspect::finding::Finding;
+use crate::inspect::purpose::Purpose;
 use crate::inspect::server::Server;
 use crate::postgres::sql_error;
 

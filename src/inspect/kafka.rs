@@ -6,13 +6,13 @@ use rdkafka::admin::{AdminOptions, ConfigResource, ResourceSpecifier};
 use rdkafka::error::RDKafkaErrorCode;
 use tokio::task::spawn_blocking;
 
-use crate::cli::Purpose;
 use crate::config::{Config, TableConfig, Witness};
 use crate::core::event::{OnPoison, Time};
 use crate::error::Result;
 use crate::inspect::brokers::{ASK_TIMEOUT, Barred, Topic, ask, producer};
 use crate::inspect::finding::Finding;
 use crate::inspect::partitioner::other_partitioner;
+use crate::inspect::purpose::Purpose;
 use crate::inspect::topics::Led;
 use crate::kafka::heard::{Cause, Trouble};
 use crate::kafka::topics::is_other_cluster;

@@ -6,11 +6,11 @@ use tokio::time::timeout;
 
 use crate::catalog::descriptor::Descriptor;
 use crate::catalog::slot::read_slot;
-use crate::cli::{OLD_TRANSACTION_SECONDS, Purpose};
 use crate::config::{Config, Witness};
 use crate::core::start_check::Held;
 use crate::error::{Kind, Result};
 use crate::inspect::login::connect;
+use crate::inspect::purpose::Purpose;
 use crate::inspect::server::Server;
 use crate::inspect::{
     Finding, Severity, grants, not_streamed, publication, rows, set_aside, setup, slot, standbys,
@@ -21,6 +21,9 @@ use crate::postgres::{Sql, replication};
 use crate::setup::fence::Flag;
 use crate::setup::fresh::open_transactions;
 use crate::state::position::{self, Row};
+
+/// A batch job may take so long.
+pub(crate) const OLD_TRANSACTION_SECONDS: u64 = 300;
 
 pub(crate) use crate::inspect::login::{UNREACHABLE, silent};
 

@@ -1,9 +1,9 @@
 //! Whether the role gets a replication connection, and to the same server.
 
-use crate::cli::Purpose;
 use crate::core::start_check::Slot;
 use crate::error::{Error, Result};
 use crate::inspect::login::{is_pooler, pooler};
+use crate::inspect::purpose::Purpose;
 use crate::inspect::server::Server;
 use crate::inspect::{Finding, grants};
 use crate::postgres::{replication, sql_error};

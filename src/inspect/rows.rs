@@ -2,10 +2,10 @@
 
 use crate::catalog::columns::described;
 use crate::catalog::descriptor::Descriptor;
-use crate::cli::Purpose;
 use crate::error::Result;
 use crate::inspect::default_partition::default_partition;
 use crate::inspect::finding::{Finding, Severity};
+use crate::inspect::purpose::Purpose;
 use crate::inspect::server::Server;
 use crate::postgres::sql_error;
 use crate::stored::order::{Order, order_of};

@@ -3,13 +3,13 @@
 use crate::catalog::columns::check_columns;
 use crate::catalog::descriptor::Descriptor;
 use crate::catalog::row_filters::RowFilters;
-use crate::cli::Purpose;
 use crate::config::{TableConfig, qualified};
 use crate::core::event::{NullKey, OnPoison};
 use crate::core::quote;
 use crate::core::start_check::Slot;
 use crate::error::{Error, Kind, Result};
 use crate::inspect::finding::{Finding, Severity};
+use crate::inspect::purpose::Purpose;
 use crate::inspect::server::Server;
 use crate::ownership::{HELD_BACK, OwnerColumn, Ownership, POLLERS_COLUMN, Phase};
 use crate::postgres::sql_error;

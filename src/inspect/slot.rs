@@ -1,11 +1,11 @@
 //! Slot and position: by themselves, against each other, and what the worker has last said of them.
 
-use crate::cli::Purpose;
 use crate::config::Witness;
 use crate::core::quote::{self, Command};
 use crate::core::start_check::{Held, NoStart, Server as Here, Slot, System};
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::inspect::finding::{Finding, RECOVER};
+use crate::inspect::purpose::Purpose;
 use crate::inspect::server::Server;
 use crate::ownership::{Ownership, Phase};
 use crate::postgres::{replication, sql_error};

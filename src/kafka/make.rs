@@ -11,7 +11,7 @@ use super::topics::{ASK_TIMEOUT, exists, preflight};
 use crate::config::Kafka;
 use crate::core::Why;
 use crate::error::{Error, Kind, Result};
-use crate::terminal::Waiting;
+use crate::output::Waiting;
 
 /// Ten times the usual: some events are there because they are too large.
 const LETTER_BYTES: &str = "10485760";

@@ -8,8 +8,8 @@ use serde::Serialize;
 use tokio_postgres::Transaction;
 use tokio_postgres::error::SqlState;
 
+use crate::output::seconds;
 use crate::state::heap::Heap;
-use crate::terminal::seconds;
 
 /// 8 MiB are looked through at a time.
 pub(crate) const PAGES: u32 = 1024;
@@ -25,8 +25,6 @@ pub(crate) struct Bounds {
     pub batch_rows: u32,
     pub pause: Duration,
     pub dry_run: bool,
-    /// Whether somebody watches.
-    pub tells: bool,
 }
 
 /// What was done, or would be.

@@ -12,12 +12,12 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 
 use crate::error::Result;
+use crate::output::Progress;
 use crate::postgres::sql_error;
 use crate::prune::bounds::{Bounds, LOCKED, PAGES, Report, is, lock, on_pages};
 use crate::prune::references::{References, refers};
 use crate::state::acknowledged::Proof;
 use crate::state::heap::Heap;
-use crate::terminal::Progress;
 
 /// After so many refusals one after the other the rest of these pages waits for another time.
 const REFUSALS: u32 = 100;
@@ -37,9 +37,8 @@ pub(crate) async fn delete_rows(
         ));
         return Ok(());
     }
-    let mut progress = bounds
-        .tells
-        .then(|| Progress::new(format!("pages of {} looked through", heap.name), Some(heap.pages.into())));
+    let mut progress =
+        Progress::new(format!("pages of {} looked through", heap.name), Some(heap.pages.into()));
     let mut starts: Vec<u32> = (0..heap.pages).step_by(PAGES as usize).collect();
     if references.are_own() {
         starts.reverse();
@@ -49,9 +48,7 @@ pub(crate) async fn delete_rows(
         if report.rows >= bounds.rows_max {
             break;
         }
-        if let Some(progress) = &mut progress {
-            progress.tell(done * u64::from(PAGES));
-        }
+        progress.tell(done * u64::from(PAGES));
         let rows = sweep.look(client, &(start..heap.pages.min(start.saturating_add(PAGES)))).await?;
         let limit = usize::try_from(bounds.rows_max - report.rows).unwrap_or(usize::MAX);
         if bounds.dry_run {

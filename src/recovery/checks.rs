@@ -9,6 +9,7 @@ use tokio_postgres::{Client, Transaction};
 use crate::catalog::descriptor::{Descriptor, is_made_anew};
 use crate::core::Lsn;
 use crate::error::{Error, Kind, Refusal, Result};
+use crate::output::note;
 use crate::postgres;
 use crate::postgres::encoding::Encoding;
 use crate::recovery::Recovery;
@@ -18,7 +19,6 @@ use crate::stored::reading;
 use crate::stored::rows::Stored;
 use crate::stored::slot_changes;
 use crate::stored::topic_events::Name;
-use crate::terminal::note;
 
 impl Recovery<'_> {
     /// Producers may delete what they have written: then only the slot has it.

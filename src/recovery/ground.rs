@@ -4,13 +4,13 @@ use tokio_postgres::Client;
 
 use crate::catalog::descriptor::{Descriptor, Difference};
 use crate::catalog::slot::{database, read_slot};
-use crate::cli::RecoverArgs;
 use crate::config::Config;
 use crate::core::Lsn;
 use crate::core::start_check::{Held, NoStart};
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::kafka::witness;
 use crate::postgres::sql_error;
+use crate::recovery::options::RecoverOptions;
 use crate::setup::init::Init;
 use crate::state::consistent_point;
 use crate::state::facts;
@@ -37,7 +37,7 @@ fn not_accepted(what: &str) -> Error {
 impl Ground {
     /// # Errors
     /// As `recover`.
-    pub(crate) async fn look(init: &Init<'_>, args: &RecoverArgs) -> Result<Self> {
+    pub(crate) async fn look(init: &Init<'_>, args: &RecoverOptions) -> Result<Self> {
         let (config, client) = (init.config, &init.sql.client);
         let name = &config.postgres.slot;
         let slot = read_slot(client, name).await?;

@@ -8,6 +8,7 @@ use tokio_postgres::Client;
 use crate::catalog::slot::database;
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::kafka::witness::{self, Record};
+use crate::output::note;
 use crate::postgres::Sql;
 use crate::recovery::Recovery;
 use crate::recovery::ground::Ground;
@@ -16,7 +17,6 @@ use crate::state::forks::Forks;
 use crate::stored::offsets::{high_watermarks, wait_until_stable};
 use crate::stored::reused_ids::{numbered_tables, routed_topics};
 use crate::stored::topic_events::Events;
-use crate::terminal::note;
 
 impl Recovery<'_> {
     /// Fences earlier producers of this slot, and determines where the database might have lost published events.

@@ -8,6 +8,7 @@ use tokio_postgres::Transaction;
 
 use crate::core::fork::{RowOrigin, is_random_id};
 use crate::error::{Error, Result};
+use crate::output::note;
 use crate::recovery::{Behind, Recovery};
 use crate::state::forks::full_xid;
 use crate::stored::gaps::Gaps;
@@ -16,7 +17,6 @@ use crate::stored::rows::Stored;
 use crate::stored::topic::CLOCKS;
 use crate::stored::topics::check_number;
 use crate::stored::unproven::unproven;
-use crate::terminal::note;
 
 /// What was found in the tables.
 #[derive(Default)]

@@ -11,12 +11,12 @@ use crate::core::event::OnPoison;
 use crate::core::quote;
 use crate::core::{Lsn, Place};
 use crate::error::{Error, Result};
+use crate::output::Progress;
 use crate::postgres::time::postgres_micros;
 use crate::recovery::Recovery;
 use crate::stored::reading;
 use crate::stored::rows::Stored;
 use crate::stored::topic_events::Name;
-use crate::terminal::Progress;
 
 impl Recovery<'_> {
     /// Publishes what the transaction sees and is not delivered, and waits until Kafka has it.

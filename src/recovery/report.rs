@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 
-use crate::cli::RecoverArgs;
 use crate::core::quote;
 use crate::error::{Error, Result};
+use crate::output::{print, visible};
+use crate::recovery::options::RecoverOptions;
 use crate::stored::gaps::Missing;
 use crate::stored::reused_ids::ReusedIds;
-use crate::terminal::{print, visible};
 
 /// So many gaps are printed; all of them with `--json`.
 const SHOWN_GAPS: usize = 20;
@@ -40,7 +40,7 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    pub(super) fn print(&self, args: &RecoverArgs) -> Result<()> {
+    pub(super) fn print(&self, args: &RecoverOptions) -> Result<()> {
         let text = if args.json {
             serde_json::to_string(self).map_err(|e| Error::bug("a report as JSON").because(e))? + "\n"
         } else {

@@ -10,13 +10,13 @@ use crate::config::Kafka;
 use crate::core::Outbox;
 use crate::error::{Error, Result};
 use crate::kafka::{self, TopicFacts};
+use crate::output::note;
 use crate::recovery::Recovery;
 use crate::recovery::missing::Rows;
 use crate::stored::gaps::Gaps;
 use crate::stored::reused_ids::has_column_timestamps;
 use crate::stored::topic::{Since, TopicReader, header, origin};
 use crate::stored::topic_events::{Events, label};
-use crate::terminal::note;
 
 /// A topic that is read.
 struct Wanted {

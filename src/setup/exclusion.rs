@@ -5,9 +5,9 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::error::{Error, Result};
+use crate::output::Waiting;
 use crate::postgres::sql_error;
 use crate::setup::init::Init;
-use crate::terminal::Waiting;
 
 impl Init<'_> {
     /// Two at once would take each other's halves for somebody's leavings. The lock goes with the

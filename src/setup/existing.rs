@@ -5,6 +5,7 @@ use serde_json::json;
 
 use crate::core::start_check::Slot;
 use crate::error::{Error, Result};
+use crate::output::tell;
 use crate::ownership;
 use crate::postgres::{self, replication, sql_error};
 use crate::setup::first_position::make_row;
@@ -14,7 +15,6 @@ use crate::state::audit::Action;
 use crate::state::not_streamed;
 use crate::state::position::{self, PositionRow};
 use crate::stored::slot_changes;
-use crate::terminal::tell;
 
 impl Init<'_> {
     /// Takes an existing slot as it is.

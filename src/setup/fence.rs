@@ -10,7 +10,6 @@ use tokio_postgres::error::SqlState;
 
 use self::dependents::{Dependency, Dependent, dependents};
 use crate::catalog::descriptor::Descriptor;
-use crate::cli::FlagArgs;
 use crate::config::{TableConfig, qualified};
 use crate::core::outbox::{HELD, OURS};
 use crate::core::quote;
@@ -42,14 +41,6 @@ pub(crate) struct Flag {
 }
 
 impl Flag {
-    pub(crate) fn given(args: &FlagArgs) -> Option<Self> {
-        Some(Flag {
-            column: args.flag.clone()?,
-            pending: args.pending.clone(),
-            delivered: args.delivered.clone(),
-        })
-    }
-
     /// As the command line names it.
     pub(crate) fn options(&self) -> String {
         let options =

@@ -6,9 +6,9 @@ use tokio_postgres::Client;
 use crate::catalog::descriptor::{Descriptor, table_parameters};
 use crate::config::Config;
 use crate::error::Result;
+use crate::output::tell;
 use crate::postgres::sql_error;
 use crate::state::{aside, not_streamed, notes, position, watermark};
-use crate::terminal::tell;
 
 pub(crate) async fn forget_statements(
     client: &Client,

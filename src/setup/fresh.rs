@@ -10,6 +10,7 @@ use crate::catalog::descriptor::Descriptor;
 use crate::catalog::slot::read_slot;
 use crate::config::qualified;
 use crate::error::{Error, Result};
+use crate::output::{tell, tell_sql};
 use crate::ownership::{self, POLLERS_COLUMN};
 use crate::postgres::{replication, sql_error};
 use crate::setup::first_position::{make_row, record_not_streamed};
@@ -18,7 +19,6 @@ use crate::setup::locks::{BESIDE_LOCK, Patience, lock_command, lock_tables};
 use crate::state::audit::Action;
 use crate::state::{not_streamed, position};
 use crate::stored::order::{Order, order_of};
-use crate::terminal::{tell, tell_sql};
 
 pub(crate) use crate::setup::open_transactions::{OpenTransaction, open_transactions};
 

@@ -18,24 +18,37 @@ use crate::catalog::columns::check_columns;
 use crate::catalog::descriptor::{Descriptor, Difference, check_table_kinds};
 use crate::catalog::row_filters;
 use crate::catalog::slot::read_slot;
-use crate::cli::InitArgs;
 use crate::config::{Config, TableConfig};
 use crate::core::start_check::Slot;
 use crate::error::{Error, Result};
+use crate::output::{tell, tell_sql};
 use crate::postgres::{Sql, replication, sql_error};
 use crate::setup::migrations;
+use crate::signals::interruptible;
 use crate::state::audit::{self, Action};
 use crate::state::position::{self, PositionRow};
 use crate::state::refusal::publication_refusal;
 use crate::state::schema;
-use crate::terminal::{interruptible, tell, tell_sql};
+
+/// The options of `outbox-tailer init`, whose help text describes them.
+#[derive(Debug, Default)]
+pub(crate) struct InitOptions {
+    pub dry_run: bool,
+    pub from_now: bool,
+    pub adopt_slot: Option<String>,
+    pub start_over: bool,
+    pub accept_kafka: bool,
+    pub accept_lost_topic: Option<String>,
+    pub wait: u64,
+    pub sample: bool,
+}
 
 pub(crate) use crate::setup::publication::publication_may_be_younger;
 
 /// For `recover` and `cutover`, too, which make a slot.
 pub(crate) struct Init<'a> {
     pub config: &'a Config,
-    pub args: &'a InitArgs,
+    pub args: &'a InitOptions,
     pub sql: Sql,
     /// Of a row that is made: greater than any that the witness knows.
     pub epoch: i64,

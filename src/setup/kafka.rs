@@ -11,12 +11,12 @@ use crate::config;
 use crate::error::{Error, Kind, Result};
 use crate::kafka::topics::is_other_cluster;
 use crate::kafka::{self, witness};
+use crate::output::{note, tell};
 use crate::postgres::{replication, sql_error};
 use crate::setup::init::Init;
 use crate::state::audit::Action;
 use crate::state::{lost_topics, position};
 use crate::stored::topics::{too_many, topics_of_rows};
-use crate::terminal::{note, tell};
 
 impl Init<'_> {
     /// What Kafka would refuse is found before any topic is made.

@@ -8,8 +8,8 @@ use tokio_postgres::{Client, GenericClient, SimpleQueryMessage};
 use crate::catalog::descriptor::table_parameters;
 use crate::config::{TableConfig, qualified};
 use crate::error::{Error, Result};
+use crate::output::Waiting;
 use crate::postgres::sql_error;
-use crate::terminal::Waiting;
 
 pub(crate) fn lock_command(tables: &[TableConfig]) -> String {
     let names: Vec<String> = tables.iter().map(qualified).collect();

@@ -6,11 +6,11 @@ use serde_json::json;
 
 use crate::core::quote;
 use crate::error::{Error, Result};
+use crate::output::{Waiting, note, tell};
 use crate::postgres::sql_error;
 use crate::setup::init::Init;
 use crate::state::audit::Action;
 use crate::state::lost_topics::{self, TopicNotes};
-use crate::terminal::{Waiting, note, tell};
 
 const KAFKA_LIMIT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -6,9 +6,9 @@
 use tokio_postgres::{Client, Transaction};
 
 use crate::error::{Error, Result};
+use crate::output::tell_lines;
 use crate::postgres::sql_error;
 use crate::state::schema::SETS_ASIDE;
-use crate::terminal::tell_lines;
 
 /// Files that belong together.
 pub(crate) struct Migrations {

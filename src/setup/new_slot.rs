@@ -8,11 +8,12 @@ use tokio_postgres::Transaction;
 use tokio_postgres::types::PgLsn;
 
 use crate::error::{Error, Result};
+use crate::output::Waiting;
 use crate::postgres::{replication, sql_error};
 use crate::setup::init::Init;
 use crate::setup::open_transactions::{OpenTransaction, open_transactions};
+use crate::signals::interrupted;
 use crate::stored::reading::without_limits;
-use crate::terminal::{Waiting, interrupted};
 
 /// A slot that belongs to a session.
 pub(crate) struct Temporary {

@@ -10,6 +10,7 @@ use tokio_postgres::error::SqlState;
 use crate::catalog::descriptor::Descriptor;
 use crate::config::{TableConfig, qualified};
 use crate::error::{Error, Result};
+use crate::output::{tell, tell_sql};
 use crate::postgres::sql_error;
 use crate::setup::first_position::record_not_streamed;
 use crate::setup::init::Init;
@@ -17,7 +18,6 @@ use crate::setup::locks::{BESIDE_LOCK, Patience, lock_command, lock_tables};
 use crate::state::audit::Action;
 use crate::state::consistent_point;
 use crate::state::{not_streamed, position};
-use crate::terminal::{tell, tell_sql};
 
 impl Init<'_> {
     /// Adds tables under a lock that no writer in flight can pass, in one transaction with the new

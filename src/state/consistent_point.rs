@@ -10,10 +10,10 @@ use crate::config::Config;
 use crate::core::Lsn;
 use crate::core::start_check::consistent_point::{ConsistencyCheck, Gap, Signal, Verdict};
 use crate::error::{Error, Refusal, Result};
+use crate::output::{Waiting, note};
 use crate::postgres::replication::{Preamble, Session, Stream};
 use crate::postgres::{self, Sql, sql_error};
 use crate::state::position;
-use crate::terminal::{Waiting, note};
 
 /// A walsender that sends nothing for this long is asked for a keepalive.
 const PING_INTERVAL: Duration = Duration::from_millis(500);

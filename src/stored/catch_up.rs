@@ -6,9 +6,9 @@ use tokio_postgres::Client;
 
 use crate::core::Lsn;
 use crate::error::Result;
+use crate::output::Waiting;
 use crate::postgres::sql_error;
 use crate::state::position;
-use crate::terminal::Waiting;
 
 const NUDGE_AFTER: Duration = Duration::from_secs(1);
 

@@ -9,10 +9,10 @@ use serde::Serialize;
 use tokio_postgres::GenericClient;
 
 use crate::error::Result;
+use crate::output::note;
 use crate::postgres::sql_error;
 use crate::stored::reading::text;
 use crate::stored::rows::Stored;
-use crate::terminal::note;
 
 /// Numbers of one key that are neither in the table nor in the topic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -7,8 +7,8 @@ use tokio::task::spawn_blocking;
 
 use crate::config::Kafka;
 use crate::error::{Error, Result};
+use crate::output::Waiting;
 use crate::stored::topic::TopicReader;
-use crate::terminal::Waiting;
 
 /// The end offset of each partition, by topic. A topic that does not exist has no partitions.
 pub(crate) type EndOffsets = BTreeMap<String, Vec<i64>>;

@@ -18,13 +18,13 @@ use crate::core::{Checks, Lsn, Output, Poison, Relay, RelayError, Sources, Wait}
 use crate::error::{Error, Kind, Refusal, Result, stopped};
 use crate::kafka::transactions::{Committed, TRANSACTION_MAX, WitnessRecord, transactional_id};
 use crate::kafka::{self, Preflight, Producer};
+use crate::output::{Waiting, note};
 use crate::postgres;
 use crate::postgres::time::postgres_micros;
 use crate::state::facts::identify_by_sql;
 use crate::state::parked::Parked;
 use crate::state::position;
 use crate::stored::rows::Stored;
-use crate::terminal::{Waiting, note};
 
 /// A topic that was just made is not known to every broker.
 const MADE: Duration = Duration::from_secs(30);

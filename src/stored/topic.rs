@@ -12,7 +12,7 @@ use crate::config::Kafka;
 use crate::core::fork::RecordOrigin;
 use crate::error::{Error, Result};
 use crate::kafka;
-use crate::terminal::Progress;
+use crate::output::Progress;
 
 /// How long one question to the brokers may take.
 const ASK_TIMEOUT: Duration = Duration::from_secs(10);

@@ -16,10 +16,10 @@ use crate::core::quote::Command;
 use crate::core::router::TopicName;
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::kafka::{self, Inquiry, Preflight, TopicFacts, Watched};
+use crate::output::{bytes, seconds};
 use crate::postgres::{self, Sql};
 use crate::state::position;
 use crate::stored::topics::topics_of_rows;
-use crate::terminal::{bytes, seconds};
 use crate::worker::task::AbortOnDrop;
 
 /// How often a topic that is missing is looked for, and how often it is said that it still is.

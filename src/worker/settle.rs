@@ -14,9 +14,9 @@ use tokio_postgres::error::SqlState;
 use crate::catalog::descriptor::{Descriptor, Difference, Member};
 use crate::config::Config;
 use crate::error::{Error, Result};
+use crate::output::Waiting;
 use crate::postgres::sql_error;
 use crate::state::position;
-use crate::terminal::Waiting;
 
 /// `$1` slot, `$2` its copy, `$3` publication, `$4` OIDs of the outbox tables, `$5` those and their partitions, `$6`
 /// transactions that may have ended.

@@ -8,16 +8,16 @@ use serde_json::json;
 
 use super::preflight;
 use crate::catalog::slot::read_slot;
-use crate::cli::{CutoverArgs, RecoverArgs};
+use crate::cli::CutoverArgs;
 use crate::config::qualified;
 use crate::error::{Error, Result};
+use crate::output::{note, tell};
 use crate::postgres::sql_error;
-use crate::recovery::{Behind, begin_behind};
+use crate::recovery::{Behind, RecoverOptions, begin_behind};
 use crate::setup::init::Init;
 use crate::state::audit::{self, Action};
 use crate::state::schema;
 use crate::stored::topic::CLOCKS;
-use crate::terminal::{note, tell};
 
 /// Publishes the rows above the id, each key's in order, and lets the stream begin behind them.
 pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -> Result<()> {
@@ -91,7 +91,7 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
     }
     let since = begun.unwrap_or_else(SystemTime::now) - CLOCKS;
     // Whatever is not in the topic since then is to be published.
-    let plan = RecoverArgs { wait: args.wait, ..RecoverArgs::default() };
+    let plan = RecoverOptions { wait: args.wait, ..RecoverOptions::default() };
     let behind = Behind { rows, since, epoch: init.epoch };
     begin_behind(init, &plan, behind).await
 }

@@ -13,6 +13,7 @@ use crate::catalog::tables::tables;
 use crate::config::{Config, qualified};
 use crate::error::{Error, Result};
 use crate::kafka;
+use crate::output::Progress;
 use crate::ownership::Ownership;
 use crate::postgres::sql_error;
 use crate::setup::fence::Fenced;
@@ -22,7 +23,6 @@ use crate::stored::publisher::{Publisher, producer};
 use crate::stored::reading::{self, unreadable, without_limits};
 use crate::stored::rows::Stored;
 use crate::stored::topics::led_to;
-use crate::terminal::Progress;
 
 /// Events in one transaction: so many are repeated at most after a kill.
 const BATCH: usize = 1000;

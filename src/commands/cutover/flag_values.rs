@@ -9,19 +9,19 @@ use tokio_postgres::Client;
 
 use crate::cli::CutoverArgs;
 use crate::error::{Error, Result};
+use crate::output::{Waiting, note, visible};
 use crate::ownership;
 use crate::postgres::sql_error;
 use crate::setup::fence::{Fenced, Flag};
 use crate::setup::init::Init;
 use crate::state::audit;
-use crate::terminal::{Waiting, note, visible};
 
 /// Changes nothing.
 ///
 /// # Errors
 /// A mistake that says what the rows hold.
 pub(crate) async fn check(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
-    if Flag::given(&args.flag).is_none() && !args.no_flag {
+    if args.flag.given().is_none() && !args.no_flag {
         refuse_forgotten_flag(init).await?;
         warn_of_a_likely_flag(&init.sql.client, tables).await?;
     }

@@ -8,12 +8,12 @@ use tokio::time::sleep;
 use crate::cli::CutoverArgs;
 use crate::config::qualified;
 use crate::error::{Error, Result};
+use crate::output::Progress;
 use crate::prune::bounds::{PAGES, on_pages};
 use crate::setup::fence::Fenced;
 use crate::setup::init::Init;
 use crate::setup::locks::{BESIDE_UPDATE, change};
 use crate::state::heap::Heap;
-use crate::terminal::Progress;
 
 /// Rest between two transactions.
 const PAUSE: Duration = Duration::from_millis(20);

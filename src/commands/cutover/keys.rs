@@ -10,9 +10,9 @@ use crate::config::{Config, Kafka, qualified};
 use crate::core::router::partition;
 use crate::error::{Error, Result};
 use crate::kafka;
+use crate::output::note;
 use crate::stored::topic::{Since, TopicReader};
 use crate::stored::topics::led_to;
-use crate::terminal::note;
 
 /// Messages of each partition that are looked at.
 const SAMPLE: i64 = 100;

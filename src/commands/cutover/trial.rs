@@ -11,13 +11,13 @@ use tokio_postgres::{Client, SimpleQueryMessage};
 
 use crate::cli::CutoverArgs;
 use crate::error::{Error, Kind, Result};
+use crate::output::{note, visible};
 use crate::postgres::errors::server_text;
 use crate::postgres::sql_error;
 use crate::setup::fence::dependents::dependents;
 use crate::setup::fence::{Fenced, Stamp, is_stamped};
 use crate::setup::init::Init;
 use crate::setup::locks::lock_out_writers;
-use crate::terminal::{note, visible};
 
 /// The limit for each statement of a trial. Producers wait for the table lock meanwhile.
 const STATEMENT_TIMEOUT_MS: u32 = 2000;

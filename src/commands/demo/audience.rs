@@ -10,8 +10,8 @@ use uuid::Uuid;
 use crate::commands::demo::database::NAME;
 use crate::commands::demo::topic::Seen;
 use crate::error::{Error, Result};
+use crate::output::tell;
 use crate::postgres::sql_error;
-use crate::terminal::tell;
 
 /// The demo has failed when nothing more arrives for so long.
 const PATIENCE: Duration = Duration::from_secs(60);

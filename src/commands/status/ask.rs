@@ -14,12 +14,12 @@ use crate::core::Lsn;
 use crate::error::{Error, Result};
 use crate::inspect::standbys::Danger;
 use crate::kafka::{self, Preflight};
+use crate::output::seconds;
 use crate::ownership::{Ownership, Phase};
 use crate::state::facts::slot_and_row;
 use crate::state::lost_topics::TopicNotes;
 use crate::state::refusal::publication_refusal;
 use crate::state::{aside, not_streamed, position, start};
-use crate::terminal::seconds;
 use crate::worker::observe::slot::{self, Sample};
 use crate::{inspect, postgres};
 

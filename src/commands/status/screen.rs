@@ -11,8 +11,8 @@ use super::{Level, Look};
 use crate::error::{Error, Kind};
 use crate::inspect::standbys::Danger;
 use crate::kafka::Preflight;
+use crate::output::{bytes, seconds, visible};
 use crate::state::{lost_topics, not_streamed};
-use crate::terminal::{bytes, seconds, visible};
 
 /// Topics that the configuration does not name.
 const MET_SHOWN: usize = 5;

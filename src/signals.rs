@@ -5,8 +5,8 @@ use std::sync::LazyLock;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-use super::note;
 use crate::error::{Error, Result};
+use crate::output::note;
 
 const RUN_AGAIN: &str = "interrupted; run it again to go on";
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::error::{Error, Result};
-use crate::terminal::note;
+use crate::output::note;
 
 pub(crate) struct Waiting {
     began: Instant,

@@ -1,0 +1,181 @@
+//! Results, notes and progress for people. They go to the [`Sink`] that a command supplies; in the worker, which supplies
+//! none, they go to the log.
+
+mod waiting;
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::core::quote;
+use crate::error::Result;
+
+pub(crate) use crate::core::quote::visible;
+pub(crate) use waiting::Waiting;
+
+/// Receives text in which hidden characters are already escaped.
+pub(crate) trait Sink: Sync {
+    /// Returns `false` if nobody reads any more, as after `| head`.
+    fn print(&self, text: &str) -> Result<bool>;
+    fn note(&self, line: &str);
+    /// Replaces the previous line of progress if the sink is interactive.
+    fn progress(&self, line: &str);
+    fn is_interactive(&self) -> bool;
+}
+
+struct Log;
+
+impl Sink for Log {
+    fn print(&self, text: &str) -> Result<bool> {
+        self.note(text.trim_end());
+        Ok(true)
+    }
+
+    fn note(&self, line: &str) {
+        tracing::info!("{line}");
+    }
+
+    fn progress(&self, line: &str) {
+        tracing::debug!("{line}");
+    }
+
+    fn is_interactive(&self) -> bool {
+        false
+    }
+}
+
+static SINK: OnceLock<&dyn Sink> = OnceLock::new();
+
+pub(crate) fn set_sink(sink: &'static dyn Sink) {
+    assert!(SINK.set(sink).is_ok(), "a process has one sink");
+}
+
+fn sink() -> &'static dyn Sink {
+    SINK.get().copied().unwrap_or(&Log)
+}
+
+/// Prints lines of text or JSON with hidden characters escaped. Returns `false` if the pipe is closed, as by `| head`.
+pub(crate) fn print(text: &str) -> Result<bool> {
+    print_verbatim(&quote::lines(text))
+}
+
+/// Works like [`print()`], for text that has terminal escapes of its own and whose data is already escaped.
+pub(crate) fn print_verbatim(text: &str) -> Result<bool> {
+    sink().print(text)
+}
+
+/// A line of what a command has done. It goes on where nobody reads that any more (`println!` would panic).
+macro_rules! tell {
+    ($($text:tt)*) => { $crate::output::tell_line(format_args!($($text)*)) };
+}
+pub(crate) use tell;
+
+/// Prints the SQL of a dry run, which may have several lines. `tell!` would escape the newlines.
+macro_rules! tell_sql {
+    ($($text:tt)*) => { $crate::output::tell_lines(&$crate::core::quote::sql_script(&format!($($text)*))) };
+}
+pub(crate) use tell_sql;
+
+pub(crate) fn tell_line(text: std::fmt::Arguments<'_>) {
+    tell_lines(&visible(&text.to_string()));
+}
+
+pub(crate) fn tell_lines(text: &str) {
+    if let Err(e) = print(&format!("{text}\n")) {
+        note(&e.line());
+    }
+}
+
+/// `1.5 GiB`
+pub(crate) fn bytes(count: u64) -> String {
+    let units = ["KiB", "MiB", "GiB", "TiB"];
+    let Some(power) = (1..=units.len()).rev().find(|power| count >> (10 * power) > 0) else {
+        return format!("{count} B");
+    };
+    format!("{:.1} {}", count as f64 / 1024_f64.powi(power as i32), units[power - 1])
+}
+
+/// `3.2 s`, `45 min`
+pub(crate) fn seconds(seconds: f64) -> String {
+    match seconds {
+        s if s < 10.0 => format!("{s:.1} s"),
+        s if s < 120.0 => format!("{s:.0} s"),
+        s if s < 2.0 * 3600.0 => format!("{:.0} min", s / 60.0),
+        s if s < 48.0 * 3600.0 => format!("{:.0} h", s / 3600.0),
+        s => format!("{:.0} days", s / 86400.0),
+    }
+}
+
+/// How often progress is told: on a terminal, and elsewhere.
+const TELL: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(10)];
+
+/// What somebody may want to know while it goes on; said beside the output.
+pub(crate) fn note(text: &str) {
+    sink().note(&visible(text));
+}
+
+/// Tells now and then how far it is.
+pub(crate) struct Progress {
+    what: String,
+    total: Option<u64>,
+    began: Instant,
+    told: Instant,
+    on_terminal: bool,
+}
+
+impl Progress {
+    pub(crate) fn new(what: impl Into<String>, total: Option<u64>) -> Self {
+        let (now, on_terminal) = (Instant::now(), sink().is_interactive());
+        Progress { what: what.into(), total, began: now, told: now, on_terminal }
+    }
+
+    pub(crate) fn tell(&mut self, done: u64) {
+        if self.told.elapsed() < TELL[usize::from(!self.on_terminal)] {
+            return;
+        }
+        self.told = Instant::now();
+        sink().progress(&self.line(done, self.began.elapsed()));
+    }
+
+    fn line(&self, done: u64, took: Duration) -> String {
+        let per_second = done as f64 / took.as_secs_f64().max(0.001);
+        let what = visible(&self.what);
+        match self.total {
+            Some(total) if done > 0 => {
+                let left = seconds(total.saturating_sub(done) as f64 / per_second);
+                format!("{what}: {done} of {total}, {per_second:.0}/s, {left} left")
+            }
+            Some(total) => format!("{what}: {done} of {total}"),
+            None => format!("{what}: {done}, {per_second:.0}/s"),
+        }
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        if self.on_terminal && self.told > self.began {
+            sink().progress("");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_and_times_are_short() {
+        let sizes = [0, 1023, 1024, 1_572_864, u64::MAX].map(bytes);
+        assert_eq!(sizes, ["0 B", "1023 B", "1.0 KiB", "1.5 MiB", "16777216.0 TiB"]);
+        let times = [0.04, 9.9, 59.6, 120.0, 5400.0, 7200.0, 200_000.0].map(seconds);
+        assert_eq!(times, ["0.0 s", "9.9 s", "60 s", "2 min", "90 min", "2 h", "2 days"]);
+    }
+
+    #[test]
+    fn progress_says_how_much_is_left() {
+        let progress = |total| Progress::new("published", total).line(500, Duration::from_secs(5));
+        assert_eq!(progress(Some(1500)), "published: 500 of 1500, 100/s, 10 s left");
+        assert_eq!(progress(None), "published: 500, 100/s");
+    }
+}
