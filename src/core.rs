@@ -13,6 +13,8 @@ pub mod aside;
 pub mod batches;
 mod compose;
 pub mod convert;
+#[doc(hidden)]
+pub mod diagnostic;
 pub mod event;
 mod first;
 pub mod flush;
@@ -36,6 +38,8 @@ pub mod topics;
 mod transactions;
 pub mod why;
 
+#[doc(hidden)]
+pub use diagnostic::Diagnostic;
 pub use event::Outbox;
 pub use place::{Lsn, Place};
 pub use plan::{Source, Sources};

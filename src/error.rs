@@ -6,18 +6,17 @@ use crate::core::outbox::BindError;
 use crate::core::quote::{self, Command};
 use crate::core::router::Unpublishable;
 use crate::core::start_check::NoStart;
-use crate::core::{Place, Poison, RelayError, Why};
+use crate::core::{Diagnostic, Place, Poison, RelayError};
 
 /// An error that ends a command or a session of the worker.
 #[derive(Debug)]
 pub struct Error {
     pub kind: Kind,
-    why: Why,
+    diagnostic: Box<Diagnostic>,
     source: Option<Box<dyn std::error::Error + Send + Sync>>,
     /// What a command needs to clear it, for the position row.
     pub detail: serde_json::Value,
     sqlstate: Option<Box<str>>,
-    suggested: Option<Box<Command>>,
 }
 
 /// What follows from an error.
@@ -72,6 +71,10 @@ impl Refusal {
         Refusal::Sealed,
     ];
 
+    pub fn named(name: &str) -> Option<Self> {
+        Refusal::ALL.into_iter().find(|refusal| refusal.name() == name)
+    }
+
     pub fn name(self) -> &'static str {
         match self {
             Refusal::Gap => "gap",
@@ -89,23 +92,13 @@ impl Refusal {
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// What is to be done where this may be another server.
-const RIGHT_SERVER: &str = "; point the worker at the right server, or, if this one is right from now on, run `outbox-tailer recover --accept-identity`";
-
-/// The commands without data that a remedy may name.
-const CONSTANT_REMEDIES: [&str; 8] = [
-    "init",
-    "init --accept-kafka",
-    "recover",
-    "recover --accept-identity",
-    "cutover",
-    "cutover --for-good",
-    "handback",
-    "handover --accept",
-];
-
-/// Precedes the `skip` command at the end of a refusal's message.
-pub(crate) const TO_SKIP: &str = "; to go past it: ";
+/// Adds the hint for a server that might not be the recorded one.
+pub(crate) fn other_server(diagnostic: impl Into<Diagnostic>) -> Diagnostic {
+    let accept = Command::tailer("recover --accept-identity");
+    let hint =
+        format!("point the worker at the right server, or, if this one is right from now on, run `{accept}`");
+    diagnostic.into().with_hint(hint).suggesting(accept)
+}
 
 /// A longer id is impractical to paste, and Linux rejects an argument above 128 KiB (`MAX_ARG_STRLEN`, execve(2)).
 const SKIP_ID_MAX_BYTES: usize = 1024;
@@ -121,32 +114,25 @@ pub(crate) fn skip_command(event_id: &str, place: Option<Place>) -> Command {
 }
 
 impl Error {
-    /// Of a text, or of a [`Why`] where callers tell the remedy from the cause.
-    pub fn new(kind: Kind, why: impl Into<Why>) -> Self {
-        Error {
-            kind,
-            why: why.into(),
-            source: None,
-            detail: serde_json::Value::Null,
-            sqlstate: None,
-            suggested: None,
-        }
+    pub fn new(kind: Kind, why: impl Into<Diagnostic>) -> Self {
+        let diagnostic = Box::new(why.into());
+        Error { kind, diagnostic, source: None, detail: serde_json::Value::Null, sqlstate: None }
     }
 
-    pub fn mistake(why: impl Into<Why>) -> Self {
+    pub fn mistake(why: impl Into<Diagnostic>) -> Self {
         Self::new(Kind::Mistake, why)
     }
 
-    pub fn wait(why: impl Into<Why>) -> Self {
+    pub fn wait(why: impl Into<Diagnostic>) -> Self {
         Self::new(Kind::Wait, why)
     }
 
-    pub fn refusal(refusal: Refusal, why: impl Into<Why>) -> Self {
+    pub fn refusal(refusal: Refusal, why: impl Into<Diagnostic>) -> Self {
         Self::new(Kind::Refusal(refusal), why)
     }
 
     /// A refusal that no later look would find again: it outlives the process.
-    pub fn lasting(refusal: Refusal, why: impl Into<Why>) -> Self {
+    pub fn lasting(refusal: Refusal, why: impl Into<Diagnostic>) -> Self {
         Self::refusal(refusal, why).lasts()
     }
 
@@ -154,26 +140,21 @@ impl Error {
         self.with_detail(serde_json::json!({ "lasting": true }))
     }
 
-    /// A refusal that was read back from the position row, which keeps its line, as the first release does: the
-    /// remedy is the part that names a command to run, and what follows.
-    pub fn recorded(refusal: Refusal, line: &str) -> Self {
-        let command = line.find("run `outbox-tailer");
-        let at = command.and_then(|at| line[..at].rfind([':', ';'])).unwrap_or(line.len());
-        Self::refusal(refusal, Why::new(&line[..at], &line[at..]))
-    }
-
-    pub fn bug(why: impl Into<Why>) -> Self {
+    pub fn bug(why: impl Into<Diagnostic>) -> Self {
         Self::new(Kind::Bug, why)
     }
 
     pub fn no_start(why: NoStart) -> Self {
+        let recover = |why| Diagnostic::from(why).suggesting(Command::tailer("recover"));
         match why {
-            NoStart::NotSetUp(why) => Error::mistake(why),
+            NoStart::NotSetUp(why) => {
+                Error::mistake(Diagnostic::from(why).suggesting(Command::tailer("init")))
+            }
             NoStart::NotYet(text) => Error::wait(text),
             NoStart::InUse(text) => Error::new(Kind::Standby, text),
-            NoStart::Gap(why) | NoStart::Ahead(why) => Error::refusal(Refusal::Gap, why),
-            NoStart::ByHand(why) => Error::lasting(Refusal::Gap, why),
-            NoStart::Identity(text) => Error::refusal(Refusal::Identity, Why::new(text, RIGHT_SERVER)),
+            NoStart::Gap(why) | NoStart::Ahead(why) => Error::refusal(Refusal::Gap, recover(why)),
+            NoStart::ByHand(why) => Error::lasting(Refusal::Gap, recover(why)),
+            NoStart::Identity(text) => Error::refusal(Refusal::Identity, other_server(text)),
         }
     }
 
@@ -187,20 +168,6 @@ impl Error {
         self
     }
 
-    /// Attaches the command that the message suggests, so that the status page can offer it for copying.
-    pub fn suggesting(mut self, command: Command) -> Self {
-        self.suggested = Some(Box::new(command));
-        self
-    }
-
-    /// Returns the commands that resolve the error. They are never parsed out of the message, which may contain data.
-    pub fn commands(&self) -> Vec<Command> {
-        let remedy = self.remedy().unwrap_or_default();
-        let constant = CONSTANT_REMEDIES.into_iter().map(Command::tailer);
-        let constant = constant.filter(|command| remedy.contains(&format!("`{command}`")));
-        self.suggested.as_deref().cloned().into_iter().chain(constant).collect()
-    }
-
     /// What PostgreSQL has called it (manual, appendix A).
     pub fn with_sqlstate(mut self, code: &str) -> Self {
         self.sqlstate = Some(code.into());
@@ -211,34 +178,27 @@ impl Error {
         self.sqlstate.as_deref()
     }
 
-    /// The whole chain on one line, without line breaks and other controls from servers and files.
-    pub fn line(&self) -> String {
-        self.chain(self.why.to_string())
-    }
-
-    /// The same without what to do about it.
-    pub fn cause(&self) -> String {
-        self.chain(self.why.cause().to_owned())
-    }
-
-    /// What to do about it, where that is told apart.
-    pub fn remedy(&self) -> Option<&str> {
-        self.why.remedy()
-    }
-
-    fn chain(&self, mut line: String) -> String {
-        let mut source = std::error::Error::source(self);
-        while let Some(cause) = source {
-            let text = cause.to_string().replace('`', "'"); // backticks delimit our own commands
-            // tokio-postgres says "db error" and tells the rest in the source.
-            if !line.replace('`', "'").ends_with(&text) {
-                line.push_str(": ");
-                line.push_str(&text);
+    /// Returns the printable diagnostic, whose detail ends with the errors that caused this one.
+    pub fn diagnostic(&self) -> Diagnostic {
+        let mut diagnostic = (*self.diagnostic).clone();
+        for source in std::iter::successors(std::error::Error::source(self), |error| error.source()) {
+            let text = source.to_string().replace('`', "'"); // backticks delimit our own commands
+            // Some libraries repeat the source in their own message; tokio-postgres says only "db error".
+            if !diagnostic.to_string().replace('`', "'").ends_with(&text) {
+                diagnostic = diagnostic.with_detail(text);
             }
-            source = cause.source();
         }
-        let parts = line.split(['\n', '\r']).map(str::trim).filter(|part| !part.is_empty());
-        quote::visible(&parts.collect::<Vec<_>>().join("; ").replace('\t', " ")).into_owned()
+        diagnostic.printable()
+    }
+
+    /// Returns the whole diagnostic on one line.
+    pub fn line(&self) -> String {
+        self.diagnostic().to_string()
+    }
+
+    /// Returns the line without the hint.
+    pub fn cause(&self) -> String {
+        self.diagnostic().cause()
     }
 
     /// Process exit codes, as `docs/commands.md` has them.
@@ -254,7 +214,7 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.why.fmt(f)
+        self.diagnostic.fmt(f)
     }
 }
 
@@ -272,53 +232,52 @@ pub(crate) const UNMET: &str = "unmet";
 
 /// An error of the core, by what the operator can do about it.
 pub(crate) fn stopped(error: RelayError) -> Error {
-    let text = error.to_string();
+    let problem = Diagnostic::new(error.to_string());
+    let recover = Command::tailer("recover");
     match error {
-        RelayError::Decode { .. } | RelayError::Protocol(_) => Error::wait(text),
-        RelayError::Columns { source: BindError::NoOwner(_), .. } => Error::refusal(
-            Refusal::Columns,
-            Why::new(text, ": stop the pollers for good and run `outbox-tailer cutover --for-good`"),
-        ),
-        RelayError::Columns { .. } => Error::refusal(
-            Refusal::Columns,
-            Why::new(
-                text,
-                ": name the column that has it now in [[outbox]], beside the old one, and restart; or change the table back and run `outbox-tailer recover`",
-            ),
-        ),
-        RelayError::Renamed { at, .. } => Error::refusal(
-            Refusal::Publication,
-            Why::new(
-                text + "; that is not published",
-                ": if the table was renamed, put its new name into [[outbox]] and restart; if another one has its name now, put that one into the publication; then run `outbox-tailer recover`",
-            ),
-        )
-        .with_detail(serde_json::json!({ RENAMED_AT: at.to_string() })),
-        RelayError::Swapped { .. } => {
-            Error::refusal(Refusal::Publication, Why::new(text, ": run `outbox-tailer recover`"))
+        RelayError::Decode { .. } | RelayError::Protocol(_) => Error::wait(problem),
+        RelayError::Columns { source: BindError::NoOwner(_), .. } => {
+            let cutover = Command::tailer("cutover --for-good");
+            let hint = format!("stop the pollers for good and run `{cutover}`");
+            Error::refusal(Refusal::Columns, problem.with_hint_after(": ", hint).suggesting(cutover))
         }
-        RelayError::Unmet(_) => {
-            let error = Error::refusal(Refusal::Identity, Why::new(text, RIGHT_SERVER));
-            error.with_detail(serde_json::json!({ UNMET: true }))
+        RelayError::Columns { .. } => {
+            let hint = "name the column that has it now in [[outbox]], beside the old one, and restart; or change the table back and run `outbox-tailer recover`";
+            Error::refusal(Refusal::Columns, problem.with_hint_after(": ", hint).suggesting(recover))
         }
-        RelayError::Unfenced { .. } => Error::refusal(
-            Refusal::Fence,
-            Why::new(
-                text,
-                "; run `outbox-tailer cutover` again: what is not ours is delivered first, then the stream goes on",
-            ),
-        ),
-        RelayError::Poison(poison) => {
-            let larger = match poison.why {
-                Unpublishable::TooLarge { .. } => "; raise that limit and restart the worker",
-                _ => "",
-            };
-            let skip = skip_command(&poison.event_id, Some(poison.place));
-            let remedy = format!("{larger}{TO_SKIP}{skip}");
-            let why = Why::new(text + "; nothing after it is published", &remedy);
-            Error::refusal(Refusal::Poison, why).with_detail(poison_detail(&poison)).suggesting(skip)
+        RelayError::Renamed { at, .. } => {
+            let hint = "if the table was renamed, put its new name into [[outbox]] and restart; if another one has its name now, put that one into the publication; then run `outbox-tailer recover`";
+            let problem = problem.with_detail_after("; ", "that is not published");
+            Error::refusal(Refusal::Publication, problem.with_hint_after(": ", hint).suggesting(recover))
+                .with_detail(serde_json::json!({ RENAMED_AT: at.to_string() }))
         }
+        RelayError::Swapped { .. } => Error::refusal(Refusal::Publication, problem.run(recover)),
+        RelayError::Unmet(_) => Error::refusal(Refusal::Identity, other_server(problem))
+            .with_detail(serde_json::json!({ UNMET: true })),
+        RelayError::Unfenced { .. } => {
+            let hint = "run `outbox-tailer cutover` again: what is not ours is delivered first, then the stream goes on";
+            Error::refusal(Refusal::Fence, problem.with_hint(hint).suggesting(Command::tailer("cutover")))
+        }
+        RelayError::Poison(poison) => Error::refusal(Refusal::Poison, halted_at(&poison, &poison.why))
+            .with_detail(poison_detail(&poison)),
     }
+}
+
+/// Describes the event at which the stream halts.
+pub(crate) fn halted_at(event: &Poison, why: impl fmt::Display) -> Diagnostic {
+    let mut diagnostic = Diagnostic::new(format!(
+        "event {} of {}, key {}, transaction at {}, cannot be published",
+        quote::value(&event.event_id),
+        quote::text(&event.table),
+        quote::value(event.key.as_deref().unwrap_or("NULL")),
+        event.place.commit_lsn
+    ))
+    .with_detail(format!("{why}; nothing after it is published"));
+    if matches!(event.why, Unpublishable::TooLarge { .. }) {
+        diagnostic = diagnostic.with_hint("raise that limit and restart the worker");
+    }
+    let skip = skip_command(&event.event_id, Some(event.place));
+    diagnostic.with_hint(format!("to go past it: {skip}")).suggesting(skip)
 }
 
 fn poison_detail(poison: &Poison) -> serde_json::Value {
@@ -337,16 +296,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_to_do_is_told_apart_also_of_a_refusal_that_was_read_back() {
-        let why = || Why::new("the slot is lost: WAL was removed", ": run `outbox-tailer recover`");
-        let told = Error::refusal(Refusal::Gap, why());
-        for error in [Error::recorded(Refusal::Gap, &told.line()), told] {
-            assert_eq!(error.line(), "the slot is lost: WAL was removed: run `outbox-tailer recover`");
-            assert_eq!(error.cause(), "the slot is lost: WAL was removed");
-            assert_eq!(error.remedy(), Some("run `outbox-tailer recover`"));
-        }
-        let plain =
-            Error::recorded(Refusal::Poison, "event 7 is too large; to go past it: outbox-tailer skip 7");
-        assert_eq!((plain.remedy(), plain.cause()), (None, plain.line()));
+    fn a_source_is_part_of_the_detail_and_never_a_command() {
+        let lost = Diagnostic::new("the slot is lost").with_detail("WAL was removed");
+        let error = Error::wait(lost).because(std::io::Error::other("x\n: run `outbox-tailer init`"));
+        assert_eq!(error.line(), "the slot is lost: WAL was removed: x; : run 'outbox-tailer init'");
+        let diagnostic = error.diagnostic();
+        assert_eq!((diagnostic.message(), diagnostic.cause()), ("the slot is lost", error.line()));
+        assert!(diagnostic.hint().is_none() && diagnostic.commands().is_empty());
     }
 }

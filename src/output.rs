@@ -1,6 +1,7 @@
 //! Results, notes and progress for people. They go to the [`Sink`] that a command supplies; in the worker, which supplies
 //! none, they go to the log.
 
+mod throttle;
 mod waiting;
 
 use std::sync::OnceLock;
@@ -12,6 +13,7 @@ use crate::core::quote;
 use crate::error::Result;
 
 pub(crate) use crate::core::quote::visible;
+pub(crate) use throttle::Throttle;
 pub(crate) use waiting::Waiting;
 
 /// Receives text in which hidden characters are already escaped.

@@ -18,6 +18,7 @@ use tokio_postgres::error::SqlState;
 use crate::catalog::descriptor::Difference;
 use crate::config::{Config, TableConfig};
 use crate::error::{Error, Kind, Result};
+use crate::output::Throttle;
 use crate::output::note;
 use crate::postgres::{self, sql_error};
 use crate::prune::bounds::{Bounds, LOCKED, Report, is, lock};
@@ -67,7 +68,9 @@ pub(crate) async fn keep_pruning(config: Config, retention: Duration) -> Result<
         dry_run: false,
     };
     let interval = (retention / 20).clamp(Duration::from_secs(1), Duration::from_secs(60));
-    let (mut done, mut told, mut kept) = (None, String::new(), BTreeSet::new());
+    let mut done = None;
+    let mut kept = BTreeSet::new();
+    let mut failures = Throttle::default();
     loop {
         sleep(interval).await;
         let passed = async {
@@ -87,16 +90,11 @@ pub(crate) async fn keep_pruning(config: Config, retention: Duration) -> Result<
                     }
                     kept = report.kept;
                 }
-                told.clear();
+                failures.reset();
             }
             Err(e) if e.kind == Kind::Standby => {}
-            Err(e) => {
-                let line = e.line();
-                if line != told {
-                    tracing::warn!("nothing is pruned: {line}");
-                    told = line;
-                }
-            }
+            Err(e) if failures.allows(&e.line()) => tracing::warn!("nothing is pruned: {}", e.line()),
+            Err(_) => {}
         }
     }
 }

@@ -359,7 +359,7 @@ impl<'a> Look<'a> {
 /// What clears a refusal whose message does not say it.
 fn way_out(refusal: &Error) -> &'static str {
     match refusal.kind {
-        _ if refusal.remedy().is_some() => "",
+        _ if !refusal.diagnostic().commands().is_empty() => "",
         Kind::Refusal(Refusal::Gap | Refusal::Publication) => "; run `outbox-tailer recover`",
         Kind::Refusal(Refusal::Identity) => "; point the worker at the right server and restart it",
         _ => "",

@@ -101,6 +101,20 @@ pub struct Command {
     operands: Vec<String>,
 }
 
+#[cfg(feature = "worker")]
+impl serde::Serialize for Command {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+#[cfg(feature = "worker")]
+impl<'de> serde::Deserialize<'de> for Command {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(Command { line: text(&String::deserialize(deserializer)?).into_owned(), operands: Vec::new() })
+    }
+}
+
 impl Command {
     /// Starts a command with constant words, such as `kafka-topics.sh --alter`.
     pub fn new(program: &'static str) -> Self {
@@ -110,6 +124,11 @@ impl Command {
     /// Starts a command of this program, such as `recover --accept-identity`.
     pub fn tailer(subcommand: &'static str) -> Self {
         Command::new("outbox-tailer").flag(subcommand)
+    }
+
+    /// Wraps an SQL statement whose names and values are already quoted.
+    pub fn sql(statement: &str) -> Self {
+        Command { line: sql(statement), operands: Vec::new() }
     }
 
     /// Appends constant words, unquoted.

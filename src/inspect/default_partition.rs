@@ -27,6 +27,7 @@ pub async fn default_partition(client: &impl GenericClient, table: u32) -> Resul
             return Ok(Some(Finding {
                 severity: Severity::Warning,
                 name: "events_in_default_partition",
+                commands: Vec::new(),
                 found: format!(
                     "{name}, the DEFAULT partition of {parent}, holds events: whoever moves them to another partition writes them once more, and all of them are published again with the same ids"
                 ),

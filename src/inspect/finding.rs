@@ -4,6 +4,8 @@ use std::fmt;
 
 use serde::Serialize;
 
+use crate::core::Diagnostic;
+use crate::core::quote::Command;
 use crate::output::visible;
 
 /// What mends most of what has torn a stream.
@@ -29,6 +31,9 @@ pub struct Finding {
     pub found: String,
     pub needed: String,
     pub fix: String,
+    /// The commands of the diagnostic that the finding was made from.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub commands: Vec<Command>,
 }
 
 impl Finding {
@@ -39,7 +44,23 @@ impl Finding {
         needed: impl Into<String>,
         fix: impl Into<String>,
     ) -> Self {
-        Finding { severity, name, found: found.into(), needed: needed.into(), fix: fix.into() }
+        Finding {
+            severity,
+            name,
+            found: found.into(),
+            needed: needed.into(),
+            fix: fix.into(),
+            commands: Vec::new(),
+        }
+    }
+
+    /// Reports the diagnostic's cause as what was found, and its hint as the fix.
+    pub fn of(severity: Severity, name: &'static str, diagnostic: &Diagnostic, needed: &str) -> Self {
+        let fix = diagnostic.hint().unwrap_or("see `outbox-tailer status`");
+        Finding {
+            commands: diagnostic.commands().to_vec(),
+            ..Self::new(severity, name, diagnostic.cause(), needed, fix)
+        }
     }
 
     pub fn fault(

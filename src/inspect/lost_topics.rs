@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use crate::config::Config;
-use crate::inspect::Finding;
+use crate::inspect::{Finding, Severity};
 use crate::postgres;
 use crate::state::lost_topics::{TopicNotes, describe};
 
@@ -19,9 +19,8 @@ pub(crate) async fn check(config: &Config) -> Vec<Finding> {
     };
     let Ok(Ok(notes)) = timeout(TIME_LIMIT, read).await else { return Vec::new() };
     let warning = |topic: &String| {
-        let why = describe(&config.tables, topic);
         let needed = "a topic that keeps its events";
-        Finding::warning("topic_lost_events", why.cause(), needed, why.remedy().unwrap_or_default())
+        Finding::of(Severity::Warning, "topic_lost_events", &describe(&config.tables, topic), needed)
     };
     notes.compare(config, TIME_LIMIT).await.lost.iter().map(warning).collect()
 }

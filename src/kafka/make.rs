@@ -9,7 +9,7 @@ use super::client::admin;
 use super::collision::{self, colliding_topic};
 use super::topics::{ASK_TIMEOUT, exists, preflight};
 use crate::config::Kafka;
-use crate::core::Why;
+use crate::core::Diagnostic;
 use crate::error::{Error, Kind, Result};
 use crate::output::Waiting;
 
@@ -108,7 +108,7 @@ pub(crate) async fn try_new_topics(kafka: &Kafka) -> Result<()> {
     match create(kafka, &topic, Create::AsATrial).await? {
         Err(code @ (InvalidConfig | InvalidPartitions | InvalidReplicationFactor)) => {
             let cause = format!("Kafka would make none of the topics that rows lead to: {code}");
-            Err(Error::mistake(Why::new(cause, "; correct kafka.new_topics")))
+            Err(Error::mistake(Diagnostic::new(cause).with_hint("correct kafka.new_topics")))
         }
         _ => Ok(()), // anything else is about this name
     }
@@ -128,15 +128,16 @@ fn by_new_topics<'a>(kafka: &'a Kafka, name: &'a str) -> Option<NewTopic<'a>> {
 
 fn no_dead_letters(name: &str, code: RDKafkaErrorCode) -> Error {
     let cause = format!("Kafka does not make topic {name}, for dead letters: {code}");
-    Error::mistake(Why::new(cause, "; make it by hand, with retention.ms=-1"))
+    Error::mistake(Diagnostic::new(cause).with_hint("make it by hand, with retention.ms=-1"))
 }
 
-fn no_topic(name: &str, code: RDKafkaErrorCode) -> Why {
+fn no_topic(name: &str, code: RDKafkaErrorCode) -> Diagnostic {
     let cause = format!("Kafka does not make topic {name}: {code}");
     if code == RDKafkaErrorCode::InvalidTopic {
-        return Why::new(cause, "; its name may collide with a topic that differs only in '.' and '_'");
+        return Diagnostic::new(cause)
+            .with_hint("its name may collide with a topic that differs only in '.' and '_'");
     }
-    Why::new(cause, "; make it by hand, or correct kafka.new_topics")
+    Diagnostic::new(cause).with_hint("make it by hand, or correct kafka.new_topics")
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -155,7 +156,7 @@ async fn create(
     if kafka.tokens.is_some() {
         let why = "a token from a file or a command does not reach the client that makes topics";
         let cause = format!("Kafka is not asked for topic {}: {why}", topic.name);
-        return Err(Error::wait(Why::new(cause, "; make it by hand")));
+        return Err(Error::wait(Diagnostic::new(cause).with_hint("make it by hand")));
     }
     let admin = admin(kafka)?;
     let options =

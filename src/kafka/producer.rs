@@ -21,19 +21,19 @@ use super::topic_settings::Settings;
 use super::topics::{ASK_TIMEOUT, Missing, Preflight, TopicFacts, answers, ask_brokers, has_silent_leader};
 use super::{stranded, tools};
 use crate::config::{Kafka, Worker};
+use crate::core::Diagnostic;
 use crate::core::line::Report;
 use crate::core::progress::Seq;
 use crate::core::router::{Record, TopicName};
 use crate::error::{Error, Result};
 use crate::kafka::figures::KafkaFigures;
+use crate::output::Throttle;
 
 /// How often a broker is asked whether it is there, how long it may take, and how often it is asked
 /// once none has answered: so a frozen one shows within 8 s.
 const WATCH_INTERVAL: Duration = Duration::from_secs(5);
 const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
 const WATCH_INTERVAL_SILENT: Duration = Duration::from_secs(1);
-/// A fault that lasts is told again after this.
-const REPEAT_SILENCE: Duration = Duration::from_secs(60);
 const SILENT: &str = "Kafka does not answer";
 const PURGE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Whoever reads committed records waits for so long where a worker was killed and none takes over.
@@ -128,6 +128,7 @@ impl Producer {
         }
         let max_message_bytes = client_limit_bytes(&config);
         let _ = reports.known.set(Arc::new(Known {
+            denied: Default::default(),
             topics: settings,
             client_bytes: max_message_bytes,
             allow: tools::allow(kafka, &["Write"]),
@@ -186,6 +187,12 @@ impl Producer {
         self.reports.too_large_for.get().map(|topic| (topic.as_str(), self.batch_limit(topic)))
     }
 
+    /// Returns the diagnostic of a failed delivery, which the core reports as a line.
+    pub(crate) fn diagnose(&self, line: String) -> Diagnostic {
+        let denied = self.reports.known.get().and_then(|known| known.denied.get());
+        denied.filter(|denied| denied.to_string() == line).cloned().unwrap_or_else(|| line.into())
+    }
+
     /// What the brokers say of more topics; of those that are there.
     ///
     /// # Errors
@@ -238,8 +245,7 @@ impl Producer {
         let topics = topics.clone();
         tokio::spawn(async move {
             let mut interval = WATCH_INTERVAL;
-            // Since when nobody answers, and when that was told.
-            let mut silence: Option<(Instant, Instant)> = None;
+            let mut outage: Option<(Instant, Throttle)> = None;
             loop {
                 tokio::time::sleep(interval).await;
                 let Some(producer) = producer.upgrade() else { return };
@@ -247,14 +253,20 @@ impl Producer {
                 let asked = tokio::task::spawn_blocking(move || Answer::ask(&producer, &topics));
                 let answer = asked.await.unwrap_or_default();
                 interval = if answer.fault.is_none() { WATCH_INTERVAL } else { WATCH_INTERVAL_SILENT };
-                silence = answer.fault.as_ref().map(|fault| {
-                    let (since, told) = silence.unwrap_or_else(|| (Instant::now(), Instant::now()));
-                    if told.elapsed() < REPEAT_SILENCE {
-                        return (since, told);
+                match (&answer.fault, &mut outage) {
+                    (None, _) => outage = None,
+                    // The session logs the beginning.
+                    (Some(_), None) => outage = Some((Instant::now(), Throttle::after(""))),
+                    (Some(fault), Some((since, log))) => {
+                        if log.allows("") {
+                            tracing::warn!(
+                                ready = false,
+                                seconds = since.elapsed().as_secs(),
+                                "still: {fault}"
+                            );
+                        }
                     }
-                    tracing::warn!(ready = false, seconds = since.elapsed().as_secs(), "still: {fault}");
-                    (since, Instant::now())
-                });
+                }
                 told.send_if_modified(|before| {
                     let changed = !before.is_like(&answer);
                     *before = answer;
@@ -360,6 +372,8 @@ impl Watched {
 pub(crate) struct Answer {
     /// Why events cannot get through.
     pub fault: Option<String>,
+    /// The fault is that a broker does not answer.
+    is_silent: bool,
     /// Of each topic, as far as it was told.
     pub partitions: Vec<(String, i32)>,
     /// Topics that have been there, and need not be until the next event leads to them.
@@ -374,16 +388,19 @@ impl Answer {
     fn ask(producer: &Served, topics: &BTreeMap<String, bool>) -> Self {
         let (client, heard) = (producer.client(), producer.heard());
         let mut answer = Answer { held_back: heard.held_back(), ..Answer::default() };
-        let silent = |told| Some(format!("{SILENT}: {}", heard.cause(told)));
+        let silent = |answer, told| Answer {
+            fault: Some(format!("{SILENT}: {}", heard.cause(told))),
+            is_silent: true,
+            ..answer
+        };
         if topics.is_empty() && answers(client, heard, WATCH_TIMEOUT).is_err() {
-            answer.fault = silent(false);
+            return silent(answer, false);
         }
         // Only those are asked of whom librdkafka complains.
         let mut asked = BTreeSet::new();
         for (topic, has_to_be_there) in topics {
             let Ok(metadata) = client.fetch_metadata(Some(topic), WATCH_TIMEOUT) else {
-                answer.fault = silent(false);
-                return answer;
+                return silent(answer, false);
             };
             asked.extend(metadata.brokers().iter().map(|b| b.id()).filter(|id| !heard.complains_of(*id)));
             let found = metadata.topics().iter().find(|t| t.name() == topic);
@@ -392,8 +409,7 @@ impl Answer {
                     let count = i32::try_from(partitions.len()).unwrap_or(i32::MAX);
                     answer.partitions.push((topic.clone(), count));
                     if has_silent_leader(client, found, &mut asked, WATCH_TIMEOUT) {
-                        answer.fault = silent(true);
-                        return answer;
+                        return silent(answer, true);
                     }
                 }
                 _ if !has_to_be_there => answer.gone.push(topic.clone()),
@@ -413,9 +429,7 @@ impl Answer {
 
     /// Whether nothing new is to be told: during an outage each look may hear something else.
     fn is_like(&self, other: &Answer) -> bool {
-        let is_silent =
-            |answer: &Answer| answer.fault.as_ref().is_some_and(|fault| fault.starts_with(SILENT));
-        self.fault == other.fault || is_silent(self) && is_silent(other)
+        self.fault == other.fault || self.is_silent && other.is_silent
     }
 }
 

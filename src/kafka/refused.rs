@@ -1,11 +1,13 @@
 //! What a broker answers to a batch that it does not take, by whose fault it is.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{Headers, Message};
 
 use super::topic_settings::Settings;
+use crate::core::Diagnostic;
 use crate::core::line::DeliveryError;
 use crate::core::progress::Seq;
 use crate::core::quote::Command;
@@ -107,6 +109,8 @@ pub(crate) struct Known {
     pub client_bytes: usize,
     /// What lets the worker's user write, but for the topic.
     pub allow: Command,
+    /// The first write that an ACL has denied. [`DeliveryError`] can carry only its line.
+    pub denied: OnceLock<Diagnostic>,
 }
 
 impl Known {
@@ -166,10 +170,11 @@ pub(crate) fn delivery_error(
             ));
         }
         Fault::Rights => {
-            return DeliveryError::Untaken(format!(
-                "Kafka does not let this user write to topic {topic} (Write is needed): {code} (`{}` puts that right)",
-                known.allow.clone().option("--topic", topic)
-            ));
+            let message = format!("Kafka does not let this user write to topic {topic} (Write is needed)");
+            let allow = known.allow.clone().option("--topic", topic);
+            let denied =
+                known.denied.get_or_init(|| Diagnostic::new(message).with_detail(code).fixed_by(allow));
+            return DeliveryError::Untaken(denied.to_string());
         }
         Fault::Settings => {
             return DeliveryError::Untaken(format!(

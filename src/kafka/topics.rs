@@ -16,6 +16,7 @@ use super::served::{Queue, Served};
 use super::tools;
 use super::topic_settings::Settings;
 use crate::config::Kafka;
+use crate::core::Diagnostic;
 use crate::core::quote::{self, Command};
 use crate::error::{Error, Refusal, Result};
 
@@ -132,19 +133,31 @@ pub(super) async fn ask_brokers(
 
 /// What to do about a topic that the brokers do not show.
 struct Remedies {
-    missing: &'static str,
+    init_creates: bool,
     /// Lacks the `--topic` option.
     denied: Command,
 }
 
 impl Remedies {
     fn of(kafka: &Kafka) -> Self {
-        let missing = match kafka.new_topics {
-            Some(_) => "`outbox-tailer init` makes it, by kafka.new_topics",
-            None => "create it, it is not created here",
-        };
-        Remedies { missing, denied: tools::allow(kafka, tools::TOPIC_OPERATIONS) }
+        Remedies {
+            init_creates: kafka.new_topics.is_some(),
+            denied: tools::allow(kafka, tools::TOPIC_OPERATIONS),
+        }
     }
+}
+
+/// Returns the refusal for a topic that has fewer partitions than its keys are placed over.
+pub(crate) fn fewer_partitions(topic: &str, found: i32, placed: i32) -> Error {
+    kafka_changed(format!(
+        "topic {topic} has {found} partitions, keys are placed over {placed} (was it made anew?)"
+    ))
+}
+
+fn kafka_changed(message: String) -> Error {
+    let accept = Command::tailer("init --accept-kafka");
+    let hint = format!("run `{accept}` if this is meant");
+    Error::refusal(Refusal::Kafka, Diagnostic::new(message).with_hint_after(": ", hint).suggesting(accept))
 }
 
 /// Why nobody answers, in one line.
@@ -171,8 +184,15 @@ fn ask<C: ClientContext>(
             continue;
         }
         let missing = || {
-            let (brokers, remedy) = (&heard.brokers, remedies.missing);
-            Error::wait(format!("topic {topic} does not exist on Kafka at {brokers}; {remedy}"))
+            let missing =
+                Diagnostic::new(format!("topic {topic} does not exist on Kafka at {}", heard.brokers));
+            Error::wait(if remedies.init_creates {
+                missing
+                    .with_hint("`outbox-tailer init` makes it, by kafka.new_topics")
+                    .suggesting(Command::tailer("init"))
+            } else {
+                missing.with_hint("create it, it is not created here")
+            })
         };
         partitions.insert(topic.clone(), count.ok_or_else(missing)?);
     }
@@ -206,10 +226,13 @@ fn partitions_of<C: ClientContext>(
             }
             Ok(Some(i32::try_from(found.partitions().len()).unwrap_or(i32::MAX)))
         }
-        (_, Some(RDKafkaErrorCode::TopicAuthorizationFailed)) => Err(Error::wait(format!(
-            "Kafka does not let this user see topic {topic} (Describe and Write are needed) (`{}` puts that right)",
-            remedies.denied.clone().option("--topic", topic)
-        ))),
+        (_, Some(RDKafkaErrorCode::TopicAuthorizationFailed)) => {
+            let message =
+                format!("Kafka does not let this user see topic {topic} (Describe and Write are needed)");
+            Err(Error::wait(
+                Diagnostic::new(message).fixed_by(remedies.denied.clone().option("--topic", topic)),
+            ))
+        }
         (_, Some(error)) if error != RDKafkaErrorCode::UnknownTopicOrPartition => {
             Err(Error::wait(format!("topic {topic}: {error}")))
         }
@@ -314,31 +337,17 @@ pub(crate) fn check_placement(
     recorded: &BTreeMap<String, i32>,
     now: &Preflight,
 ) -> Result<BTreeMap<String, i32>> {
-    let accept = || Command::tailer("init --accept-kafka");
-    let clear = format!("run `{}` if this is meant", accept());
     if let Some(cluster) = recorded_cluster
         && is_other_cluster(cluster, &now.cluster)
     {
-        return Err(Error::refusal(
-            Refusal::Kafka,
-            format!(
-                "this is Kafka cluster {}, the events went to {cluster}: {clear}",
-                quote::text(&now.cluster)
-            ),
-        )
-        .suggesting(accept()));
+        let found = quote::text(&now.cluster);
+        return Err(kafka_changed(format!("this is Kafka cluster {found}, the events went to {cluster}")));
     }
     let mut placement = BTreeMap::new();
     for (topic, facts) in &now.topics {
         let partitions = match recorded.get(topic) {
             Some(&recorded) if recorded > facts.partitions => {
-                return Err(Error::refusal(
-                    Refusal::Kafka,
-                    format!(
-                        "topic {topic} has {} partitions, keys are placed over {recorded} (was it made anew?): {clear}",
-                        facts.partitions
-                    ),
-                ).suggesting(accept()));
+                return Err(fewer_partitions(topic, facts.partitions, recorded));
             }
             Some(&recorded) => {
                 if recorded < facts.partitions {

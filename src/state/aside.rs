@@ -10,7 +10,7 @@ use tokio_postgres::{Client, GenericClient};
 use crate::config::Config;
 use crate::core::aside::{Aside, Asides, Limit, Way};
 use crate::core::quote::Command;
-use crate::core::{Lsn, Place, Poison};
+use crate::core::{Diagnostic, Lsn, Place, Poison};
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 use crate::postgres::time::{postgres_micros, system_time};
@@ -50,10 +50,8 @@ pub(crate) async fn is_there(client: &impl GenericClient) -> Result<bool> {
 /// A mistake when the configuration asks for what this database cannot hold.
 pub(crate) async fn check(client: &Client, config: &Config) -> Result<()> {
     if config.sets_aside() && !is_there(client).await? {
-        return Err(Error::mistake(
-            "on_poison needs table outbox_tailer.set_aside, which is not there: run `outbox-tailer init`",
-        )
-        .suggesting(Command::tailer("init")));
+        let missing = Diagnostic::new("on_poison needs table outbox_tailer.set_aside, which is not there");
+        return Err(Error::mistake(missing.run(Command::tailer("init"))));
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use tokio_postgres::Client;
 
 use crate::core::quote;
-use crate::core::{Lsn, Place, Poison};
+use crate::core::{Diagnostic, Lsn, Place, Poison};
 use crate::error::{Refusal, Result, skip_command};
 use crate::postgres::sql_error;
 use crate::state::audit;
@@ -51,7 +51,23 @@ impl BlockedEvent {
     }
 
     /// Names the event, its size, and the command that skips it.
-    pub(crate) fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> Diagnostic {
+        self.suggest_skip(Diagnostic::new(self.name()))
+    }
+
+    /// Appends the description to the reason why nothing gets through.
+    pub(crate) fn append_to(&self, reason: impl Into<Diagnostic>) -> Diagnostic {
+        self.suggest_skip(reason.into().with_detail_after("; ", self.name()))
+    }
+
+    fn suggest_skip(&self, reason: Diagnostic) -> Diagnostic {
+        let skip = skip_command(&self.event_id, self.place());
+        reason
+            .with_hint(format!("only if that event is the cause, leave it out with `{skip}`"))
+            .suggesting(skip)
+    }
+
+    fn name(&self) -> String {
         let size = match self.bytes {
             None => String::new(),
             Some(bytes @ ..LARGE_BYTES) => format!(" ({bytes} bytes)"),
@@ -60,10 +76,9 @@ impl BlockedEvent {
             ),
         };
         format!(
-            "the oldest blocked event is {} of {}{size}; only if that event is the cause, leave it out with `{}`",
+            "the oldest blocked event is {} of {}{size}",
             quote::value(&self.event_id),
-            quote::text(&self.table),
-            skip_command(&self.event_id, self.place())
+            quote::text(&self.table)
         )
     }
 

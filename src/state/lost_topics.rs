@@ -10,7 +10,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, GenericClient};
 
 use crate::config::{Config, TableConfig};
-use crate::core::Why;
+use crate::core::Diagnostic;
 use crate::core::event::OnPoison;
 use crate::core::quote::Command;
 use crate::error::Result;
@@ -71,21 +71,19 @@ pub(crate) fn has_dead_letters(tables: &[TableConfig], topic: &str) -> bool {
 }
 
 /// Describes the loss and the operator's two choices.
-pub(crate) fn describe(tables: &[TableConfig], topic: &str) -> Why {
+pub(crate) fn describe(tables: &[TableConfig], topic: &str) -> Diagnostic {
     let accept = Command::tailer("init").option("--accept-lost-topic", topic);
-    let remedy = if has_dead_letters(tables, topic) {
+    let hint = if has_dead_letters(tables, topic) {
         format!(
-            "; backfill does not republish dead letters, so their rows are the last copy: list them with `outbox-tailer parked` and save those that are needed, then let prune delete them with `{accept}`"
+            "backfill does not republish dead letters, so their rows are the last copy: list them with `outbox-tailer parked` and save those that are needed, then let prune delete them with `{accept}`"
         )
     } else {
-        format!("; republish them with `outbox-tailer backfill` if they are needed, then run `{accept}`")
+        format!("republish them with `outbox-tailer backfill` if they are needed, then run `{accept}`")
     };
-    Why::new(
-        format!(
-            "topic {topic} has lost events that Kafka had acknowledged (it was deleted, recreated or truncated), so prune keeps their rows"
-        ),
-        &remedy,
-    )
+    let message = format!(
+        "topic {topic} has lost events that Kafka had acknowledged (it was deleted, recreated or truncated), so prune keeps their rows"
+    );
+    Diagnostic::new(message).with_hint(hint).suggesting(accept)
 }
 
 /// Stores new losses and marks. A loss comes first, so that no crash can leave only the lower mark.

@@ -5,8 +5,9 @@ use serde_json::Value;
 use tokio_postgres::Client;
 
 use crate::core::quote::{self, Command};
-use crate::core::{Lsn, Place, Why};
-use crate::error::{Error, RENAMED_AT, Refusal, Result, TO_SKIP, UNMET, skip_command};
+use crate::core::router::Unpublishable;
+use crate::core::{Diagnostic, Lsn, Place, Poison};
+use crate::error::{Error, RENAMED_AT, Refusal, Result, UNMET, halted_at, skip_command};
 use crate::state::audit;
 
 /// The last refusal of a worker. Other releases read it, too.
@@ -14,7 +15,10 @@ use crate::state::audit;
 #[serde(default)]
 pub(crate) struct LastRefusal {
     kind: String,
+    /// The whole line, for earlier releases.
     message: String,
+    /// `None` if an earlier release has written the row.
+    diagnostic: Option<Diagnostic>,
     /// What a command needs to clear it.
     detail: Value,
     /// The newest audit record when it was made.
@@ -56,7 +60,7 @@ impl LastRefusal {
     }
 
     pub(crate) fn kind(&self) -> Option<Refusal> {
-        Refusal::ALL.into_iter().find(|refusal| refusal.name() == self.kind)
+        Refusal::named(&self.kind)
     }
 
     pub(crate) fn is(&self, kind: Refusal) -> bool {
@@ -69,12 +73,22 @@ impl LastRefusal {
 
     pub(crate) fn error(&self) -> Error {
         let kind = self.kind().unwrap_or(Refusal::Gap);
-        let Some(skip) = self.event().skip_command() else { return Error::recorded(kind, &self.message) };
-        // An older worker has stored the message with the id unquoted and the key unescaped.
-        let remedy = format!("{TO_SKIP}{skip}");
-        let cause = self.message.strip_suffix(&remedy).or_else(|| Some(self.message.split_once(TO_SKIP)?.0));
-        let Some(cause) = cause else { return Error::recorded(kind, &self.message) };
-        Error::refusal(kind, format!("{}{remedy}", quote::visible(cause))).suggesting(skip)
+        Error::refusal(kind, self.diagnostic.clone().unwrap_or_else(|| self.legacy_diagnostic(kind)))
+    }
+
+    fn legacy_diagnostic(&self, kind: Refusal) -> Diagnostic {
+        let event = self.event();
+        match (event.place(), event.id, event.table, self.detail["why"].as_str()) {
+            // The stored line has the id unquoted and the key unescaped, so it is written again.
+            (Some(place), Some(event_id), Some(table), Some(why)) => {
+                let unknown = Unpublishable::Refused(String::new());
+                halted_at(&Poison { table, event_id, key: event.key, place, why: unknown }, why)
+            }
+            _ if matches!(kind, Refusal::Gap | Refusal::Publication) => {
+                Diagnostic::new(&self.message).suggesting(Command::tailer("recover"))
+            }
+            _ => Diagnostic::new(&self.message),
+        }
     }
 
     /// No later look would find it again.
@@ -114,6 +128,7 @@ pub(crate) fn refusal_record(refusal: Refusal, error: &Error, decision: Option<i
     LastRefusal {
         kind: refusal.name().to_owned(),
         message: error.line(),
+        diagnostic: Some(error.diagnostic()),
         detail: error.detail.clone(),
         decision,
     }
@@ -134,25 +149,21 @@ pub(crate) async fn standing_refusal(
     let Some(decision) = record.decision else { return Ok(None) };
     // The record may have been written beside a start-over.
     let (_, started_over) = audit::last_decision(client, slot, decision).await?;
-    Ok((!started_over).then(|| Error::recorded(Refusal::Gap, record.message()).lasts()))
+    Ok((!started_over).then(|| record.error().lasts()))
 }
 
 pub(crate) fn publication_refusal(what: &str) -> Error {
+    let detail = "rows written meanwhile may be missing from the stream, and putting it right does not bring them back";
     Error::refusal(
         Refusal::Publication,
-        Why::new(
-            format!(
-                "{what}: rows written meanwhile may be missing from the stream, and putting it right does not bring them back"
-            ),
-            ": run `outbox-tailer recover`",
-        ),
+        Diagnostic::new(what).with_detail(detail).run(Command::tailer("recover")),
     )
 }
 
 /// A refusal by the name that the worker's health gives it.
 pub(crate) fn named(kind: &Value, message: &Value) -> Error {
-    let kind = Refusal::ALL.into_iter().find(|refusal| *kind == refusal.name()).unwrap_or(Refusal::Gap);
-    Error::recorded(kind, message.as_str().unwrap_or_default())
+    let kind = kind.as_str().and_then(Refusal::named).unwrap_or(Refusal::Gap);
+    Error::refusal(kind, message.as_str().unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -163,21 +174,25 @@ mod tests {
 
     #[test]
     fn a_refusal_is_stored_as_other_releases_read_it() {
-        let error = Error::lasting(Refusal::Gap, "changed by another hand");
-        let stored = serde_json::to_value(refusal_record(Refusal::Gap, &error, Some(7))).unwrap();
-        let expected = json!({ "kind": "gap", "message": "changed by another hand", "detail": { "lasting": true }, "decision": 7 });
-        assert_eq!(stored, expected);
-        let read = LastRefusal::read(stored);
+        let error = Error::lasting(Refusal::Gap, Diagnostic::new("changed").run(Command::tailer("recover")));
+        let mut stored = serde_json::to_value(refusal_record(Refusal::Gap, &error, Some(7))).unwrap();
+        assert_eq!(LastRefusal::read(stored.clone()).error().diagnostic(), error.diagnostic());
+        stored.as_object_mut().unwrap().remove("diagnostic");
+        let released = json!({ "kind": "gap", "message": "changed: run `outbox-tailer recover`", "detail": { "lasting": true }, "decision": 7 });
+        assert_eq!(stored, released);
+        let read = LastRefusal::read(released);
         assert!(read.is(Refusal::Gap) && read.is_lasting() && read.is_decided(8) && !read.is_decided(7));
+        assert_eq!(read.error().line(), error.line());
+        assert_eq!(read.error().diagnostic().commands(), error.diagnostic().commands());
     }
 
     #[test]
     fn the_skip_command_that_an_older_worker_stored_is_quoted() {
-        let message = "event x; id cannot be published; to go past it: outbox-tailer skip x; id";
-        let stored = json!({ "kind": "poison", "message": message, "detail": { "event_id": "x; id" } });
+        let detail = json!({ "event_id": "x; id", "table": "t", "key": "k", "commit_lsn": "0/1", "ordinal": 0, "why": "too large" });
+        let stored = json!({ "kind": "poison", "message": "to go past it: outbox-tailer skip x; id", "detail": detail });
         assert_eq!(
             LastRefusal::read(stored).error().line(),
-            "event x; id cannot be published; to go past it: outbox-tailer skip 'x; id'"
+            "event 'x; id' of t, key k, transaction at 0/1, cannot be published: too large; nothing after it is published; to go past it: outbox-tailer skip 'x; id'"
         );
     }
 

@@ -2,6 +2,7 @@
 
 use tokio_postgres::{Client, GenericClient};
 
+use crate::core::Diagnostic;
 use crate::core::quote::Command;
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::sql_error;
@@ -47,11 +48,11 @@ pub(crate) async fn check(client: &impl GenericClient) -> Result<()> {
                 "schema outbox_tailer has version {newer}, this program knows {SETS_ASIDE}: install the newer outbox-tailer"
             ),
         )),
-        older => Err(Error::mistake(format!(
-            "schema outbox_tailer has version {}, {VERSION} is needed: run `outbox-tailer init`",
-            older.unwrap_or(0)
-        ))
-        .suggesting(Command::tailer("init"))),
+        older => {
+            let message =
+                format!("schema outbox_tailer has version {}, {VERSION} is needed", older.unwrap_or(0));
+            Err(Error::mistake(Diagnostic::new(message).run(Command::tailer("init"))))
+        }
     }
 }
 

@@ -12,19 +12,17 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::catalog::slot::unconfirmed_bytes;
 use crate::catalog::tables::topic;
 use crate::config::{Config, Kafka};
-use crate::core::quote::Command;
 use crate::core::router::TopicName;
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::kafka::{self, Inquiry, Preflight, TopicFacts, Watched};
-use crate::output::{bytes, seconds};
+use crate::output::{Throttle, bytes, seconds};
 use crate::postgres::{self, Sql};
 use crate::state::position;
 use crate::stored::topics::topics_of_rows;
 use crate::worker::task::AbortOnDrop;
 
-/// How often a topic that is missing is looked for, and how often it is said that it still is.
+/// How often a topic that is missing is looked for.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-const REPEAT: Duration = Duration::from_secs(60);
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Most topics come one right after another: the connections stay for so long.
 const STAYS_OPEN: Duration = Duration::from_secs(10);
@@ -189,12 +187,7 @@ impl Ask {
         let slot = &config.postgres.slot;
         let partitions = position::place(&mut sql.client, slot, self.epoch, name, there).await?;
         if partitions > there {
-            return Err(Error::refusal(
-                Refusal::Kafka,
-                format!(
-                    "topic {name} has {there} partitions, keys are placed over {partitions} (was it made anew?): run `outbox-tailer init --accept-kafka` if this is meant"
-                ),
-            ).suggesting(Command::tailer("init --accept-kafka")));
+            return Err(kafka::topics::fewer_partitions(name, there, partitions));
         }
         Ok((topic(config, name, partitions, facts.max_message_bytes, self.client_limit_bytes), there))
     }
@@ -220,12 +213,12 @@ async fn wait_for(
     why: &watch::Sender<String>,
 ) -> Result<Result<TopicFacts, String>> {
     let began = Instant::now();
-    let mut told: Option<(Instant, String)> = None;
+    let mut log = Throttle::default();
     loop {
         let error = match open.ask(&config.kafka, name).await {
             Ok(mut found) => match found.topics.remove(name) {
                 Some(facts) => {
-                    if told.is_some() {
+                    if log.reset() {
                         tracing::info!(
                             ready = true,
                             topic = name,
@@ -254,12 +247,11 @@ async fn wait_for(
         let behind =
             behind.map_or(String::new(), |count| format!(", {} of WAL are not confirmed", bytes(count)));
         let text = format!("{line}; an event has waited for it for {waited}{behind}");
-        if told.as_ref().is_none_or(|(at, said)| *said != line || at.elapsed() >= REPEAT) {
+        if log.allows(&line) {
             if let Some(why) = kafka::collision(&config.kafka, name).await {
                 return Ok(Err(why));
             }
             tracing::warn!(ready = false, topic = name, "{text}");
-            told = Some((Instant::now(), line));
         }
         why.send_replace(text);
         sleep(LOOK_INTERVAL).await;

@@ -25,8 +25,7 @@ use serde::Serialize;
 
 use crate::config::Config;
 use crate::core::convert::unexpanded::ByReason;
-use crate::core::quote::Command;
-use crate::core::{Ignored, Lsn, aside};
+use crate::core::{Diagnostic, Ignored, Lsn, aside};
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::kafka::figures::KafkaFigures;
 use crate::postgres::time::system_time;
@@ -184,9 +183,7 @@ pub(crate) struct Partitions {
 pub(crate) struct Snapshot {
     pub state: State,
     /// Why, where the state needs a reason.
-    pub reason: String,
-    /// The commands of the latest error, which may be older than `reason`.
-    suggested: Vec<Command>,
+    pub reason: Diagnostic,
     pub since: Instant,
     pub refusal: Option<Refusal>,
     /// When PostgreSQL last sent something to the stream.
@@ -205,15 +202,6 @@ pub(crate) struct Snapshot {
 }
 
 impl Snapshot {
-    /// Returns the commands that the current reason suggests.
-    pub(crate) fn commands(&self) -> Vec<String> {
-        self.suggested
-            .iter()
-            .map(Command::to_string)
-            .filter(|command| self.reason.contains(command))
-            .collect()
-    }
-
     pub(crate) fn counts(&self) -> Counts {
         self.before + self.flow.counts
     }
@@ -240,8 +228,7 @@ impl Board {
         let now = Instant::now();
         let snapshot = Snapshot {
             state: State::Starting,
-            reason: String::new(),
-            suggested: Vec::new(),
+            reason: Diagnostic::default(),
             since: now,
             refusal: None,
             heard: now,
@@ -266,15 +253,13 @@ impl Board {
     }
 
     /// Says what the worker is doing from now on.
-    pub(crate) fn enter(&self, state: State, reason: &str) {
+    pub(crate) fn enter(&self, state: State, reason: impl Into<Diagnostic>) {
         let mut snapshot = self.lock();
         if snapshot.state != state {
             snapshot.since = Instant::now();
         }
         snapshot.state = state;
-        if snapshot.reason != reason {
-            reason.clone_into(&mut snapshot.reason);
-        }
+        snapshot.reason = reason.into();
         if state != State::Refused {
             snapshot.refusal = None;
         }
@@ -283,23 +268,22 @@ impl Board {
     /// Why there is no stream.
     pub(crate) fn failed(&self, error: &Error) {
         let mut snapshot = self.lock();
-        snapshot.suggested = error.commands();
         // What was in flight ended with the session.
         snapshot.flow =
             Flow { in_flight_events: 0, in_flight_bytes: 0, oldest_commit_micros: None, ..snapshot.flow };
         drop(snapshot);
         match error.kind {
             Kind::Refusal(refusal) => {
-                self.enter(State::Refused, &error.line());
+                self.enter(State::Refused, error.diagnostic());
                 let mut snapshot = self.lock();
                 snapshot.refusal = Some(refusal);
                 *snapshot.refusals.entry(refusal.name()).or_default() += 1;
             }
             Kind::Standby => {
-                self.enter(State::Standby, &error.line());
+                self.enter(State::Standby, error.diagnostic());
                 self.lock().flow.parked_events = 0; // the other one knows
             }
-            Kind::Mistake | Kind::Wait | Kind::Bug => self.enter(State::Disconnected, &error.line()),
+            Kind::Mistake | Kind::Wait | Kind::Bug => self.enter(State::Disconnected, error.diagnostic()),
         }
     }
 

@@ -7,6 +7,7 @@ use tokio::sync::watch;
 
 use crate::config::{Config, Witness};
 use crate::error::{Kind, Refusal, Result};
+use crate::output::Throttle;
 use crate::postgres::{self, tls};
 use crate::prune;
 use crate::state::aside;
@@ -18,8 +19,6 @@ use crate::worker::start::start;
 use crate::worker::task::AbortOnDrop;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
-/// An unchanged reason for waiting is logged again after this.
-const REPEAT_REASON: Duration = Duration::from_secs(60);
 
 /// Runs the worker until `stop` becomes true.
 ///
@@ -37,7 +36,7 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
     // From then on a mistake is waited out: nobody is there to read it.
     let mut settled = false;
     let mut backoff = BACKOFF_MIN;
-    let mut wait_log = WaitLog::default();
+    let mut wait_log = Throttle::default();
     while !*stop.borrow() {
         let error = match attempt(config, &board, &mut memory, &mut stop).await {
             Ok(Attempt::Stopped) => return Ok(()),
@@ -48,7 +47,7 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
                     backoff = BACKOFF_MIN;
                 }
                 if outcome.advanced {
-                    wait_log = WaitLog::default(); // what ends it now is not what ended the last one
+                    wait_log.reset(); // what ends it now is not what ended the last one
                 }
                 match outcome.result {
                     // The next start tells whether the change has left rows out.
@@ -65,8 +64,8 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
             Err(error) => error,
         };
         board.failed(&error);
-        if memory.untaken.as_ref() == Some(&error.line()) {
-            board.enter(State::Blocked, &error.line());
+        if memory.untaken.as_ref().is_some_and(|why| why.to_string() == error.line()) {
+            board.enter(State::Blocked, error.diagnostic());
         }
         // A worker that waits for the slot has found everything in order, too.
         settled |= error.kind == Kind::Standby;
@@ -80,11 +79,18 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
                 wait_for_decision(config, refusal, &error, memory.opening.decision(), &mut stop).await;
                 // While the operator's command is at work, slot and row may be missing.
                 settled = true;
-                wait_log = WaitLog::default();
+                wait_log.reset();
                 backoff = BACKOFF_MIN;
             }
             Kind::Mistake | Kind::Wait | Kind::Standby | Kind::Bug => {
-                wait_log.waiting(&error.line(), backoff);
+                if wait_log.allows(&error.line()) {
+                    tracing::warn!(
+                        ready = false,
+                        retry_ms = backoff.as_millis(),
+                        "waiting: {}",
+                        error.line()
+                    );
+                }
                 // Jitter, so that two workers do not knock in step.
                 let pause = backoff.mul_f64(0.5 + fastrand::f64() / 2.0);
                 backoff = (backoff * 2).min(config.worker.reconnect_max);
@@ -162,22 +168,4 @@ async fn attempt(
         );
     }
     Ok(Attempt::Ended(Box::new(outcome)))
-}
-
-/// Logs why the worker waits: at once when the reason changes, else once a minute.
-#[derive(Default)]
-struct WaitLog {
-    reason: String,
-    at: Option<std::time::Instant>,
-}
-
-impl WaitLog {
-    fn waiting(&mut self, reason: &str, retry_in: Duration) {
-        let repeated = self.reason == reason && self.at.is_some_and(|at| at.elapsed() < REPEAT_REASON);
-        if !repeated {
-            tracing::warn!(ready = false, retry_ms = retry_in.as_millis(), "waiting: {reason}");
-            self.reason = reason.to_owned();
-            self.at = Some(std::time::Instant::now());
-        }
-    }
 }

@@ -11,7 +11,9 @@ use rdkafka::{Offset, TopicPartitionList};
 use super::file::read_file;
 use super::record::{Record, greater, unavailable};
 use crate::config::{Config, Kafka, Witness as Settings};
-use crate::error::{Error, Refusal, Result};
+use crate::core::Diagnostic;
+use crate::core::quote::{self, Command};
+use crate::error::{Error, Refusal, Result, other_server};
 use crate::kafka::{self, Reader};
 
 const ASK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,7 +54,8 @@ async fn read_when(config: &Config, system_identifier: &str, open: Open) -> Resu
     };
     let Some(bytes) = bytes else { return Ok(None) };
     let record: Record = serde_json::from_slice(&bytes).map_err(|e| {
-        Error::refusal(Refusal::Identity, format!("the witness of slot {slot} cannot be read")).because(e)
+        let unreadable = Diagnostic::new(format!("the witness of slot {slot} cannot be read"));
+        Error::refusal(Refusal::Identity, other_server(unreadable.with_detail(quote::text(&e.to_string()))))
     })?;
     // A file that another slot's worker writes.
     if record.slot != *slot {
@@ -124,9 +127,10 @@ fn newest(consumer: &Reader, topic: &str, key: &str) -> Result<Newest> {
                 || e.rdkafka_error_code() == Some(RDKafkaErrorCode::UnknownTopicOrPartition)
                 || e.rdkafka_error_code() == Some(RDKafkaErrorCode::UnknownTopic) =>
         {
-            return Err(Error::wait(format!(
-                "topic {topic}, the witness, does not exist, or this user may not see it (Describe is needed): run `outbox-tailer init`"
-            )));
+            let message = format!(
+                "topic {topic}, the witness, does not exist, or this user may not see it (Describe is needed)"
+            );
+            return Err(Error::wait(Diagnostic::new(message).run(Command::tailer("init"))));
         }
         Err(e) => return Err(failed(e)),
     };

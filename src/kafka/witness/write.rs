@@ -11,8 +11,10 @@ use tokio::sync::mpsc;
 use super::file::{beside, read_file, write_file};
 use super::record::{Record, unavailable};
 use crate::config::{Config, Witness as Settings};
+use crate::core::Diagnostic;
 use crate::core::Lsn;
 use crate::core::batches::is_acknowledgement;
+use crate::core::quote::Command;
 use crate::core::start_check::Held;
 use crate::error::{Error, Result};
 use crate::kafka::client::{Ears, Quiet, with_properties};
@@ -53,9 +55,10 @@ pub(crate) async fn write(writer: &Writer, record: &Record) -> Result<()> {
                 )));
             }
             sent.map(drop).map_err(|(e, _)| match e.rdkafka_error_code() {
-                Some(code @ RDKafkaErrorCode::TopicAuthorizationFailed) => Error::wait(format!(
-                    "the witness topic {topic} cannot be written (Write is needed): {code} (`{allow}` puts that right)"
-                )),
+                Some(code @ RDKafkaErrorCode::TopicAuthorizationFailed) => {
+                    let message = format!("the witness topic {topic} cannot be written (Write is needed)");
+                    Error::wait(Diagnostic::new(message).with_detail(code).fixed_by(allow.clone()))
+                }
                 _ => unavailable(&format!("topic {topic} cannot be written"), e),
             })
         }
@@ -81,7 +84,7 @@ pub enum Writer {
     Kafka {
         producer: FutureProducer<Quiet>,
         topic: String,
-        allow: String,
+        allow: Command,
         lost: Arc<Lost>,
     },
 }
@@ -103,7 +106,7 @@ impl Writer {
                 let ears = Ears::of(&config.kafka);
                 let lost = Arc::clone(&ears.lost);
                 let producer = client.create_with_context(Quiet(ears)).map_err(kafka::property_error)?;
-                let allow = tools::allow(&config.kafka, &["Write"]).option("--topic", topic).to_string();
+                let allow = tools::allow(&config.kafka, &["Write"]).option("--topic", topic);
                 Some(Writer::Kafka { producer, topic: topic.clone(), allow, lost })
             }
         })

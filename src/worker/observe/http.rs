@@ -1,6 +1,5 @@
 //! `/metrics`, `/healthz`, `/readyz`, the status page and the JSON behind it.
 
-use std::collections::BTreeSet;
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -16,9 +15,8 @@ use hyper_util::service::TowerToHyperService;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
-use crate::config::{Config, Witness};
+use crate::config::Config;
 use crate::core::quote;
-use crate::kafka::tools;
 use crate::worker::observe::sampler::Sampler;
 use crate::worker::observe::{Board, Shown, Snapshot, State};
 
@@ -121,10 +119,10 @@ async fn readyz(Shared(observer): Shared<Arc<Observer>>, RawQuery(query): RawQue
     let ready = snapshot.state.is_ready() || (standby_is_ready && snapshot.state == State::Standby);
     let status = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let state = snapshot.state.name();
-    let text = if snapshot.reason.is_empty() {
+    let text = if snapshot.reason.message().is_empty() {
         format!("{state}\n")
     } else {
-        format!("{state}: {}\n", quote::visible(&snapshot.reason))
+        format!("{state}: {}\n", quote::visible(&snapshot.reason.to_string()))
     };
     (status, text)
 }
@@ -140,28 +138,9 @@ impl Observer {
         let mut snapshot = self.board.snapshot();
         if let Some(silence) = self.sampler.seen().silence(&snapshot) {
             snapshot.state = State::Disconnected;
-            snapshot.reason = silence;
+            snapshot.reason = silence.into();
         }
         snapshot
-    }
-
-    /// Returns the commands that the page offers for copying. None is parsed out of the reason, which may contain data.
-    fn commands(&self, snapshot: &Snapshot) -> Vec<String> {
-        let mut commands = snapshot.commands();
-        // A denied ACL reaches the board as text, so its command is built again here.
-        if snapshot.reason.contains("`kafka-acls.sh ") {
-            let mut topics: BTreeSet<String> =
-                snapshot.topics.keys().cloned().chain(self.config.topics()).collect();
-            if let Witness::Kafka { topic } = &self.config.witness {
-                topics.insert(topic.clone());
-            }
-            for operations in [&["Write"], tools::TOPIC_OPERATIONS] {
-                let allow = tools::allow(&self.config.kafka, operations);
-                let allowed = topics.iter().map(|topic| allow.clone().option("--topic", topic).to_string());
-                commands.extend(allowed.filter(|command| snapshot.reason.contains(&format!("`{command}`"))));
-            }
-        }
-        commands
     }
 
     fn document(&self) -> Value {
@@ -190,8 +169,8 @@ impl Observer {
             "slot": config.postgres.slot,
             "publication": config.postgres.publication,
             "state": snapshot.state,
-            "reason": snapshot.reason,
-            "commands": self.commands(&snapshot),
+            "reason": snapshot.reason.to_string(),
+            "commands": snapshot.reason.commands(),
             "ready": snapshot.state.is_ready(),
             "refusal": snapshot.refusal.map(crate::error::Refusal::name),
             "since_seconds": seconds(snapshot.since.elapsed()),

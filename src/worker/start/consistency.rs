@@ -1,19 +1,15 @@
 //! Holds a start back until the slot's consistent point is known to be at or before the position.
 
-use std::time::{Duration, Instant};
-
 use tokio_postgres::Client;
 
 use crate::config::Config;
 use crate::core::Lsn;
 use crate::core::start_check::consistent_point::ConsistencyCheck;
 use crate::error::Result;
+use crate::output::Throttle;
 use crate::postgres::replication::Stream;
 use crate::state::consistent_point::{Search, refusal, release};
 use crate::worker::observe::{Board, State};
-
-/// The server's warnings are logged at most this often. It can repeat one thousands of times.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns the stream once it is known to have every commit at or after `from`.
 ///
@@ -30,13 +26,13 @@ pub(crate) async fn verify(
     check: ConsistencyCheck,
     from: Lsn,
 ) -> Result<Stream> {
-    let mut logged: Option<Instant> = None;
+    // The server can repeat a warning thousands of times.
+    let mut log = Throttle::default();
     let warn = |text: &str| {
-        if logged.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+        if log.allows("") {
             let text = format!("PostgreSQL says: {text}");
             tracing::warn!(ready = false, "{text}");
             board.enter(State::Blocked, &text);
-            logged = Some(Instant::now());
         }
     };
     match (Search { stream: &mut stream, client, config }).verify(check, warn).await? {
