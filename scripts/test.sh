@@ -70,6 +70,7 @@ fi
 suite "unit tests" 3 cargo test --quiet --lib --bins --features "$features" -- --skip core:: # those ran above
 suite "what the fuzzer found" 1 cargo test --quiet --test fuzz --features "$features"
 suite "what was released" 1 what_was_released
+suite "the released library" 1 scripts/released-library.sh
 suite "containers" 1 cargo test --quiet --test docker --features "$features"
 if [ -n "${ALL:-}" ]; then
     suite "the released program" 10 scripts/released.sh

@@ -119,52 +119,130 @@ fn module(path: &Path) -> String {
     inner.to_str().unwrap().replace('/', "::")
 }
 
-/// The paths of this crate that a file names with `use`, each whole.
-fn used((path, text): &(PathBuf, String)) -> Vec<String> {
-    let product = text.split("#[cfg(test)]").next().unwrap();
-    // A re-export that keeps an old path of the library alive is no dependency.
-    let product = if path.starts_with("src/core") || path == Path::new("src/core.rs") {
-        product.replace("pub use crate::compat::", "")
-    } else {
-        product.to_owned()
-    };
-    let own = module(path);
-    let above = own.rsplit_once("::").map_or("", |(above, _)| above);
-    let uses = product.split(';').filter_map(|item| {
-        let of_crate = item.rsplit_once("use crate::").map(|(_, path)| path.to_owned());
-        of_crate.or_else(|| item.rsplit_once("use super::").map(|(_, path)| format!("{above}::{path}")))
-    });
-    let mut paths = Vec::new();
-    for path in uses {
-        let Some((before, members)) = path.split_once('{') else {
-            paths.push(path);
-            continue;
-        };
-        let members = members.trim_end_matches('}').split(',').map(|member| member.trim());
-        paths.extend(members.map(|member| format!("{before}{member}")));
+/// The code of a file without its unit tests and comment lines.
+fn product_code(path: &Path) -> String {
+    let text = fs::read_to_string(path).unwrap();
+    let code =
+        text.lines().map(str::trim).filter(|line| !line.starts_with("//")).collect::<Vec<_>>().join(" ");
+    let tests = [
+        "#[cfg(test)] mod tests {",
+        "#[cfg(test)] pub(crate) mod tests {",
+        "#[cfg(test)] pub(super) mod tests {",
+    ];
+    let end = tests.iter().filter_map(|start| code.find(start)).min();
+    code[..end.unwrap_or(code.len())].to_owned()
+}
+
+fn is_in_name(c: char) -> bool {
+    c.is_alphanumeric() || c == '_'
+}
+
+/// Adds the paths of the use tree at the start of `text`, resolved from `base`, and returns the text after it.
+fn parse_tree<'a>(text: &'a str, base: &[&'a str], paths: &mut Vec<String>) -> &'a str {
+    let text = text.trim_start();
+    if let Some(mut rest) = text.strip_prefix('{') {
+        loop {
+            rest = rest.trim_start_matches([' ', ',']);
+            if let Some(after) = rest.strip_prefix('}') {
+                return after;
+            }
+            rest = parse_tree(rest, base, paths);
+            rest = &rest[rest.find([',', '}']).unwrap()..]; // past `as name` or `*`
+        }
     }
-    paths.iter().map(|path| path.trim_end_matches("::self").to_owned()).collect()
+    let (name, rest) = text.split_at(text.find(|c| !is_in_name(c)).unwrap_or(text.len()));
+    let mut path = base.to_vec();
+    match name {
+        "crate" => path.clear(),
+        "super" => path.truncate(path.len().saturating_sub(1)),
+        "self" | "" => {}
+        name => path.push(name),
+    }
+    match rest.strip_prefix("::") {
+        Some(rest) => parse_tree(rest, &path, paths),
+        None => {
+            paths.push(path.join("::"));
+            rest
+        }
+    }
+}
+
+/// The absolute form of each path that begins with `crate`, `super` or `self`, in imports and elsewhere.
+fn paths_in(code: &str, module: &str) -> Vec<String> {
+    let base: Vec<&str> = module.split("::").collect();
+    let mut paths = Vec::new();
+    for start in ["crate::", "super::", "self::"] {
+        for (at, _) in code.match_indices(start) {
+            if !code[..at].ends_with(|c| is_in_name(c) || c == ':') {
+                parse_tree(&code[at..], &base, &mut paths);
+            }
+        }
+    }
+    paths
+}
+
+/// The paths of this crate that a file depends on.
+fn used(path: &Path) -> Vec<String> {
+    let module = module(path);
+    let mut code = product_code(path);
+    if module.split("::").next() == Some("core") {
+        // A re-export that keeps an old path of the library alive is no dependency.
+        code = code.replace("pub use crate::compat::", "");
+    }
+    paths_in(&code, &module)
+}
+
+#[test]
+fn relative_nested_and_inline_paths_are_seen() {
+    let code = "use crate::{a::{self, b::{C as D, *}}, e,}; use super::super::f::G; use self::h::I; fn j() { super::k::<L>() }";
+    let expected = ["a", "a::b::C", "a::b", "e", "x::f::G", "x::y::k", "x::y::z::h::I"];
+    assert_eq!(paths_in(code, "x::y::z"), expected);
+}
+
+/// The position in [`ROOMS`] of the top-level module of a path.
+fn layer(path: &str) -> usize {
+    let top = path.split("::").next().unwrap();
+    ROOMS.iter().position(|room| *room == top).unwrap_or_else(|| panic!("add the module of {path} to ROOMS"))
+}
+
+/// Each Rust file below the crate's roots.
+fn module_files() -> Vec<PathBuf> {
+    let is_root = |path: &PathBuf| ["src/lib.rs", "src/main.rs"].iter().any(|root| path == Path::new(root));
+    let paths = files_outside("-").into_iter().map(|(path, _)| path);
+    paths
+        .filter(|path| path.extension().is_some_and(|extension| extension == "rs") && !is_root(path))
+        .collect()
 }
 
 #[test]
 fn each_room_uses_only_those_before_it() {
-    for file in files_outside("-") {
-        let path = &file.0;
-        let place = |name: &str| ROOMS.iter().position(|room| *room == name);
-        let own = path.components().nth(1).unwrap().as_os_str().to_str().unwrap().trim_end_matches(".rs");
-        let Some(own) = place(own) else { continue };
-        for used in used(&file) {
-            let room = used.split("::").next().unwrap();
-            assert!(room != "compat" || ROOMS[own] == "compat", "{} uses {used}", path.display());
-            assert!(place(room).is_none_or(|room| room <= own), "{} uses {used}", path.display());
+    for path in module_files() {
+        let own = layer(&module(&path));
+        for used in &used(&path) {
+            let is_allowed = layer(used) == own || (layer(used) < own && layer(used) != layer("compat"));
+            assert!(is_allowed, "{} uses {used}", path.display());
+        }
+    }
+}
+
+#[test]
+fn only_the_command_line_knows_clap_and_the_terminal() {
+    for path in module_files().iter().filter(|path| layer(&module(path)) < layer("cli")) {
+        let code = product_code(path);
+        for name in ["clap::", "io::stdout", "io::stderr", "print!", "println!", "IsTerminal", "set_sink(&"] {
+            assert!(
+                !code.contains(name),
+                "{} uses {name}; text for people goes through `output`",
+                path.display()
+            );
         }
     }
 }
 
 #[test]
 fn no_two_files_need_each_other() {
-    let files = files_outside("-");
-    let modules: Vec<String> = files.iter().map(|(path, _)| module(path)).collect();
+    let files = module_files();
+    let modules: Vec<String> = files.iter().map(|path| module(path)).collect();
     // A hub hands on what its files hold: whoever uses that needs the file, which the paths of the same room name.
     let needs = |at: usize| {
         let own = modules[at].clone();
@@ -180,7 +258,7 @@ fn no_two_files_need_each_other() {
     for start in 0..files.len() {
         let (mut open, mut seen) = (needs[start].clone(), vec![false; files.len()]);
         while let Some(at) = open.pop() {
-            assert!(at != start, "{} needs itself, by way of others", files[start].0.display());
+            assert!(at != start, "{} needs itself, by way of others", files[start].display());
             if !std::mem::replace(&mut seen[at], true) {
                 open.extend(&needs[at]);
             }

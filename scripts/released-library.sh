@@ -1,0 +1,61 @@
+#!/usr/bin/env bash
+# Builds programs that were written against the released library, from git, against today's: the release's tests/core
+# and benches must pass, and its tests/sim must build.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+
+release=f51eefd
+# Tests of the release that assert a wording, or a result that was wrong. Give the reason beside each.
+exceptions=(
+)
+
+if ! git cat-file -e "$release^{commit}" 2>/dev/null; then
+    echo "skipped: this checkout lacks commit $release (git fetch --unshallow)"
+    [ -z "${ALL:-}" ]
+    exit
+fi
+
+target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+package=$target/released-library
+rm -rf "$package"
+mkdir -p "$package"
+git archive "$release" benches tests/core tests/golden tests/sim | tar x -C "$package"
+cp Cargo.lock "$package"
+# The profile is that of Cargo.toml, so that the dependencies are not built again.
+cat >"$package/Cargo.toml" <<TOML
+[workspace]
+
+[package]
+name = "released-library"
+edition = "2024"
+
+[dependencies]
+outbox-tailer = { path = "$PWD", default-features = false }
+divan = { version = "0.1", default-features = false }
+fastrand = "2"
+postgres-types = "0.2"
+proptest = "1"
+regex = "1"
+
+[[bench]]
+name = "core"
+harness = false
+
+[[bench]]
+name = "instructions"
+harness = false
+
+[lints.rust]
+deprecated = "allow"
+
+[profile.dev]
+debug = "line-tables-only"
+package."*".debug = false
+TOML
+
+cd "$package"
+export CARGO_TARGET_DIR=$target
+# The instruction counts hold for a release build only; the other benchmark runs the same stages.
+cargo check --quiet --test sim --bench instructions
+cargo test --quiet --test core -- --exact "${exceptions[@]/#/--skip=}"
+cargo test --quiet --bench core
