@@ -1,5 +1,6 @@
 //! `parked`: what is set aside, and what an operator wants done about it. The worker does it.
 
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use serde_json::json;
@@ -31,7 +32,7 @@ pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
         unescape(&sql.client, slot, argument).await?;
     }
     match (&retry, &to_give_up) {
-        (None, None) if can_be => list(&sql.client, slot, args.json).await,
+        (None, None) if can_be => list(&parked::list(&sql.client, slot).await?, args.json),
         (None, None) => print_line("nothing is set aside", args.json),
         (_, Some(event_id)) if can_be => {
             give_up(&mut sql.client, slot, event_id, &args.reason).await?;
@@ -90,15 +91,16 @@ async fn give_up(client: &mut Client, slot: &str, event_id: &str, reason: &str) 
 /// Waits until the worker has done what was asked for, and says what is left. `key`: as it was given.
 async fn outcome(client: &Client, slot: &str, wait: u64, key: Option<&str>) -> Result<()> {
     let waiting = Waiting::new(Duration::from_secs(wait));
-    while parked::is_wanted(client, slot).await.map_err(|e| sql_error("cannot read what is parked", e))? {
+    while parked::is_wanted(client, slot).await? {
         let late = || "no worker has taken it up yet: the next one that streams does".to_owned();
         waiting.pause(LOOK_INTERVAL, late).await?;
     }
-    list(client, slot, false).await?;
+    let events = parked::list(client, slot).await?;
+    list(&events, false)?;
     let is_meant = |event: &&Listed| {
         event.is_parked && key.is_none_or(|key| event.key.as_deref() == Some(key) || event.event_id == key)
     };
-    match parked::list(client, slot).await?.iter().filter(is_meant).count() {
+    match events.iter().filter(is_meant).count() {
         0 => Ok(()),
         left => Err(Error::refusal(
             Refusal::Poison,
@@ -109,8 +111,7 @@ async fn outcome(client: &Client, slot: &str, wait: u64, key: Option<&str>) -> R
     }
 }
 
-async fn list(client: &Client, slot: &str, json: bool) -> Result<()> {
-    let events = parked::list(client, slot).await?;
+fn list(events: &[Listed], json: bool) -> Result<()> {
     if json {
         return events.iter().try_for_each(|event| print(&format!("{}\n", as_json(event))).map(drop));
     }
@@ -121,12 +122,26 @@ async fn list(client: &Client, slot: &str, json: bool) -> Result<()> {
         (waiting, 0) => format!("{waiting} parked\n"),
         (waiting, letters) => format!("{waiting} parked, {letters} among the dead letters\n"),
     };
-    for event in &events {
-        let Some(why) = &event.why else { continue };
-        let is_behind = |other: &&Listed| {
-            other.why.is_none() && event.is_parked && (&other.table, &other.key) == (&event.table, &event.key)
+    let names: HashSet<&String> =
+        events.iter().flat_map(|event| event.key.iter().chain([&event.event_id])).collect();
+    // If the escaped form of one name is another name, the shell's own escapes distinguish them.
+    let show = |name: &str| match quote::text(name).into_owned() {
+        escaped if escaped != name && names.contains(&escaped) => quote::shell(name).into_owned(),
+        _ => quote::value(name),
+    };
+    let mut followers: HashMap<_, usize> = HashMap::new();
+    for event in events.iter().filter(|event| event.is_parked && event.why.is_none()) {
+        *followers.entry((&event.table, &event.key)).or_default() += 1;
+    }
+    for event in events {
+        // The first parked event of a key is always listed.
+        let followers = event.is_parked.then(|| followers.remove(&(&event.table, &event.key))).flatten();
+        let (why, behind) = match (&event.why, followers) {
+            (Some(why), followers) => (why.as_str(), followers.unwrap_or(0)),
+            (None, Some(followers)) => ("it waits for a retry", followers - 1),
+            (None, None) => continue,
         };
-        let behind = match events.iter().filter(is_behind).count() {
+        let behind = match behind {
             0 => String::new(),
             behind => format!("; {behind} of its key wait behind it"),
         };
@@ -137,9 +152,9 @@ async fn list(client: &Client, slot: &str, json: bool) -> Result<()> {
         };
         text += &format!(
             "{way:<11}  {} of {}, key {}, {} ago: {}{behind}\n",
-            quote::value(&event.event_id),
+            show(&event.event_id),
             visible(&event.table),
-            event.key.as_deref().map_or("NULL".into(), quote::value),
+            event.key.as_deref().map_or("NULL".into(), show),
             seconds(event.age_seconds),
             visible(why)
         );

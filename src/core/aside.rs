@@ -115,6 +115,8 @@ pub struct Asides {
     kept: Option<Lsn>,
     /// Not committed with the position yet.
     new: VecDeque<Arc<Aside>>,
+    /// The last events of `new`, which the database has not staged yet, and their bytes.
+    unstored: (usize, u64),
 }
 
 impl Asides {
@@ -128,6 +130,7 @@ impl Asides {
             counts: Counts::default(),
             kept: None,
             new: VecDeque::new(),
+            unstored: (0, 0),
         }
     }
 
@@ -205,7 +208,32 @@ impl Asides {
                 self.counts.dead_letters += 1;
             }
         }
+        self.unstored = (self.unstored.0 + 1, self.unstored.1 + aside.bytes);
         self.new.push_back(Arc::new(aside));
+    }
+
+    /// Returns the number and the bytes of the events that exist only in memory.
+    #[doc(hidden)]
+    pub fn unstored(&self) -> (usize, u64) {
+        self.unstored
+    }
+
+    /// Returns those events, oldest first.
+    #[doc(hidden)]
+    pub fn to_store(&self) -> Vec<Arc<Aside>> {
+        self.new.range(self.new.len() - self.unstored.0..).cloned().collect()
+    }
+
+    /// Frees the copies of the events up to `last`, which the database has staged. Their messages are empty from now on.
+    #[doc(hidden)]
+    pub fn stored(&mut self, last: Place) {
+        let first = self.new.len() - self.unstored.0;
+        for aside in self.new.range_mut(first..).take_while(|aside| aside.place <= last) {
+            self.unstored = (self.unstored.0 - 1, self.unstored.1 - aside.bytes);
+            if aside.messages.is_some() {
+                Arc::make_mut(aside).messages = Some(Default::default());
+            }
+        }
     }
 
     /// What is to be committed with a position up to there.
@@ -231,6 +259,9 @@ impl Asides {
     /// It is committed.
     pub(super) fn persisted(&mut self, position: Lsn) {
         let passed = self.new.partition_point(|aside| aside.place.commit_lsn < position);
+        if let Some(last) = passed.checked_sub(1) {
+            self.stored(self.new[last].place);
+        }
         for aside in self.new.drain(..passed).filter(|aside| aside.messages.is_some()) {
             self.kept = Some(aside.place.commit_lsn);
         }

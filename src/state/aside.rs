@@ -17,6 +17,7 @@ use crate::postgres::time::{postgres_micros, system_time};
 
 /// In `way`, until the stream has come to the event again.
 const REFUSED: &str = "refused";
+const BATCH_BYTES: u64 = 4 << 20;
 
 fn name(way: Way) -> &'static str {
     match way {
@@ -38,9 +39,6 @@ fn unreadable(e: tokio_postgres::Error) -> Error {
 }
 
 /// Whether this database can hold any.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn is_there(client: &impl GenericClient) -> Result<bool> {
     let sql = "SELECT to_regclass('outbox_tailer.set_aside') IS NOT NULL";
     Ok(client.query_one(sql, &[]).await.map_err(unreadable)?.get(0))
@@ -57,9 +55,6 @@ pub(crate) async fn check(client: &Client, config: &Config) -> Result<()> {
 }
 
 /// What a stream has to know before its first event. Nobody else moves the position meanwhile.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn read(client: &Client, slot: &str, limit: Limit) -> Result<Asides> {
     let mut asides = Asides::new(limit);
     if !is_there(client).await? {
@@ -83,9 +78,6 @@ pub(crate) async fn read(client: &Client, slot: &str, limit: Limit) -> Result<As
 }
 
 /// The commit record of the last event before `position` that is kept here. What lies behind is of a history that is gone.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn last_kept(client: &Client, slot: &str, position: Lsn) -> Result<Option<Lsn>> {
     if !is_there(client).await? {
         return Ok(None);
@@ -95,9 +87,6 @@ pub(crate) async fn last_kept(client: &Client, slot: &str, position: Lsn) -> Res
 }
 
 /// Table and id of each event that is set aside. `only_kept`: without those of which a dead letter has everything.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn ids(
     client: &impl GenericClient,
     slot: &str,
@@ -113,9 +102,6 @@ pub(crate) async fn ids(
 }
 
 /// The keys whose events wait, with their tables.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn parked_keys(client: &Client, slot: &str) -> Result<HashSet<(u32, Vec<u8>)>> {
     if !is_there(client).await? {
         return Ok(HashSet::new());
@@ -127,9 +113,6 @@ pub(crate) async fn parked_keys(client: &Client, slot: &str) -> Result<HashSet<(
 }
 
 /// How many events wait for an operator.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn waiting(client: &Client, slot: &str) -> Result<i64> {
     if !is_there(client).await? {
         return Ok(0);
@@ -140,16 +123,36 @@ pub(crate) async fn waiting(client: &Client, slot: &str) -> Result<i64> {
 
 /// The statement that removes all that a slot has set aside.
 pub(crate) fn forgetting(slot: &str) -> String {
-    format!("DELETE FROM outbox_tailer.set_aside WHERE slot = {}", escape_literal(slot))
+    format!("DELETE FROM outbox_tailer.set_aside WHERE split_part(slot, '/', 1) = {}", escape_literal(slot))
 }
 
-/// Keeps events that wait behind a parked one of their key, and that no stream brings.
-///
-/// # Errors
-/// By SQLSTATE.
-pub(crate) async fn keep(client: &impl GenericClient, slot: &str, asides: &[Arc<Aside>]) -> Result<()> {
-    if asides.is_empty() {
-        return Ok(());
+/// Returns how many of the events with these sizes one statement may carry: at least one, and else [`BATCH_BYTES`].
+pub(crate) fn batch_len(sizes: impl Iterator<Item = u64>) -> usize {
+    let mut total = 0;
+    let fits = |size: &u64| {
+        total += size;
+        total <= BATCH_BYTES
+    };
+    sizes.take_while(fits).count().max(1)
+}
+
+/// Inserts events in their order, with several statements if they are large.
+pub(crate) async fn keep(client: &impl GenericClient, slot: &str, mut asides: &[Arc<Aside>]) -> Result<()> {
+    while !asides.is_empty() {
+        let inserted = insert_batch(client, slot, asides).await;
+        asides = &asides[inserted.map_err(|e| sql_error("cannot write outbox_tailer.set_aside", e))?..];
+    }
+    Ok(())
+}
+
+/// Inserts as many of the events as one statement may carry, and returns their number.
+pub(crate) async fn insert_batch(
+    client: &impl GenericClient,
+    slot: &str,
+    asides: &[Arc<Aside>],
+) -> Result<usize, tokio_postgres::Error> {
+    fn column<'a, T>(asides: &'a [Arc<Aside>], value: impl Fn(&'a Aside) -> T) -> Vec<T> {
+        asides.iter().map(|aside| value(aside)).collect()
     }
     let sql = "INSERT INTO outbox_tailer.set_aside
                  (slot, table_oid, event_id, key, commit_lsn, ordinal, committed_at, way, why, bytes, relation, message)
@@ -158,17 +161,48 @@ pub(crate) async fn keep(client: &impl GenericClient, slot: &str, asides: &[Arc<
                            $9::text[], $10::bigint[], $11::bytea[], $12::bytea[])
                  WITH ORDINALITY AS a (oid, id, key, lsn, ordinal, at, way, why, bytes, relation, message, n)
                ORDER BY a.n";
-    let columns = Columns::new(asides);
-    let parameters: Vec<&(dyn ToSql + Sync)> =
-        [&slot as &(dyn ToSql + Sync)].into_iter().chain(columns.parameters()).collect();
-    let kept = client.execute(sql, &parameters).await;
-    kept.map(drop).map_err(|e| sql_error("cannot write outbox_tailer.set_aside", e))
+    let batch = &asides[..batch_len(asides.iter().map(|aside| aside.bytes))];
+    let text = |text: &str| text.replace('\0', "\u{fffd}"); // PostgreSQL's text cannot hold NUL
+    let parameters: [&(dyn ToSql + Sync); 12] = [
+        &slot,
+        &column(batch, |aside| aside.table),
+        &column(batch, |aside| text(&aside.event_id)),
+        &column(batch, |aside| &aside.key),
+        &column(batch, |aside| aside.place.commit_lsn),
+        &column(batch, |aside| aside.place.ordinal as i64),
+        &column(batch, |aside| system_time(aside.commit_time_micros)),
+        &column(batch, |aside| name(aside.way)),
+        &column(batch, |aside| aside.why.as_deref().map(text)),
+        &column(batch, |aside| aside.bytes as i64),
+        &column(batch, |aside| aside.messages.as_ref().map(|(relation, _)| relation)),
+        &column(batch, |aside| aside.messages.as_ref().map(|(_, message)| message)),
+    ];
+    client.execute(sql, &parameters).await.map(|_| batch.len())
 }
 
-/// Notes that the broker has refused an event: the next stream sets it aside there.
+/// Returns the value of `slot` in the rows that a session has staged.
 ///
-/// # Errors
-/// By SQLSTATE.
+/// A transaction can set aside more than fits in memory, and the position cannot pass it before its commit. So rows are staged
+/// under a name that no slot can have (PostgreSQL manual, "Replication Slots": no `/`), where no query of any release sees them,
+/// and [`ADOPT_SQL`] gives them their slot.
+pub(crate) fn staging_name(slot: &str, epoch: i64) -> String {
+    format!("{slot}/{epoch}")
+}
+
+/// Deletes what earlier sessions of slot `$1` have staged. The test of epoch `$2` protects the rows of a newer session.
+pub(crate) const DISCARD_STAGED_SQL: &str = "DELETE FROM outbox_tailer.set_aside
+WHERE starts_with(slot, $1 || '/') AND EXISTS (SELECT FROM outbox_tailer.position WHERE slot = $1 AND epoch = $2)";
+
+/// Part of the statement that moves the position: if `moved` has a row, adopts the rows that are staged as `$9` and precede the
+/// new position `$7`.
+pub(crate) const ADOPT_SQL: &str = ",
+adopted AS (UPDATE outbox_tailer.set_aside a SET slot = $4 FROM moved WHERE a.slot = $9 AND a.commit_lsn < $7),
+forgotten AS (
+  DELETE FROM outbox_tailer.set_aside a USING moved
+  WHERE a.slot = $4 AND a.commit_lsn < $7
+    AND (a.way = 'refused' OR a.way = 'dead_letter' AND a.message IS NULL AND a.committed_at < now() - interval '30 days'))";
+
+/// Notes that the broker has refused an event: the next stream sets it aside there.
 pub(crate) async fn refuse(client: &Client, slot: &str, poison: &Poison) -> Result<()> {
     let sql = "INSERT INTO outbox_tailer.set_aside
                  (slot, table_oid, event_id, commit_lsn, ordinal, committed_at, way, why, bytes)
@@ -180,74 +214,4 @@ pub(crate) async fn refuse(client: &Client, slot: &str, poison: &Poison) -> Resu
         [&slot, &poison.table, &poison.event_id, &commit_lsn, &(ordinal as i64), &poison.why.to_string()];
     let noted = client.execute(sql, &parameters).await;
     noted.map(drop).map_err(|e| sql_error("cannot note that an event is refused", e))
-}
-
-/// Part of the statement that moves the position: keeps what is set aside before the new one (`$7`), if `moved` has a row.
-/// The parameters are those of [`Columns`].
-pub(crate) const KEEP_SQL: &str = ",
-kept AS (
-  INSERT INTO outbox_tailer.set_aside
-    (slot, table_oid, event_id, key, commit_lsn, ordinal, committed_at, way, why, bytes, relation, message)
-  SELECT $4, a.oid::regclass, a.id, a.key, a.lsn, a.ordinal, a.at, a.way, a.why, a.bytes, a.relation, a.message
-  FROM moved, unnest($9::oid[], $10::text[], $11::bytea[], $12::pg_lsn[], $13::bigint[], $14::timestamptz[], $15::text[],
-                     $16::text[], $17::bigint[], $18::bytea[], $19::bytea[])
-    WITH ORDINALITY AS a (oid, id, key, lsn, ordinal, at, way, why, bytes, relation, message, n)
-  WHERE a.lsn < $7 ORDER BY a.n),
-forgotten AS (
-  DELETE FROM outbox_tailer.set_aside a USING moved
-  WHERE a.slot = $4 AND a.commit_lsn < $7
-    AND (a.way = 'refused' OR a.way = 'dead_letter' AND a.message IS NULL AND a.committed_at < now() - interval '30 days'))";
-
-/// What is set aside, column by column.
-#[derive(Default)]
-pub(crate) struct Columns {
-    tables: Vec<u32>,
-    ids: Vec<String>,
-    keys: Vec<Option<Vec<u8>>>,
-    lsns: Vec<Lsn>,
-    ordinals: Vec<i64>,
-    times: Vec<std::time::SystemTime>,
-    ways: Vec<&'static str>,
-    whys: Vec<Option<String>>,
-    bytes: Vec<i64>,
-    relations: Vec<Option<Vec<u8>>>,
-    messages: Vec<Option<Vec<u8>>>,
-}
-
-impl Columns {
-    pub(crate) fn new(asides: &[Arc<Aside>]) -> Self {
-        let mut columns = Columns::default();
-        for aside in asides {
-            let text = |text: &str| text.replace('\0', "\u{fffd}"); // which no text of PostgreSQL's holds
-            columns.tables.push(aside.table);
-            columns.ids.push(text(&aside.event_id));
-            columns.keys.push(aside.key.clone());
-            columns.lsns.push(aside.place.commit_lsn);
-            columns.ordinals.push(aside.place.ordinal as i64);
-            columns.times.push(system_time(aside.commit_time_micros));
-            columns.ways.push(name(aside.way));
-            columns.whys.push(aside.why.as_deref().map(text));
-            columns.bytes.push(aside.bytes as i64);
-            let (relation, message) = aside.messages.clone().unzip();
-            columns.relations.push(relation);
-            columns.messages.push(message);
-        }
-        columns
-    }
-
-    pub(crate) fn parameters(&self) -> [&(dyn ToSql + Sync); 11] {
-        [
-            &self.tables,
-            &self.ids,
-            &self.keys,
-            &self.lsns,
-            &self.ordinals,
-            &self.times,
-            &self.ways,
-            &self.whys,
-            &self.bytes,
-            &self.relations,
-            &self.messages,
-        ]
-    }
 }

@@ -1,134 +1,149 @@
-//! Events that wait for an operator, and what he wants done about them. The worker does it.
+//! Parked events in the database: an operator's requests, and the statements with which the worker carries them out.
 
 use std::time::SystemTime;
 
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use tokio_postgres::types::{Json, ToSql};
 use tokio_postgres::{Client, GenericClient, Row};
 
+use crate::core::event::Outbox;
 use crate::core::pgoutput::texts;
-use crate::core::quote;
+use crate::core::{Lsn, quote};
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 
-/// An event that is to be published again.
+mod added_columns;
+
+/// The stored copy of a parked event.
 pub(crate) struct Parked {
     pub id: i64,
+    pub ordinal: i64,
     pub committed_at: SystemTime,
     /// pgoutput's Relation and Insert.
     pub relation: Vec<u8>,
     pub message: Vec<u8>,
 }
 
-/// Those of a key, or one without a key.
-#[derive(Debug, Clone)]
+/// Identifies a parked event by id, commit time in microseconds, and ordinal. The id alone can be reused after a failover, or
+/// after the table was recreated.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Mark(pub i64, pub i64, pub Option<i64>);
+
+/// The parked events of one key, or one event without a key.
 pub(crate) struct Key {
     pub table: u32,
     pub key: Option<Vec<u8>>,
-    /// The oldest of its events.
-    pub first: i64,
+    /// Ascending, which is the order of delivery.
+    pub ids: Vec<i64>,
+    pub sizes: Vec<i64>,
 }
-
-const OF_KEY: &str =
-    "slot = $1 AND way = 'parked' AND table_oid = $2 AND (key = $3 OR key IS NULL AND id = $4)";
 
 fn failed(e: tokio_postgres::Error) -> Error {
     sql_error("cannot read what is parked", e)
 }
 
-/// Whether something is wanted.
-///
-/// # Errors
-/// By SQLSTATE.
-pub(crate) async fn is_wanted(client: &Client, slot: &str) -> Result<bool, tokio_postgres::Error> {
+/// Returns whether an operator's request is pending.
+pub(crate) async fn is_wanted(client: &Client, slot: &str) -> Result<bool> {
     let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.set_aside WHERE slot = $1 AND wanted IS NOT NULL)";
-    Ok(client.query_one(sql, &[&slot]).await?.get(0))
+    Ok(client.query_one(sql, &[&slot]).await.map_err(failed)?.get(0))
 }
 
-/// The keys of which something is wanted, the one that waits longest first.
-///
-/// # Errors
-/// By SQLSTATE.
-pub(crate) async fn wanted(client: &Client, slot: &str) -> Result<Vec<Key>> {
-    let sql = "SELECT table_oid::oid, key, min(id) FROM outbox_tailer.set_aside
-               WHERE slot = $1 AND way = 'parked'
-               GROUP BY table_oid::oid, key, CASE WHEN key IS NULL THEN id END
-               HAVING bool_or(wanted IS NOT NULL) ORDER BY 3";
-    let found = client.query(sql, &[&slot]).await.map_err(failed)?;
-    let key = |row: &Row| Key { table: row.get(0), key: row.get(1), first: row.get(2) };
-    Ok(found.iter().map(key).collect())
+/// The worker's access to parked events. Every change fails once another worker has taken the position.
+pub(crate) struct Store<'a> {
+    pub client: &'a Client,
+    pub slot: &'a str,
+    pub epoch: i64,
 }
 
-impl Key {
-    /// Its oldest events.
-    ///
-    /// # Errors
-    /// By SQLSTATE.
-    pub(crate) async fn events(&self, client: &Client, slot: &str, limit: i64) -> Result<Vec<Parked>> {
-        let sql = format!(
-            "SELECT id, committed_at, relation, message
-             FROM outbox_tailer.set_aside WHERE {OF_KEY} ORDER BY id LIMIT $5"
-        );
-        let found = client.query(&sql, &[&slot, &self.table, &self.key, &self.first, &limit]).await;
-        let parked = |row: &Row| Parked {
-            id: row.get(0),
-            committed_at: row.get(1),
-            relation: self.on_this_server(row.get(2)),
-            message: self.on_this_server(row.get(3)),
+impl Store<'_> {
+    /// Extends each request to the events that were parked behind its key after it was made.
+    pub(crate) async fn extend_requests(&self) -> Result<()> {
+        let sql = "UPDATE outbox_tailer.set_aside SET wanted = 'retry' WHERE wanted IS NULL AND way = 'parked' AND (table_oid, key) IN
+                     (SELECT table_oid, key FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked' AND wanted IS NOT NULL)";
+        self.change(sql, &[]).await.map(drop)
+    }
+
+    pub(crate) async fn delete_given_up(&self) -> Result<()> {
+        self.change("DELETE FROM outbox_tailer.set_aside WHERE wanted = 'give_up'", &[]).await.map(drop)
+    }
+
+    /// Returns the keys to retry, the oldest first.
+    pub(crate) async fn requested(&self) -> Result<Vec<Key>> {
+        let sql = "SELECT table_oid::oid, key, array_agg(id ORDER BY id), array_agg(bytes ORDER BY id)
+                   FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked'
+                   GROUP BY table_oid::oid, key, CASE WHEN key IS NULL THEN id END
+                   HAVING bool_or(wanted = 'retry') ORDER BY min(id)";
+        let found = self.client.query(sql, &[&self.slot]).await.map_err(failed)?;
+        let key = |row: &Row| Key { table: row.get(0), key: row.get(1), ids: row.get(2), sizes: row.get(3) };
+        Ok(found.iter().map(key).collect())
+    }
+
+    /// Reads those of the events that still exist and were not given up, adapted to the table as it is now.
+    pub(crate) async fn read(&self, key: &Key, ids: &[i64], outbox: &Outbox) -> Result<Vec<Parked>> {
+        let sql =
+            "SELECT id, ordinal, committed_at, relation, message, commit_lsn FROM outbox_tailer.set_aside
+                   WHERE id = ANY ($1) AND wanted IS DISTINCT FROM 'give_up' ORDER BY id";
+        let columns = added_columns::read(self.client, key.table).await.map_err(failed)?;
+        // A dump gives the table another OID, which both messages begin with, after their type.
+        let with_oid = |mut message: Vec<u8>| {
+            if let Some(oid) = message.get_mut(1..5) {
+                oid.copy_from_slice(&key.table.to_be_bytes());
+            }
+            message
         };
-        Ok(found.map_err(failed)?.iter().map(parked).collect())
+        let parked = |row: Row| {
+            let mut event = Parked {
+                id: row.get(0),
+                ordinal: row.get(1),
+                committed_at: row.get(2),
+                relation: with_oid(row.get(3)),
+                message: with_oid(row.get(4)),
+            };
+            // A copy that `recover` has made has no LSN, and only the columns that were configured then.
+            if row.get::<_, Lsn>(5) != Lsn::from(0) {
+                added_columns::fill(&mut event.relation, &mut event.message, &columns, outbox);
+            }
+            event
+        };
+        Ok(self.client.query(sql, &[&ids]).await.map_err(failed)?.into_iter().map(parked).collect())
     }
 
-    /// A dump gives the table another OID, which both messages begin with, after their type.
-    fn on_this_server(&self, message: Option<Vec<u8>>) -> Vec<u8> {
-        let mut message = message.unwrap_or_default();
-        if let Some(oid) = message.get_mut(1..5) {
-            oid.copy_from_slice(&self.table.to_be_bytes());
-        }
-        message
+    pub(crate) async fn delete(&self, events: &[Parked]) -> Result<()> {
+        let ids: Vec<i64> = events.iter().map(|event| event.id).collect();
+        self.change("DELETE FROM outbox_tailer.set_aside WHERE id = ANY ($3)", &[&ids]).await.map(drop)
     }
 
-    /// It stays parked: the event is why.
-    ///
-    /// # Errors
-    /// By SQLSTATE.
-    pub(crate) async fn stays(&self, client: &Client, slot: &str, event: i64, why: &str) -> Result<()> {
+    /// Deletes each marked event and the earlier events of its key. Returns their number.
+    pub(crate) async fn delete_up_to(&self, marks: &[Mark]) -> Result<i64> {
+        let sql = "DELETE FROM outbox_tailer.set_aside a WHERE way = 'parked' AND EXISTS (
+                     SELECT FROM jsonb_array_elements($3) mark JOIN outbox_tailer.set_aside m ON m.id = (mark->>0)::bigint
+                     WHERE m.slot = $1 AND m.committed_at = timestamptz '2000-01-01 Z' + ((mark->>1) || ' microseconds')::interval
+                       AND m.ordinal = coalesce((mark->>2)::bigint, m.ordinal)
+                       AND (a.id = m.id OR a.id < m.id AND a.table_oid = m.table_oid AND a.key = m.key))";
+        self.change(sql, &[&Json(marks)]).await
+    }
+
+    /// Ends the request for these events, and stores why the first one stays parked. If one was given up during the retry,
+    /// the request remains.
+    pub(crate) async fn keep(&self, ids: &[i64], why: &str) -> Result<()> {
+        let sql = "UPDATE outbox_tailer.set_aside SET wanted = NULL, why = CASE WHEN id = ($3::bigint[])[1] THEN $4 ELSE why END
+                   WHERE id = ANY ($3) AND NOT EXISTS (SELECT FROM outbox_tailer.set_aside WHERE id = ANY ($3) AND wanted = 'give_up')";
+        self.change(sql, &[&ids, &why]).await.map(drop)
+    }
+
+    /// Runs a statement that ends in a WHERE clause on the rows of slot `$1`, while epoch `$2` holds. Returns the row count.
+    async fn change(&self, statement: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<i64> {
         let sql = format!(
-            "UPDATE outbox_tailer.set_aside SET why = CASE WHEN id = $5 THEN $6 ELSE why END, wanted = NULL
-             WHERE {OF_KEY}"
+            "WITH ours AS MATERIALIZED (SELECT FROM outbox_tailer.position WHERE slot = $1 AND epoch = $2 FOR UPDATE),
+             changed AS ({statement} AND slot = $1 AND EXISTS (SELECT FROM ours) RETURNING 1)
+             SELECT (SELECT count(*) FROM changed) FROM ours"
         );
-        let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 6] =
-            [&slot, &self.table, &self.key, &self.first, &event, &why];
-        client.execute(&sql, &parameters).await.map(drop).map_err(failed)
+        let parameters = [&[&self.slot as _, &self.epoch as _], parameters].concat();
+        let row = self.client.query_opt(&sql, &parameters).await;
+        let taken = || Error::wait(format!("the position of slot {} was taken from this worker", self.slot));
+        Ok(row.map_err(|e| sql_error("cannot update what is parked", e))?.ok_or_else(taken)?.get(0))
     }
-}
-
-/// The statement that forgets some of them; a worker of an older epoch (`$2`) does not.
-fn forgetting(condition: &str) -> String {
-    format!(
-        "WITH ours AS MATERIALIZED (SELECT FROM outbox_tailer.position WHERE slot = $1 AND epoch = $2 FOR UPDATE)
-         DELETE FROM outbox_tailer.set_aside WHERE slot = $1 AND {condition} AND EXISTS (SELECT FROM ours)"
-    )
-}
-
-/// They are delivered.
-///
-/// # Errors
-/// A wait when the position was taken from this worker.
-pub(crate) async fn done(client: &Client, slot: &str, epoch: i64, events: &[i64]) -> Result<()> {
-    let deleted = client.execute(&forgetting("id = ANY ($3)"), &[&slot, &epoch, &events]).await;
-    if deleted.map_err(failed)? == 0 && !events.is_empty() {
-        return Err(Error::wait(format!("the position of slot {slot} was taken from this worker")));
-    }
-    Ok(())
-}
-
-/// Leaves out what an operator has given up.
-///
-/// # Errors
-/// By SQLSTATE.
-pub(crate) async fn forget_given_up(client: &Client, slot: &str, epoch: i64) -> Result<()> {
-    let sql = forgetting("wanted = 'give_up'");
-    client.execute(&sql, &[&slot, &epoch]).await.map(drop).map_err(failed)
 }
 
 /// An event, as it is listed.
@@ -154,9 +169,6 @@ fn key_text(key: Option<&[u8]>) -> Option<String> {
 }
 
 /// What is parked, and the dead letters that are still known, oldest first.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn list(client: &Client, slot: &str) -> Result<Vec<Listed>> {
     let sql = "SELECT coalesce(n.nspname || '.' || c.relname, a.table_oid::oid::text), a.event_id, a.key,
                       a.way = 'parked', a.why, to_char(a.committed_at AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS'),
@@ -181,9 +193,6 @@ pub(crate) async fn list(client: &Client, slot: &str) -> Result<Vec<Listed>> {
 }
 
 /// Asks the worker to deliver a key, or all of them; gives how many events wait there.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn retry(client: &impl GenericClient, slot: &str, key: Option<&str>) -> Result<u64> {
     // Only here can a key that is not UTF-8 be compared with the text that is listed for it.
     let parked = "SELECT DISTINCT key FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked' AND key IS NOT NULL";

@@ -13,12 +13,12 @@ use tokio_postgres::Statement;
 use crate::catalog::descriptor::{DESCRIPTOR_SQL, Descriptor, IN_FLIGHT_SQL, table_parameters};
 use crate::catalog::synchronous_standby::Waits;
 use crate::config::Config;
-use crate::core::Lsn;
-use crate::core::aside::Aside;
+use crate::core::aside::{Aside, Asides};
 use crate::core::line::Advance;
+use crate::core::{Lsn, Place};
 use crate::error::{Error, Result};
 use crate::postgres::{STATEMENT_TIMEOUT, Sql, sql_error};
-use crate::state::aside::{self, KEEP_SQL};
+use crate::state::aside::{self, ADOPT_SQL, DISCARD_STAGED_SQL};
 use crate::state::position::{FROM_SQL, MOVE_SQL};
 
 mod advance;
@@ -45,6 +45,8 @@ pub(crate) enum Moved {
     To { lsn: Lsn, wal_end: Lsn },
     /// Not now: the row is locked, or a change of the publication is under way. Nothing was moved.
     Busy(String),
+    /// The events that are set aside are staged in the database, up to this one.
+    Staged(Place),
     /// An operator wants something done about what is parked.
     Asked,
     /// An operator has skipped the event that blocks the stream.
@@ -62,6 +64,11 @@ pub(crate) struct Request {
 pub(crate) struct Keeper {
     pub requests: mpsc::Sender<Request>,
     pub results: mpsc::Receiver<Result<Moved>>,
+    staging: mpsc::Sender<Vec<Arc<Aside>>>,
+    /// Whether [`Moved::Staged`] is still to come.
+    pub is_staging: bool,
+    /// `worker.window_events` and `worker.window_bytes`.
+    window: (usize, u64),
 }
 
 impl Keeper {
@@ -81,6 +88,7 @@ impl Keeper {
     ) -> Result<Self> {
         let mut store = Store::new(sql, config, epoch, confirmed, accepted).await?;
         let (requests, mut wanted) = mpsc::channel::<Request>(1);
+        let (staging, mut to_stage) = mpsc::channel::<Vec<Arc<Aside>>>(1);
         let (done, results) = mpsc::channel(1);
         let mut ours = every(OURS_INTERVAL);
         let mut asked = every(OURS_INTERVAL);
@@ -97,6 +105,10 @@ impl Keeper {
                             Ok(()) => store.advance(request).await,
                             Err(e) => Err(e),
                         },
+                    },
+                    Some(asides) = to_stage.recv() => match store.stage(&asides).await {
+                        Ok(()) => Ok(Moved::Staged(asides[asides.len() - 1].place)),
+                        Err(e) => Err(e.during("cannot write outbox_tailer.set_aside")),
                     },
                     _ = noting.tick() => match store.in_time(notes.refresh(&store.sql.client, &store.slot)).await {
                         Ok(false) => continue,
@@ -128,7 +140,21 @@ impl Keeper {
                 }
             }
         });
-        Ok(Keeper { requests, results })
+        let window = (config.worker.window_events, config.worker.window_bytes as u64);
+        Ok(Keeper { requests, results, staging, is_staging: false, window })
+    }
+
+    /// Returns whether the events that are set aside only in memory fill the window. The stream must then not be read.
+    pub(crate) fn is_full(&self, asides: &Asides) -> bool {
+        let (events, bytes) = asides.unstored();
+        events >= self.window.0 || bytes >= self.window.1
+    }
+
+    /// Has those events staged ahead of the position, unless that is under way. There must be at least one.
+    pub(crate) fn stage(&mut self, asides: &Asides) {
+        if !std::mem::replace(&mut self.is_staging, true) {
+            let _ = self.staging.try_send(asides.to_store()); // if the task has ended, its result says why
+        }
     }
 }
 
@@ -171,6 +197,9 @@ struct Store {
     advance: Statement,
     /// The same with what is set aside.
     advance_and_keep: Option<Statement>,
+    /// See [`aside::staging_name`].
+    staging_name: String,
+    last_staged: Option<Place>,
     watermark_interval: Duration,
     /// The last watermark, and when it was asked for.
     watermark: Option<(Lsn, Instant)>,
@@ -196,8 +225,12 @@ impl Store {
             )
         };
         let may_be_asked = aside::is_there(&sql.client).await?;
-        let keep = if may_be_asked { Some(sql.client.prepare(&advance(KEEP_SQL)).await) } else { None };
+        let keep = if may_be_asked { Some(sql.client.prepare(&advance(ADOPT_SQL)).await) } else { None };
         let prepared = |e| sql_error("cannot prepare the position statements", e);
+        if may_be_asked {
+            let discarded = sql.client.execute(DISCARD_STAGED_SQL, &[&config.postgres.slot, &epoch]).await;
+            discarded.map_err(|e| sql_error("cannot write outbox_tailer.set_aside", e))?;
+        }
         let (schemas, tables) = table_parameters(&config.tables);
         let wal_end = sql.client.query_one("SELECT pg_current_wal_flush_lsn()", &[]).await;
         Ok(Store {
@@ -205,6 +238,8 @@ impl Store {
             look: sql.client.prepare(&look).await.map_err(prepared)?,
             advance: sql.client.prepare(&advance("")).await.map_err(prepared)?,
             advance_and_keep: keep.transpose().map_err(prepared)?,
+            staging_name: aside::staging_name(&config.postgres.slot, epoch),
+            last_staged: None,
             may_be_asked,
             wal_end: wal_end.map_err(prepared)?.get(0),
             sql,
@@ -250,6 +285,15 @@ impl Store {
 enum AdvanceError {
     Sql(tokio_postgres::Error),
     Other(Error),
+}
+
+impl AdvanceError {
+    fn during(self, context: &str) -> Error {
+        match self {
+            AdvanceError::Sql(e) => sql_error(context, e),
+            AdvanceError::Other(e) => e,
+        }
+    }
 }
 
 impl From<tokio_postgres::Error> for AdvanceError {

@@ -1,163 +1,187 @@
-//! Delivers parked events again, where an operator has asked for it: before the stream goes on, so that nothing of their
-//! keys overtakes them.
+//! Retries parked events at an operator's request. This precedes the stream, so that no later event of a key overtakes them.
 
+use std::pin::pin;
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+use tokio::time::{interval, timeout};
 use tokio_postgres::Client;
 
-use crate::config::{Config, Witness};
+use crate::config::Config;
 use crate::core::pgoutput::texts;
 use crate::core::{Lsn, Sources};
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::postgres::replication::Stream;
-use crate::postgres::sql_error;
-use crate::state::aside;
-use crate::state::facts::identify_by_sql;
-use crate::state::parked::{self, Key, Parked};
+use crate::state::aside::{self, batch_len};
+use crate::state::parked::{self, Key, Parked, Store};
 use crate::stored::publisher::{Publisher, producer};
+use crate::worker::observe::{Board, State};
 use crate::worker::retried::Delivered;
 
-/// So many are read at a time; then the server hears from us.
-const EVENTS_AT_ONCE: i64 = 500;
+const BATCH_EVENTS_MAX: usize = 500;
+/// The worker is not ready once no batch has finished for this long.
+const STUCK_AFTER: Duration = Duration::from_secs(8);
+const STUCK: &str = "Kafka does not acknowledge the parked events that are being retried";
+/// The total time for which failures that are not an event's own fault may delay the stream.
+const FAILURE_BUDGET: Duration = Duration::from_secs(60);
 
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn is_asked(client: &Client, config: &Config) -> Result<bool> {
-    let wanted = async || {
-        let wanted = parked::is_wanted(client, &config.postgres.slot).await;
-        wanted.map_err(|e| sql_error("cannot read what is parked", e))
-    };
-    Ok(aside::is_there(client).await? && wanted().await?)
+    Ok(aside::is_there(client).await? && parked::is_wanted(client, &config.postgres.slot).await?)
 }
 
-/// Publishes key after key. One that cannot be published still stays parked, with the events after it.
+/// Publishes the requested keys. An event that fails stays parked, and so do the later events of its key.
 ///
-/// # Errors
-/// What keeps all of them from being published.
+/// Fails only if PostgreSQL or all of Kafka is unavailable. The request then remains for the next start.
 pub(crate) async fn deliver(
-    client: &Client,
+    store: Store<'_>,
     config: &Config,
     sources: Sources,
-    epoch: i64,
     stream: &mut Stream,
+    board: &Board,
 ) -> Result<()> {
-    let (slot, nothing) = (&config.postgres.slot, Lsn::from(0));
-    parked::forget_given_up(client, slot, epoch).await?;
-    let mut delivery =
-        Delivery { client, config, sources, epoch, one_by_one: false, delivered: None, publisher: None };
-    for key in parked::wanted(client, slot).await? {
-        let mut has_more = true;
-        while has_more {
-            has_more = delivery.some_of(&key).await?;
-            // Only that we are there: the witness does not know the position yet.
-            stream.status(nothing, nothing, false).await?;
+    let progress = watch::Sender::new(Instant::now());
+    let on_batch = || {
+        progress.send_replace(Instant::now());
+        board.enter(State::CatchingUp, "");
+    };
+    let mut retry = Retry { store, config, sources, budget: FAILURE_BUDGET, output: None };
+    let mut work = pin!(retry.run(on_batch));
+    let mut ticks = interval(Duration::from_secs(1));
+    loop {
+        tokio::select! {
+            result = &mut work => return result,
+            _ = ticks.tick() => {}
+        }
+        // This confirms nothing: the witness does not know the position yet.
+        stream.status(Lsn::from(0), Lsn::from(0), false).await?;
+        stream.breathe().await?;
+        if progress.borrow().elapsed() >= STUCK_AFTER {
+            board.enter(State::Blocked, STUCK);
         }
     }
-    Ok(())
 }
 
-struct Delivery<'a> {
-    client: &'a Client,
+struct Retry<'a> {
+    store: Store<'a>,
     config: &'a Config,
     sources: Sources,
-    epoch: i64,
-    /// One of several was refused, and which one is not known.
-    one_by_one: bool,
-    /// What the last Kafka transaction has delivered, perhaps unknown to the database.
-    delivered: Option<Delivered>,
-    /// After a refused event it sends nothing any more.
-    publisher: Option<Publisher>,
+    /// What is left of [`FAILURE_BUDGET`].
+    budget: Duration,
+    /// Replaced after a failed delivery. The record exists with `delivery = "exactly_once"`.
+    output: Option<(Publisher, Option<Delivered>)>,
 }
 
-impl Delivery<'_> {
-    /// Publishes the oldest events of a key; gives whether there are more.
-    async fn some_of(&mut self, key: &Key) -> Result<bool> {
-        let (client, slot) = (self.client, &self.config.postgres.slot);
-        let events = key.events(client, slot, EVENTS_AT_ONCE).await?;
-        if !self.sources.tables.iter().any(|table| table.oid == key.table) {
-            let why = "its table is not configured any more: put its [[outbox]] back";
-            tracing::warn!("still parked: {why}");
-            key.stays(client, slot, key.first, why).await?;
-            return Ok(false);
-        }
+impl Retry<'_> {
+    async fn run(&mut self, on_batch: impl Fn()) -> Result<()> {
+        self.store.extend_requests().await?;
         if self.config.kafka.exactly_once {
-            let before = self.delivered_before().await?;
-            let again = events.iter().filter(|event| before.has(event)).map(|event| event.id);
-            let again: Vec<i64> = again.collect();
-            if !again.is_empty() {
-                parked::done(client, slot, self.epoch, &again).await?;
-                return Ok(true);
+            // First, because the record may name an event that was given up since.
+            self.output = Some(self.connect().await?);
+        }
+        self.store.delete_given_up().await?;
+        for key in self.store.requested().await? {
+            let key_text = key.key.as_deref().map(texts::display);
+            match self.publish_key(&key, &on_batch).await? {
+                None => tracing::info!(
+                    key = key_text.as_deref(),
+                    delivered = key.ids.len(),
+                    "delivered what was parked"
+                ),
+                Some((next, why)) => {
+                    tracing::warn!(key = key_text.as_deref(), delivered = next, "still parked: {why}");
+                    self.store.keep(&key.ids[next..], &why).await?;
+                }
             }
         }
-        let (mut delivered, mut result, mut several) = (0, Ok(()), false);
-        for events in self.portions(&events) {
-            several = events.len() > 1;
-            let (count, done) = self.publish(events).await;
-            (delivered, result) = (delivered + count, done);
-            if result.is_err() {
-                break;
-            }
-        }
-        let ids: Vec<i64> = events[..delivered].iter().map(|event| event.id).collect();
-        parked::done(client, slot, self.epoch, &ids).await?;
-        if several && result.is_err() {
-            (self.one_by_one, self.publisher) = (true, None);
-            return Ok(true);
-        }
-        let key_text = key.key.as_deref().map(texts::display);
-        match (result, events.get(delivered)) {
-            (Err(error), Some(event)) if error.kind == Kind::Refusal(Refusal::Poison) => {
-                let why = error.detail["why"].as_str().map_or_else(|| error.line(), str::to_owned);
-                tracing::warn!(key = key_text.as_deref(), delivered, "still parked: {why}");
-                self.publisher = None;
-                key.stays(client, slot, event.id, &why).await?;
-                Ok(false)
-            }
-            (Err(error), _) => Err(error),
-            (Ok(()), _) => {
-                tracing::info!(key = key_text.as_deref(), delivered, "delivered what was parked");
-                Ok(events.len() as i64 == EVENTS_AT_ONCE)
-            }
-        }
+        Ok(())
     }
 
-    /// What goes together. The first one was refused before: outside of a transaction those behind it wait for it.
-    fn portions<'e>(&self, events: &'e [Parked]) -> Vec<&'e [Parked]> {
-        if self.one_by_one {
-            return events.chunks(1).collect();
-        }
-        let first = if self.config.kafka.exactly_once { 0 } else { events.len().min(1) };
-        let (first, others) = events.split_at(first);
-        [first, others].into_iter().filter(|events| !events.is_empty()).collect()
-    }
-
-    /// Gives how many of them are delivered, also where one is not.
-    async fn publish(&mut self, events: &[Parked]) -> (usize, Result<()>) {
-        let witness = match (&self.config.witness, &self.delivered) {
-            (Witness::Kafka { topic }, Some(before)) => before.followed_by(topic, events).map(Some),
-            _ => Ok(None),
+    /// Publishes the events of a key. If one fails, returns its index and the reason.
+    ///
+    /// Batches start with one event and double. After a failure they start again, so the event at fault ends up alone.
+    async fn publish_key(&mut self, key: &Key, on_batch: impl Fn()) -> Result<Option<(usize, String)>> {
+        let Some(source) = self.sources.tables.iter().find(|table| table.oid == key.table) else {
+            return Ok(Some((0, "its table is not configured any more: put its [[outbox]] back".to_owned())));
         };
-        match (witness, self.publisher().await) {
-            (Ok(witness), Ok(publisher)) => publisher.publish_parked(events, witness).await,
-            (Err(e), _) | (_, Err(e)) => (0, Err(e)),
-        }
-    }
-
-    async fn publisher(&mut self) -> Result<&mut Publisher> {
-        Ok(match &mut self.publisher {
-            Some(publisher) => publisher,
-            none => {
-                let (producer, _) = producer(self.config, self.client, "/parked").await?;
-                none.insert(Publisher::new(self.config, self.sources.clone(), producer, None))
+        let outbox = source.outbox.clone();
+        let (mut next, mut limit) = (0, 1);
+        while next < key.ids.len() {
+            if self.budget.is_zero() {
+                return Ok(Some((
+                    next,
+                    "it was not retried, because an earlier key failed for too long".to_owned(),
+                )));
             }
-        })
+            let (mut publisher, mut record) = match self.output.take() {
+                Some(output) => output,
+                None => self.connect().await?,
+            };
+            let count = batch_len(key.sizes[next..].iter().take(limit).map(|size| size.unsigned_abs()));
+            let events = self.store.read(key, &key.ids[next..next + count], &outbox).await?;
+            let began = Instant::now();
+            let (delivered, result) = publish(&mut publisher, record.as_mut(), key, &events).await;
+            // Before the next Kafka transaction, and before a new producer fences that of a newer worker.
+            self.store.delete(&events[..delivered]).await?;
+            let is_poison = result.as_ref().is_err_and(|e| e.kind == Kind::Refusal(Refusal::Poison));
+            if result.is_ok() || is_poison {
+                on_batch();
+            } else {
+                self.budget = self.budget.saturating_sub(began.elapsed());
+            }
+            if result.is_ok() || (is_poison && events.len() == 1 && publisher.is_at_work()) {
+                self.output = Some((publisher, record));
+            }
+            let Err(error) = result else {
+                next += count;
+                limit = BATCH_EVENTS_MAX.min(limit * 2);
+                continue;
+            };
+            next = key.ids.partition_point(|id| *id < events[delivered].id);
+            if events.len() == 1 || self.budget.is_zero() {
+                return Ok(Some((
+                    next,
+                    error.detail["why"].as_str().map_or_else(|| error.line(), str::to_owned),
+                )));
+            }
+            limit = 1;
+        }
+        Ok(None)
     }
 
-    /// Read once nobody else can add to it.
-    async fn delivered_before(&mut self) -> Result<&Delivered> {
-        if self.delivered.is_none() {
-            self.publisher().await?.fence().await?;
-            let server = identify_by_sql(self.client).await?;
-            self.delivered = Some(Delivered::read(self.config, &server.system.identifier).await?);
+    /// Creates a publisher. With transactions, also deletes the events that Kafka has committed and the database still holds.
+    async fn connect(&self) -> Result<(Publisher, Option<Delivered>)> {
+        let (producer, _) = producer(self.config, self.store.client, "/parked").await?;
+        let mut publisher = Publisher::new(self.config, self.sources.clone(), producer, None);
+        publisher.fence().await?; // the record cannot change after this
+        let record = Delivered::read(self.config, self.store.client).await?;
+        if let Some(record) = &record {
+            let events = self.store.delete_up_to(record.marks()).await?;
+            if events > 0 {
+                tracing::info!(events, "skipping parked events that an earlier retry has published");
+            }
         }
-        self.delivered.as_ref().ok_or_else(|| Error::bug("it was read just now"))
+        Ok((publisher, record))
     }
+}
+
+/// Publishes a batch, in one Kafka transaction if there is a record. Returns how many events were delivered, also on failure.
+async fn publish(
+    publisher: &mut Publisher,
+    record: Option<&mut Delivered>,
+    key: &Key,
+    events: &[Parked],
+) -> (usize, Result<()>) {
+    if events.is_empty() {
+        return (0, Ok(()));
+    }
+    let updated = record.as_ref().map(|record| record.with(key, events));
+    let published = publisher.publish_parked(events, updated.as_ref().map(Delivered::encode));
+    let timed_out = |_| {
+        (0, Err(Error::wait(format!("Kafka has not acknowledged it for {} s", FAILURE_BUDGET.as_secs()))))
+    };
+    let (delivered, result) = timeout(FAILURE_BUDGET, published).await.unwrap_or_else(timed_out);
+    if let (Some(record), Some(updated), Ok(())) = (record, updated, &result) {
+        *record = updated;
+    }
+    (delivered, result)
 }

@@ -1,54 +1,74 @@
-//! With `delivery = "exactly_once"`: which parked events the last Kafka transaction has delivered. After a crash the database may
-//! still have them.
+//! The record of which parked events were published, for `delivery = "exactly_once"`. It is committed with the events in the
+//! witness topic. The database may still hold them after a crash, or hold them again after a failover to a lagging standby.
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde_json::json;
+use tokio_postgres::Client;
 
-use crate::config::Config;
-use crate::error::{Error, Result};
+use crate::config::{Config, Witness};
+use crate::error::Result;
 use crate::kafka::transactions::WitnessRecord;
 use crate::kafka::witness;
 use crate::postgres::time::postgres_micros;
-use crate::state::parked::Parked;
+use crate::state::facts::identify_by_sql;
+use crate::state::parked::{Key, Mark, Parked};
 
-#[derive(Debug, Clone)]
+/// The record covers this many keys. Every transaction writes all of it.
+const KEYS_MAX: usize = 200;
+
+#[derive(Debug, Clone, Default, Deserialize)]
 pub(crate) struct Delivered {
+    #[serde(skip)]
+    topic: String,
+    #[serde(skip)]
     key: String,
-    record: Record,
-}
-
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-struct Record {
-    /// So that an aborted one does not count: see [`witness::read_value`].
-    in_transaction: bool,
-    /// Their ids, and the times of their commits: tables that were made anew count from the beginning.
+    /// The id and commit time of each event of the last transaction. Older releases know only this field.
     delivered: Vec<(i64, i64)>,
-}
-
-fn name(event: &Parked) -> (i64, i64) {
-    (event.id, postgres_micros(event.committed_at))
+    /// The last published event of each key, oldest first.
+    #[serde(default)]
+    marks: Vec<Mark>,
 }
 
 impl Delivered {
-    /// # Errors
-    /// As [`witness::read`].
-    pub(crate) async fn read(config: &Config, system_identifier: &str) -> Result<Self> {
-        let key = witness::Record::key(&config.postgres.slot, system_identifier) + "/parked";
+    /// Returns `None` unless events are published in transactions.
+    pub(crate) async fn read(config: &Config, client: &Client) -> Result<Option<Self>> {
+        let (Witness::Kafka { topic }, true) = (&config.witness, config.kafka.exactly_once) else {
+            return Ok(None);
+        };
+        let server = identify_by_sql(client).await?;
+        let key = witness::Record::key(&config.postgres.slot, &server.system.identifier) + "/parked";
         let value = witness::read_value(config, &key).await?;
-        let record = value.and_then(|value| serde_json::from_slice(&value).ok()).unwrap_or_default();
-        Ok(Delivered { key, record })
+        let mut record: Self =
+            value.and_then(|value| serde_json::from_slice(&value).ok()).unwrap_or_default();
+        if record.marks.is_empty() {
+            record.marks.extend(record.delivered.last().map(|&(id, time)| Mark(id, time, None)));
+        }
+        Ok(Some(Delivered { topic: topic.clone(), key, ..record }))
     }
 
-    pub(crate) fn has(&self, event: &Parked) -> bool {
-        self.record.delivered.contains(&name(event))
+    pub(crate) fn marks(&self) -> &[Mark] {
+        &self.marks
     }
 
-    /// The record of the transaction that delivers these.
-    ///
-    /// # Errors
-    /// A bug.
-    pub(crate) fn followed_by(&self, topic: &str, events: &[Parked]) -> Result<WitnessRecord> {
-        let record = Record { in_transaction: true, delivered: events.iter().map(name).collect() };
-        let value = serde_json::to_vec(&record).map_err(|e| Error::bug("the witness").because(e))?;
-        Ok(WitnessRecord { topic: topic.to_owned(), key: self.key.clone(), value })
+    /// Returns the record for the transaction that publishes these events of a key.
+    pub(crate) fn with(&self, key: &Key, events: &[Parked]) -> Self {
+        let mut next = self.clone();
+        next.delivered = events.iter().map(|event| (event.id, postgres_micros(event.committed_at))).collect();
+        next.marks.retain(|Mark(id, ..)| key.ids.binary_search(id).is_err());
+        next.marks.extend(
+            events.last().map(|last| Mark(last.id, postgres_micros(last.committed_at), Some(last.ordinal))),
+        );
+        next.marks.drain(..next.marks.len().saturating_sub(KEYS_MAX));
+        next
+    }
+
+    pub(crate) fn encode(&self) -> WitnessRecord {
+        // `in_transaction` keeps an aborted record from counting: see `witness::read_value`.
+        let value = json!({ "in_transaction": true, "delivered": self.delivered, "marks": self.marks });
+        WitnessRecord {
+            topic: self.topic.clone(),
+            key: self.key.clone(),
+            value: value.to_string().into_bytes(),
+        }
     }
 }

@@ -257,7 +257,12 @@ impl Session {
             let Some(Rest { mut reads, until }) = self.act(course).await? else {
                 return std::mem::replace(&mut course.why, Ok(()));
             };
-            if self.meeting.is_asking() {
+            let is_full = self.keeper.is_full(self.line.relay.asides());
+            // While Kafka has not acknowledged, the session may fail, and the next one would stage the same rows again.
+            if is_full && self.line.relay.in_flight_events() == 0 {
+                self.keeper.stage(self.line.relay.asides());
+            }
+            if is_full || self.meeting.is_asking() {
                 reads = false;
                 self.heard(course); // silence of our own making
             }
@@ -340,6 +345,10 @@ impl Session {
                     tracing::warn!(position = %self.line.flush.position(), "the position does not move: {why}");
                     course.busy_told = Some((Instant::now(), why));
                 }
+            }
+            Ok(Moved::Staged(last)) => {
+                self.keeper.is_staging = false;
+                self.line.relay.asides_mut().stored(last);
             }
             Ok(Moved::Asked | Moved::Skipped) if self.line.is_ending() => {}
             Ok(Moved::Skipped) => {

@@ -326,7 +326,8 @@ impl Start<'_> {
             (brought(found.destination.as_ref())?, brought(found.accepted.as_ref())?);
         let sources = destination.sources(client, config, accepted).await?;
         let epoch = brought(found.taken.as_ref())?.record.epoch;
-        parked::deliver(client, config, sources, epoch, brought(found.stream.as_mut())?).await
+        let store = crate::state::parked::Store { client, slot: &config.postgres.slot, epoch };
+        parked::deliver(store, config, sources, brought(found.stream.as_mut())?, self.board).await
     }
 
     async fn session(self, board: &Arc<Board>) -> Result<Session> {

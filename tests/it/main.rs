@@ -91,6 +91,7 @@ mod open_transactions;
 mod operations;
 mod oracles;
 mod page;
+mod parked;
 mod peek;
 mod producers;
 mod prune;

@@ -30,6 +30,11 @@ impl Relay {
         &self.asides
     }
 
+    #[doc(hidden)]
+    pub fn asides_mut(&mut self) -> &mut Asides {
+        &mut self.asides
+    }
+
     /// A position is committed, with what was set aside before it.
     pub fn persisted(&mut self, position: Lsn) {
         self.asides.persisted(position);

@@ -1,5 +1,7 @@
 //! Moves the position, or says why it did not move.
 
+use std::sync::Arc;
+
 use tokio::time::Instant;
 use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
@@ -13,7 +15,7 @@ use crate::core::pgoutput::texts;
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::sql_error;
 use crate::postgres::time::system_time;
-use crate::state::aside::Columns;
+use crate::state::aside;
 use crate::state::parked;
 use crate::state::position::{IS_OURS_SQL, accept_leaves};
 use crate::state::refusal::publication_refusal;
@@ -34,18 +36,28 @@ impl Store {
             Err(AdvanceError::Sql(e)) if is_busy(&e) => {
                 Ok(Moved::Busy(sql_error("the position row is locked", e).line()))
             }
-            Err(AdvanceError::Sql(e)) => Err(sql_error("cannot move the position", e)),
-            Err(AdvanceError::Other(e)) => Err(e),
-            Ok(moved) => Ok(moved),
+            moved => moved.map_err(|e| e.during("cannot move the position")),
         }
+    }
+
+    /// Stages those of the events that are not staged yet.
+    pub(super) async fn stage(&mut self, asides: &[Arc<Aside>]) -> Result<(), AdvanceError> {
+        let mut rest = &asides[asides.partition_point(|aside| Some(aside.place) <= self.last_staged)..];
+        while !rest.is_empty() {
+            let count =
+                self.answered(aside::insert_batch(&self.sql.client, &self.staging_name, rest)).await?;
+            self.last_staged = Some(rest[count - 1].place);
+            rest = &rest[count..];
+        }
+        Ok(())
     }
 
     async fn try_advance(&mut self, request: &Request) -> Result<Moved, AdvanceError> {
         let Advance { position, if_awaited } = request.advance;
-        let kept = Columns::new(&request.asides);
         if if_awaited && !self.is_awaited(position.lsn).await? {
             return Ok(Moved::To { lsn: self.confirmed, wal_end: self.wal_end });
         }
+        self.stage(&request.asides).await?;
         for _ in 0..3 {
             let mut lsn = position.lsn;
             if self.is_changing().await? {
@@ -70,7 +82,7 @@ impl Store {
             if !request.asides.is_empty() {
                 statement =
                     self.advance_and_keep.as_ref().ok_or_else(|| Error::bug("nothing can be set aside"))?;
-                parameters.extend(kept.parameters());
+                parameters.push(&self.staging_name);
             }
             let row = self.answered(self.sql.client.query_one(statement, &parameters)).await?;
             let found = self.found(&row)?;
@@ -120,11 +132,7 @@ impl Store {
 
     /// Whether an operator wants something done about what is parked.
     pub(super) async fn is_asked(&self) -> Result<bool> {
-        match self.answered(parked::is_wanted(&self.sql.client, &self.slot)).await {
-            Ok(is_wanted) => Ok(is_wanted),
-            Err(AdvanceError::Sql(e)) => Err(sql_error("cannot read what is parked", e)),
-            Err(AdvanceError::Other(e)) => Err(e),
-        }
+        self.in_time(parked::is_wanted(&self.sql.client, &self.slot)).await?
     }
 
     /// An error when the row was taken from this worker.
@@ -151,10 +159,7 @@ impl Store {
         let lsn = match taken {
             Ok(lsn) => lsn,
             Err(e) => {
-                let error = match e {
-                    AdvanceError::Sql(e) => sql_error("cannot take a watermark", e),
-                    AdvanceError::Other(e) => e,
-                };
+                let error = e.during("cannot take a watermark");
                 if !std::mem::replace(&mut self.is_blind, true) {
                     tracing::warn!("`outbox-tailer prune` will find nothing to delete: {}", error.line());
                 }

@@ -85,7 +85,8 @@ impl Session {
         })?;
         if let Some(status) = status {
             self.status(status).await?;
-            if !self.line.is_ending() && (self.meeting.is_asking() || !self.line.has_room(course.now())) {
+            let is_paused = self.meeting.is_asking() || self.keeper.is_full(self.line.relay.asides());
+            if !self.line.is_ending() && (is_paused || !self.line.has_room(course.now())) {
                 self.stream.breathe().await?;
             }
         }
