@@ -75,9 +75,6 @@ pub(crate) struct Ownership {
 
 impl Ownership {
     /// `None`: no pollers have ever shared the tables of this slot.
-    ///
-    /// # Errors
-    /// By SQLSTATE.
     pub(crate) async fn read(client: &impl GenericClient, slot: &str) -> Result<Option<Self>> {
         let sql = "SELECT phase, fence_lsn, table_oid::oid, column_name FROM outbox_tailer.ownership WHERE slot = $1";
         let rows = client.query(sql, &[&slot]).await.map_err(unreadable)?;
@@ -137,17 +134,11 @@ impl Ownership {
     }
 
     /// How many rows the pollers have still to deliver.
-    ///
-    /// # Errors
-    /// By SQLSTATE.
     pub(crate) async fn pending(&self, client: &impl GenericClient) -> Result<u64> {
         self.count(client, OwnerColumn::is_pending).await
     }
 
     /// How many rows are ours, delivered or not.
-    ///
-    /// # Errors
-    /// By SQLSTATE.
     pub(crate) async fn ours(&self, client: &impl GenericClient) -> Result<u64> {
         self.count(client, OwnerColumn::is_ours).await
     }
@@ -182,9 +173,6 @@ impl Ownership {
 }
 
 /// In the transaction that writes the position row: no worker may stream what pollers deliver.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn begin(
     client: &impl GenericClient,
     slot: &str,
@@ -202,9 +190,6 @@ pub(crate) async fn begin(
 
 /// From here on every new row is stamped: gives the place in the log. Whoever wrote without the trigger has committed
 /// before it, and everybody else will after it.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn raise_fence(
     client: &impl GenericClient,
     slot: &str,
@@ -217,9 +202,6 @@ pub(crate) async fn raise_fence(
 }
 
 /// A fence that is up stands here from now on.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn move_fence(client: &impl GenericClient, slot: &str, to: Lsn) -> Result<()> {
     let fence = "UPDATE outbox_tailer.ownership SET fence_lsn = $2 WHERE slot = $1 AND fence_lsn IS NOT NULL";
     let moved = client.execute(fence, &[&slot, &to]).await;
@@ -238,9 +220,6 @@ pub(crate) fn entering(slot: &str, from: Phase, to: Phase) -> String {
 
 /// Gives a cutover up before the stream has begun. That there is no fence any more tells that what is stamped for the
 /// stream was delivered by nobody. Gives whether there was one to give up.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn give_up_cutover(client: &Client, slot: &str) -> Result<bool> {
     let give_up = "UPDATE outbox_tailer.ownership SET phase = 'returned', fence_lsn = NULL
                    WHERE slot = $1 AND phase = 'draining'";
@@ -249,9 +228,6 @@ pub(crate) async fn give_up_cutover(client: &Client, slot: &str) -> Result<bool>
 }
 
 /// Another slot that has taken one of the tables over from its pollers.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn other_owner(client: &Client, slot: &str, tables: &[u32]) -> Result<Option<String>> {
     let others = "SELECT slot FROM outbox_tailer.ownership
                   WHERE slot <> $1 AND table_oid = ANY ($2) AND phase <> 'returned' LIMIT 1";
@@ -260,9 +236,6 @@ pub(crate) async fn other_owner(client: &Client, slot: &str, tables: &[u32]) -> 
 }
 
 /// Whether anything can be on record: an older schema has no such table.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn is_there(client: &Client) -> Result<bool> {
     let sql = "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
                WHERE n.nspname = 'outbox_tailer' AND c.relname = 'ownership')";
@@ -276,9 +249,6 @@ pub(crate) struct Left {
 }
 
 /// `None`: no pollers have these tables back, or their column is gone, and so are they.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn returned(client: &Client, slot: &str, tables: &[TableConfig]) -> Result<Option<Left>> {
     let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.position p WHERE p.slot = o.slot),
                       EXISTS (SELECT FROM pg_replication_slots s WHERE s.slot_name::text = o.slot)
@@ -298,9 +268,6 @@ pub(crate) fn forgetting(slot: &str) -> String {
 }
 
 /// Where a slot is set up without pollers: what is left of earlier ones does not count.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn forget_returned(client: &impl GenericClient, slot: &str) -> Result<()> {
     let forget =
         "DELETE FROM outbox_tailer.ownership WHERE slot = $1 AND (phase = 'returned' OR fence_lsn IS NULL)";
@@ -330,9 +297,6 @@ impl OwnerColumn {
 
     /// That of a table, by the table's OID; `None`: every row is ours. Once pollers have the outbox back and the
     /// slot is forgotten, their part says nothing about another slot's rows.
-    ///
-    /// # Errors
-    /// By SQLSTATE.
     pub(crate) async fn of(client: &impl GenericClient, table: u32) -> Result<Option<Self>> {
         let sql = "SELECT column_name FROM outbox_tailer.ownership o WHERE table_oid = $1
                      AND (phase <> 'returned' OR EXISTS (SELECT FROM outbox_tailer.position p WHERE p.slot = o.slot))";

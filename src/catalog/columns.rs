@@ -70,9 +70,6 @@ fn check_time(table: &TableConfig, types: &BTreeMap<String, String>) -> Result<(
 }
 
 /// What the catalogs say of a table's columns, with the base type of a domain.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn described(client: &impl GenericClient, table: &TableConfig) -> Result<Vec<Column>> {
     let sql = "WITH RECURSIVE base AS (
                  SELECT a.attname::text AS name, a.atttypid AS type, a.atttypmod AS modifier, a.attnotnull AS required,

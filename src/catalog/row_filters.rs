@@ -19,9 +19,6 @@ pub(crate) struct RowFilters(BTreeMap<u32, String>);
 
 impl RowFilters {
     /// Of all these publications together.
-    ///
-    /// # Errors
-    /// By SQLSTATE.
     pub(crate) async fn read(client: &impl GenericClient, publications: &[&str]) -> Result<Self> {
         // Before PostgreSQL 15 there is no such column. A row for which the filter gives NULL is left out.
         let sql = "SELECT c.oid, string_agg('(' || f.filter || ') IS TRUE', ' OR ')

@@ -145,9 +145,6 @@ fn uses<'a>(table: &'a TableConfig, theirs: Option<&Outbox>) -> Vec<Use<'a>> {
 }
 
 /// What the types of the columns make different.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn stored(
     client: &Client,
     table: &TableConfig,
@@ -233,9 +230,6 @@ async fn printed(client: &Client) -> Result<Vec<ByType>> {
 }
 
 /// What Debezium's publication leaves out.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn published(
     client: &Client,
     table: &TableConfig,

@@ -79,9 +79,6 @@ impl Database {
     }
 
     /// Where the worker's messages would not be Debezium's, with the configuration that the connector becomes.
-    ///
-    /// # Errors
-    /// By SQLSTATE.
     pub(crate) async fn differences(&self, plan: &Plan) -> Result<Vec<Noticed>> {
         let mut noticed = Vec::new();
         for table in plan.parts.iter().flat_map(alike::made) {

@@ -35,9 +35,6 @@ pub(crate) struct Encoding {
 
 impl Encoding {
     /// `None` where the database stores UTF-8.
-    ///
-    /// # Errors
-    /// By SQLSTATE.
     pub(crate) async fn of(settings: &Postgres) -> Result<Option<Self>> {
         let sql = postgres::connect(settings).await?;
         let row = sql.client.query_one("SELECT current_setting('server_encoding')", &[]).await;
@@ -50,9 +47,6 @@ impl Encoding {
     }
 
     /// Lets a session send what is stored, from its next command on.
-    ///
-    /// # Errors
-    /// By SQLSTATE.
     pub(crate) async fn as_stored(session: &mut Session) -> Result<()> {
         session
             .query("does not send texts as they are stored", "SET client_encoding = 'SQL_ASCII'")

@@ -70,9 +70,6 @@ pub(crate) async fn connect(settings: &Postgres) -> Result<Sql> {
 }
 
 /// A session on one host, and whether that is in recovery.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn connect_to(settings: &Postgres, endpoint: &Endpoint) -> Result<(Sql, bool)> {
     login::attempt(settings, endpoint, SessionKind::Sql, Box::pin(log_in(settings, endpoint))).await
 }
@@ -182,9 +179,6 @@ fn handshake_error(e: &tokio_postgres::Error) -> Option<&rustls::Error> {
 
 /// Runs a statement whose values are written as the stream writes them. The statement itself is understood before, by
 /// the session's own path: nobody can put a function of his into it.
-///
-/// # Errors
-/// Those of the statement.
 pub(crate) async fn rows_as_streamed(
     transaction: &Transaction<'_>,
     sql: &str,
@@ -199,9 +193,6 @@ pub(crate) async fn rows_as_streamed(
 }
 
 /// Turns that on for portals that are bound already, and off before the next statement is prepared.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn write_as_streamed(
     transaction: &Transaction<'_>,
     streamed: bool,

@@ -32,9 +32,6 @@ struct Reference {
 
 impl References {
     /// Those to a heap; of a partition, those that it has inherited.
-    ///
-    /// # Errors
-    /// By SQLSTATE.
     pub(crate) async fn to(client: &Client, heap: &Heap) -> Result<Self> {
         let sql = "SELECT format('%s.%s', n.nspname, t.relname), c.confdeltype::text, c.conrelid IN ($1, $2),
                           (SELECT format('EXISTS (SELECT FROM %s %I.%I f WHERE %s)',
@@ -117,9 +114,6 @@ impl References {
 
     /// How many rows this session has changed in the tables of each acting one. Some of earlier transactions may be
     /// among them.
-    ///
-    /// # Errors
-    /// As PostgreSQL gives them.
     pub(crate) async fn changes(
         &self,
         transaction: &Transaction<'_>,

@@ -141,9 +141,6 @@ impl Fenced {
     }
 
     /// How many rows `r` are so.
-    ///
-    /// # Errors
-    /// By SQLSTATE.
     pub(crate) async fn count(&self, client: &impl GenericClient, which: &str) -> Result<i64> {
         let row =
             client.query_one(&format!("SELECT count(*) FROM {} r WHERE {which}", self.table), &[]).await;
@@ -249,9 +246,6 @@ pub(crate) fn removal(table: &str, function: &str) -> String {
 
 /// The function of a table's trigger, or a name for one. A dump keeps the name, and OIDs change: it must not be
 /// made of them.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn function(client: &impl GenericClient, table: u32) -> Result<String> {
     let sql = "SELECT tgfoid::regproc::text FROM pg_trigger WHERE tgrelid = $1 AND tgname = $2::text::name";
     let found = client.query_opt(sql, &[&table, &TRIGGER]).await;
@@ -260,9 +254,6 @@ pub(crate) async fn function(client: &impl GenericClient, table: u32) -> Result<
 }
 
 /// Whether the trigger fires for every row of a table and its partitions.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn is_stamped(client: &impl GenericClient, table: u32) -> Result<bool> {
     let sql = "SELECT bool_and(EXISTS (SELECT FROM pg_trigger g WHERE g.tgrelid = tree.relid
                                        AND g.tgname = $2::text::name AND g.tgenabled = 'A'))
@@ -272,9 +263,6 @@ pub(crate) async fn is_stamped(client: &impl GenericClient, table: u32) -> Resul
 }
 
 /// The column's type, or why the trigger could not stamp every row.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn look(
     client: &impl GenericClient,
     table: u32,

@@ -40,9 +40,6 @@ pub(crate) struct Proof {
 
 impl Proof {
     /// `None` while no watermark is old enough and confirmed.
-    ///
-    /// # Errors
-    /// By SQLSTATE.
     pub(crate) async fn new(
         client: &Client,
         carriers: &[Carrier],

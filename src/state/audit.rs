@@ -95,9 +95,6 @@ impl Action {
     }
 
     /// Writes down that it was done, and by whom.
-    ///
-    /// # Errors
-    /// By SQLSTATE.
     pub(crate) async fn record(self, client: &impl GenericClient, slot: &str, detail: &Value) -> Result<()> {
         let sql = "INSERT INTO outbox_tailer.audit (slot, action, detail) VALUES ($1, $2, $3)";
         let written = client.execute(sql, &[&slot, &self.name(), detail]).await;
@@ -130,9 +127,6 @@ fn unreadable(e: tokio_postgres::Error) -> Error {
 }
 
 /// Rows that an operator has decided to go past: place and event id.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn skips(client: &Client, slot: &str) -> Result<BTreeSet<(Place, String)>> {
     let sql = "SELECT (detail->>'commit_lsn')::pg_lsn, (detail->>'ordinal')::bigint, detail->>'event_id'
                FROM outbox_tailer.audit WHERE slot = $1 AND action = 'skip'";
@@ -146,9 +140,6 @@ pub(crate) async fn skips(client: &Client, slot: &str) -> Result<BTreeSet<(Place
 }
 
 /// The ids of a table's events that were skipped.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn skipped_of(
     client: &impl GenericClient,
     slot: &str,
@@ -172,9 +163,6 @@ pub(crate) fn is_skipped(slot: &str, id: &str) -> String {
 /// The newest audit record of the slot, which changes when an operator decides something, and
 /// whether one after `since` has decided anew where the stream goes on: what was published before is no
 /// measure any more.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn last_decision(client: &Client, slot: &str, since: i64) -> Result<(i64, bool)> {
     let sql = format!(
         "SELECT coalesce(max(id), 0), coalesce(bool_or(action = {} AND id > $2), false)
@@ -186,9 +174,6 @@ pub(crate) async fn last_decision(client: &Client, slot: &str, since: i64) -> Re
 }
 
 /// The detail of the slot's newest record, if that is of this action.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn newest(client: &Client, slot: &str, action: Action) -> Result<Option<Value>> {
     let sql = "SELECT detail FROM (SELECT action, detail FROM outbox_tailer.audit
                                    WHERE slot = $1 ORDER BY id DESC LIMIT 1) newest WHERE action = $2";
@@ -209,9 +194,6 @@ pub(crate) struct Cutover {
 }
 
 /// Empty where there was none.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn last_cutover(client: &Client, slot: &str) -> Result<Cutover> {
     let sql =
         "SELECT detail FROM outbox_tailer.audit WHERE slot = $1 AND action = $2 ORDER BY id DESC LIMIT 1";
@@ -220,9 +202,6 @@ pub(crate) async fn last_cutover(client: &Client, slot: &str) -> Result<Cutover>
 }
 
 /// Whether the slot of the position row has ever been there: what was begun last was also completed.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn was_completed(client: &Client, slot: &str) -> Result<bool> {
     let sql = format!(
         "SELECT EXISTS (SELECT FROM outbox_tailer.audit a WHERE a.slot = $1 AND a.action = {}
@@ -243,8 +222,6 @@ pub(crate) enum Origin {
 }
 
 impl Origin {
-    /// # Errors
-    /// By SQLSTATE.
     pub(crate) async fn of(client: &Client, slot: &str) -> Result<Self> {
         // A slot is taken over in two steps, of which the first knows the publication.
         let sql = format!(
@@ -263,9 +240,6 @@ impl Origin {
 }
 
 /// When the present cutover behind this id was begun, if it was.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn cutover_after(client: &Client, slot: &str, id: &str) -> Result<Option<SystemTime>> {
     let sql = format!(
         "SELECT at FROM outbox_tailer.audit a WHERE slot = $1 AND action = 'cutover' AND detail->>'after_id' = $2
@@ -294,9 +268,6 @@ pub(crate) fn seal_sql() -> String {
 }
 
 /// Writes a seal down. `held`: the sum of what each table holds, of which everything is delivered.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn record_seal(
     transaction: &impl GenericClient,
     slot: &str,
@@ -311,9 +282,6 @@ pub(crate) async fn record_seal(
 }
 
 /// A logical copy has the records, but not the sequence that numbers them.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn count_on(client: &Client) -> Result<()> {
     let sql = "SELECT setval('outbox_tailer.audit_id_seq', greatest(max(a.id), (SELECT last_value FROM outbox_tailer.audit_id_seq)))
                FROM outbox_tailer.audit a";

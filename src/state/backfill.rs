@@ -71,8 +71,6 @@ impl Run {
         }
     }
 
-    /// # Errors
-    /// By SQLSTATE.
     pub(crate) async fn save(&self, client: &Client, place: Option<&Place>, published: u64) -> Result<()> {
         let (table, at) = (place.map(|place| &place.table), place.and_then(|place| place.at.as_ref()));
         let keyless = place.is_some_and(|place| place.keyless);
@@ -82,8 +80,6 @@ impl Run {
         self.add(client, &detail).await
     }
 
-    /// # Errors
-    /// By SQLSTATE.
     pub(crate) async fn finish(&self, client: &Client, published: u64) -> Result<()> {
         self.add(client, &json!({ "done": true, "published": published })).await
     }

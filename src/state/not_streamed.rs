@@ -80,9 +80,6 @@ pub(crate) fn is_on_record(slot: &str, table: &str, id: &str) -> String {
 }
 
 /// Puts events on record; gives how many were not there yet. `events` selects the OIDs of their tables and their ids.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn record(client: &impl GenericClient, slot: &str, events: &str) -> Result<u64, Error> {
     let sql = format!(
         "INSERT INTO outbox_tailer.not_streamed (slot, table_oid, event_id)
@@ -92,9 +89,6 @@ pub(crate) async fn record(client: &impl GenericClient, slot: &str, events: &str
 }
 
 /// Takes events off the record. `events` is a table with the OIDs of their tables and their ids.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn take_off(client: &impl GenericClient, slot: &str, events: &str) -> Result<u64, Error> {
     let sql = format!(
         "DELETE FROM outbox_tailer.not_streamed n USING {events} events
@@ -104,9 +98,6 @@ pub(crate) async fn take_off(client: &impl GenericClient, slot: &str, events: &s
 }
 
 /// The same for events of one table.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn take_off_ids(
     client: &impl GenericClient,
     slot: &str,

@@ -26,9 +26,6 @@ INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot)
 VALUES ($1, pg_current_wal_insert_lsn(), pg_current_snapshot()) RETURNING lsn";
 
 /// Takes one, and gives its LSN.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn take(client: &Client, slot: &str) -> Result<Lsn, tokio_postgres::Error> {
     Ok(client.query_one(TAKE_SQL, &[&slot]).await?.get(0))
 }
@@ -49,9 +46,6 @@ pub(crate) struct Watermark {
 
 impl Watermark {
     /// The newest one that is older than the retention and that the slot has confirmed.
-    ///
-    /// # Errors
-    /// By SQLSTATE.
     pub(crate) async fn find(
         client: &impl GenericClient,
         slot: &str,
@@ -90,9 +84,6 @@ impl Watermark {
     }
 
     /// When it was certain that no transaction had begun of which it proves nothing.
-    ///
-    /// # Errors
-    /// By SQLSTATE.
     pub(crate) async fn proves_all_until(&self, client: &Client, slot: &str) -> Result<Option<SystemTime>> {
         let sql = "SELECT max(taken_at) FROM outbox_tailer.watermark
                    WHERE slot = $1 AND pg_snapshot_xmax(snapshot)::text::bigint <= $2";

@@ -147,9 +147,6 @@ impl<'a> FlagValues<'a> {
     }
 
     /// What is said of rows with a third value, where there are some.
-    ///
-    /// # Errors
-    /// By SQLSTATE.
     pub(crate) async fn given_up(&self) -> Result<Option<String>> {
         Ok(self.values(&self.is_other()).await?.map(|found| self.in_the_way(&found)))
     }
