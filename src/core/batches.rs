@@ -56,13 +56,14 @@ pub struct Batch<T> {
     pub records: Vec<Queued<T>>,
 }
 
-pub struct Batches<T> {
+/// Queues of records `T`. Each partition has a `B` for their bytes: see [`Batches::buffer`].
+pub struct Batches<T, B = ()> {
     limits: BatchLimits,
     topics: Vec<Topic>,
     topic_indexes: HashMap<String, usize>,
     /// The topic of the previous record, which saves a lookup.
     last_topic: usize,
-    queues: Vec<Queue<T>>,
+    queues: Vec<Queue<T, B>>,
     /// Queues that have records and no unresolved batch, longest waiting first.
     ready: VecDeque<usize>,
     /// The queue and send time of each unresolved batch, by its last record.
@@ -80,18 +81,19 @@ struct Topic {
     queues: Vec<Option<usize>>,
 }
 
-struct Queue<T> {
+struct Queue<T, B> {
     topic: usize,
     partition: i32,
     records: VecDeque<Queued<T>>,
     bytes: usize,
+    buffer: B,
     has_unresolved: bool,
     /// Until the first acknowledgement a batch holds one record: librdkafka may not know the partition yet, and would
     /// then assign the records to it one at a time (`rd_kafka_topic_assign_uas`), splitting the batch.
     was_acknowledged: bool,
 }
 
-impl<T> Batches<T> {
+impl<T, B: Default> Batches<T, B> {
     pub fn new(limits: BatchLimits) -> Self {
         Batches {
             limits,
@@ -110,6 +112,13 @@ impl<T> Batches<T> {
     pub fn limit_topic(&mut self, topic: &str, bytes: usize) {
         let topic = self.topic(topic);
         self.topics[topic].batch_bytes = bytes.min(self.limits.bytes);
+    }
+
+    /// Returns a partition's buffer and the size of its queued records. The buffer is dropped when the partition is idle.
+    pub fn buffer(&mut self, topic: &str, partition: i32) -> (&mut B, usize) {
+        let index = self.queue(topic, partition);
+        let queue = &mut self.queues[index];
+        (&mut queue.buffer, queue.bytes)
     }
 
     /// Queues a record behind the earlier ones of its partition. Does nothing after [`Batches::close`].
@@ -174,6 +183,7 @@ impl<T> Batches<T> {
         (queue.has_unresolved, queue.was_acknowledged) = (false, true);
         if queue.records.is_empty() {
             queue.records = VecDeque::new();
+            queue.buffer = B::default();
         } else {
             self.ready.push_back(index);
         }
@@ -239,6 +249,7 @@ impl<T> Batches<T> {
                 partition,
                 records,
                 bytes: 0,
+                buffer: B::default(),
                 has_unresolved: false,
                 was_acknowledged: false,
             });

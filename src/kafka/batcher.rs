@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use rdkafka::TopicPartitionList;
 use rdkafka::config::ClientConfig;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
@@ -21,9 +22,13 @@ use crate::core::router::Record;
 const REQUEST_OVERHEAD_BYTES: usize = 512;
 /// Batches per broker beyond `max.in.flight`, so that a connection never waits for the next one.
 const SPARE_BATCHES: usize = 4;
+/// The records of a partition share allocations of up to this size: one for each record fragments the heap.
+const CHUNK_BYTES: usize = 32 << 10;
+/// The length of a missing field in an [`OwnedRecord`].
+const NULL: i64 = -1;
 
 pub(super) struct Batcher {
-    batches: Batches<OwnedRecord>,
+    batches: Batches<OwnedRecord, BytesMut>,
     began: Instant,
     /// The time of the last dispatch, since `began`.
     dispatched: Duration,
@@ -34,12 +39,19 @@ pub(super) struct Batcher {
 }
 
 struct OwnedRecord {
-    /// The key, followed by the value.
-    bytes: Vec<u8>,
-    key_len: Option<usize>,
-    has_value: bool,
-    headers: OwnedHeaders,
+    /// The key, the value, and the name and value of each header; each after its length.
+    fields: Bytes,
     timestamp_ms: Option<i64>,
+}
+
+fn put_field(buffer: &mut BytesMut, field: Option<&[u8]>) {
+    buffer.put_i64_ne(field.map_or(NULL, |field| field.len() as i64));
+    buffer.extend_from_slice(field.unwrap_or_default());
+}
+
+fn take_field<'a>(fields: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = usize::try_from(fields.get_i64_ne()).ok()?;
+    Some(fields.split_off(..length).expect("a field has the length that precedes it"))
 }
 
 impl Batcher {
@@ -80,18 +92,18 @@ impl Batcher {
     }
 
     pub(crate) fn push(&mut self, seq: Seq, record: &Record<'_>, oversized: bool) {
-        let mut headers = OwnedHeaders::new_with_capacity(record.headers.len());
-        for (key, value) in &record.headers {
-            headers = headers.insert(Header { key, value: *value });
+        let (buffer, queued_bytes) = self.batches.buffer(record.topic, record.partition);
+        let bytes = record.batch_bytes + 2 * size_of::<i64>() * record.headers.len();
+        if buffer.capacity() < bytes {
+            *buffer = BytesMut::with_capacity(queued_bytes.min(CHUNK_BYTES).max(bytes));
         }
-        let key = record.has_key.then_some(record.key);
-        let owned = OwnedRecord {
-            bytes: [key.unwrap_or_default(), record.value.unwrap_or_default()].concat(),
-            key_len: key.map(<[u8]>::len),
-            has_value: record.value.is_some(),
-            headers,
-            timestamp_ms: record.timestamp_ms,
-        };
+        put_field(buffer, record.has_key.then_some(record.key));
+        put_field(buffer, record.value);
+        for (name, value) in &record.headers {
+            put_field(buffer, Some(name.as_bytes()));
+            put_field(buffer, *value);
+        }
+        let owned = OwnedRecord { fields: buffer.split().freeze(), timestamp_ms: record.timestamp_ms };
         let since = if self.lingers { self.began.elapsed() } else { Duration::ZERO }; // saves reading the clock
         // The batch header, which `batch_bytes` includes, is larger than the offset and timestamp deltas can get.
         let queued = Queued { seq, bytes: record.batch_bytes, since, record: owned };
@@ -154,8 +166,8 @@ impl Batcher {
         for batch in &multiples {
             partitions.add_partition(&batch.topic, batch.partition);
         }
-        let _paused =
-            Paused::new(served, partitions).map_err(|error| (first, not_accepted(served, &error)))?;
+        let _paused = Paused::new(&served.producer, partitions)
+            .map_err(|error| (first, not_accepted(served, &error)))?;
         multiples.into_iter().try_for_each(|batch| self.enqueue(served, batch))
     }
 
@@ -166,14 +178,22 @@ impl Batcher {
                 Age::Ahead if !self.times_from_rows => Age::Fresh, // a clock is wrong
                 age => age,
             };
-            let (key, value) = record.bytes.split_at(record.key_len.unwrap_or(0));
+            let mut fields = &record.fields[..];
+            let key = take_field(&mut fields);
+            let payload = take_field(&mut fields);
+            let mut headers = OwnedHeaders::new();
+            while !fields.is_empty() {
+                let name = take_field(&mut fields).and_then(|name| str::from_utf8(name).ok());
+                let name = name.expect("a header's name was a string");
+                headers = headers.insert(Header { key: name, value: take_field(&mut fields) });
+            }
             let message = BaseRecord::<[u8], [u8], usize> {
                 topic: &batch.topic,
                 partition: Some(batch.partition),
-                key: record.key_len.map(|_| key),
-                payload: record.has_value.then_some(value),
+                key,
+                payload,
                 timestamp: record.timestamp_ms,
-                headers: Some(record.headers),
+                headers: Some(headers),
                 delivery_opaque: age.with(seq),
             };
             served.send(message).map_err(|(error, message)| match error.rdkafka_error_code() {
