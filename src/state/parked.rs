@@ -8,6 +8,7 @@ use tokio_postgres::types::{Json, ToSql};
 use tokio_postgres::{Client, GenericClient, Row};
 
 use crate::core::event::Outbox;
+use crate::core::outbox::ColumnName;
 use crate::core::pgoutput::texts;
 use crate::core::{Lsn, quote};
 use crate::error::{Error, Result};
@@ -23,6 +24,8 @@ pub(crate) struct Parked {
     /// pgoutput's Relation and Insert.
     pub relation: Vec<u8>,
     pub message: Vec<u8>,
+    /// A configured column that the copy lacks, so that it cannot be published.
+    pub missing: Option<ColumnName>,
 }
 
 /// Identifies a parked event by id, commit time in microseconds, and ordinal. The id alone can be reused after a failover, or
@@ -93,18 +96,18 @@ impl Store<'_> {
             message
         };
         let parked = |row: Row| {
-            let mut event = Parked {
+            let (mut relation, mut message) = (with_oid(row.get(3)), with_oid(row.get(4)));
+            // A copy that `recover` has made has no LSN, and only the columns that were configured then.
+            let columns = if row.get::<_, Lsn>(5) == Lsn::from(0) { &[] } else { &columns[..] };
+            let missing = added_columns::fill(&mut relation, &mut message, columns, outbox);
+            Parked {
                 id: row.get(0),
                 ordinal: row.get(1),
                 committed_at: row.get(2),
-                relation: with_oid(row.get(3)),
-                message: with_oid(row.get(4)),
-            };
-            // A copy that `recover` has made has no LSN, and only the columns that were configured then.
-            if row.get::<_, Lsn>(5) != Lsn::from(0) {
-                added_columns::fill(&mut event.relation, &mut event.message, &columns, outbox);
+                relation,
+                message,
+                missing,
             }
-            event
         };
         Ok(self.client.query(sql, &[&ids]).await.map_err(failed)?.into_iter().map(parked).collect())
     }

@@ -138,10 +138,7 @@ impl Retry<'_> {
             };
             next = key.ids.partition_point(|id| *id < events[delivered].id);
             if events.len() == 1 || self.budget.is_zero() {
-                return Ok(Some((
-                    next,
-                    error.detail["why"].as_str().map_or_else(|| error.line(), str::to_owned),
-                )));
+                return Ok(Some((next, reason(&events[delivered], &error))));
             }
             limit = 1;
         }
@@ -161,6 +158,15 @@ impl Retry<'_> {
             }
         }
         Ok((publisher, record))
+    }
+}
+
+fn reason(event: &Parked, error: &Error) -> String {
+    match &event.missing {
+        Some(column) => format!(
+            "its parked copy has no column {column}: if that was renamed, list both names in [[outbox]]; to leave a header out, set missing_columns = \"ignore\"; then restart and retry"
+        ),
+        None => error.detail["why"].as_str().map_or_else(|| error.line(), str::to_owned),
     }
 }
 

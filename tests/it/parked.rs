@@ -203,6 +203,7 @@ fn a_kill_during_an_exactly_once_retry_duplicates_nothing() {
 
 /// A standby that has not received the retry holds the same rows as the ones that this test restores.
 #[apply(test)]
+#[before_release]
 fn an_exactly_once_retry_that_the_database_has_lost_is_not_repeated() {
     let (mut bed, mut worker) = exactly_once();
     bed.sql(
@@ -251,6 +252,7 @@ fn failing_retry(error: i16) -> (Bed, Worker, Arc<AtomicBool>) {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_retry_that_waits_for_kafka_is_not_ready_keeps_its_stream_and_stops_on_sigterm() {
     let (mut bed, mut worker, fails) = failing_retry(NOT_LEADER_OR_FOLLOWER);
     let names_the_retry = |text: &str| text.contains("the parked events that are being retried");
@@ -289,6 +291,7 @@ fn a_failed_retry_does_not_halt_the_stream(error: i16, reason: &str) {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_key_that_the_broker_rejects_stays_parked_and_other_keys_continue() {
     a_failed_retry_does_not_halt_the_stream(POLICY_VIOLATION, "POLICY_VIOLATION");
 }

@@ -3,6 +3,7 @@
 use tokio_postgres::{Client, Row};
 
 use crate::core::event::Outbox;
+use crate::core::outbox::ColumnName;
 use crate::core::pgoutput::{Column, Message, Value, decode, encode};
 
 pub(super) struct TableColumn {
@@ -29,41 +30,50 @@ pub(super) async fn read(client: &Client, table: u32) -> Result<Vec<TableColumn>
     Ok(client.query(sql, &[&table]).await?.iter().map(column).collect())
 }
 
-/// Appends to a Relation and an Insert message each required column that they lack, if its value is certain.
-pub(super) fn fill(relation: &mut Vec<u8>, insert: &mut Vec<u8>, table: &[TableColumn], outbox: &Outbox) {
+/// Appends to a Relation and an Insert message the required columns that they lack. Returns the first one whose value is not
+/// certain, and then changes nothing.
+pub(super) fn fill(
+    relation: &mut Vec<u8>,
+    insert: &mut Vec<u8>,
+    table: &[TableColumn],
+    outbox: &Outbox,
+) -> Option<ColumnName> {
     let (Ok(Message::Relation(mut copy)), Ok(Message::Insert { new, .. })) =
         (decode(relation), decode(insert))
     else {
-        return;
+        return None;
     };
-    // If a column of the copy is gone, one that looks new may be that column renamed.
-    let Some((old, added)) = table.split_at_checked(copy.columns.len()) else { return };
-    if old.iter().zip(&copy.columns).any(|(now, then)| now.column.name != then.name) {
-        return;
-    }
-    let mut values: Vec<_> =
-        new.values().map(|value| if let Value::Text(text) = value { Some(text) } else { None }).collect();
+    let added = match table.split_at_checked(copy.columns.len()) {
+        Some((old, added))
+            if old.iter().zip(&copy.columns).all(|(now, then)| now.column.name == then.name) =>
+        {
+            added
+        }
+        _ => &[], // a column of the copy is gone, so one that looks new may be that column renamed
+    };
+    // A default cannot stand in for the id, key or payload that the event was written with.
+    let is_usable = |added: &&TableColumn| {
+        added.is_known
+            && ![&outbox.id, &outbox.key, &outbox.payload]
+                .iter()
+                .any(|own| own.0.contains(&added.column.name))
+    };
+    let mut values = Vec::new();
     for (names, may_miss) in outbox.columns() {
         if may_miss || copy.columns.iter().any(|column| names.0.contains(&column.name)) {
             continue;
         }
-        // A default cannot stand in for the id, key or payload that the event was written with.
-        let is_usable = |added: &&TableColumn| {
-            added.is_known
-                && ![&outbox.id, &outbox.key, &outbox.payload]
-                    .iter()
-                    .any(|own| own.0.contains(&added.column.name))
-        };
         let found = names.0.iter().find_map(|name| added.iter().find(|added| added.column.name == *name));
-        if let Some(added) = found.filter(is_usable) {
-            copy.columns.push(added.column.clone());
-            values.push(added.value.as_deref().map(str::as_bytes));
-        }
+        let Some(found) = found.filter(is_usable) else { return Some(names) };
+        copy.columns.push(found.column.clone());
+        values.push(found.value.as_deref().map(str::as_bytes));
     }
-    if values.len() > old.len() {
+    if !values.is_empty() {
+        let stored = new.values().map(|value| if let Value::Text(text) = value { Some(text) } else { None });
         let mut filled = Vec::new();
-        encode::insert(copy.oid, values.into_iter(), &mut filled);
+        encode::insert(copy.oid, stored.chain(values), &mut filled);
         *insert = filled;
         *relation = copy.encode();
     }
+    None
 }
