@@ -3,6 +3,7 @@
 
 #[path = "../compat/released.rs"]
 mod documents;
+mod parked;
 mod stored;
 mod surface;
 
@@ -115,12 +116,12 @@ fn a_day(bed: &mut Bed) {
     backfill.wait().unwrap();
     worker.stop();
 
-    stored::save_database(bed);
+    stored::save_database(bed, surface::file);
     the_last_events(bed);
     let mut worker = bed.start();
     worker.refuses("poison");
     worker.stop();
-    stored::save_rows(bed);
+    stored::save_rows(bed, surface::file);
 }
 
 /// One that cannot be published, and two behind it.
@@ -189,7 +190,7 @@ fn what_the_release_has_stored_is_taken_over_where_it_stopped() {
         bed.exempt(POSITIONS, "the slot is advanced by hand");
         a_day(&mut bed);
     } else {
-        stored::restore(&mut bed, the_last_events);
+        stored::restore(&mut bed, surface::file, the_last_events);
     }
     the_next_day(&mut bed);
     stored::remove_witness(&bed);

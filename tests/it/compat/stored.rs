@@ -3,6 +3,7 @@
 //! What names the servers is written as `{...}`: the test's own servers have other identifiers, OIDs and
 //! transactions. Places in the log are moved as a whole, to where the slot begins on the test's server.
 
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
@@ -11,7 +12,6 @@ use rdkafka::config::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 
-use super::surface::file;
 use crate::support::bed::Bed;
 use crate::support::oracle::{self, Topic};
 use crate::support::servers::Postgres;
@@ -41,6 +41,9 @@ fn names(bed: &mut Bed) -> Vec<(String, String)> {
                 UNION ALL SELECT 'OID of the membership of ' || prrelid::regclass, oid::text FROM pg_publication_rel";
     let mut all: Vec<(String, String)> =
         bed.client.query(oids, &[]).unwrap().iter().map(|row| (row.get(0), row.get(1))).collect();
+    // A parked event holds pgoutput's messages, which `pg_dump` prints in hexadecimal.
+    let oid: u32 = bed.value("SELECT 'outbox_event'::regclass::oid");
+    all.push(("hexadecimal OID of outbox_event".to_owned(), format!("{oid:08x}")));
     let consumer: BaseConsumer = oracle::consumer(&bed.brokers);
     let cluster = consumer.client().fetch_cluster_id(Duration::from_secs(30)).expect("a cluster id");
     let system = bed.value("SELECT system_identifier::text FROM pg_control_system()");
@@ -99,29 +102,32 @@ pub const FILES: [&str; 3] = [DATABASE, ROWS, WITNESS];
 /// Begins the line that says where the stream is.
 const PLACE: &str = "-- position ";
 
-fn save(bed: &mut Bed, name: &str, text: String) {
+/// Returns the path of one of a fixture's [`FILES`].
+type Fixture = fn(&str) -> PathBuf;
+
+fn save(bed: &mut Bed, file: Fixture, name: &str, text: String) {
     let replace =
         |text: String, (written, value): (String, String)| text.replace(&value, &format!("{{{written}}}"));
     std::fs::write(file(name), names(bed).into_iter().fold(text, replace)).unwrap();
 }
 
 /// Everything but the worker's own rows, while each event is delivered.
-pub fn save_database(bed: &mut Bed) {
+pub fn save_database(bed: &mut Bed, file: Fixture) {
     let text = dump(bed, &["--inserts", "--exclude-table-data=outbox_tailer.*"]);
-    save(bed, DATABASE, text);
+    save(bed, file, DATABASE, text);
 }
 
 /// The worker's own rows and its witness.
-pub fn save_rows(bed: &mut Bed) {
+pub fn save_rows(bed: &mut Bed, file: Fixture) {
     let rows = without_transactions(&dump(bed, &["--inserts", "--data-only", "--schema=outbox_tailer"]));
     let (_, position) = bed.positions();
-    save(bed, ROWS, format!("{PLACE}{}\n{rows}", PgLsn::from(position)));
+    save(bed, file, ROWS, format!("{PLACE}{}\n{rows}", PgLsn::from(position)));
     let record = record(bed);
-    save(bed, WITNESS, record);
+    save(bed, file, WITNESS, record);
 }
 
 /// Makes both on the test's servers, with a slot for them. `since`: writes what the stream had not delivered.
-pub fn restore(bed: &mut Bed, since: impl Fn(&mut Bed)) {
+pub fn restore(bed: &mut Bed, file: Fixture, since: impl Fn(&mut Bed)) {
     let read = |name: &str| std::fs::read_to_string(file(name)).unwrap();
     // In one message, and so in one transaction: the catalogs' rows have one `xmin`.
     let database = read(DATABASE).replace("{name}", &bed.database);

@@ -1,0 +1,135 @@
+SELECT pg_catalog.set_config('search_path', '', false);
+CREATE SCHEMA outbox_tailer;
+ALTER SCHEMA outbox_tailer OWNER TO postgres;
+CREATE TABLE outbox_tailer.audit (
+    id bigint NOT NULL,
+    at timestamp with time zone DEFAULT now() NOT NULL,
+    slot text NOT NULL,
+    action text NOT NULL,
+    actor text DEFAULT SESSION_USER NOT NULL,
+    detail jsonb DEFAULT '{}'::jsonb NOT NULL
+);
+ALTER TABLE outbox_tailer.audit OWNER TO postgres;
+ALTER TABLE outbox_tailer.audit ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
+    SEQUENCE NAME outbox_tailer.audit_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
+CREATE TABLE outbox_tailer.migration (
+    version integer NOT NULL,
+    name character varying(255),
+    applied_on character varying(255),
+    checksum character varying(255)
+);
+ALTER TABLE outbox_tailer.migration OWNER TO postgres;
+CREATE TABLE outbox_tailer.not_streamed (
+    slot text NOT NULL,
+    table_oid regclass NOT NULL,
+    event_id text NOT NULL
+);
+ALTER TABLE outbox_tailer.not_streamed OWNER TO postgres;
+CREATE TABLE outbox_tailer.ownership (
+    table_oid regclass NOT NULL,
+    slot text NOT NULL,
+    column_name text NOT NULL,
+    fence_lsn pg_lsn,
+    phase text NOT NULL
+);
+ALTER TABLE outbox_tailer.ownership OWNER TO postgres;
+CREATE TABLE outbox_tailer."position" (
+    slot text NOT NULL,
+    system_identifier text NOT NULL,
+    timeline bigint NOT NULL,
+    database text NOT NULL,
+    publication text NOT NULL,
+    descriptor jsonb NOT NULL,
+    confirmed_lsn pg_lsn NOT NULL,
+    committed_at timestamp with time zone,
+    epoch bigint DEFAULT 0 NOT NULL,
+    instance text,
+    kafka_cluster text,
+    partitions jsonb DEFAULT '{}'::jsonb NOT NULL,
+    refusal jsonb,
+    updated_at timestamp with time zone DEFAULT now() NOT NULL
+);
+ALTER TABLE outbox_tailer."position" OWNER TO postgres;
+CREATE TABLE outbox_tailer.schema_version (
+    version integer NOT NULL,
+    applied_at timestamp with time zone DEFAULT now() NOT NULL
+);
+ALTER TABLE outbox_tailer.schema_version OWNER TO postgres;
+CREATE TABLE outbox_tailer.set_aside (
+    id bigint NOT NULL,
+    slot text NOT NULL,
+    table_oid regclass NOT NULL,
+    event_id text NOT NULL,
+    key bytea,
+    commit_lsn pg_lsn NOT NULL,
+    ordinal bigint NOT NULL,
+    committed_at timestamp with time zone NOT NULL,
+    way text NOT NULL,
+    why text,
+    bytes bigint NOT NULL,
+    relation bytea,
+    message bytea,
+    wanted text,
+    set_aside_at timestamp with time zone DEFAULT now() NOT NULL
+);
+ALTER TABLE outbox_tailer.set_aside OWNER TO postgres;
+ALTER TABLE outbox_tailer.set_aside ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
+    SEQUENCE NAME outbox_tailer.set_aside_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
+CREATE TABLE outbox_tailer.watermark (
+    slot text NOT NULL,
+    lsn pg_lsn NOT NULL,
+    snapshot pg_snapshot NOT NULL,
+    taken_at timestamp with time zone DEFAULT now() NOT NULL
+);
+ALTER TABLE outbox_tailer.watermark OWNER TO postgres;
+CREATE TABLE public.outbox_event (
+    event_id uuid DEFAULT gen_random_uuid() NOT NULL,
+    order_id bigint NOT NULL,
+    revision bigint NOT NULL,
+    event_type text NOT NULL,
+    payload jsonb NOT NULL,
+    CONSTRAINT outbox_event_revision_check CHECK ((revision > 0))
+);
+ALTER TABLE public.outbox_event OWNER TO postgres;
+INSERT INTO public.outbox_event VALUES ('0fcabfa8-af57-6ebe-76de-84b71f9b15ff', 1, 1, 'OrderPaid', '{"n": 1.50, "note": "ééééé"}');
+INSERT INTO public.outbox_event VALUES ('dabb39d7-aac2-a6cb-2193-7d4d06402132', 2, 1, 'OrderPaid', '{"n": 1.50, "note": "ééééé"}');
+INSERT INTO public.outbox_event VALUES ('867c7d7d-65c5-0ae3-679f-abce2eab87a3', 2, 2, 'OrderPaid', '{"n": 1.50, "note": "éééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééééé"}');
+INSERT INTO public.outbox_event VALUES ('c531884a-343e-0db7-7c17-c7a33e1b7675', 2, 3, 'OrderPaid', '{"n": 1.50, "note": "ééééé"}');
+INSERT INTO public.outbox_event VALUES ('975ca880-4565-c1a5-6945-0d61090b2743', 1, 2, 'OrderPaid', '{"n": 1.50, "note": "ééééé"}');
+ALTER TABLE ONLY outbox_tailer.audit
+    ADD CONSTRAINT audit_pkey PRIMARY KEY (id);
+ALTER TABLE ONLY outbox_tailer.migration
+    ADD CONSTRAINT migration_pkey PRIMARY KEY (version);
+ALTER TABLE ONLY outbox_tailer.not_streamed
+    ADD CONSTRAINT not_streamed_pkey PRIMARY KEY (slot, table_oid, event_id);
+ALTER TABLE ONLY outbox_tailer.ownership
+    ADD CONSTRAINT ownership_pkey PRIMARY KEY (table_oid);
+ALTER TABLE ONLY outbox_tailer."position"
+    ADD CONSTRAINT position_pkey PRIMARY KEY (slot);
+ALTER TABLE ONLY outbox_tailer.schema_version
+    ADD CONSTRAINT schema_version_pkey PRIMARY KEY (version);
+ALTER TABLE ONLY outbox_tailer.set_aside
+    ADD CONSTRAINT set_aside_pkey PRIMARY KEY (id);
+ALTER TABLE ONLY outbox_tailer.watermark
+    ADD CONSTRAINT watermark_pkey PRIMARY KEY (slot, lsn);
+ALTER TABLE ONLY public.outbox_event
+    ADD CONSTRAINT outbox_event_pkey PRIMARY KEY (event_id);
+ALTER TABLE ONLY public.outbox_event
+    ADD CONSTRAINT outbox_order_revision_key UNIQUE (order_id, revision);
+CREATE INDEX audit_slot_action ON outbox_tailer.audit USING btree (slot, action);
+CREATE INDEX set_aside_slot ON outbox_tailer.set_aside USING btree (slot, way, id);
+CREATE PUBLICATION {name} WITH (publish = 'insert', publish_via_partition_root = true);
+ALTER PUBLICATION {name} OWNER TO postgres;
+ALTER PUBLICATION {name} ADD TABLE ONLY public.outbox_event;
