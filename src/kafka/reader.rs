@@ -1,6 +1,5 @@
 //! Reading topics from given offsets: nothing is committed to a group.
 
-use std::collections::HashSet;
 use std::ops::{ControlFlow, Deref};
 use std::time::{Duration, Instant};
 
@@ -44,6 +43,7 @@ impl Reader {
     }
 
     /// Gives the messages from these offsets on to the end of each partition, or until `take` has enough. Blocks.
+    /// With several topics it can return early, because rust-rdkafka's `PartitionEOF` does not name the topic.
     ///
     /// # Errors
     /// `OperationTimedOut` when nothing is heard for so long as `silence`.
@@ -54,11 +54,15 @@ impl Reader {
         mut take: impl FnMut(&BorrowedMessage<'_>) -> ControlFlow<()>,
     ) -> Result<(), KafkaError> {
         self.assign(from)?;
-        let mut ended = HashSet::new();
-        while ended.len() < from.count() {
+        let mut open: Vec<i32> = from.elements().iter().map(|element| element.partition()).collect();
+        while !open.is_empty() {
             match self.poll(silence) {
                 None => return Err(KafkaError::MessageConsumption(RDKafkaErrorCode::OperationTimedOut)),
-                Some(Err(KafkaError::PartitionEOF(partition))) => drop(ended.insert(partition)),
+                Some(Err(KafkaError::PartitionEOF(partition))) => {
+                    if let Some(at) = open.iter().position(|open| *open == partition) {
+                        open.swap_remove(at);
+                    }
+                }
                 Some(Err(e)) => return Err(e),
                 Some(Ok(message)) if take(&message).is_break() => return Ok(()),
                 Some(Ok(_)) => {}

@@ -15,7 +15,7 @@ use crate::recovery::ground::Ground;
 use crate::state::facts;
 use crate::state::forks::Forks;
 use crate::stored::offsets::{high_watermarks, wait_until_stable};
-use crate::stored::reused_ids::{numbered_tables, routed_topics};
+use crate::stored::reused_ids::{find_reused_ids, numbered_tables, routed_topics};
 use crate::stored::topic_events::Events;
 
 impl Recovery<'_> {
@@ -76,8 +76,11 @@ impl Recovery<'_> {
         if forks.is_empty() {
             return Ok(());
         }
-        for table in numbered_tables(client, self.config).await? {
-            let found = table.reused_ids(self.config, &forks, &self.event_topics().await?, since).await;
+        let tables = numbered_tables(client, self.config).await?;
+        if tables.is_empty() {
+            return Ok(());
+        }
+        for found in find_reused_ids(self.config, tables, forks, &self.event_topics().await?, since).await {
             if found.is_suspected() || found.incomplete.is_some() || is_other_identity {
                 note(&found.warning());
                 self.report.reused_ids.push(found);

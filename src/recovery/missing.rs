@@ -8,11 +8,11 @@ use tokio_postgres::Transaction;
 
 use crate::core::fork::{RowOrigin, is_random_id};
 use crate::error::{Error, Result};
-use crate::output::note;
+use crate::output::{Progress, note};
 use crate::recovery::{Behind, Recovery};
 use crate::state::forks::full_xid;
 use crate::stored::gaps::Gaps;
-use crate::stored::reading;
+use crate::stored::reading::{self, text};
 use crate::stored::rows::Stored;
 use crate::stored::topic::CLOCKS;
 use crate::stored::topics::check_number;
@@ -43,9 +43,12 @@ impl Recovery<'_> {
     /// Looks up in the topics what no watermark proves.
     pub(super) async fn look_for_missing(&mut self, transaction: &Transaction<'_>) -> Result<()> {
         let mut rows = Rows { since: self.first_published(), ..Rows::default() };
+        let mut progress = Progress::new("tables read", Some(self.tables.len() as u64));
         for table in 0..self.tables.len() {
             self.look_at_rows(transaction, table, &mut rows).await?;
+            progress.tell(table as u64 + 1);
         }
+        drop(progress);
         self.look_for_twins(transaction).await?;
         let is_whole = self.events.count(false) == 0 || self.look_into_topics(&mut rows).await?;
         self.events.all_found();
@@ -87,7 +90,8 @@ impl Recovery<'_> {
         }
         let given_up = self.given_up(stored);
         let labels = &mut self.labels[table];
-        let (is_sealed, columns) = (sealed.as_deref().unwrap_or("false"), labels.columns(stored));
+        let is_sealed = sealed.as_deref().unwrap_or("false");
+        let columns = Vec::from_iter(labels.columns(stored).iter().map(|column| text(column))).join(", ");
         let xid = full_xid("r.xmin");
         let sql = format!("SELECT {is_sealed}, {xid}, {columns} FROM {} WHERE {condition}", stored.from);
         let (mut rows, mut nameless) = (pin!(reading::rows(transaction, &sql).await?), 0);
@@ -133,36 +137,48 @@ impl Recovery<'_> {
         self.args.skip.iter().filter_map(of_table).collect()
     }
 
-    /// Rows of other tables whose records would be found by the same as one that is looked for.
+    /// Finds the rows of other tables that have the key and id of an unproven row, so that their records could pass for its own.
+    /// One join serves all tables.
     async fn look_for_twins(&mut self, transaction: &Transaction<'_>) -> Result<()> {
-        let conditions: Vec<String> = self.tables.iter().map(|table| self.condition(table)).collect();
-        // Where there is no key, it is an empty one here.
-        let same =
-            |Stored { key, id, .. }: &Stored| format!("coalesce({key}::text, '') AS key, {id}::text AS id");
-        for (table, condition) in self.tables.iter().zip(conditions) {
-            for (other, labels) in self.tables.iter().zip(&mut self.labels) {
-                if other.oid == table.oid || !table.may_share(other) {
-                    continue;
-                }
-                let sql = format!(
-                    "SELECT {} FROM {} JOIN (SELECT DISTINCT {} FROM {} WHERE {condition}) wanted
-                       ON wanted.key = coalesce({}::text, '') AND wanted.id = {}::text",
-                    labels.columns(other),
-                    other.from,
-                    same(table),
-                    table.from,
-                    other.key,
-                    other.id
-                );
-                let mut rows = pin!(reading::rows(transaction, &sql).await?);
-                while let Some(row) = reading::next(&mut rows).await? {
-                    if let Some((event, (_, label))) = other.name_in(&row, 0).zip(labels.read(&row, 0)) {
-                        self.events.beside(event, label);
-                    }
-                }
+        let (mut all, mut unproven, mut width) = (Vec::new(), Vec::new(), 0);
+        for (at, (table, labels)) in self.tables.iter().zip(&self.labels).enumerate() {
+            if !self.tables.iter().any(|other| other.oid != table.oid && table.may_share(other)) {
+                continue;
+            }
+            // Conversion to UTF-8, which can fail, comes after the join. The tables' collations might conflict.
+            let value = |v: &String| {
+                format!("CASE WHEN {v} IS DISTINCT FROM NULL THEN format('%s', {v}) END COLLATE \"C\"")
+            };
+            let values: Vec<String> = labels.columns(table).iter().map(value).collect();
+            let select = format!("SELECT {at} AS n, ARRAY[{}] AS v FROM {}", values.join(", "), table.from);
+            unproven.push(format!("{select} WHERE {}", self.condition(table)));
+            all.push(select);
+            width = width.max(values.len());
+        }
+        if all.is_empty() || self.events.count(false) == 0 {
+            return Ok(());
+        }
+        let sql = format!(
+            "SELECT n{} FROM ({}) a WHERE EXISTS (SELECT FROM ({}) u
+               WHERE coalesce(u.v[1], '') = coalesce(a.v[1], '') AND u.v[2] = a.v[2] AND u.n <> a.n)",
+            (1..=width).map(|at| format!(", textsend(v[{at}])")).collect::<String>(),
+            all.join(" UNION ALL "),
+            unproven.join(" UNION ALL ")
+        );
+        // The planner cannot estimate these expressions, and compiling hundreds of scans takes longer than running them.
+        let settings =
+            transaction.batch_execute("SET LOCAL jit = off; SET LOCAL enable_nestloop = off").await;
+        settings.map_err(reading::unreadable)?;
+        let mut rows = pin!(reading::rows(transaction, &sql).await?);
+        while let Some(row) = reading::next(&mut rows).await? {
+            let at = row.get::<_, i32>(0).unsigned_abs() as usize;
+            if let Some((event, (_, label))) =
+                self.tables[at].name_in(&row, 1).zip(self.labels[at].read(&row, 1))
+            {
+                self.events.beside(event, label);
             }
         }
-        Ok(())
+        transaction.batch_execute("SET LOCAL enable_nestloop TO DEFAULT").await.map_err(reading::unreadable)
     }
 
     /// Says what the topics leave open, and stops where an operator has to decide. `is_known`: they hold all that was ever

@@ -20,7 +20,6 @@ use crate::stored::topic_events::{Events, label};
 
 /// A topic that is read.
 struct Wanted {
-    topic: String,
     start: Since,
     /// It was published to.
     is_met: bool,
@@ -28,23 +27,25 @@ struct Wanted {
     has_column_timestamps: bool,
     /// The headers in which ids are.
     ids: BTreeSet<String>,
-    /// Of each table: the header that numbers the events of a key, where they may be here.
-    numbers: Vec<Option<(String, Outbox)>>,
+    /// The tables with gaps that can lead here: the index of each, and the header that numbers the events of a key.
+    numbers: Vec<(usize, (String, Outbox))>,
 }
 
 impl Recovery<'_> {
     /// Gives whether the topics still hold all that was ever published there.
     pub(super) async fn look_into_topics(&mut self, rows: &mut Rows) -> Result<bool> {
         let mut topics = rows.topics.clone();
-        for (table, _) in self.tables.iter().zip(&rows.gaps).filter(|(_, gaps)| !gaps.is_empty()) {
-            // What is gone from the table may be wherever its rows have led to.
-            let met = self.recorded.keys().cloned().chain(self.config.topics());
-            topics.extend(met.filter(|topic| table.topic.may_be(topic)));
-        }
+        // What is gone from a table may be wherever its rows have led to.
+        let with_gaps = || self.tables.iter().zip(&rows.gaps).filter(|(_, gaps)| !gaps.is_empty());
+        let met = self.recorded.keys().cloned().chain(self.config.topics());
+        topics.extend(met.filter(|topic| with_gaps().any(|(table, _)| table.topic.may_be(topic))));
         self.wait_for_transactions(&topics).await?;
         let known = self.passed.as_ref().map_or(rows.since, |passed| passed.since);
         let facts = kafka::found(&self.config.kafka, topics.iter().cloned().collect()).await?.topics;
-        let wanted: Vec<Wanted> = topics.into_iter().map(|topic| self.wanted(topic, known, &facts)).collect();
+        let wanted = topics
+            .iter()
+            .map(|topic| (topic.clone(), self.wanted(topic, known, &facts, &rows.gaps)))
+            .collect();
         let kafka = self.config.kafka.clone();
         let (mut events, mut gaps) = (std::mem::take(&mut self.events), std::mem::take(&mut rows.gaps));
         let reading =
@@ -58,51 +59,59 @@ impl Recovery<'_> {
     /// `known`: no event that is looked for was published before it.
     fn wanted(
         &self,
-        topic: String,
+        topic: &str,
         known: Option<SystemTime>,
         facts: &BTreeMap<String, TopicFacts>,
+        gaps: &[Gaps],
     ) -> Wanted {
-        let tables = || self.config.tables.iter().filter(|table| table.topic.may_be(&topic));
+        let tables = || self.config.tables.iter().filter(|table| table.topic.may_be(topic));
         // A column may hold any time, and what was published today may say that it is of last year.
-        let has_times = has_column_timestamps(self.config, &topic);
+        let has_times = has_column_timestamps(self.config, topic);
         let start = known.filter(|_| !self.args.whole_topic && !has_times);
-        let numbers = self.tables.iter().zip(&self.config.tables).map(|(stored, table)| {
-            let header = stored.number_header.clone().filter(|_| table.topic.may_be(&topic));
-            header.map(|header| (header, table.outbox.clone()))
+        let all = self.tables.iter().zip(&self.config.tables).enumerate();
+        let numbers = all.filter(|(at, (_, table))| !gaps[*at].is_empty() && table.topic.may_be(topic));
+        let numbers = numbers.filter_map(|(at, (stored, table))| {
+            Some((at, (stored.number_header.clone()?, table.outbox.clone())))
         });
         Wanted {
             start: start.map_or(Since::Beginning, Since::Time),
-            keeps_middle: facts.get(&topic).is_some_and(|facts| facts.keeps_middle),
+            keeps_middle: facts.get(topic).is_some_and(|facts| facts.keeps_middle),
             has_column_timestamps: has_times,
-            is_met: self.recorded.contains_key(&topic),
+            is_met: self.recorded.contains_key(topic),
             ids: tables().map(|table| table.id_header.clone()).collect(),
             numbers: numbers.collect(),
-            topic,
         }
     }
 }
 
-fn read(kafka: &Kafka, wanted: &[Wanted], events: &mut Events, gaps: &mut [Gaps]) -> Result<bool> {
-    let (reader, mut is_whole) = (TopicReader::new(kafka)?, true);
-    for wanted in wanted {
-        let Some(partitions) = reader.partitions(&wanted.topic)? else {
-            note(&format!("topic {} does not exist", wanted.topic));
-            is_whole &= !wanted.is_met;
-            continue;
+fn read(
+    kafka: &Kafka,
+    wanted: &BTreeMap<String, Wanted>,
+    events: &mut Events,
+    gaps: &mut [Gaps],
+) -> Result<bool> {
+    let take = |message: &BorrowedMessage<'_>| {
+        let wanted = &wanted[message.topic()];
+        for id in wanted.ids.iter().filter_map(|name| header(message, name)) {
+            let record = origin(message, wanted.has_column_timestamps);
+            events.found(label(message.topic(), message.key(), Some(id)), record);
+        }
+        for (table, numbered) in &wanted.numbers {
+            if let Some((key, number)) = number(message, numbered) {
+                gaps[*table].published(&key, number);
+            }
+        }
+    };
+    let starts = wanted.iter().map(|(topic, wanted)| (topic.clone(), wanted.start)).collect();
+    let read = TopicReader::new(kafka)?.read(&starts, take, |_, e| Err(e))?;
+    let mut is_whole = true;
+    for (topic, wanted) in wanted {
+        is_whole &= if let Some(coverage) = read.get(topic) {
+            coverage.is_whole(wanted.keeps_middle && matches!(wanted.start, Since::Beginning))
+        } else {
+            note(&format!("topic {topic} does not exist"));
+            !wanted.is_met
         };
-        is_whole &= reader.read(&wanted.topic, partitions, wanted.start, wanted.keeps_middle, |message| {
-            for name in &wanted.ids {
-                if let Some(id) = header(message, name) {
-                    let record = origin(message, wanted.has_column_timestamps);
-                    events.found(label(&wanted.topic, message.key(), Some(id)), record);
-                }
-            }
-            for (gaps, numbered) in gaps.iter_mut().zip(&wanted.numbers) {
-                if let Some((key, number)) = numbered.as_ref().and_then(|by| number(message, by)) {
-                    gaps.published(&key, number);
-                }
-            }
-        })?;
     }
     Ok(is_whole)
 }

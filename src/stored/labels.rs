@@ -9,7 +9,6 @@ use crate::core::convert::{self, Column, Form, Written};
 use crate::core::event::NullKey;
 use crate::core::outbox::ColumnName;
 use crate::core::{Outbox, Source};
-use crate::stored::reading::text;
 use crate::stored::rows::Stored;
 use crate::stored::topic_events::{Digest, label};
 
@@ -44,11 +43,10 @@ impl Labels {
         self.has_ids
     }
 
-    /// The columns that [`Labels::read`] wants, for a statement: key and id come first.
-    pub(crate) fn columns(&self, table: &Stored) -> String {
+    /// Returns the columns that [`Labels::read`] needs, for a statement: key and id come first.
+    pub(crate) fn columns(&self, table: &Stored) -> Vec<String> {
         let topic = self.outbox.topic.columns().map(|column| format!("r.{}", escape_identifier(column)));
-        let all = [table.key.clone(), table.id.clone()].into_iter().chain(topic);
-        all.map(|column| text(&column)).collect::<Vec<_>>().join(", ")
+        [table.key.clone(), table.id.clone()].into_iter().chain(topic).collect()
     }
 
     /// The topic of a row's record, and what it is found by there; `None` where it cannot be published as it is. `first`: the

@@ -26,15 +26,10 @@ pub(crate) async fn high_watermarks(
 ) -> Result<EndOffsets> {
     let kafka = kafka.clone();
     let read = spawn_blocking(move || {
-        let (reader, mut ends) = (TopicReader::uncommitted(&kafka)?, EndOffsets::new());
-        for topic in required.union(&optional) {
-            match reader.end_offsets(topic) {
-                Ok(offsets) => drop(ends.insert(topic.clone(), offsets)),
-                Err(e) if required.contains(topic) => return Err(e),
-                Err(e) => tracing::debug!("{}", e.line()),
-            }
-        }
-        Ok(ends)
+        TopicReader::uncommitted(&kafka)?.end_offsets(required.union(&optional), |topic, e| {
+            tracing::debug!("{}", e.line());
+            if required.contains(topic) { Err(e) } else { Ok(()) }
+        })
     });
     read.await.map_err(|e| Error::bug("reading end offsets").because(e))?
 }
@@ -73,15 +68,15 @@ pub(crate) async fn wait_until_stable(
 
 /// Removes the topics that are stable from `ends`, and describes the first partition that is not.
 fn first_unstable(reader: &TopicReader, ends: &mut EndOffsets) -> Result<Option<String>> {
-    while let Some(entry) = ends.first_entry() {
-        let (topic, stable) = (entry.key(), reader.end_offsets(entry.key())?);
-        if let Some(partition) = stable.iter().zip(entry.get()).position(|(stable, end)| stable < end) {
-            return Ok(Some(format!(
+    let mut first = None;
+    for (topic, stable) in reader.end_offsets(ends.keys(), |_, e| Err(e))? {
+        match stable.iter().zip(&ends[&topic]).position(|(stable, end)| stable < end) {
+            None => drop(ends.remove(&topic)),
+            Some(partition) => drop(first.get_or_insert(format!(
                 "an open Kafka transaction hides the records from offset {} in partition {partition} of topic {topic}",
                 stable[partition]
-            )));
+            ))),
         }
-        entry.remove();
     }
-    Ok(None)
+    Ok(first)
 }

@@ -2,17 +2,18 @@
 //!
 //! A sequence goes back with the database. The new events are published, but a consumer that deduplicates by id drops them.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use postgres_protocol::escape::escape_identifier;
-use rdkafka::Message as _;
+use rdkafka::message::{BorrowedMessage, Message as _};
 use serde::Serialize;
 use tokio_postgres::Client;
 
-use crate::config::{Config, Kafka, TableConfig, Witness, qualified};
+use crate::config::{Config, TableConfig, Witness, qualified};
 use crate::core::convert::Form;
 use crate::core::event::Time;
 use crate::core::fork::{Fork, RowOrigin, proves};
@@ -24,13 +25,12 @@ use crate::stored::reading;
 use crate::stored::topic::{Since, TopicReader, header, origin};
 use crate::stored::topic_events::{Digest, digest};
 
-/// At most this many rows are compared with the topics, which bounds memory.
+/// At most this many rows of all tables together are compared with the topics, which bounds memory.
 const ROWS_MAX: usize = 1_000_000;
 /// A message lists at most this many ranges of ids.
 const RANGES_SHOWN: usize = 50;
 
 /// An outbox table whose ids come from a sequence, or are integers that the application counts.
-#[derive(Clone)]
 pub(crate) struct NumberedTable {
     table: TableConfig,
     id_column: String,
@@ -50,19 +50,21 @@ fn content(key: Option<&[u8]>, payload: Option<&[u8]>) -> Digest {
     digest([key.or(Some(b"")), payload.or(Some(b""))])
 }
 
-/// What the topics hold of the ids of new rows.
-#[derive(Default)]
+/// The new rows of all tables, by id and table index.
+type NewRows = BTreeMap<(i64, usize), NewRow>;
+
+/// What the topics hold of the ids of one table's new rows.
+#[derive(Clone, Default)]
 struct Scan {
     matching: BTreeSet<i64>,
     /// The matching ids for which a record has another key or payload than the row.
     differing: BTreeSet<i64>,
     /// The last id of all records that are older than a fork.
     last: Option<i64>,
-    /// A topic that could not be read.
-    error: Option<Error>,
+    /// Why a topic could not be read.
+    error: Option<String>,
 }
 
-#[derive(Clone)]
 struct Sequence {
     oid: u32,
     /// Qualified and quoted.
@@ -71,9 +73,6 @@ struct Sequence {
 }
 
 /// Returns the outbox tables whose ids can recur. Reads only the system catalogs.
-///
-/// # Errors
-/// Fails if the query fails.
 pub(crate) async fn numbered_tables(client: &Client, config: &Config) -> Result<Vec<NumberedTable>> {
     // The sequence of an identity column depends on the column; a default depends on the sequence that it calls (`pg_depend`).
     let sql = "SELECT a.attname::text, a.atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype, 'numeric'::regtype),
@@ -120,9 +119,6 @@ pub(crate) async fn numbered_tables(client: &Client, config: &Config) -> Result<
 }
 
 /// Returns the topics of the cluster that a column can lead to. The database does not know those that only the lost history used.
-///
-/// # Errors
-/// Fails if Kafka does not list its topics.
 pub(crate) async fn routed_topics(config: &Config) -> Result<BTreeSet<String>> {
     let patterns: Vec<_> =
         config.tables.iter().map(|table| &table.topic).filter(|topic| topic.fixed().is_none()).collect();
@@ -136,7 +132,7 @@ pub(crate) async fn routed_topics(config: &Config) -> Result<BTreeSet<String>> {
     };
     let all = all.map_err(|e| Error::bug("listing topics").because(e))??;
     Ok(all
-        .into_iter()
+        .into_keys()
         .filter(|name| !is_internal(name) && patterns.iter().any(|pattern| pattern.may_be(name)))
         .collect())
 }
@@ -161,53 +157,61 @@ pub(crate) struct ReusedIds {
     pub incomplete: Option<String>,
 }
 
-impl NumberedTable {
-    /// Compares the rows that are newer than a fork with the records that are older. A missing privilege or an unavailable server
-    /// makes the result incomplete.
-    ///
-    /// `since`: no record of a lost history is older.
-    pub(crate) async fn reused_ids(
-        &self,
-        config: &Config,
-        forks: &[Fork],
-        topics: &BTreeSet<String>,
-        since: Option<SystemTime>,
-    ) -> ReusedIds {
-        let is_certain = forks.iter().any(|fork| fork.is_certain);
-        let mut found = ReusedIds { table: self.table.name(), is_certain, ..ReusedIds::default() };
-        let rows = self.new_rows(config, forks).await.unwrap_or_else(|e| {
-            found.incomplete = Some(e.line());
-            HashMap::new()
-        });
-        if rows.len() >= ROWS_MAX {
-            found.incomplete = Some(format!("only {ROWS_MAX} rows were compared"));
-        }
-        let topics: Vec<(String, bool)> = topics
-            .iter()
-            .filter(|topic| self.table.topic.may_be(topic))
-            .map(|topic| (topic.clone(), has_column_timestamps(config, topic)))
-            .collect();
-        let (table, kafka, forks) = (self.clone(), config.kafka.clone(), forks.to_vec());
-        let scan = tokio::task::spawn_blocking(move || table.scan(&kafka, &topics, since, &forks, &rows));
-        match scan.await.unwrap_or_else(|e| Err(Error::bug("reading topics").because(e))) {
-            Ok(Scan { matching, differing, last, error }) => {
-                found.possible_ids = ranges(&matching - &differing);
-                (found.ids, found.last_published_id) = (ranges(differing), last);
-                found.incomplete = error.map(|e| e.line()).or(found.incomplete);
+/// Compares the rows that are newer than a fork with the records that are older, reading each topic once. A missing privilege or
+/// an unavailable server makes a result incomplete.
+///
+/// `since`: no record of a lost history is older.
+pub(crate) async fn find_reused_ids(
+    config: &Config,
+    tables: Vec<NumberedTable>,
+    forks: Vec<Fork>,
+    topics: &BTreeSet<String>,
+    since: Option<SystemTime>,
+) -> Vec<ReusedIds> {
+    let is_certain = forks.iter().any(|fork| fork.is_certain);
+    let mut sql = postgres::connect(&config.postgres).await;
+    let mut rows = NewRows::new();
+    let mut all = Vec::new();
+    for (at, table) in tables.iter().enumerate() {
+        let incomplete = match &mut sql {
+            Ok(sql) => {
+                table.add_new_rows(&mut sql.client, &forks, at, &mut rows).await.err().map(|e| e.line())
             }
-            Err(e) => found.incomplete = Some(e.line()),
-        }
-        if let Some(sequence) = &self.sequence {
-            found.setval = Some(sequence.setval(found.last_published_id));
-            if let Some(last) = found.last_published_id {
-                found.is_sequence_behind = sequence.is_behind(config, last).await.unwrap_or(false);
-            }
-        }
-        found
+            Err(e) => Some(e.line()),
+        };
+        let limited = (rows.len() >= ROWS_MAX).then(|| format!("only {ROWS_MAX} rows were compared"));
+        let incomplete = incomplete.or(limited);
+        all.push(ReusedIds { table: table.table.name(), is_certain, incomplete, ..ReusedIds::default() });
     }
+    let tables = Arc::new(tables);
+    let (config, scanned, topics) = (config.clone(), Arc::clone(&tables), topics.clone());
+    let scans =
+        tokio::task::spawn_blocking(move || scan(&config, &scanned, &topics, since, &forks, &rows)).await;
+    let scans = scans.unwrap_or_else(|e| Err(Error::bug("reading topics").because(e)));
+    let scans =
+        scans.unwrap_or_else(|e| vec![Scan { error: Some(e.line()), ..Scan::default() }; tables.len()]);
+    for ((found, table), scan) in all.iter_mut().zip(&*tables).zip(scans) {
+        found.possible_ids = ranges(&scan.matching - &scan.differing);
+        found.ids = ranges(scan.differing);
+        found.last_published_id = scan.last;
+        found.incomplete = scan.error.or(found.incomplete.take());
+        found.setval = table.sequence.as_ref().map(|sequence| sequence.setval(scan.last));
+        if let (Some(sequence), Some(last), Ok(sql)) = (&table.sequence, scan.last, &sql) {
+            found.is_sequence_behind = sequence.is_behind(&sql.client, last).await.unwrap_or(false);
+        }
+    }
+    all
+}
 
-    /// Returns the rows that might be newer than a fork, by id.
-    async fn new_rows(&self, config: &Config, forks: &[Fork]) -> Result<HashMap<i64, NewRow>> {
+impl NumberedTable {
+    /// Adds the rows that might be newer than a fork. `at`: the index of this table.
+    async fn add_new_rows(
+        &self,
+        client: &mut Client,
+        forks: &[Fork],
+        at: usize,
+        new: &mut NewRows,
+    ) -> Result<()> {
         let first_new = |fork: &Fork| fork.last_update.map_or(0, |last| last.xid).max(fork.shared_below_xid);
         let first = forks.iter().map(first_new).min().unwrap_or(i64::MAX);
         let columns = [&self.id_column].into_iter().chain(self.content_columns.iter().flatten());
@@ -215,58 +219,102 @@ impl NumberedTable {
             columns.map(|name| reading::text(&format!("r.{}", escape_identifier(name)))).collect();
         let (columns, xid) = (columns.join(", "), full_xid("r.xmin"));
         let table = qualified(&self.table);
-        let query = format!("SELECT {xid}, {columns} FROM {table} r WHERE {xid} >= {first} LIMIT {ROWS_MAX}");
-        let mut sql = postgres::connect(&config.postgres).await?;
-        let transaction = sql.client.transaction().await.map_err(reading::unreadable)?;
+        let limit = ROWS_MAX - new.len();
+        let query = format!("SELECT {xid}, {columns} FROM {table} r WHERE {xid} >= {first} LIMIT {limit}");
+        let transaction = client.transaction().await.map_err(reading::unreadable)?;
         reading::without_limits(&transaction).await?;
-        let (mut rows, mut new) = (pin!(reading::rows(&transaction, &query).await?), HashMap::new());
+        let mut rows = pin!(reading::rows(&transaction, &query).await?);
         while let Some(row) = reading::next(&mut rows).await? {
             let content = self.content_columns.is_some().then(|| content(row.get(2), row.get(3)));
             let id = row.get::<_, Option<&[u8]>>(1).and_then(number);
-            new.extend(id.map(|id| (id, NewRow { xid: row.get(0), content })));
+            new.extend(id.map(|id| ((id, at), NewRow { xid: row.get(0), content })));
         }
-        Ok(new)
+        Ok(())
     }
+}
 
-    /// Compares `rows` with the records that are older than a fork. Blocks.
-    fn scan(
-        &self,
-        kafka: &Kafka,
-        topics: &[(String, bool)],
-        since: Option<SystemTime>,
-        forks: &[Fork],
-        rows: &HashMap<i64, NewRow>,
-    ) -> Result<Scan> {
-        let later =
-            if self.sequence.as_ref().is_none_or(|sequence| sequence.ascends) { i64::max } else { i64::min };
-        let (reader, mut scan) = (TopicReader::new(kafka)?, Scan::default());
-        for (topic, has_column_timestamps) in topics {
-            let Some(partitions) = reader.partitions(topic)? else { continue };
-            let start = since.filter(|_| !has_column_timestamps).map_or(Since::Beginning, Since::Time);
-            let read = reader.read(topic, partitions, start, false, |message| {
-                let record = origin(message, *has_column_timestamps);
-                let id = header(message, &self.table.id_header);
-                let Some(id) = id.and_then(|id| number(&self.table.outbox.plain_header(id))) else { return };
-                if !forks.iter().all(|fork| fork.precedes(record)) {
-                    scan.last = Some(scan.last.map_or(id, |last| later(last, id)));
-                }
-                let Some(row) = rows.get(&id) else { return };
-                if !proves(forks, RowOrigin { xid: row.xid, has_random_id: false }, record) {
-                    scan.matching.insert(id);
+/// The tables that can lead to one topic and write their ids in the same way.
+struct Writers<'a> {
+    first: &'a TableConfig,
+    /// Their indexes.
+    tables: BTreeSet<usize>,
+    has_column_timestamps: bool,
+    /// The lowest and the highest id of the records that are older than a fork.
+    older: Option<(i64, i64)>,
+}
+
+/// Compares `rows` with the records that are older than a fork, and returns a result for each table. Blocks.
+fn scan(
+    config: &Config,
+    tables: &[NumberedTable],
+    topics: &BTreeSet<String>,
+    since: Option<SystemTime>,
+    forks: &[Fork],
+    rows: &NewRows,
+) -> Result<Vec<Scan>> {
+    let mut writers: BTreeMap<&str, Vec<Writers<'_>>> = BTreeMap::new();
+    let mut starts = BTreeMap::new();
+    for topic in topics {
+        let has_column_timestamps = has_column_timestamps(config, topic);
+        for (at, NumberedTable { table, .. }) in
+            tables.iter().enumerate().filter(|(_, t)| t.table.topic.may_be(topic))
+        {
+            let groups = writers.entry(topic).or_default();
+            match groups
+                .iter_mut()
+                .find(|w| w.first.id_header == table.id_header && w.first.header_form == table.header_form)
+            {
+                Some(group) => drop(group.tables.insert(at)),
+                None => groups.push(Writers {
+                    first: table,
+                    tables: [at].into(),
+                    has_column_timestamps,
+                    older: None,
+                }),
+            }
+            starts.insert(
+                topic.clone(),
+                since.filter(|_| !has_column_timestamps).map_or(Since::Beginning, Since::Time),
+            );
+        }
+    }
+    let mut scans = vec![Scan::default(); tables.len()];
+    let take = |message: &BorrowedMessage<'_>| {
+        for group in writers.get_mut(message.topic()).into_iter().flatten() {
+            let record = origin(message, group.has_column_timestamps);
+            let id = header(message, &group.first.id_header);
+            let Some(id) = id.and_then(|id| number(&group.first.outbox.plain_header(id))) else { continue };
+            if !forks.iter().all(|fork| fork.precedes(record)) {
+                group.older = Some(group.older.map_or((id, id), |(low, high)| (low.min(id), high.max(id))));
+            }
+            for ((_, at), row) in rows.range((id, 0)..=(id, usize::MAX)) {
+                if group.tables.contains(at)
+                    && !proves(forks, RowOrigin { xid: row.xid, has_random_id: false }, record)
+                {
+                    scans[*at].matching.insert(id);
                     if row.content.is_some_and(|row| row != content(message.key(), message.payload())) {
-                        scan.differing.insert(id);
+                        scans[*at].differing.insert(id);
                     }
                 }
-            });
-            match read {
-                // A pattern can match a topic of another application, which this user may not read.
-                Err(e) if e.kind == Kind::Mistake => scan.error = Some(e),
-                Err(e) => return Err(e),
-                Ok(_) => {}
             }
         }
-        Ok(scan)
+    };
+    let mut denied = BTreeMap::new();
+    TopicReader::new(&config.kafka)?.read(&starts, take, |topic, e| {
+        denied.insert(topic.to_owned(), e.line());
+        // A pattern can match a topic of another application, which this user may not read.
+        if e.kind == Kind::Mistake { Ok(()) } else { Err(e) }
+    })?;
+    for (topic, groups) in writers {
+        for (at, older) in groups.iter().flat_map(|group| group.tables.iter().map(|at| (*at, group.older))) {
+            let scan = &mut scans[at];
+            let ids = older.into_iter().flat_map(<[i64; 2]>::from).chain(scan.last);
+            let ascends = tables[at].sequence.as_ref().is_none_or(|sequence| sequence.ascends);
+            scan.last = if ascends { ids.max() } else { ids.min() };
+            scan.error = denied.get(topic).cloned().or(scan.error.take());
+        }
     }
+    Ok(scans)
 }
 
 /// Returns whether the timestamps of records in `topic` can come from a column.
@@ -283,10 +331,8 @@ impl Sequence {
         format!("SELECT setval({name}, {further}({id}, nextval({name})));")
     }
 
-    async fn is_behind(&self, config: &Config, id: i64) -> Result<bool> {
-        let sql = postgres::connect(&config.postgres).await?;
-        let row =
-            sql.client.query_one("SELECT pg_sequence_last_value($1::oid::regclass)", &[&self.oid]).await;
+    async fn is_behind(&self, client: &Client, id: i64) -> Result<bool> {
+        let row = client.query_one("SELECT pg_sequence_last_value($1::oid::regclass)", &[&self.oid]).await;
         let last: Option<i64> = row.map_err(|e| sql_error("cannot read the sequence", e))?.get(0);
         Ok(last.is_none_or(|last| if self.ascends { last < id } else { last > id }))
     }

@@ -1,5 +1,6 @@
 //! Reads what a topic holds.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::time::{Duration, SystemTime};
 
@@ -16,6 +17,10 @@ use crate::output::Progress;
 
 /// How long one question to the brokers may take.
 const ASK_TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of topics in one request. A round trip and a fetch for each topic take minutes for thousands.
+const BATCH_TOPICS: usize = 100;
+/// For more topics than this, one list of all topics is faster than a Metadata request for each.
+const LIST_ALL_ABOVE: usize = 10;
 /// Kafka may say nothing for so long while a topic is read.
 const SILENCE: Duration = Duration::from_secs(70);
 pub(crate) use crate::state::forks::CLOCK_SKEW as CLOCKS;
@@ -41,18 +46,33 @@ pub fn read_topic(
     start: Since,
     take: impl FnMut(&BorrowedMessage<'_>),
 ) -> Result<bool> {
-    let reader = TopicReader::new(kafka)?;
+    let read = TopicReader::new(kafka)?.read(&[(topic.to_owned(), start)].into(), take, |_, e| Err(e))?;
     let missing = || Error::wait(format!("topic {topic} cannot be read: there is none"));
-    let partitions = reader.partitions(topic)?.ok_or_else(missing)?;
-    reader.read(topic, partitions, start, false, take)
+    Ok(read.get(topic).ok_or_else(missing)?.is_whole(false))
 }
 
-/// The same for many topics, with one client.
+/// How much of a topic was read.
+pub(crate) struct Coverage {
+    /// Retention has deleted records at the beginning of a partition.
+    is_trimmed: bool,
+    /// A record was read for every offset. Compaction and transaction markers leave gaps.
+    is_dense: bool,
+}
+
+impl Coverage {
+    /// Returns whether every record ever published was read. `gaps_are_empty`: the topic is not compacted and was read from its start.
+    pub(crate) fn is_whole(&self, gaps_are_empty: bool) -> bool {
+        !self.is_trimmed && (gaps_are_empty || self.is_dense)
+    }
+}
+
+/// A topic's name and its number of partitions.
+type Partitioned<'a> = (&'a str, i32);
+
+/// Reads many topics with one client. All methods block.
 pub(crate) struct TopicReader(kafka::Reader);
 
 impl TopicReader {
-    /// # Errors
-    /// A mistake for a property that librdkafka refuses.
     pub(crate) fn new(kafka: &Kafka) -> Result<Self> {
         // What a transaction of others has published and taken back is not delivered. At the end of a topic nobody waits for more:
         // the next questions to that broker come after it.
@@ -61,56 +81,94 @@ impl TopicReader {
     }
 
     /// Creates a reader that also sees the records of open and aborted transactions.
-    ///
-    /// # Errors
-    /// Fails if librdkafka rejects a property.
     pub(crate) fn uncommitted(kafka: &Kafka) -> Result<Self> {
         kafka::consumer(kafka, &[("isolation.level", "read_uncommitted")]).map(TopicReader)
     }
 
     /// Returns the offset up to which this reader can read each partition: the last stable offset, or the high watermark for
-    /// [`TopicReader::uncommitted`]. A topic that does not exist has no partitions.
-    ///
-    /// # Errors
-    /// As [`read_topic`].
-    pub(crate) fn end_offsets(&self, topic: &str) -> Result<Vec<i64>> {
-        self.partitions(topic)?
-            .map_or(Ok(Vec::new()), |partitions| self.offsets(topic, partitions, Offset::End))
+    /// [`TopicReader::uncommitted`]. A topic that does not exist has no partitions. One whose error `on_error` accepts is left out.
+    pub(crate) fn end_offsets<'a>(
+        &self,
+        topics: impl IntoIterator<Item = &'a String>,
+        mut on_error: impl FnMut(&str, Error) -> Result<()>,
+    ) -> Result<BTreeMap<String, Vec<i64>>> {
+        let topics: Vec<&String> = topics.into_iter().collect();
+        let mut ends: BTreeMap<_, _> = topics.iter().map(|topic| ((*topic).clone(), Vec::new())).collect();
+        let mut unreadable = Vec::new();
+        let request = |batch: &[Partitioned<'_>]| {
+            let names = batch.iter().map(|(topic, _)| (*topic).to_owned());
+            ends.extend(names.zip(self.offsets(batch, |_| Offset::End)?));
+            Ok(())
+        };
+        self.in_batches(&topics, request, |topic, e| {
+            unreadable.push(topic.to_owned());
+            on_error(topic, e)
+        })?;
+        unreadable.iter().for_each(|topic| drop(ends.remove(topic)));
+        Ok(ends)
     }
 
-    /// Resolves `Offset::Beginning` or `Offset::End` in each partition, with one request per broker: ListOffsets takes their
-    /// values, -2 and -1, as timestamps.
-    fn offsets(&self, topic: &str, partitions: i32, which: Offset) -> Result<Vec<i64>> {
-        let failed = |e| failed(topic, e);
+    /// Calls `request` for batches of the topics that exist. A batch that fails is retried topic by topic, so that `on_error`
+    /// learns which topic has failed.
+    fn in_batches(
+        &self,
+        topics: &[&String],
+        mut request: impl FnMut(&[Partitioned<'_>]) -> Result<()>,
+        mut on_error: impl FnMut(&str, Error) -> Result<()>,
+    ) -> Result<()> {
+        let listed = if topics.len() > LIST_ALL_ABOVE { self.topics()? } else { BTreeMap::new() };
+        let mut attempt = |batch: &[&String]| {
+            let mut existing = Vec::new();
+            for topic in batch {
+                // The list also omits the topics that this user may not describe.
+                let listed = listed.get(*topic).copied().filter(|partitions| *partitions > 0);
+                let partitions = if listed.is_some() { listed } else { self.partitions(topic)? };
+                existing.extend(partitions.map(|partitions| (topic.as_str(), partitions)));
+            }
+            if existing.is_empty() { Ok(()) } else { request(&existing) }
+        };
+        for batch in topics.chunks(BATCH_TOPICS) {
+            if batch.len() == 1 || attempt(batch).is_err() {
+                batch.iter().try_for_each(|topic| attempt(&[topic]).or_else(|e| on_error(topic, e)))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Resolves a timestamp in each partition, with one request per broker; -1 if no record is that new. ListOffsets takes the
+    /// values of `Offset::Beginning` and `Offset::End`, -2 and -1, as timestamps too.
+    fn offsets(&self, batch: &[Partitioned<'_>], time: impl Fn(&str) -> Offset) -> Result<Vec<Vec<i64>>> {
+        let failed = |e| failed(batch[0].0, e);
         let mut wanted = TopicPartitionList::new();
-        for partition in 0..partitions {
-            wanted.add_partition_offset(topic, partition, which).map_err(failed)?;
+        for &(topic, partitions) in batch {
+            for partition in 0..partitions {
+                wanted.add_partition(topic, partition).set_offset(time(topic)).map_err(failed)?;
+            }
         }
         let found = self.0.offsets_for_times(wanted, ASK_TIMEOUT).map_err(failed)?;
-        let offsets = found.elements().into_iter().map(|element| match (element.error(), element.offset()) {
-            (Err(e), _) => Err(failed(e)),
-            (Ok(()), Offset::Offset(offset)) => Ok(offset),
-            (Ok(()), _) => {
-                Err(Error::wait(format!("topic {topic} cannot be read: the broker returned no offset")))
+        let offset = |topic: &str, partition| {
+            let element = found.find_partition(topic, partition);
+            element.iter().try_for_each(|element| element.error()).map_err(failed)?;
+            match (element.map(|element| element.offset()), time(topic)) {
+                (Some(Offset::Offset(offset)), _) => Ok(offset),
+                (Some(Offset::End), Offset::Offset(_)) => Ok(-1),
+                _ => Err(Error::wait(format!("topic {topic} cannot be read: the broker returned no offset"))),
             }
-        });
-        offsets.collect()
+        };
+        batch.iter().map(|&(topic, partitions)| (0..partitions).map(|n| offset(topic, n)).collect()).collect()
     }
 
-    /// Returns the names of all topics that this user may describe.
-    ///
-    /// # Errors
-    /// Fails if Kafka does not answer.
-    pub(crate) fn topics(&self) -> Result<Vec<String>> {
+    /// Returns the number of partitions of all topics that this user may describe.
+    pub(crate) fn topics(&self) -> Result<BTreeMap<String, i32>> {
         let metadata = self.0.fetch_metadata(None, ASK_TIMEOUT);
         let metadata = metadata.map_err(|e| Error::wait("Kafka does not list its topics").because(e))?;
-        Ok(metadata.topics().iter().map(|topic| topic.name().to_owned()).collect())
+        let topics = metadata.topics().iter();
+        Ok(topics
+            .map(|topic| (topic.name().to_owned(), topic.partitions().len().try_into().unwrap_or(0)))
+            .collect())
     }
 
-    /// How many a topic has; `None`: there is no such topic.
-    ///
-    /// # Errors
-    /// As [`read_topic`].
+    /// Returns the number of partitions of a topic, or `None` if it does not exist.
     pub(crate) fn partitions(&self, topic: &str) -> Result<Option<i32>> {
         let metadata = self.0.fetch_metadata(Some(topic), ASK_TIMEOUT).map_err(|e| failed(topic, e))?;
         let found = metadata.topics().iter().find(|found| found.name() == topic);
@@ -124,56 +182,78 @@ impl TopicReader {
         }
     }
 
-    /// `keeps_middle`: whatever offset has no message never had one; ends of transactions take some.
-    ///
-    /// # Errors
-    /// As [`read_topic`].
+    /// Passes the records of these topics to `take`; if there are several topics, possibly twice. The result leaves out the topics
+    /// that do not exist, and those whose error `on_error` accepts.
     pub(crate) fn read(
         &self,
-        topic: &str,
-        partitions: i32,
-        start: Since,
-        keeps_middle: bool,
+        topics: &BTreeMap<String, Since>,
         mut take: impl FnMut(&BorrowedMessage<'_>),
-    ) -> Result<bool> {
-        let failed = |e| failed(topic, e);
+        on_error: impl FnMut(&str, Error) -> Result<()>,
+    ) -> Result<BTreeMap<String, Coverage>> {
+        let mut progress = Progress::new("records read from Kafka", None);
+        let mut records = 0;
+        let mut read = BTreeMap::new();
+        let request = |batch: &[Partitioned<'_>]| {
+            let coverage = self.read_batch(batch, topics, |message| {
+                take(message);
+                records += 1;
+                progress.tell(records);
+            })?;
+            read.extend(batch.iter().map(|(topic, _)| (*topic).to_owned()).zip(coverage));
+            Ok(())
+        };
+        self.in_batches(&Vec::from_iter(topics.keys()), request, on_error)?;
+        Ok(read)
+    }
+
+    fn read_batch(
+        &self,
+        batch: &[Partitioned<'_>],
+        starts: &BTreeMap<String, Since>,
+        mut take: impl FnMut(&BorrowedMessage<'_>),
+    ) -> Result<Vec<Coverage>> {
+        let failed = |e| failed(batch[0].0, e);
+        let firsts = self.offsets(batch, |topic| match starts[topic] {
+            Since::Time(since) => {
+                let since = since.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+                Offset::Offset(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
+            }
+            Since::Beginning | Since::Last(_) => Offset::Beginning,
+        })?;
+        let ends = self.offsets(batch, |_| Offset::End)?;
         let mut from = TopicPartitionList::new();
-        let mut published = 0;
-        for partition in 0..partitions {
-            let (low, high) = self.0.fetch_watermarks(topic, partition, ASK_TIMEOUT).map_err(failed)?;
-            published += high;
-            let at = match start {
-                Since::Beginning => low,
-                Since::Last(messages) => low.max(high - messages),
-                Since::Time(since) => {
-                    let since = since.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-                    i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
+        let mut assigned = Vec::new();
+        for ((&(topic, _), firsts), ends) in batch.iter().zip(firsts).zip(&ends) {
+            for (partition, (first, &end)) in (0..).zip(firsts.into_iter().zip(ends)) {
+                let first = if let Since::Last(last) = starts[topic] { first.max(end - last) } else { first };
+                if (0..end).contains(&first) {
+                    from.add_partition(topic, partition).set_offset(Offset::Offset(first)).map_err(failed)?;
+                    assigned.push((topic, partition, end));
                 }
-            };
-            from.add_partition_offset(topic, partition, Offset::Offset(at)).map_err(failed)?;
+            }
         }
-        if matches!(start, Since::Time(_)) {
-            from = self.0.offsets_for_times(from, ASK_TIMEOUT).map_err(failed)?;
-        }
-        let mut progress = Progress::new(format!("messages of {topic} looked at"), None);
-        let mut read = 0;
+        let mut counts: BTreeMap<&str, i64> = batch.iter().map(|(topic, _)| (*topic, 0)).collect();
         let all = self.0.read(&from, SILENCE, |message| {
-            read += 1;
+            counts.get_mut(message.topic()).into_iter().for_each(|count| *count += 1);
             take(message);
-            progress.tell(read);
             ControlFlow::Continue(())
         });
-        all.map_err(|e| match e {
-            KafkaError::MessageConsumption(RDKafkaErrorCode::OperationTimedOut) => {
-                Error::wait(format!("topic {topic} cannot be read: Kafka does not answer"))
+        all.map_err(failed)?;
+        if batch.len() > 1 {
+            // A partition that grows reports its end again, which can pass for the end of another topic's partition.
+            let positions = self.0.position().map_err(failed)?;
+            let position = |topic, partition| positions.find_partition(topic, partition)?.offset().to_raw();
+            if assigned.iter().any(|&(topic, partition, end)| position(topic, partition) < Some(end)) {
+                return Err(Error::wait("a partition was not read to its end"));
             }
-            e => failed(e),
-        })?;
+        }
         // Retention deletes records at the beginning, also while they are being read; compaction deletes them anywhere.
-        let trimmed = self.offsets(topic, partitions, Offset::Beginning)?.iter().any(|start| *start > 0);
-        let has_all = keeps_middle && matches!(start, Since::Beginning)
-            || i64::try_from(read).is_ok_and(|read| read >= published);
-        Ok(!trimmed && has_all)
+        let firsts = self.offsets(batch, |_| Offset::Beginning)?;
+        let coverage = batch.iter().zip(firsts).zip(ends).map(|(((topic, _), firsts), ends)| Coverage {
+            is_trimmed: firsts.iter().any(|first| *first > 0),
+            is_dense: counts[topic] >= ends.iter().sum(),
+        });
+        Ok(coverage.collect())
     }
 }
 
@@ -182,6 +262,9 @@ fn failed(topic: &str, e: KafkaError) -> Error {
         Some(RDKafkaErrorCode::TopicAuthorizationFailed) => Error::mistake(format!(
             "Kafka does not let this user read topic {topic}, which tells what is delivered (Read is needed)"
         )),
+        Some(RDKafkaErrorCode::OperationTimedOut) => {
+            Error::wait(format!("topic {topic} cannot be read: Kafka does not answer"))
+        }
         _ => Error::wait(format!("topic {topic} cannot be read")).because(e),
     }
 }

@@ -13,7 +13,7 @@ use crate::kafka::witness;
 use crate::state::forks::Forks;
 use crate::state::position::PositionRow;
 use crate::stored::offsets::high_watermarks;
-use crate::stored::reused_ids::{numbered_tables, routed_topics};
+use crate::stored::reused_ids::{find_reused_ids, numbered_tables, routed_topics};
 use crate::stored::unproven::Passed;
 use crate::worker::task::AbortOnDrop;
 
@@ -85,14 +85,14 @@ async fn search(
     let warns_if_unknown = config.witness == Witness::None && row.timeline < server.system.timeline;
     let (config, forks) = (config.clone(), Vec::from_iter(forks.current().cloned()));
     Ok(Some(AbortOnDrop(tokio::spawn(async move {
-        for table in tables {
-            let found = table.reused_ids(&config, &forks, &topics, since).await;
+        for found in find_reused_ids(&config, tables, forks, &topics, since).await {
             if found.is_certain || found.is_sequence_behind {
                 tracing::error!(table = found.table, setval = found.setval, "{}", found.warning());
             } else if found.is_suspected() || (warns_if_unknown && found.incomplete.is_some()) {
                 tracing::warn!(table = found.table, setval = found.setval, "{}", found.warning());
             }
         }
+        tracing::info!("finished checking whether event ids are reused");
         Ok(())
     }))))
 }

@@ -23,6 +23,8 @@ use crate::support::worker::{self, Ended, Worker};
 use crate::support::{eventually, number};
 use crate::witness::restore_a_copy;
 
+mod scale;
+
 /// A worker that has delivered half of what there is, and is gone; so will be the slot.
 fn half_delivered(bed: &mut Bed) {
     bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");

@@ -7,6 +7,7 @@ use serde_json::Value;
 use crate::handover::restored;
 use crate::support::bed::{Bed, EVENTS, POSITIONS};
 use crate::support::eventually;
+use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres};
 use crate::support::worker::{self, Ended};
 
@@ -331,5 +332,63 @@ fn without_a_witness_the_worker_warns_on_a_snapshot_that_has_its_slot() {
     let mut worker = bed.streaming();
     let logged = worker.says(WARNING);
     check_warning(&mut bed, logged["message"].as_str().unwrap(), first, 20);
+    worker.stop();
+}
+
+/// Neither the rows nor the position row of the promoted server name that topic.
+#[apply(test)]
+fn a_topic_that_only_the_lost_history_used_is_searched() {
+    let mut bed = environment(IDENTITY, "", "at_least_once");
+    let prefix = bed.topic.name.clone();
+    Topic::create_all(&bed.brokers, &[format!("{prefix}.OrderPaid"), format!("{prefix}.Lost")], 1, &[]);
+    bed.settings.outbox = format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{prefix}.{{event_type}}'\n");
+    bed.write_config();
+    let mut worker = bed.streaming();
+    publish(&mut bed, KEPT);
+    let standby = Postgres::stopped_standby_of(&bed.postgres, &[]);
+    bed.sql(&format!(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload) SELECT 2, n, 'Lost', '0' FROM generate_series(1, {LOST}) n"
+    ));
+    Topic::at(&bed.brokers, &format!("{prefix}.Lost"), 1).wait_for_count(LOST);
+    worker.stop();
+    promote(&mut bed, standby, "immediate");
+    let first = reissue(&mut bed, 20);
+    let mut worker = bed.start();
+    let logged = worker.says("finished checking whether event ids are reused");
+    let warnings = worker.logged(&format!(" Reused ids: {first} to {}.", first + 19));
+    assert_eq!(warnings.len(), 1, "{logged}: {:#?}", worker.log());
+    worker.kill();
+    let (ended, _) = recover(&bed, &["--dry-run"]);
+    check_warning(&mut bed, &ended.stderr, first, 20);
+}
+
+/// Stops the primary in this mode, and continues with the standby, which is started if it is stopped.
+fn promote(bed: &mut Bed, standby: Postgres, mode: &str) {
+    bed.postgres.stop(mode);
+    if !standby.data.join("postmaster.pid").exists() {
+        standby.start_again();
+    }
+    standby.connect("postgres").batch_execute("SELECT pg_promote()").unwrap();
+    bed.move_to(Arc::new(standby));
+}
+
+/// The events that the worker has published between the switchovers are not taken for those of a lost history.
+#[apply(test)]
+fn a_switchover_and_a_switchover_back_cause_no_warning() {
+    let mut bed = environment(IDENTITY, "", "at_least_once");
+    let settings = ["hot_standby_feedback=on", "primary_slot_name=standby", "sync_replication_slots=on"];
+    let mut worker = bed.streaming();
+    for _ in 0..2 {
+        bed.sql("SELECT pg_create_physical_replication_slot('standby', true)");
+        // The other server rejoins from a base backup.
+        let standby = Postgres::standby_of(&bed.postgres, &settings);
+        bed.slot_is_on(&standby);
+        publish(&mut bed, KEPT);
+        worker.stop();
+        promote(&mut bed, standby, "fast");
+        worker = bed.streaming();
+        worker.says("finished checking whether event ids are reused");
+        assert!(worker.logged(WARNING).is_empty(), "{:#?}", worker.log());
+    }
     worker.stop();
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use rdkafka::Message as _;
+use rdkafka::message::{BorrowedMessage, Message as _};
 use tokio_postgres::Client;
 
 use crate::config::{Config, Kafka, qualified};
@@ -72,11 +72,12 @@ fn moved(reader: &TopicReader, topic: &str) -> Result<(u64, u64)> {
         return Ok((0, 0));
     };
     let (mut all, mut moved) = (0, 0);
-    reader.read(topic, partitions, Since::Last(SAMPLE), false, |message| {
+    let count = |message: &BorrowedMessage<'_>| {
         if let Some(key) = message.key() {
             all += 1;
             moved += u64::from(partition(key, partitions) != message.partition());
         }
-    })?;
+    };
+    reader.read(&[(topic.to_owned(), Since::Last(SAMPLE))].into(), count, |_, e| Err(e))?;
     Ok((all, moved))
 }

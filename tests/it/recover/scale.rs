@@ -1,0 +1,102 @@
+//! The work of `recover` grows no faster than the number of tables and topics.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use super::{drop_slot, recovers};
+use crate::support::bed::{Bed, EVENTS, POSITIONS};
+use crate::support::kafka_proxy::{Action, KafkaProxy};
+use crate::support::oracle::Topic;
+use crate::support::servers::{self, Kafka, Postgres};
+
+const LIST_OFFSETS: i16 = 2;
+
+#[derive(Debug)]
+struct Work {
+    statements: usize,
+    /// ListOffsets requests.
+    reads: usize,
+    time: Duration,
+}
+
+/// Recovers one published and one missing event for each table and topic. Any table can lead to any topic, and the server is
+/// restarted, so that `recover` also searches for rows with the same key and id, and for reused ids.
+fn recover(kafka: Arc<Kafka>, tables: usize, topics: usize) -> Work {
+    let create = |n| {
+        format!(
+            "CREATE TABLE t{n} (id bigserial PRIMARY KEY, aggregatetype text, aggregateid text, payload text);"
+        )
+    };
+    let postgres = Arc::new(Postgres::start(&["log_statement=all"]));
+    let mut bed = Bed::with(postgres, kafka, &(0..tables).map(create).collect::<String>(), &[]);
+    bed.exempt(EVENTS, "they are in topics of their own");
+    bed.exempt(POSITIONS, "recover creates a slot, and then writes the position");
+    let prefix = bed.topic.name.clone();
+    let names: Vec<String> = (0..topics).map(|n| format!("{prefix}.{n}")).collect();
+    Topic::create_all(&bed.brokers, &names, 1, &[]);
+    let outbox = |n| {
+        format!(
+            "[[outbox]]\ntable = 't{n}'\npreset = 'debezium-router'\ntopic = '{prefix}.{{aggregatetype}}'\n"
+        )
+    };
+    bed.settings.outbox = (0..tables).map(outbox).collect();
+    bed.write_config();
+    bed.init();
+    let insert = |n| {
+        format!(
+            "INSERT INTO t{n} (aggregatetype, aggregateid, payload) SELECT k, '{n}/' || k, 'x' FROM generate_series(0, {topics} - 1) k;"
+        )
+    };
+    let insert: String = (0..tables).map(insert).collect();
+    let published = format!("published {} events", tables * topics);
+    bed.sql(&insert);
+    drop_slot(&mut bed);
+    let ended = recovers(&bed, &[]);
+    assert!(ended.stdout.contains(&published), "{ended:#?}");
+    bed.sql(&insert);
+    drop_slot(&mut bed);
+    bed.postgres.stop("fast");
+    bed.postgres.start_again();
+    bed.client = bed.connect();
+
+    let proxy = KafkaProxy::start(&bed.brokers);
+    let reads = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&reads);
+    proxy.set_rule(move |request| {
+        counted.fetch_add(usize::from(request.api_key == LIST_OFFSETS), Ordering::Relaxed);
+        Action::Forward
+    });
+    bed.brokers = proxy.brokers();
+    bed.write_config();
+    let statements = |bed: &Bed| bed.postgres.log().matches("LOG:  ").count();
+    let before = statements(&bed);
+    let began = Instant::now();
+    let ended = recovers(&bed, &[]);
+    let time = began.elapsed();
+    assert!(ended.stdout.contains(&published), "{ended:#?}");
+    let work = Work { statements: statements(&bed) - before, reads: reads.load(Ordering::Relaxed), time };
+    eprintln!("tables={tables} topics={topics} {work:?}");
+    work
+}
+
+#[apply(test)]
+fn the_number_of_statements_and_requests_is_linear() {
+    let work = recover(servers::shared_kafka(), 50, 20);
+    // One statement for each pair of tables would be 2,450; one request for each table and topic 1,000.
+    assert!(work.statements < 50 * 30 && work.reads < 50, "{work:?}");
+}
+
+#[apply(test)]
+#[before_release]
+fn two_hundred_tables_take_less_than_30_seconds() {
+    let work = recover(servers::shared_kafka(), 200, 1);
+    assert!(work.time < Duration::from_secs(30), "{work:?}");
+}
+
+#[apply(test)]
+#[before_release]
+fn a_thousand_topics_take_less_than_30_seconds() {
+    let work = recover(Arc::new(Kafka::start_for_load(&[])), 1, 1000);
+    assert!(work.time < Duration::from_secs(30), "{work:?}");
+}
