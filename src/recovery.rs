@@ -14,8 +14,7 @@
 //! this, because every run goes through its events in order and leaves out only what is in the topic.
 //! A record of a history that the database has lost does not count: see [`crate::core::fork`].
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use serde_json::json;
@@ -26,7 +25,6 @@ use crate::catalog::row_filters::RowFilters;
 use crate::catalog::tables::tables;
 use crate::config::{Config, qualified};
 use crate::core::Lsn;
-use crate::core::aside::Aside;
 use crate::core::start_check::System;
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::kafka::witness::tell_old_server;
@@ -120,6 +118,7 @@ pub(crate) async fn bring_back(
         ground.why.as_ref().is_some_and(|why| why.kind == Kind::Refusal(Refusal::Identity));
     interruptible(recovery.report_reused_ids(&init.sql.client, is_other_identity)).await?;
     if args.dry_run {
+        recovery.check_publishable()?;
         return recovery.report.print(args);
     }
     if let Some(why) = &ground.why {
@@ -188,10 +187,8 @@ struct Recovery<'a> {
     /// Those that the events lead to.
     topics: BTreeSet<String>,
     publisher: Publisher,
-    /// With their tables: the later events of these keys wait, too.
-    parked_keys: HashSet<(u32, Vec<u8>)>,
-    /// Those that were found here.
-    behind_parked: Vec<Arc<Aside>>,
+    /// The events that `on_poison` does not get past, by the name that `--skip` takes.
+    unpublishable: BTreeMap<String, Error>,
     cluster: String,
     /// Over how many partitions keys were placed so far, by topic.
     recorded: BTreeMap<String, i32>,
@@ -223,8 +220,13 @@ impl<'a> Recovery<'a> {
             None => None,
         };
         let Preflight { cluster, .. } = facts;
+        let labels = bound.tables.iter().map(Labels::of).collect();
+        let mut publisher = Publisher::new(config, bound, producer, args.rate);
+        if aside::is_there(client).await? {
+            publisher.apply_on_poison().await?;
+        }
         Ok(Recovery {
-            labels: bound.tables.iter().map(Labels::of).collect(),
+            labels,
             tables: stored,
             passed,
             behind: None,
@@ -233,9 +235,8 @@ impl<'a> Recovery<'a> {
             forks: Forks::default(),
             events: Events::default(),
             topics: BTreeSet::new(),
-            publisher: Publisher::new(config, bound, producer, args.rate),
-            parked_keys: aside::parked_keys(client, slot).await?,
-            behind_parked: Vec::new(),
+            publisher,
+            unpublishable: BTreeMap::new(),
             cluster,
             recorded: partitions,
             placement,
@@ -293,7 +294,7 @@ impl<'a> Recovery<'a> {
         position::record_kafka(&transaction, slot, &self.cluster, &self.placed()).await?;
         let descriptor = self.traced(ground, descriptor);
         position::accept(&transaction, slot, &descriptor).await.map_err(failed)?;
-        aside::keep(&transaction, slot, &self.behind_parked).await?;
+        aside::keep(&transaction, slot, self.publisher.set_aside()).await?;
         for (table, id) in &self.report.left_out {
             // As `skip` does, at a place that no stream has.
             let detail = json!({ "table": table, "event_id": id, "commit_lsn": "0/0", "ordinal": 0, "reason": "recover --skip" });

@@ -147,6 +147,10 @@ impl Producer {
         Ok((producer, facts))
     }
 
+    pub(crate) fn transactional_id(&self) -> Option<String> {
+        self.config.get("transactional.id").map(str::to_owned)
+    }
+
     /// Replaces the client of a producer that has nothing in flight. Its transactions need [`Producer::fence`] again.
     ///
     /// # Errors

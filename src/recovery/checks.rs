@@ -93,7 +93,7 @@ impl Recovery<'_> {
                 if self.args.skip.contains(&self.name_to_skip(&table.name, &odd.id)) {
                     self.report.left_out.insert((table.name.clone(), odd.id.clone()));
                 } else if !table.is_skipped(odd.id.as_bytes()) {
-                    return Err(self.way_past(odd.refusal(&table.name)));
+                    self.note_unpublishable(odd.refusal(&table.name))?;
                 }
                 self.tables[at].leave_out(odd);
             }

@@ -1,37 +1,38 @@
 //! Publishes what is missing.
 
 use std::pin::pin;
-use std::sync::Arc;
-use std::time::SystemTime;
 
-use tokio_postgres::{Row, Transaction};
+use tokio_postgres::Transaction;
 
-use crate::core::aside::{Aside, Way};
-use crate::core::event::OnPoison;
-use crate::core::quote;
-use crate::core::{Lsn, Place};
+use crate::core::aside::Way;
+use crate::core::{Diagnostic, quote};
 use crate::error::{Error, Result};
-use crate::output::Progress;
-use crate::postgres::time::postgres_micros;
+use crate::output::{Progress, note};
 use crate::recovery::Recovery;
 use crate::stored::reading;
-use crate::stored::rows::Stored;
 use crate::stored::topic_events::Name;
+
+/// One run names at most this many events that cannot be published.
+const NAMED_MAX: usize = 1000;
 
 impl Recovery<'_> {
     /// Publishes what the transaction sees and is not delivered, and waits until Kafka has it.
     pub(super) async fn publish(&mut self, transaction: &Transaction<'_>) -> Result<()> {
         self.publisher.meet(std::mem::take(&mut self.topics)).await?;
+        if !self.unpublishable.is_empty() {
+            self.publisher.stop_sending().await?;
+        }
         let before = self.publisher.rows();
         let mut progress = Progress::new("published", Some(self.events.count(false)).filter(|n| *n > 0));
-        for (table, configured) in self.tables.iter().zip(&self.config.tables) {
-            let parks = configured.on_poison == OnPoison::ParkKey;
-            let sql = table.select(&self.condition(table));
+        for at in 0..self.tables.len() {
+            let sql = self.tables[at].select(&self.condition(&self.tables[at]));
             let mut rows = pin!(reading::rows(transaction, &sql).await?);
             // The key of the last event that was published here, until a later one of it is found delivered.
             let mut open: Option<Vec<u8>> = None;
             while let Some(row) = reading::next(&mut rows).await? {
-                self.publisher.commit_in_time().await?;
+                let committed = self.publisher.commit_in_time().await;
+                self.note_failure(committed).await?;
+                let table = &self.tables[at];
                 let (id, key) = (table.id_of(&row).unwrap_or_default(), table.key_of(&row));
                 if table.is_skipped(id) {
                     continue;
@@ -51,69 +52,71 @@ impl Recovery<'_> {
                     }
                     continue;
                 }
-                let is_parked = |key: &[u8]| self.parked_keys.contains(&(table.oid, key.to_vec()));
-                if !self.parked_keys.is_empty() && key.is_some_and(is_parked) {
-                    self.behind_parked.push(Arc::new(waiting(table, &row)));
-                    self.events.published(event);
-                    continue;
-                }
-                match self.publisher.publish(table, &row).await {
-                    // What only the broker refuses has ended the producer.
-                    Err(e) if parks && self.publisher.is_at_work() && e.detail["why"].is_string() => {
-                        let why = e.detail["why"].as_str().map(str::to_owned);
-                        self.parked_keys.extend(key.map(|key| (table.oid, key.to_vec())));
-                        self.behind_parked.push(Arc::new(Aside { why, ..waiting(table, &row) }));
-                        self.events.published(event);
-                        continue;
-                    }
-                    published => published.map_err(|e| self.way_past(e))?,
-                }
                 self.events.published(event);
                 if open.as_deref() != key {
                     open = key.map(<[u8]>::to_vec);
                 }
-                progress.tell(self.publisher.rows() - before);
+                let published = self.publisher.publish(table, &row).await;
+                self.note_failure(published).await?;
+                if self.unpublishable.is_empty() {
+                    progress.tell(self.publisher.rows().saturating_sub(before));
+                }
             }
         }
-        self.publisher.settle().await.map_err(|e| self.way_past(e))?;
-        let unpublishable = self.behind_parked.iter().filter(|aside| aside.why.is_some()).count();
-        self.report.published = self.publisher.rows() - unpublishable as u64;
-        self.report.unpublishable = unpublishable as u64;
-        self.report.parked = (self.behind_parked.len() - unpublishable) as u64;
+        while let Err(error) = self.publisher.settle().await {
+            self.note_failure(Err(error)).await?;
+        }
+        self.check_publishable()?;
+        let set_aside = self.publisher.set_aside();
+        let count = |way, has_reason| {
+            set_aside.iter().filter(|aside| aside.way == way && aside.why.is_some() == has_reason).count()
+                as u64
+        };
+        self.report.published = self.publisher.rows() - set_aside.len() as u64;
+        self.report.unpublishable = count(Way::Parked, true);
+        self.report.parked = count(Way::Parked, false);
+        self.report.dead_letters = count(Way::DeadLetter, true);
         Ok(())
     }
 
-    /// Says how to go past an event that cannot be published.
-    pub(super) fn way_past(&self, error: Error) -> Error {
+    /// After an event that cannot be published, the remaining rows are only checked, so that one run names all such events.
+    async fn note_failure(&mut self, result: Result<()>) -> Result<()> {
+        let Err(error) = result else { return Ok(()) };
+        self.note_unpublishable(error)?;
+        self.publisher.stop_sending().await
+    }
+
+    /// Remembers the event that `error` names. Any other error is returned.
+    pub(super) fn note_unpublishable(&mut self, error: Error) -> Result<()> {
         let (Some(table), Some(id)) = (error.detail["table"].as_str(), error.detail["event_id"].as_str())
         else {
-            return error;
+            return Err(error);
         };
-        let skip = quote::option("--skip", self.name_to_skip(table, id));
-        Error::new(error.kind, format!("{}; to leave it out for good, add {skip}", error.line()))
+        self.unpublishable.entry(self.name_to_skip(table, id)).or_insert(error);
+        if self.unpublishable.len() < NAMED_MAX { Ok(()) } else { self.check_publishable() }
+    }
+
+    /// Fails if events cannot be published, and says how to skip them.
+    pub(super) fn check_publishable(&self) -> Result<()> {
+        let Some(first) = self.unpublishable.values().next() else { return Ok(()) };
+        let skips =
+            Vec::from_iter(self.unpublishable.keys().map(|name| quote::option("--skip", name))).join(" ");
+        let count = self.unpublishable.len();
+        if count == 1 {
+            let hint = format!("to leave it out for good, add {skips}");
+            return Err(Error::new(first.kind, first.diagnostic().with_hint_after("; ", hint)));
+        }
+        self.unpublishable.values().for_each(|error| note(&error.line()));
+        let at_least = if count < NAMED_MAX { "" } else { "at least " };
+        let diagnostic = Diagnostic::new(format!("{at_least}{count} events cannot be published"));
+        Err(Error::new(
+            first.kind,
+            diagnostic.with_hint_after("; ", format!("to leave them out for good, add {skips}")),
+        ))
     }
 
     /// Two tables may count their ids alike.
     pub(super) fn name_to_skip(&self, table: &str, id: &str) -> String {
         if self.tables.len() == 1 { id.to_owned() } else { format!("{table}/{id}") }
-    }
-}
-
-/// An event that is parked. Its place is one that no stream has.
-fn waiting(table: &Stored, row: &Row) -> Aside {
-    let mut message = Vec::new();
-    table.insert(row, &mut message);
-    Aside {
-        row: 0,
-        table: table.oid,
-        table_name: table.name.clone(),
-        place: Place { commit_lsn: Lsn::from(0), ordinal: 0 },
-        commit_time_micros: postgres_micros(SystemTime::now()),
-        event_id: String::from_utf8_lossy(table.id_of(row).unwrap_or_default()).into_owned(),
-        key: table.key_of(row).map(<[u8]>::to_vec),
-        way: Way::Parked,
-        why: None,
-        bytes: message.len() as u64,
-        messages: Some((table.relation().encode(), message)),
     }
 }

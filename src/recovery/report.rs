@@ -31,6 +31,8 @@ pub(crate) struct Report {
     pub parked: u64,
     /// Events that cannot be published, and wait.
     pub unpublishable: u64,
+    /// Events that cannot be published, and went to their dead-letter topic.
+    pub dead_letters: u64,
     /// Keys of which a later event had been published before.
     pub keys_out_of_order: u64,
     /// Table and id of what was left out because of `--skip`.
@@ -73,6 +75,12 @@ impl Report {
         if *unpublishable > 0 {
             text.push_str(&format!(
                 "parked {unpublishable} events that cannot be published: see `outbox-tailer parked`\n"
+            ));
+        }
+        if self.dead_letters > 0 {
+            text.push_str(&format!(
+                "published {} dead letters: see `outbox-tailer parked`\n",
+                self.dead_letters
             ));
         }
         if *parked > 0 {

@@ -1,6 +1,5 @@
 //! Events that are set aside, as the database keeps them: see [`crate::core::aside`].
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
 use postgres_protocol::escape::escape_literal;
@@ -98,17 +97,6 @@ pub(crate) async fn ids(
     let sql = "SELECT table_oid::oid, event_id FROM outbox_tailer.set_aside
                WHERE slot = $1 AND way <> 'refused' AND (message IS NOT NULL OR NOT $2)";
     let found = client.query(sql, &[&slot, &only_kept]).await.map_err(unreadable)?;
-    Ok(found.iter().map(|row| (row.get(0), row.get(1))).collect())
-}
-
-/// The keys whose events wait, with their tables.
-pub(crate) async fn parked_keys(client: &Client, slot: &str) -> Result<HashSet<(u32, Vec<u8>)>> {
-    if !is_there(client).await? {
-        return Ok(HashSet::new());
-    }
-    let sql = "SELECT DISTINCT table_oid::oid, key FROM outbox_tailer.set_aside
-               WHERE slot = $1 AND way = 'parked' AND key IS NOT NULL";
-    let found = client.query(sql, &[&slot]).await.map_err(unreadable)?;
     Ok(found.iter().map(|row| (row.get(0), row.get(1))).collect())
 }
 

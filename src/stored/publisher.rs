@@ -1,6 +1,7 @@
 //! Stored rows on their way to Kafka, as the stream would have brought them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use serde_json::json;
@@ -26,6 +27,10 @@ use crate::state::parked::Parked;
 use crate::state::position;
 use crate::stored::rows::Stored;
 
+mod resend;
+
+use resend::{QueuedRow, Resend};
+
 /// A topic that was just made is not known to every broker.
 const MADE: Duration = Duration::from_secs(30);
 /// How long Kafka may say nothing before that is told.
@@ -36,9 +41,6 @@ const MAKE_UP: Duration = Duration::from_millis(100);
 
 /// A producer for stored rows. With `delivery = "exactly_once"` it fences off others of the same purpose, once it is used; that
 /// of the stream is "".
-///
-/// # Errors
-/// As [`kafka::preflight`].
 pub(crate) async fn producer(
     config: &Config,
     client: &Client,
@@ -60,9 +62,18 @@ pub(crate) struct Publisher {
     began: Instant,
     /// Rows so far; for the line each is a transaction, and its number the place in the log.
     rows: u64,
-    described: Vec<u32>,
+    /// The tables, and the topics that are known so far.
+    sources: Sources,
+    /// The Relation message of each table, by OID.
+    relations: BTreeMap<u32, Arc<[u8]>>,
+    /// The table whose Relation message was taken last.
+    described: Option<u32>,
+    /// Topics that cannot be created, each with the reason.
+    rejected_topics: Vec<(String, String)>,
+    resend: Resend,
+    /// Rows are routed, but not sent.
+    only_checks: bool,
     placed: BTreeMap<String, i32>,
-    message: Vec<u8>,
     reports: Vec<Report>,
     /// With `delivery = "exactly_once"`: whether others are fenced off.
     fenced: Option<bool>,
@@ -72,50 +83,22 @@ pub(crate) struct Publisher {
 
 impl Publisher {
     /// `rate`: events a second at most.
-    pub(crate) fn new(
-        config: &Config,
-        mut tables: Sources,
-        mut producer: Producer,
-        rate: Option<u32>,
-    ) -> Self {
-        // Whoever has asked for it is there to decide.
-        tables.tables.iter_mut().for_each(|table| table.outbox.on_poison = OnPoison::Stop);
-        let (window_events, window_bytes) = kafka::window(&config.kafka, &config.worker);
-        let bounds = Bounds {
-            window_events,
-            window_bytes,
-            alone_over_bytes: producer.alone_over_bytes,
-            knows_limits: producer.knows_limits,
-            // There is no position, no server that streams and no end to wait for.
-            position_interval: Duration::ZERO,
-            idle_interval: Duration::ZERO,
-            status_interval: Duration::ZERO,
-            silence_timeout: Duration::ZERO,
-            shutdown_timeout: Duration::ZERO,
-        };
+    pub(crate) fn new(config: &Config, sources: Sources, mut producer: Producer, rate: Option<u32>) -> Self {
         let began = Instant::now();
-        let topics = tables.topics.clone();
-        // A parked event can hold a value that could not be converted to UTF-8.
-        let relay = Relay::of(tables, [].into(), Checks { texts: true, ..Checks::default() });
-        let mut line = Line::new(relay, Flush::new(Lsn::from(0), None), bounds);
-        for topic in topics {
-            producer.add_topic(&topic);
-            line.add_topic(topic);
-        }
-        if config.kafka.exactly_once {
-            line.publish_in_transactions(TRANSACTION_MAX);
-            line.caught_up(false);
-        }
         Publisher {
-            line,
+            line: new_line(config, &sources, &mut producer, false, config.kafka.exactly_once),
             fenced: config.kafka.exactly_once.then_some(false),
             producer,
             config: config.clone(),
             began,
             rows: 0,
-            described: Vec::new(),
+            sources,
+            relations: BTreeMap::new(),
+            described: None,
+            rejected_topics: Vec::new(),
+            resend: Resend::default(),
+            only_checks: false,
             placed: BTreeMap::new(),
-            message: Vec::new(),
             reports: Vec::new(),
             pace: rate.map(|rate| (Duration::from_secs(1) / rate.max(1), began)),
         }
@@ -127,18 +110,11 @@ impl Publisher {
     /// A refusal when it can never be published, a wait when Kafka's producer gave up.
     pub(crate) async fn publish(&mut self, table: &Stored, row: &Row) -> Result<()> {
         self.keep_pace().await;
-        self.take_reports()?;
-        self.commit_in_time().await?;
-        self.have_room().await?;
-        if !self.described.contains(&table.oid) {
-            self.describe(&table.relation().encode())?;
-            self.described.push(table.oid);
-        }
-        let mut message = std::mem::take(&mut self.message);
-        table.insert(row, &mut message);
-        let published = self.transaction(&message, SystemTime::now()).await;
-        self.message = message;
-        published
+        let relation = self.relations.entry(table.oid).or_insert_with(|| table.relation().encode().into());
+        let mut insert = Vec::new();
+        table.insert(row, &mut insert);
+        self.resend.pending.push_back(QueuedRow { table: table.oid, relation: Arc::clone(relation), insert });
+        self.send_pending(false).await
     }
 
     /// Publishes what was parked, and waits until it is acknowledged. `witness`: goes into the same Kafka transaction. Gives how
@@ -155,7 +131,7 @@ impl Publisher {
         }
         // The last one was not sent, or was refused; those before it may be on their way.
         let sent = self.rows.saturating_sub(before + 1);
-        if self.is_at_work() && self.settle().await.is_err() {
+        if self.is_at_work() && self.drain().await.is_err() {
             tracing::debug!("one more is refused");
         }
         let delivered = self.acknowledged().saturating_sub(before).min(sent);
@@ -168,16 +144,13 @@ impl Publisher {
             self.describe(&event.relation)?;
             self.transaction(&event.message, event.committed_at).await?;
         }
-        if self.fenced.is_some() { self.commit(witness).await } else { self.settle().await }
+        if self.fenced.is_some() { self.commit(witness).await } else { self.drain().await }
     }
 
     /// Ends a Kafka transaction that has lasted long enough: to be called now and then where nothing is published for long, or
     /// the broker gives it up.
-    ///
-    /// # Errors
-    /// As [`Publisher::publish`].
     pub(crate) async fn commit_in_time(&mut self) -> Result<()> {
-        if self.line.is_commit_due(self.began.elapsed()) { self.commit(None).await } else { Ok(()) }
+        if self.line.is_commit_due(self.began.elapsed()) { self.send_pending(false).await } else { Ok(()) }
     }
 
     async fn have_room(&mut self) -> Result<()> {
@@ -188,9 +161,6 @@ impl Publisher {
     }
 
     /// Fences others off, before the first event.
-    ///
-    /// # Errors
-    /// As [`Producer::fence`].
     pub(crate) async fn fence(&mut self) -> Result<()> {
         if self.fenced == Some(false) {
             let mut fence = std::pin::pin!(self.producer.fence());
@@ -245,6 +215,9 @@ impl Publisher {
         let begin = Begin { commit_lsn: at, commit_time_micros, xid: 0 };
         self.line.wal(at, &begin.encode(), now).map_err(unpublishable)?;
         let published = self.insert(insert, at, now).await;
+        if !self.is_at_work() {
+            return published;
+        }
         let commit = Commit { commit_lsn: at, end_lsn: at, commit_time_micros };
         // Also of one that cannot be published: others may follow.
         self.line.wal(at, &commit.encode(), now).map_err(unpublishable)?;
@@ -272,16 +245,27 @@ impl Publisher {
 
     /// Gives what the event waits for; nothing is sent then.
     fn hand_over(&mut self, insert: &[u8], at: Lsn, now: Duration) -> Result<Option<Wait>> {
-        let (seq, record) = match self.line.wal(at, insert, now).map_err(unpublishable)? {
-            Some(Output::Publish { seq, record }) => (seq, record),
-            _ => {
-                let wait = self.line.relay.waits().cloned();
-                return wait.map(Some).ok_or_else(|| Error::bug("a stored row made no record"));
+        loop {
+            match self.line.wal(at, insert, now) {
+                Err(RelayError::Poison(poison)) => {
+                    if !self.line.relay.sets_aside(&poison) {
+                        return Err(poisoned(&poison));
+                    }
+                    self.line.relay.refuse(*poison);
+                }
+                Err(other) => return Err(stopped(other)),
+                Ok(Some(Output::Publish { seq, .. })) if self.only_checks => {
+                    return self.line.report(Report::Acked(seq), now).map(|()| None).map_err(failed);
+                }
+                Ok(Some(Output::Publish { seq, record })) => {
+                    self.producer.send(seq, &record);
+                    self.producer.dispatch(true);
+                    return Ok(None);
+                }
+                // Unless it waits, the event is parked.
+                Ok(_) => return Ok(self.line.relay.waits().cloned()),
             }
-        };
-        self.producer.send(seq, &record);
-        self.producer.dispatch(true);
-        Ok(None)
+        }
     }
 
     /// Asks for topics together, and places their keys as the worker does.
@@ -295,19 +279,23 @@ impl Publisher {
         if topics.is_empty() {
             return Ok(());
         }
-        let existing = kafka::found(&config.kafka, topics.clone()).await?.topics;
-        for topic in topics.clone().into_iter().filter(|topic| !existing.contains_key(topic)) {
+        let mut found = kafka::found(&config.kafka, topics.clone()).await?;
+        for topic in topics.clone().into_iter().filter(|topic| !found.topics.contains_key(topic)) {
             if let Some(why) = kafka::collision(&config.kafka, &topic).await {
                 topics.retain(|other| *other != topic);
-                self.line.relay.reject_topic(topic, why);
+                self.line.relay.reject_topic(topic.clone(), why.clone());
+                self.rejected_topics.push((topic, why));
             }
         }
-        let found = ask(config, topics).await?;
+        if found.topics.len() < topics.len() {
+            found = ask(config, topics).await?;
+        }
         let (slot, mut sql) = (&config.postgres.slot, postgres::connect(&config.postgres).await?);
         let row = position::read(&sql.client, slot).await?;
         let mut placed = BTreeMap::new();
         for (name, facts) in &found.topics {
             let partitions = match &row {
+                Some(row) if row.partitions.contains_key(name) => row.partitions[name],
                 Some(row) => {
                     position::place(&mut sql.client, slot, row.epoch, name, facts.partitions).await?
                 }
@@ -320,7 +308,8 @@ impl Publisher {
         for (name, facts) in &found.topics {
             let topic = topic(config, name, placed[name], facts.max_message_bytes, limit);
             self.producer.add_topic(&topic);
-            self.line.add_topic(topic);
+            self.line.add_topic(topic.clone());
+            self.sources.topics.push(topic);
         }
         self.placed.extend(placed);
         Ok(())
@@ -332,15 +321,16 @@ impl Publisher {
     }
 
     /// Waits until every event is acknowledged.
-    ///
-    /// # Errors
-    /// As [`Publisher::publish`].
     pub(crate) async fn settle(&mut self) -> Result<()> {
+        self.send_pending(true).await
+    }
+
+    async fn drain(&mut self) -> Result<()> {
         for report in self.line.relay.unexpanded_mut().take_reports() {
             tracing::warn!("{report}");
         }
         self.take_reports()?;
-        while self.line.relay.in_flight_events() > 0 {
+        while self.is_at_work() && self.line.relay.in_flight_events() > 0 {
             if self.fenced.is_some() { self.commit(None).await? } else { self.reported().await? }
         }
         Ok(())
@@ -353,7 +343,7 @@ impl Publisher {
 
     /// Number of rows of which all are acknowledged, and those before them.
     pub(crate) fn acknowledged(&self) -> u64 {
-        self.line.relay.confirmable().map_or(0, |position| position.lsn.into())
+        self.line.relay.confirmable().map_or(self.resend.delivered, |position| position.lsn.into())
     }
 
     async fn keep_pace(&mut self) {
@@ -377,11 +367,61 @@ impl Publisher {
     }
 
     fn take_reports(&mut self) -> Result<()> {
+        if self.only_checks {
+            return Ok(());
+        }
         self.producer.take_reports(&mut self.reports);
-        self.producer.dispatch(true);
         let now = self.began.elapsed();
-        self.reports.drain(..).try_for_each(|report| self.line.report(report, now).map_err(failed))
+        let reported = self.reports.drain(..).try_for_each(|report| self.line.report(report, now));
+        let Err(fault) = reported else {
+            self.producer.dispatch(true);
+            return Ok(());
+        };
+        self.learn_from(&fault);
+        self.producer.purge();
+        Err(failed(fault))
     }
+}
+
+fn new_line(
+    config: &Config,
+    sources: &Sources,
+    producer: &mut Producer,
+    applies_on_poison: bool,
+    in_transactions: bool,
+) -> Line {
+    let mut tables = sources.clone();
+    tables
+        .tables
+        .iter_mut()
+        .filter(|_| !applies_on_poison)
+        .for_each(|table| table.outbox.on_poison = OnPoison::Stop);
+    let (window_events, window_bytes) = kafka::window(&config.kafka, &config.worker);
+    let bounds = Bounds {
+        window_events,
+        window_bytes,
+        alone_over_bytes: producer.alone_over_bytes,
+        knows_limits: producer.knows_limits,
+        // There is no position, no server that streams and no end to wait for.
+        position_interval: Duration::ZERO,
+        idle_interval: Duration::ZERO,
+        status_interval: Duration::ZERO,
+        silence_timeout: Duration::ZERO,
+        shutdown_timeout: Duration::ZERO,
+    };
+    let topics = tables.topics.clone();
+    // A parked event can hold a value that could not be converted to UTF-8.
+    let relay = Relay::of(tables, [].into(), Checks { texts: true, ..Checks::default() });
+    let mut line = Line::new(relay, Flush::new(Lsn::from(0), None), bounds);
+    for topic in topics {
+        producer.add_topic(&topic);
+        line.add_topic(topic);
+    }
+    if in_transactions {
+        line.publish_in_transactions(TRANSACTION_MAX);
+        line.caught_up(false);
+    }
+    line
 }
 
 /// Asks for topics together; makes those that are missing where the configuration wants that.

@@ -24,6 +24,7 @@ use crate::support::{eventually, number};
 use crate::witness::restore_a_copy;
 
 mod scale;
+mod unpublishable;
 
 /// A worker that has delivered half of what there is, and is gone; so will be the slot.
 fn half_delivered(bed: &mut Bed) {

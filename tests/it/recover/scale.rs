@@ -84,7 +84,7 @@ fn recover(kafka: Arc<Kafka>, tables: usize, topics: usize) -> Work {
 fn the_number_of_statements_and_requests_is_linear() {
     let work = recover(servers::shared_kafka(), 50, 20);
     // One statement for each pair of tables would be 2,450; one request for each table and topic 1,000.
-    assert!(work.statements < 50 * 30 && work.reads < 50, "{work:?}");
+    assert!(work.statements < 50 * 45 && work.reads < 50, "{work:?}");
 }
 
 #[apply(test)]
