@@ -5,7 +5,6 @@ use std::fmt;
 use crate::core::outbox::BindError;
 use crate::core::quote::{self, Command};
 use crate::core::router::Unpublishable;
-use crate::core::start_check::NoStart;
 use crate::core::{Diagnostic, Place, Poison, RelayError};
 
 /// An error that ends a command or a session of the worker.
@@ -142,20 +141,6 @@ impl Error {
 
     pub fn bug(why: impl Into<Diagnostic>) -> Self {
         Self::new(Kind::Bug, why)
-    }
-
-    pub fn no_start(why: NoStart) -> Self {
-        let recover = |why| Diagnostic::from(why).suggesting(Command::tailer("recover"));
-        match why {
-            NoStart::NotSetUp(why) => {
-                Error::mistake(Diagnostic::from(why).suggesting(Command::tailer("init")))
-            }
-            NoStart::NotYet(text) => Error::wait(text),
-            NoStart::InUse(text) => Error::new(Kind::Standby, text),
-            NoStart::Gap(why) | NoStart::Ahead(why) => Error::refusal(Refusal::Gap, recover(why)),
-            NoStart::ByHand(why) => Error::lasting(Refusal::Gap, recover(why)),
-            NoStart::Identity(text) => Error::refusal(Refusal::Identity, other_server(text)),
-        }
     }
 
     pub fn because(mut self, source: impl std::error::Error + Send + Sync + 'static) -> Self {

@@ -28,6 +28,4 @@ pub(crate) mod transactions;
 pub(crate) mod worker;
 
 pub(crate) use finding::{Finding, Severity};
-pub(crate) use publication::changes;
 pub(crate) use purpose::Purpose;
-pub(crate) use slot::NOT_SET_UP;

@@ -12,26 +12,25 @@ use tokio_postgres::IsolationLevel;
 use tokio_postgres::error::SqlState;
 
 use crate::catalog::descriptor::{Descriptor, Difference, is_made_anew};
-use crate::catalog::slot::{database, read_slot};
 use crate::cli::AcceptGapArgs;
 use crate::config::Config;
 use crate::core::Lsn;
+use crate::core::start_check::Server;
 use crate::core::start_check::consistent_point::{self as point, ConsistencyCheck, Signal, Verdict};
-use crate::core::start_check::{Held, NoStart, Server, Slot};
 use crate::error::{Error, Result};
-use crate::kafka::witness;
 use crate::output::print;
 use crate::ownership::{Ownership, Phase};
+use crate::postgres::replication::Session;
 use crate::postgres::{self, sql_error};
 use crate::setup::locks::lock_out_writers;
 use crate::state::acknowledged::Proof;
 use crate::state::audit::Action;
 use crate::state::carrier::Carrier;
 use crate::state::consistent_point;
-use crate::state::facts;
 use crate::state::position::{self, PositionRow};
-use crate::state::refusal::{self, LastRefusal};
-use crate::state::start::no_start;
+use crate::state::problem::Problem;
+use crate::state::refusal::LastRefusal;
+use crate::state::snapshot::Snapshot;
 use crate::stored::slot_changes;
 
 /// Where the stream is torn.
@@ -133,76 +132,56 @@ fn text(gap: &Gap, resume: Lsn, left_out: u64, dry_run: bool) -> String {
 /// What slot, position and witness say.
 struct Known {
     server: Server,
-    slot: Slot,
     confirmed: Lsn,
     row: PositionRow,
-    held: Vec<Held>,
-    /// The position row was changed by another hand, as a worker has found out.
-    by_hand: Option<String>,
-    /// How the search for the slot's consistent point ended; `None` if the slot cannot be streamed.
-    search: Option<Signal>,
+    /// Why slot and position do not fit, and up to where everything was delivered nevertheless.
+    torn: Option<(String, Lsn)>,
+    /// How the search for the slot's consistent point ended.
+    search: Signal,
 }
 
 impl Known {
     async fn read(config: &Config, sql: &postgres::Sql, wait: Duration) -> Result<Self> {
-        let (client, name) = (&sql.client, &config.postgres.slot);
-        let slot = read_slot(client, name).await?;
-        if let Some(pid) = slot.as_ref().and_then(|slot| slot.active_pid) {
+        let name = &config.postgres.slot;
+        let mut replication = Session::connect(&config.postgres, &sql.endpoint).await?;
+        let snapshot = Snapshot::of(&sql.client, config, Some(&mut replication)).await?;
+        drop(replication);
+        if let Some(pid) = snapshot.slot.as_ref().and_then(|slot| slot.active_pid) {
             return Err(Error::mistake(format!(
                 "slot {name} is in use (PID {pid}): there is no gap to accept"
             )));
         }
-        let (_, server) = facts::connect(&config.postgres, sql, database(client).await?).await?;
-        let held: Vec<Held> =
-            witness::read(config, &server.system.identifier).await?.map(Held::from).into_iter().collect();
-        // A worker that starts meanwhile moves the row before the witness.
-        let row = position::read(client, name).await?;
-        let (slot, row) = match (slot, row) {
-            (Some(slot), Some(row)) => (slot, row),
-            (slot, row) => {
-                let why = server.judge(name, slot.as_ref(), row.as_ref().map(PositionRow::persisted), &[]);
-                let why = why.err().ok_or_else(|| Error::bug("a start without a slot"))?;
-                return Err(no_start(client, name, why).await);
+        let snapshot = snapshot.complete()?;
+        let problem = match snapshot.start() {
+            Err(problem) if !matches!(problem, Problem::Ahead(_) | Problem::ByHand(_)) => {
+                return Err(problem.error());
             }
+            start => start.err(),
         };
-        let not_ready = || Error::wait(format!("slot {name} is not ready yet"));
-        let by_hand = match &row.refusal {
-            Some(record) => refusal::standing_refusal(client, name, record).await?,
-            None => None,
+        let Snapshot { server, slot, row, witness, has_lasting_refusal, .. } = snapshot;
+        let (Some(row), Some(confirmed)) = (row, slot.and_then(|slot| slot.confirmed)) else {
+            return Err(Error::bug("the start check passed without a slot or its position row"));
         };
-        let search = match server.judge(name, Some(&slot), Some(row.persisted()), &held) {
-            Ok(_) | Err(NoStart::Ahead(_) | NoStart::ByHand(_)) => {
-                Some(consistent_point::locate(config, sql, wait).await?)
-            }
-            Err(_) => None,
+        let witness = witness.flatten().filter(|witness| witness.timeline == server.system.timeline);
+        let witnessed = witness.map_or(Lsn::from(0), |witness| witness.position);
+        let by_hand =
+            row.refusal.as_ref().filter(|_| has_lasting_refusal).map(|record| record.error().cause());
+        let torn = match (problem, by_hand) {
+            (Some(Problem::Ahead(what)), None) => Some((what, row.confirmed)),
+            // Neither of the two can be relied on.
+            (Some(Problem::Ahead(what)), Some(_)) => Some((what, witnessed)),
+            (Some(Problem::ByHand(what)), _) | (_, Some(what)) => Some((what, witnessed.max(confirmed))),
+            _ => None,
         };
-        Ok(Known {
-            search,
-            confirmed: slot.confirmed.ok_or_else(not_ready)?,
-            by_hand: by_hand.map(|refusal| refusal.cause()),
-            server,
-            slot,
-            row,
-            held,
-        })
+        let search = consistent_point::locate(config, sql, wait).await?;
+        Ok(Known { server, confirmed, row, torn, search })
     }
 
     /// The gap, by the description of the publication as it is `now`.
     fn gap(&self, config: &Config, now: &Descriptor) -> Result<Gap> {
         let (name, publication) = (&config.postgres.slot, &config.postgres.publication);
         let position = self.row.confirmed;
-        let judged = self.server.judge(name, Some(&self.slot), Some(self.row.persisted()), &self.held);
-        let torn = match (judged, self.by_hand.clone()) {
-            (Err(NoStart::ByHand(why)), _) => Some((why.cause().to_owned(), self.published(self.confirmed))),
-            (Ok(_), Some(what)) => Some((what, self.published(self.confirmed))),
-            (Err(NoStart::Ahead(why)), None) => Some((why.cause().to_owned(), position)),
-            // Neither of the two can be relied on.
-            (Err(NoStart::Ahead(why)), Some(_)) => {
-                Some((why.cause().to_owned(), self.published(Lsn::from(0))))
-            }
-            (Err(other), _) => return Err(Error::no_start(other)),
-            (Ok(_), None) => None,
-        };
+        let torn = self.torn.clone();
         let accepted = &self.row.descriptor;
         if !accepted.tables.keys().eq(now.tables.keys()) {
             return Err(Error::mistake(
@@ -210,7 +189,7 @@ impl Known {
             ));
         }
         let changed = match accepted.difference(now, publication) {
-            Difference::Changed(what) => Some(what),
+            Difference::Changed(what) => Some(what.to_string()),
             Difference::None | Difference::NewLeaves(_) => None,
         };
         if let Some(problem) = now.unsuitable(publication) {
@@ -255,16 +234,10 @@ impl Known {
     /// Returns why the slot does not decode everything that commits at or after `from`.
     fn skips(&self, from: Lsn) -> Option<point::Gap> {
         match ConsistencyCheck::new(from, self.row.timeline, self.server.system.timeline)
-            .judge(self.search?)?
+            .judge(self.search)?
         {
             Verdict::Gap(gap) => Some(gap),
             Verdict::Complete => None,
         }
-    }
-
-    /// What the witness knows to have been delivered, or `least` if that is more.
-    fn published(&self, least: Lsn) -> Lsn {
-        let here = self.held.iter().filter(|held| held.timeline == self.server.system.timeline);
-        here.map(|held| held.lsn).fold(least, Lsn::max)
     }
 }

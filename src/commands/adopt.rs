@@ -30,6 +30,7 @@ use crate::debezium::compare::Compared;
 use crate::debezium::plan::Plan;
 use crate::debezium::{alike, compare, connector};
 use crate::error::{Error, Kind, Result};
+use crate::inspect::postgres::require_replication;
 use crate::output::{print, print_verbatim, tell, visible};
 use crate::postgres::{self, sql_error};
 use crate::setup::fresh::open_transactions;
@@ -37,6 +38,7 @@ use crate::setup::init::{Init, InitOptions};
 use crate::setup::publication;
 use crate::signals::interruptible;
 use crate::state::audit::{self, Action};
+use crate::state::problem::Problem;
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -249,12 +251,12 @@ impl Adoption<'_> {
         if let Some(what) = slot.wrong_kind(name, &database(client).await?) {
             return Err(Error::mistake(format!("{what}: it cannot be taken over")));
         }
-        slot.lost(name).map_or(Ok(slot), |lost| Err(Error::no_start(lost)))
+        slot.lost(name).map_or(Ok(slot), |lost| Err(Problem::from(lost).error()))
     }
 
     async fn preconditions(&self) -> Result<()> {
         let (client, tables) = (&self.init.sql.client, &self.init.config.tables);
-        self.init.preconditions().await?;
+        require_replication(self.init.config).await?;
         let database = database(client).await?;
         if let Some(theirs) = self.plan.database.as_ref().filter(|theirs| **theirs != database) {
             return Err(Error::mistake(format!(

@@ -10,10 +10,11 @@ use crate::cli::CheckArgs;
 use crate::config::{Config, Witness};
 use crate::error::Result;
 use crate::inspect::{
-    Finding, NOT_SET_UP, Severity, kafka, lost_topics, missing_topics, postgres, topics, transactions, worker,
+    Finding, Severity, kafka, lost_topics, missing_topics, postgres, topics, transactions, worker,
 };
 use crate::kafka::topics::is_other_cluster;
 use crate::output::print;
+use crate::state::problem::NOT_SET_UP;
 
 /// Prints what was found, and gives the exit code that the worst of it asks for.
 ///

@@ -31,6 +31,7 @@ use crate::cli::CutoverArgs;
 use crate::config::{Config, qualified};
 use crate::core::quote;
 use crate::error::{Error, Refusal, Result};
+use crate::inspect::postgres::require_replication;
 use crate::output::{Progress, Waiting, note, tell, tell_sql, visible};
 use crate::ownership::{self, Ownership, POLLERS_COLUMN, Phase};
 use crate::postgres::{self, sql_error};
@@ -65,7 +66,7 @@ pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
     if !args.dry_run {
         init.wait_for_others().await?;
     }
-    init.preconditions().await?;
+    require_replication(config).await?;
     let unlimited = init.sql.client.batch_execute("SET statement_timeout = 0").await;
     unlimited.map_err(|e| sql_error("cannot set the time limits", e))?;
     if let Some(id) = &args.after_id {

@@ -1,7 +1,7 @@
 //! `init`: publication, slot and position.
 
 use crate::config::Config;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::inspect;
 use crate::inspect::Purpose;
 use crate::setup::init::{Init, InitOptions};
@@ -21,28 +21,17 @@ pub(crate) async fn init(config: &Config, args: &InitOptions) -> Result<()> {
     if let Some(topic) = &args.accept_lost_topic {
         return init.accept_lost_topic(topic).await;
     }
-    init.preconditions().await?;
+    inspect::postgres::require_replication(config).await?;
     init.refuse_beside_pollers().await?;
     if args.sample {
         init.migrate_sample().await?;
     }
     if init.is_fresh().await? {
-        refuse_without_rights(config).await?;
+        inspect::postgres::require_privileges(config, Purpose::Init).await?;
     }
     init.set_up().await?;
     if args.accept_kafka {
         init.accept_kafka().await?;
     }
     init.ask_for_topics().await
-}
-
-/// It would show when a part of the set-up is made.
-async fn refuse_without_rights(config: &Config) -> Result<()> {
-    let lacking = inspect::postgres::lacking(config, Purpose::Init).await?;
-    if lacking.is_empty() {
-        return Ok(());
-    }
-    let told: Vec<String> =
-        lacking.iter().map(|finding| format!("{}: {}", finding.found, finding.fix)).collect();
-    Err(Error::mistake(told.join("; ")))
 }

@@ -13,7 +13,6 @@ use serde::{Serialize, Serializer};
 use tokio::time::timeout;
 use tokio_postgres::Client;
 
-use crate::catalog::descriptor::Difference;
 use crate::catalog::slot::read_slot;
 use crate::catalog::tables::tables;
 use crate::cli::PeekArgs;
@@ -21,8 +20,8 @@ use crate::config::{Config, Kafka};
 use crate::core::quote;
 use crate::core::router::{Limits, Record, TopicName};
 use crate::core::start_check::consistent_point::ConsistencyCheck;
-use crate::core::{Checks, Input, Lsn, Output, Poison, Relay, RelayError, Sources, Wait, start_check};
-use crate::error::{Error, Kind, Refusal, Result, stopped};
+use crate::core::{Checks, Input, Lsn, Output, Poison, Relay, RelayError, Sources, Wait};
+use crate::error::{Error, Refusal, Result, stopped};
 use crate::kafka::{self, Preflight, TopicFacts};
 use crate::output::{print, visible};
 use crate::ownership::Ownership;
@@ -30,8 +29,10 @@ use crate::postgres;
 use crate::postgres::encoding::Encoding;
 use crate::postgres::replication::{self, Received, Stream};
 use crate::state::consistent_point::{self, Search, print_warning};
-use crate::state::refusal::publication_refusal;
-use crate::state::{aside, audit, position, start};
+use crate::state::diagnosis;
+use crate::state::problem::Problem;
+use crate::state::snapshot::Snapshot;
+use crate::state::{aside, audit, position};
 
 /// A server that says nothing for so long is asked whether it is still there.
 const ASK_AFTER: Duration = Duration::from_secs(1);
@@ -84,25 +85,17 @@ fn note(text: &str) {
 /// The position row of a slot that can be read; why nothing is published, if so, is told.
 async fn usable(client: &Client, config: &Config) -> Result<position::Row> {
     let name = &config.postgres.slot;
-    let slot = read_slot(client, name).await?;
-    let row = position::read(client, name).await?;
-    let refusal = start::refusal(client, config, slot.as_ref(), row.as_ref()).await?;
-    let readable = |slot: &start_check::Slot| {
-        let database = slot.database.as_deref().unwrap_or_default();
-        slot.lost(name).is_none() && slot.wrong_kind(name, database).is_none()
-    };
-    match (row, refusal) {
-        (Some(row), None) => Ok(row),
-        (Some(row), Some(refusal)) if slot.as_ref().is_some_and(readable) => {
-            // An event that cannot be published comes first, and tells it itself.
-            if refusal.kind != Kind::Refusal(Refusal::Poison) {
-                note(&format!("the worker publishes nothing: {}", refusal.line()));
-            }
-            Ok(row)
-        }
-        (_, Some(refusal)) => Err(refusal),
-        (None, None) => Err(Error::wait(format!("slot {name} has no position row"))),
+    let snapshot = Snapshot::of(client, config, None).await?;
+    let is_usable = |slot| diagnosis::unusable(name, slot, &snapshot.server.database).is_none();
+    let is_readable = snapshot.row.is_some() && snapshot.slot.as_ref().is_some_and(is_usable);
+    match snapshot.problems().into_iter().next() {
+        Some(problem) if !is_readable => return Err(problem.error()),
+        // An event that cannot be published comes first, and says so itself.
+        Some(Problem::Recorded(record)) if record.is(Refusal::Poison) => {}
+        Some(Problem::PublicationAltered(_)) | None => {}
+        Some(problem) => note(&format!("the worker publishes nothing: {}", problem.error().line())),
     }
+    snapshot.row.ok_or_else(|| Error::wait(format!("slot {name} has no position row")))
 }
 
 /// The tables as the worker binds them. Without Kafka the recorded partitions do; only what is too large
@@ -114,13 +107,10 @@ async fn bind(
     kafka: Result<Preflight>,
 ) -> Result<Sources> {
     let now = position::describe(client, config).await?;
-    if let Difference::Changed(what) = row.descriptor.difference(&now, &config.postgres.publication) {
-        if config.tables.iter().any(|table| row.descriptor.table(&table.name()).is_none()) {
-            return Err(publication_refusal(&what));
-        }
-        if row.refusal.is_none() {
-            note(&format!("the worker publishes nothing: {}", publication_refusal(&what).line()));
-        }
+    if config.tables.iter().any(|table| row.descriptor.table(&table.name()).is_none())
+        && let Some(problem) = diagnosis::publication(config, row, &now).into_iter().next()
+    {
+        return Err(problem.error());
     }
     let placed = kafka.and_then(|kafka| {
         let placement = kafka::check_placement(row.kafka_cluster.as_deref(), &row.partitions, &kafka)?;

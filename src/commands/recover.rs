@@ -4,6 +4,7 @@
 use crate::catalog::columns::check_columns;
 use crate::config::Config;
 use crate::error::Result;
+use crate::inspect::postgres::require_replication;
 use crate::output::print;
 use crate::ownership::{Ownership, Phase};
 use crate::postgres;
@@ -22,7 +23,7 @@ pub(crate) async fn recover(config: &Config, args: &RecoverOptions) -> Result<()
     if !args.dry_run {
         init.wait_for_others().await?;
     }
-    init.preconditions().await?;
+    require_replication(config).await?;
     init.refuse_beside_pollers().await?;
     check_columns(&init.sql.client, &config.tables).await?;
     let ground = Ground::look(&init, args).await?;

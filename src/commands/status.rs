@@ -67,7 +67,7 @@ pub(crate) async fn status(config: &Config, args: &StatusArgs) -> Result<u8> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Level {
     Fine,
-    /// Events wait and no worker is there, not for long yet.
+    /// Events wait and no worker is there, not for long yet; or the worker has yet to check an altered publication.
     Waiting,
     Lagging,
     /// PostgreSQL, Kafka or a topic is not there, or nothing gets through.
@@ -333,6 +333,9 @@ impl<'a> Look<'a> {
             let left = bytes(sample.unconfirmed_bytes().unwrap_or(0));
             return (Level::Lagging, format!("{behind}, {left} of WAL to go, {holder}{lost}"));
         }
+        if let Some(altered) = &server.altered {
+            return (Level::Waiting, altered.line());
+        }
         if server.events_wait == Some(true) {
             return (Level::Waiting, format!("events wait, {holder}"));
         }
@@ -344,9 +347,6 @@ impl<'a> Look<'a> {
         let mut line = String::new();
         if server.parked > 0 {
             line.push_str(&format!("; {} events are parked: `outbox-tailer parked` says why", server.parked));
-        }
-        if server.reapplied {
-            line.push_str("; the publication was altered, the worker looks whether that has cost an event");
         }
         if let Some(danger) = self.dangers.first() {
             let host = &danger.host;

@@ -198,12 +198,24 @@ pub enum NoStart {
 /// # Errors
 /// See [`NoStart`]; the text names the positions.
 pub fn judge(facts: &Facts<'_>) -> Result<Start, NoStart> {
+    decide(facts, true)
+}
+
+/// Runs the start check for a caller that does not need the slot itself, so that another session may have it.
+#[cfg(feature = "worker")]
+pub(crate) fn judge_history(facts: &Facts<'_>) -> Result<Start, NoStart> {
+    decide(facts, false)
+}
+
+fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, NoStart> {
     let name = facts.slot_name;
     let (slot, row) = facts.set_up().map_err(|problem| facts.unless_a_copy(problem))?;
     if let Some(problem) = slot.unsuitable(name, facts.database) {
         return Err(facts.unless_a_copy(problem));
     }
-    facts.is_free(slot, &row)?;
+    if needs_slot {
+        facts.is_free(slot, &row)?;
+    }
     facts.is_of_this_server(&row)?;
     // What was published and is gone, and how far what was published is in this server's history.
     let (mut phantom, mut proven): (Option<(Lsn, Lsn)>, Option<Lsn>) = (None, None);

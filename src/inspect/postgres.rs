@@ -4,23 +4,21 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::catalog::descriptor::Descriptor;
 use crate::catalog::slot::read_slot;
 use crate::config::{Config, Witness};
-use crate::core::start_check::Held;
-use crate::error::{Kind, Result};
+use crate::error::{Error, Kind, Result};
 use crate::inspect::login::connect;
 use crate::inspect::purpose::Purpose;
 use crate::inspect::server::Server;
 use crate::inspect::{
     Finding, Severity, grants, not_streamed, publication, rows, set_aside, setup, slot, standbys,
 };
-use crate::kafka::witness;
-use crate::ownership;
+use crate::ownership::{self, Phase};
 use crate::postgres::{Sql, replication};
 use crate::setup::fence::Flag;
 use crate::setup::fresh::open_transactions;
 use crate::state::position::{self, Row};
+use crate::state::snapshot::{self, Snapshot};
 
 /// A batch job may take so long.
 pub(crate) const OLD_TRANSACTION_SECONDS: u64 = 300;
@@ -65,7 +63,9 @@ async fn look(
     let slot = read_slot(client, &config.postgres.slot).await?;
     let next = match &slot {
         Some(_) => Purpose::Run,
-        None if setup::read_row(&server).await.is_ok_and(|row| row.is_some()) => Purpose::Recover,
+        None if position::read(client, &config.postgres.slot).await.is_ok_and(|row| row.is_some()) => {
+            Purpose::Recover
+        }
         None if is_handed_back(&server).await => Purpose::Run, // `init` would refuse
         None => Purpose::Init,
     };
@@ -89,18 +89,48 @@ async fn look(
         findings.extend(setup::fence(&server, &now, slot.is_some(), purpose, column, flag).await?);
     }
 
-    // A worker moves the position, then the witness, then the slot: they are read the other way round.
-    let held = match &mut replication {
-        Some(session) if scope.witness => match server.witness(session).await? {
-            Ok(held) => Some(held),
-            Err(finding) => {
-                findings.push(finding);
-                None
-            }
-        },
-        _ => None,
+    findings.extend(slot::slot(&server, slot.as_ref()).await?);
+    let mut witness = replication.as_mut().filter(|_| scope.witness);
+    if let Witness::File(path) = &config.witness
+        && path.parent().is_some_and(|folder| !folder.as_os_str().is_empty() && !folder.is_dir())
+        && witness.take().is_some()
+    {
+        findings
+            .push(unusable_witness(format!("the folder of the witness {} does not exist", path.display())));
+    }
+    let facts = snapshot::Scope { config: Some(config), witness, before_init: true };
+    let snapshot = match Snapshot::read(client, &config.postgres.slot, facts).await {
+        Err(e) if matches!(e.kind, Kind::Mistake | Kind::Refusal(_)) => {
+            findings.extend(publication::publication(config, &now, slot.is_some(), None));
+            // Missing privileges are among the findings already.
+            findings.extend((!denied).then(|| setup::unreadable_row(&e)));
+            return Ok(None);
+        }
+        read => read?,
     };
-    slot_and_position(&server, purpose, &now, replication.as_mut(), held, denied, findings).await
+    findings.extend(snapshot.witness_error.as_ref().map(|e| unusable_witness(e.line())));
+    findings.extend(publication::publication(config, &now, snapshot.slot.is_some(), snapshot.row.as_ref()));
+    // Pollers that have the outbox back need no slot.
+    if snapshot.slot.is_some() || snapshot.phase != Some(Phase::Returned) {
+        // What has stopped the stream comes before what is lacking to repair it.
+        findings.splice(
+            0..0,
+            snapshot.problems().into_iter().filter_map(|problem| slot::finding(problem, purpose)),
+        );
+    }
+    if snapshot.row.is_none() {
+        findings.extend(setup::before_init(&server, &now, snapshot.slot.as_ref(), purpose).await?);
+    } else if !denied {
+        findings.extend(set_aside::look(&server).await?);
+        findings.extend(not_streamed::note(&server).await?);
+        findings.extend(setup::left_out(&server, &now).await?);
+    }
+    Ok(snapshot.row)
+}
+
+fn unusable_witness(found: String) -> Finding {
+    let fix = "let the worker have it (a topic: Read, Write and Describe), or correct [witness]";
+    Finding::fault("witness", found, "a witness that can be read and written", fix)
 }
 
 async fn is_handed_back(server: &Server<'_>) -> bool {
@@ -111,57 +141,27 @@ async fn is_handed_back(server: &Server<'_>) -> bool {
     )
 }
 
-/// Whether they fit each other, the publication and the witness. `denied`: missing privileges are among the findings.
-async fn slot_and_position(
-    server: &Server<'_>,
-    purpose: Purpose,
-    now: &Descriptor,
-    replication: Option<&mut replication::Session>,
-    held: Option<Vec<Held>>,
-    denied: bool,
-    findings: &mut Vec<Finding>,
-) -> Result<Option<Row>> {
-    let config = server.config;
+/// Fails unless the server's settings and the role allow a logical slot to be created and streamed.
+pub(crate) async fn require_replication(config: &Config) -> Result<()> {
+    let server = Server::new(config, crate::postgres::connect(&config.postgres).await?).await?;
     let slot = read_slot(&server.sql.client, &config.postgres.slot).await?;
-    let of_slot = slot::slot(server, slot.as_ref()).await?;
-    let usable = of_slot.iter().all(|finding| finding.severity == Severity::Warning);
-    findings.extend(of_slot);
-    let row = match setup::read_row(server).await {
-        Err(e) if matches!(e.kind, Kind::Mistake | Kind::Refusal(_)) => {
-            findings.extend(publication::publication(config, now, slot.is_some(), None));
-            // Without privileges it was told already.
-            findings.extend((!denied).then(|| setup::unreadable_row(&e)));
-            return Ok(None);
-        }
-        read => read?,
-    };
-    findings.extend(publication::publication(config, now, slot.is_some(), row.as_ref()));
-    let torn = slot::history(server, purpose, replication, slot.as_ref(), row.as_ref(), held).await?;
-    match &row {
-        Some(row) => {
-            findings.extend(publication::changes(config, row, now));
-            if !denied {
-                findings.extend(set_aside::look(server).await?);
-                findings.extend(not_streamed::note(server).await?);
-                findings.extend(setup::left_out(server, now).await?);
-            }
-            if torn.is_none() && usable && !denied {
-                findings.extend(slot::last_word(server, slot.as_ref(), row).await?);
-            }
-        }
-        None => findings.extend(setup::before_init(server, now, slot.as_ref(), purpose).await?),
-    }
-    // What has torn the stream comes before what is lacking to mend it.
-    findings.splice(0..0, torn);
-    Ok(row)
+    // Walsenders that are merely busy are a reason to try again, which the connection below reports.
+    let senders = server.free_senders(None).await?.filter(|_| server.number("max_wal_senders") == Some(0));
+    let slots = server.free_slots(slot.is_some()).await?;
+    require([server.wal_level(), slots, senders, server.failover_slots()].into_iter().flatten())?;
+    replication::Session::connect(&config.postgres, &server.sql.endpoint).await.map(drop)
 }
 
-/// What the role lacks for a command that would find it out half-way.
-pub(crate) async fn lacking(config: &Config, purpose: Purpose) -> Result<Vec<Finding>> {
+/// Fails if the role lacks a privilege that the command would miss half-way.
+pub(crate) async fn require_privileges(config: &Config, purpose: Purpose) -> Result<()> {
     let server = Server::new(config, crate::postgres::connect(&config.postgres).await?).await?;
-    let mut lacking = grants::missing(&server, purpose, true).await?;
-    lacking.retain(|finding| finding.severity == Severity::Fault);
-    Ok(lacking)
+    require(grants::missing(&server, purpose, true).await?)
+}
+
+fn require(findings: impl IntoIterator<Item = Finding>) -> Result<()> {
+    let faults = findings.into_iter().filter(|finding| finding.severity == Severity::Fault);
+    let faults: Vec<String> = faults.map(|fault| format!("{}: {}", fault.found, fault.fix)).collect();
+    if faults.is_empty() { Ok(()) } else { Err(Error::mistake(faults.join("; "))) }
 }
 
 /// PostgreSQL's half, for the status page of a worker.
@@ -217,21 +217,5 @@ impl Server<'_> {
             ));
         }
         Ok(findings)
-    }
-
-    /// What the witness knows of the slot.
-    async fn witness(&self, session: &mut replication::Session) -> Result<Result<Vec<Held>, Finding>> {
-        let unusable = |found: String| {
-            let fix = "let the worker have it (a topic: Read, Write and Describe), or correct [witness]";
-            Finding::fault("witness", found, "a witness that can be read and written", fix)
-        };
-        if let Witness::File(path) = &self.config.witness
-            && path.parent().is_some_and(|folder| !folder.as_os_str().is_empty() && !folder.is_dir())
-        {
-            return Ok(Err(unusable(format!("the folder of the witness {} does not exist", path.display()))));
-        }
-        let system = session.identify_system().await?;
-        let record = witness::read(self.config, &system.identifier).await;
-        Ok(record.map(|record| record.map(Held::from).into_iter().collect()).map_err(|e| unusable(e.line())))
     }
 }

@@ -1,8 +1,6 @@
 //! The publication and its tables: what the worker needs of them, and what has changed since `init`.
 
-use std::collections::BTreeSet;
-
-use crate::catalog::descriptor::{Descriptor, Difference, Member, Problem, table_parameters};
+use crate::catalog::descriptor::{Descriptor, Member, Problem, table_parameters};
 use crate::config::{Config, TableConfig, qualified};
 use crate::core::quote;
 use crate::error::Result;
@@ -100,44 +98,6 @@ fn one_table(now: &Descriptor, table: &TableConfig, publication: &str) -> Option
     };
     let fix = fix.unwrap_or_else(|| "ALTER TABLE ... SET LOGGED for that partition".to_owned());
     Some(Finding::fault(kind, what, needed, fix))
-}
-
-/// What is not as `init` has recorded it.
-pub(crate) fn changes(config: &Config, row: &Row, now: &Descriptor) -> Vec<Finding> {
-    let (publication, slot) = (&config.postgres.publication, &config.postgres.slot);
-    let mut findings = Vec::new();
-    if row.publication != *publication {
-        return vec![Finding::fault(
-            "publication_name",
-            format!("postgres.publication is {publication}, slot {slot} was set up with {}", row.publication),
-            "the publication of the slot",
-            format!(
-                "postgres.publication = {}",
-                quote::lines(&serde_json::json!(row.publication).to_string()).replace('`', r"\u0060")
-            ),
-        )];
-    }
-    let names = |descriptor: &Descriptor| descriptor.tables.keys().cloned().collect::<BTreeSet<_>>();
-    let (configured, set_up) = (names(now), names(&row.descriptor));
-    if let Some(what) = row.descriptor.renamed(now) {
-        let needed = "the name that `init` has recorded: rows written since may be missing from the stream";
-        findings.push(Finding::fault("publication_changed", what, needed, RECOVER));
-    } else if configured != set_up {
-        let list = |names: &BTreeSet<String>| names.iter().cloned().collect::<Vec<_>>().join(", ");
-        let found = format!("configured are {}, set up are {}", list(&configured), list(&set_up));
-        let fix = "`outbox-tailer init` adds and removes tables; or correct [[outbox]]";
-        findings.push(Finding::fault("outbox_tables", found, "the same tables", fix));
-    }
-    let common = |descriptor: &Descriptor| {
-        let mut common = descriptor.clone();
-        common.tables.retain(|name, _| configured.contains(name) && set_up.contains(name));
-        common
-    };
-    if let Difference::Changed(what) = common(&row.descriptor).difference(&common(now), publication) {
-        let needed = "what `init` has recorded: rows written since the change may be missing from the stream";
-        findings.push(Finding::fault("publication_changed", what, needed, RECOVER));
-    }
-    findings
 }
 
 /// Tables whose rows the application can neither update nor delete, because a publication wants to know

@@ -50,7 +50,7 @@ impl Server<'_> {
         })
     }
 
-    fn wal_level(&self) -> Option<Finding> {
+    pub(super) fn wal_level(&self) -> Option<Finding> {
         let level = self.text("wal_level");
         (level != "logical").then(|| {
             Finding::fault(
@@ -112,7 +112,7 @@ impl Server<'_> {
         })
     }
 
-    fn failover_slots(&self) -> Option<Finding> {
+    pub(super) fn failover_slots(&self) -> Option<Finding> {
         let version = self.sql.version;
         (self.config.postgres.failover == Some(true) && version < 170_000).then(|| {
             let found = format!("postgres.failover is true, and this is PostgreSQL {}", version / 10_000);

@@ -15,7 +15,7 @@ use crate::ownership::{HELD_BACK, OwnerColumn, Ownership, POLLERS_COLUMN, Phase}
 use crate::postgres::sql_error;
 use crate::setup::fence::{Flag, is_stamped, look};
 use crate::setup::init::publication_may_be_younger;
-use crate::state::position::{self, Row};
+use crate::state::position;
 
 /// Columns that are missing, cannot be published, or may hold a NULL that stops the worker.
 pub(crate) async fn columns(server: &Server<'_>, now: &Descriptor) -> Result<Vec<Finding>> {
@@ -146,20 +146,6 @@ async fn unseen_pollers(
         "that column, to see it by itself",
         format!("GRANT USAGE ON SCHEMA {schema} TO {role}; GRANT SELECT ({quoted}) ON {name} TO {role};"),
     )))
-}
-
-/// The position row, where there is one.
-///
-/// # Errors
-/// A mistake or a refusal: see [`unreadable_row`].
-pub(crate) async fn read_row(server: &Server<'_>) -> Result<Option<Row>> {
-    let sql = "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-               WHERE n.nspname = 'outbox_tailer' AND c.relname = 'schema_version')";
-    let there = server.sql.client.query_one(sql, &[]).await;
-    if !there.map_err(|e| sql_error("cannot read the catalogs", e))?.get::<_, bool>(0) {
-        return Ok(None);
-    }
-    position::read(&server.sql.client, &server.config.postgres.slot).await
 }
 
 /// The worker's own tables are of another version.

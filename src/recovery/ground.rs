@@ -2,20 +2,21 @@
 
 use tokio_postgres::Client;
 
-use crate::catalog::descriptor::{Descriptor, Difference};
-use crate::catalog::slot::{database, read_slot};
+use crate::catalog::descriptor::Descriptor;
 use crate::config::Config;
 use crate::core::Lsn;
-use crate::core::start_check::{Held, NoStart};
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::kafka::witness;
+use crate::postgres::replication::Session;
 use crate::postgres::sql_error;
 use crate::recovery::options::RecoverOptions;
 use crate::setup::init::Init;
 use crate::state::consistent_point;
-use crate::state::facts;
-use crate::state::position::{self, PositionRow};
-use crate::state::refusal::{LastRefusal, publication_refusal};
+use crate::state::diagnosis;
+use crate::state::position::PositionRow;
+use crate::state::problem::Problem;
+use crate::state::refusal::LastRefusal;
+use crate::state::snapshot::Snapshot;
 
 /// How things stand, and what is known from before.
 pub(crate) struct Ground {
@@ -38,53 +39,53 @@ impl Ground {
     /// # Errors
     /// As `recover`.
     pub(crate) async fn look(init: &Init<'_>, args: &RecoverOptions) -> Result<Self> {
-        let (config, client) = (init.config, &init.sql.client);
+        let config = init.config;
         let name = &config.postgres.slot;
-        let slot = read_slot(client, name).await?;
-        let database = database(client).await?;
-        if let Some(what) = slot.as_ref().and_then(|slot| slot.wrong_kind(name, &database)) {
+        let mut replication = Session::connect(&config.postgres, &init.sql.endpoint).await?;
+        let mut snapshot = Snapshot::of(&init.sql.client, config, Some(&mut replication)).await?;
+        drop(replication);
+        if let Some(what) =
+            snapshot.slot.as_ref().and_then(|slot| slot.wrong_kind(name, &snapshot.server.database))
+        {
             return Err(Error::mistake(format!(
                 "{what}; it is left alone: choose another name for postgres.slot"
             )));
         }
-        let seal = position::read(client, name).await?.and_then(|row| row.sealed(name));
-        if let Some(sealed) = seal.filter(|_| !args.accept_identity) {
-            return Err(sealed);
+        let seal = snapshot.row.as_ref().and_then(|row| diagnosis::seal(name, row));
+        if let Some(sealed) = seal.clone().filter(|_| !args.accept_identity) {
+            return Err(sealed.error());
         }
-        let (_, server) = facts::connect(&config.postgres, &init.sql, database).await?;
-        let witness = match witness::read(config, &server.system.identifier).await {
-            Err(e) if args.accept_identity && matches!(e.kind, Kind::Refusal(_)) => None, // it is written anew
-            read => read?,
-        };
-        // A worker that starts meanwhile moves the row before the witness.
-        let row = position::read(client, name).await?;
-        let held: Vec<Held> = witness.clone().map(Held::from).into_iter().collect();
-        let judged = server.judge(name, slot.as_ref(), row.as_ref().map(PositionRow::persisted), &held);
-        let by_hand = matches!(judged, Err(NoStart::ByHand(_)));
-        let is_whole = judged.is_ok();
-        let refusal = row.as_ref().and_then(|row| row.refusal.as_ref());
+        // A witness that cannot be parsed is written again.
+        snapshot.witness_error.take_if(|e| args.accept_identity && matches!(e.kind, Kind::Refusal(_)));
+        let snapshot = snapshot.complete()?;
+        let start = snapshot.holder().map_or_else(|| snapshot.start(), Err);
+        let by_hand = matches!(start, Err(Problem::ByHand(_)));
+        let is_whole = start.is_ok();
+        let refusal = snapshot.row.as_ref().and_then(|row| row.refusal.as_ref());
         let unmet = refusal.filter(|refusal| refusal.is_unmet());
-        let why = match judged {
-            Err(NoStart::InUse(what)) => {
+        let why = match start {
+            Err(Problem::InUse(what)) => {
                 return Err(Error::mistake(format!("{what}: it streams, and there is nothing to recover")));
             }
-            Err(why @ (NoStart::NotSetUp(_) | NoStart::NotYet(_))) => return Err(Error::no_start(why)),
-            Err(NoStart::Identity(what)) if !args.accept_identity => return Err(not_accepted(&what)),
-            // Whatever has become of its slot.
-            _ if row.as_ref().is_some_and(|row| row.seal.is_some()) => {
-                Some(Error::wait("the stream was sealed"))
+            Err(problem @ (Problem::NotSetUp(_) | Problem::Pollers(_) | Problem::NotReady(_))) => {
+                return Err(problem.error());
             }
-            Err(why) => Some(Error::no_start(why)),
+            Err(Problem::Identity(what)) if !args.accept_identity => return Err(not_accepted(&what)),
+            // Whatever has become of its slot.
+            _ if seal.is_some() => Some(Error::wait("the stream was sealed")),
+            Err(problem) => Some(problem.error()),
             Ok(_) if unmet.is_some() && !args.accept_identity => {
                 return Err(not_accepted("the stream does not show what was published last"));
             }
             Ok(_) if unmet.is_some() => unmet.map(LastRefusal::error),
-            Ok(start) => match Self::refused(init, row.as_ref()).await? {
+            Ok(start) => match Self::refused(&snapshot, refusal) {
                 // No worker might have started since a failover.
                 None => consistent_point::find_gap(config, start.from).await?,
                 refusal => refusal,
             },
         };
+        let Snapshot { row, witness, server, .. } = snapshot;
+        let witness = witness.flatten();
         // A row that another hand has changed proves nothing, and on another server its LSN means nothing.
         let usable = row.as_ref().filter(|row| {
             let lasting = row.refusal.as_ref().is_some_and(LastRefusal::is_lasting);
@@ -148,17 +149,17 @@ impl Ground {
     }
 
     /// Why the worker refuses although slot and position fit.
-    async fn refused(init: &Init<'_>, row: Option<&PositionRow>) -> Result<Option<Error>> {
-        let Some(row) = row else { return Ok(None) };
-        let now = init.describe().await?;
-        if let Difference::Changed(what) = row.descriptor.difference(&now, &init.config.postgres.publication)
-        {
-            return Ok(Some(publication_refusal(&what)));
+    fn refused(snapshot: &Snapshot<'_>, record: Option<&LastRefusal>) -> Option<Error> {
+        match snapshot.problems().into_iter().find(|problem| !matches!(problem, Problem::Recorded(_))) {
+            // The operator has chosen not to wait for the worker's verdict.
+            Some(Problem::PublicationAltered(what)) => {
+                return Some(Problem::PublicationChanged(what).error());
+            }
+            Some(problem) => return Some(problem.error()),
+            None => {}
         }
         // What it has seen in the stream shows nowhere else.
         let shows_in_stream = [Refusal::Gap, Refusal::Publication, Refusal::Columns, Refusal::Fence];
-        let recorded =
-            row.refusal.as_ref().filter(|refusal| shows_in_stream.iter().any(|kind| refusal.is(*kind)));
-        Ok(recorded.map(LastRefusal::error))
+        record.filter(|record| shows_in_stream.iter().any(|kind| record.is(*kind))).map(LastRefusal::error)
     }
 }

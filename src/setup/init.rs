@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use tokio_postgres::GenericClient;
 
 use crate::catalog::columns::check_columns;
-use crate::catalog::descriptor::{Descriptor, Difference, check_table_kinds};
+use crate::catalog::descriptor::{Descriptor, check_table_kinds};
 use crate::catalog::row_filters;
 use crate::catalog::slot::read_slot;
 use crate::config::{Config, TableConfig};
@@ -26,8 +26,9 @@ use crate::postgres::{Sql, replication, sql_error};
 use crate::setup::migrations;
 use crate::signals::interruptible;
 use crate::state::audit::{self, Action};
+use crate::state::diagnosis;
 use crate::state::position::{self, PositionRow};
-use crate::state::refusal::publication_refusal;
+use crate::state::problem::Problem;
 use crate::state::schema;
 
 /// The options of `outbox-tailer init`, whose help text describes them.
@@ -174,30 +175,17 @@ impl Init<'_> {
 
     /// Refuses what a changed list of tables cannot explain.
     async fn changed_tables(&self, row: &PositionRow) -> Result<Changes> {
-        if row.publication != self.publication() {
-            return Err(Error::mistake(format!(
-                "slot {} was set up with publication {}, postgres.publication is {}",
-                self.slot_name(),
-                row.publication,
-                self.publication()
-            )));
-        }
-        let mut now = self.describe().await?;
-        if let Some(what) = row.descriptor.renamed(&now) {
-            return Err(publication_refusal(&what));
+        let problems = diagnosis::publication(self.config, row, &self.describe().await?);
+        if let Some(problem) =
+            problems.into_iter().find(|problem| !matches!(problem, Problem::OtherTables { .. }))
+        {
+            return Err(problem.error());
         }
         let configured: BTreeSet<String> = self.config.tables.iter().map(|table| table.name()).collect();
         let accepted: BTreeSet<String> = row.descriptor.tables.keys().cloned().collect();
         let added: Vec<TableConfig> =
             self.config.tables.iter().filter(|t| !accepted.contains(&t.name())).cloned().collect();
         let removed: Vec<String> = accepted.difference(&configured).cloned().collect();
-        // Compare what both know.
-        let mut common = row.descriptor.clone();
-        common.tables.retain(|name, _| configured.contains(name));
-        now.tables.retain(|name, _| accepted.contains(name));
-        if let Difference::Changed(what) = common.difference(&now, self.publication()) {
-            return Err(publication_refusal(&what));
-        }
         if !added.is_empty() && !self.args.from_now {
             self.refuse_existing_rows(&added).await?;
         }

@@ -6,44 +6,13 @@ use crate::config::{TableConfig, qualified};
 use crate::core::start_check::Slot;
 use crate::error::{Error, Result};
 use crate::ownership;
-use crate::postgres::{replication, sql_error};
+use crate::postgres::sql_error;
 use crate::setup::init::Init;
+use crate::state::diagnosis;
 use crate::state::position::PositionRow;
+use crate::state::problem::Problem;
 
 impl Init<'_> {
-    /// Everything that would make a later step fail, in one message.
-    pub(crate) async fn preconditions(&self) -> Result<()> {
-        let version = self.sql.version;
-        let sql = "SELECT current_setting('wal_level'),
-                          current_setting('max_replication_slots')::bigint, (SELECT count(*) FROM pg_replication_slots),
-                          EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $1),
-                          current_setting('max_wal_senders')::bigint";
-        let row = self.sql.client.query_one(sql, &[&self.slot_name()]).await;
-        let row = row.map_err(|e| sql_error("cannot read the server's settings", e))?;
-        let (wal_level, slots_max, slots, exists, senders_max): (String, i64, i64, bool, i64) =
-            (row.get(0), row.get(1), row.get(2), row.get(3), row.get(4));
-        let mut problems = Vec::new();
-        if wal_level != "logical" {
-            problems.push(format!("wal_level is {wal_level}, logical is needed (ALTER SYSTEM SET wal_level = 'logical', then restart the server)"));
-        }
-        // The slot, and a temporary one while it is made.
-        if !exists && slots + 2 > slots_max {
-            problems.push(format!("max_replication_slots is {slots_max} and {slots} are taken, {} are needed (ALTER SYSTEM SET max_replication_slots, then restart the server)", slots + 2));
-        }
-        if senders_max == 0 {
-            problems.push("max_wal_senders is 0, at least 1 is needed (ALTER SYSTEM SET max_wal_senders, then restart the server)".to_owned());
-        }
-        if self.config.postgres.failover == Some(true) && version < 170_000 {
-            problems.push(format!("postgres.failover needs PostgreSQL 17, this is {}", version / 10_000));
-        }
-        if problems.is_empty() {
-            // The only sure way to know whether this role may replicate.
-            replication::Session::connect(&self.config.postgres, &self.sql.endpoint).await?;
-            return Ok(());
-        }
-        Err(Error::mistake(problems.join("; ")))
-    }
-
     /// Beside pollers who have the outbox back, a stream would publish each event twice. Where their column is gone,
     /// so are they.
     pub(crate) async fn refuse_beside_pollers(&self) -> Result<()> {
@@ -139,13 +108,12 @@ impl Init<'_> {
     async fn refuse_slot(&self, slot: &Slot, row: Option<&PositionRow>) -> Result<()> {
         let name = self.slot_name();
         let database = database(&self.sql.client).await?;
-        if let Some(what) = slot.wrong_kind(name, &database) {
-            return Err(Error::mistake(format!("{what}; {}", slot.right_kind(&database))));
+        match diagnosis::unusable(name, slot, &database) {
+            Some(kind @ Problem::SlotKind { .. }) => return Err(Error::mistake(kind.error().line())),
+            Some(lost) if !self.args.start_over => return Err(lost.error()),
+            _ => {}
         }
         if !self.args.start_over {
-            if let Some(lost) = slot.lost(name) {
-                return Err(Error::no_start(lost));
-            }
             let has_publication = self.describe().await?.publication.is_some();
             if row.is_none() && self.args.adopt_slot.is_none() && has_publication {
                 return Err(Error::mistake(format!(

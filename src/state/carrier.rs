@@ -3,11 +3,10 @@
 use tokio_postgres::Client;
 
 use crate::core::Lsn;
-use crate::core::start_check::Slot;
 use crate::error::{Error, Refusal, Result};
-use crate::state::facts::{identify_by_sql, slot_and_row};
 use crate::state::position::{self, PositionRow};
-use crate::state::start::no_start;
+use crate::state::problem::Problem;
+use crate::state::snapshot::{Scope, Snapshot};
 
 /// A slot that carries outbox tables, just as its worker has left it.
 #[derive(Debug, Clone)]
@@ -40,17 +39,14 @@ impl Carrier {
     /// # Errors
     /// As [`Carrier::all`].
     pub(crate) async fn find(client: &Client, name: &str) -> Result<Self> {
-        let (slot, row) = slot_and_row(client, name).await?;
-        if let Some(sealed) = row.as_ref().and_then(|row| row.sealed(name)) {
-            return Err(sealed);
+        let snapshot = Snapshot::read(client, name, Scope::default()).await?;
+        if let Some(problem) =
+            snapshot.problems().into_iter().find(|problem| !matches!(problem, Problem::Recorded(_)))
+        {
+            return Err(problem.error());
         }
-        let idle = slot.map(|slot| Slot { active_pid: None, ..slot });
-        let server = identify_by_sql(client).await?;
-        let judged = server.judge(name, idle.as_ref(), row.as_ref().map(PositionRow::persisted), &[]);
-        if let Err(why) = judged {
-            return Err(no_start(client, name, why).await);
-        }
-        let (Some(row), Some(confirmed)) = (row, idle.and_then(|slot| slot.confirmed)) else {
+        let (Some(row), Some(confirmed)) = (snapshot.row, snapshot.slot.and_then(|slot| slot.confirmed))
+        else {
             return Err(Error::bug("the start check passed without a slot or its position row"));
         };
         if let Some(refusal) = standing_refusal(name, &row) {

@@ -1,35 +1,20 @@
-//! What PostgreSQL says of a slot, for all who judge whether the stream can go on ([`crate::core::start_check`]).
+//! Identifies the server for the start check ([`crate::core::start_check`]).
 
 use tokio_postgres::Client;
 
-use crate::catalog::slot::read_slot;
 use crate::config::Postgres;
-use crate::core::start_check::{Server, Slot, System};
+use crate::core::start_check::{Server, System};
 use crate::error::{Error, Result};
 use crate::postgres::replication::Session;
 use crate::postgres::{Sql, sql_error};
-use crate::state::position::{self, Row};
-
-/// The slot and its position row. C before P: whatever is confirmed was persisted before.
-///
-/// # Errors
-/// A mistake when the worker's tables are not there, a refusal when a newer version made them.
-pub(crate) async fn slot_and_row(client: &Client, slot: &str) -> Result<(Option<Slot>, Option<Row>)> {
-    Ok((read_slot(client, slot).await?, position::read(client, slot).await?))
-}
 
 /// Opens a replication session beside the other one, and asks where it leads.
-///
-/// # Errors
-/// When the server does not let us, or does not answer.
 pub(crate) async fn connect(settings: &Postgres, sql: &Sql, database: String) -> Result<(Session, Server)> {
     let mut replication = Session::connect(settings, &sql.endpoint).await?;
     let server = identify(&mut replication, database).await?;
     Ok((replication, server))
 }
 
-/// # Errors
-/// When the server does not answer.
 pub(crate) async fn identify(replication: &mut Session, database: String) -> Result<Server> {
     let system = replication.identify_system().await?;
     let history = replication.timeline_history(system.timeline).await?;
@@ -37,9 +22,6 @@ pub(crate) async fn identify(replication: &mut Session, database: String) -> Res
 }
 
 /// The same for a role that may not replicate: without the history.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn identify_by_sql(client: &Client) -> Result<Server> {
     // The timeline stands in the name of a WAL file.
     let sql = "SELECT system_identifier::text, ('x' || left(pg_walfile_name(pg_current_wal_insert_lsn()), 8))::bit(32)::bigint,

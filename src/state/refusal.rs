@@ -152,11 +152,11 @@ pub(crate) async fn standing_refusal(
     Ok((!started_over).then(|| record.error().lasts()))
 }
 
-pub(crate) fn publication_refusal(what: &str) -> Error {
+pub(crate) fn publication_refusal(what: &(impl Into<Diagnostic> + Clone)) -> Error {
     let detail = "rows written meanwhile may be missing from the stream, and putting it right does not bring them back";
     Error::refusal(
         Refusal::Publication,
-        Diagnostic::new(what).with_detail(detail).run(Command::tailer("recover")),
+        what.clone().into().with_detail(detail).run(Command::tailer("recover")),
     )
 }
 

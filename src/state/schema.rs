@@ -15,7 +15,9 @@ pub(crate) const SETS_ASIDE: i32 = 3;
 /// # Errors
 /// By SQLSTATE.
 pub(crate) async fn is_there(client: &Client) -> Result<bool> {
-    let sql = "SELECT to_regclass('outbox_tailer.schema_version') IS NOT NULL";
+    // `to_regclass` would need USAGE on the schema.
+    let sql = "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+               WHERE n.nspname = 'outbox_tailer' AND c.relname = 'schema_version')";
     Ok(client.query_one(sql, &[]).await.map_err(|e| sql_error("cannot read the catalogs", e))?.get(0))
 }
 

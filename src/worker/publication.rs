@@ -1,11 +1,11 @@
 //! The publication at a start: what was accepted, and what has changed since.
 
-use crate::catalog::descriptor::{Descriptor, Difference, Table};
+use crate::catalog::descriptor::{Descriptor, Difference};
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::postgres::{Sql, sql_error};
-use crate::state::position;
-use crate::state::refusal::publication_refusal;
+use crate::state::problem::Problem;
+use crate::state::{diagnosis, position};
 use crate::worker::settle;
 
 /// Gives what is accepted. `changed`: why the last session has ended.
@@ -19,25 +19,12 @@ pub(crate) async fn check(
     changed: &mut Option<Error>,
 ) -> Result<Descriptor> {
     let publication = &config.postgres.publication;
-    if row.publication != *publication {
-        return Err(Error::mistake(format!(
-            "postgres.publication is {publication}, slot {} was set up with {}",
-            config.postgres.slot, row.publication
-        )));
-    }
     let mut accepted = row.descriptor.clone();
     let now = position::describe(&sql.client, config).await?;
-    // One that was accepted and is gone is told below.
-    let unknown =
-        |(name, table): &(&String, &Option<Table>)| table.is_none() && !accepted.tables.contains_key(*name);
-    if let Some((name, _)) = now.tables.iter().find(unknown) {
-        return Err(Error::mistake(format!(
-            "table {name}, which [[outbox]] names, does not exist: correct its name"
-        )));
-    }
-    if let Difference::Changed(what) = accepted.difference(&now, publication) {
+    for problem in diagnosis::publication(config, row, &now) {
+        let Problem::PublicationAltered(what) = problem else { return Err(problem.error()) };
         let Some(settled) = settle::settled(&sql.client, config, &accepted, &now).await? else {
-            return Err(publication_refusal(&what));
+            return Err(Problem::PublicationChanged(what).error());
         };
         tracing::warn!(publication, "{what}; by the log no row was left out: going on");
         (accepted, *changed) = (settled, None);
@@ -46,7 +33,7 @@ pub(crate) async fn check(
         return Err(error); // it was undone, and nobody knows what was written meanwhile
     }
     match accepted.difference(&now, publication) {
-        Difference::Changed(what) => return Err(publication_refusal(&what)),
+        Difference::Changed(what) => return Err(Problem::PublicationChanged(what).error()),
         Difference::NewLeaves(leaves) => {
             let failed = |e| sql_error("cannot record the new partitions", e);
             position::accept_leaves(&sql.client, &config.postgres.slot, &leaves).await.map_err(failed)?;

@@ -52,7 +52,7 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
                 match outcome.result {
                     // The next start tells whether the change has left rows out.
                     Err(error) if error.kind == Kind::Refusal(Refusal::Publication) => {
-                        tracing::info!("looking into the log: {}", error.line());
+                        tracing::info!("looking into the log: {}", error.diagnostic().message());
                         memory.opening.changed = Some(error);
                         continue;
                     }

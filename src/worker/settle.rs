@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use crate::catalog::descriptor::{Descriptor, Difference, Member};
+use crate::catalog::descriptor::Descriptor;
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::output::Waiting;
@@ -22,7 +22,8 @@ use crate::state::position;
 /// transactions that may have ended.
 ///
 /// Rows that one statement has written may share a place in the log, so they are counted. Of a relation that has
-/// another name now, or none, nobody can tell whether it was an outbox table then.
+/// another name now, or none, nobody can tell whether it was an outbox table then. Names are compared with the catalogs,
+/// because `to_regclass` fails for a schema on which the role has no USAGE.
 const MISSED_SQL: &str = r#"
 WITH upto AS MATERIALIZED (SELECT pg_current_wal_insert_lsn() AS lsn),
 logged AS MATERIALIZED (
@@ -40,7 +41,9 @@ written AS (
   WHERE name = quote_ident(n.nspname) || '.' || quote_ident(c.relname) GROUP BY 1, 2)
 SELECT (SELECT coalesce(sum(w.rows - coalesce(s.rows, 0)), 0)::bigint FROM written w LEFT JOIN streamed s USING (lsn, xid)
         WHERE w.rows <> coalesce(s.rows, 0)),
-       EXISTS (SELECT FROM logged WHERE name IS NOT NULL AND to_regclass(name) IS NULL),
+       EXISTS (SELECT name FROM logged WHERE name IS NOT NULL
+               EXCEPT SELECT quote_ident(n.nspname) || '.' || quote_ident(c.relname)
+                      FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace),
        (SELECT count(*) FROM unnest($6::text[]) writer WHERE NOT EXISTS (SELECT FROM logged WHERE ends AND xid::text = writer))"#;
 
 /// Transactions that have written, and have a lock of writers on the outbox tables (`$1`, with their partitions), also
@@ -73,10 +76,6 @@ pub(crate) async fn settled(
     now: &Descriptor,
 ) -> Result<Option<Descriptor>> {
     let slot = &config.postgres.slot;
-    // Other slots carry the rows that a filter leaves out.
-    if config.postgres.row_filter || !is_alike(accepted, now, &config.postgres.publication) {
-        return Ok(None);
-    }
     match missed(client, config, accepted, now).await {
         Ok(Missed { rows: 0, open: 0 }) => {}
         Ok(Missed { rows: 0, .. }) => {
@@ -103,22 +102,6 @@ pub(crate) async fn settled(
     let recorded = position::accept(client, slot, &accepted).await;
     recorded.map_err(|e| sql_error("cannot record that the change has missed nothing", e))?;
     Ok(Some(accepted))
-}
-
-/// Whether the two differ only in what shows that something was done, and in what else is published.
-fn is_alike(accepted: &Descriptor, now: &Descriptor, publication: &str) -> bool {
-    let unmarked = |descriptor: &Descriptor| {
-        let mut descriptor = descriptor.clone();
-        if let Some(publication) = &mut descriptor.publication {
-            publication.xmin.clear();
-            (publication.update, publication.delete, publication.truncate) = (false, false, false);
-        }
-        for table in descriptor.tables.values_mut().flatten() {
-            table.member = table.member.take().map(|member| Member { oid: 0, xmin: String::new(), ..member });
-        }
-        descriptor
-    };
-    !matches!(unmarked(accepted).difference(&unmarked(now), publication), Difference::Changed(_))
 }
 
 struct Missed {

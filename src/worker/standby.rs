@@ -6,17 +6,14 @@
 use std::time::{Duration, Instant};
 
 use crate::catalog::columns::check_columns;
-use crate::catalog::descriptor::Difference;
 use crate::catalog::row_filters;
-use crate::catalog::slot::read_slot;
 use crate::config::Config;
-use crate::core::Lsn;
-use crate::core::start_check::{Held, Server, Slot, System};
 use crate::error::{Error, Kind, Result};
-use crate::kafka::{self, Preflight, witness};
+use crate::kafka::{self, Preflight};
 use crate::postgres::Sql;
-use crate::state::position;
-use crate::state::refusal::publication_refusal;
+use crate::postgres::replication::Session;
+use crate::state::problem::Problem;
+use crate::state::snapshot::Snapshot;
 
 /// How long a good answer holds.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
@@ -55,29 +52,19 @@ impl Standby {
 pub(crate) async fn look(
     config: &Config,
     sql: &Sql,
-    server: &Server,
+    replication: &mut Session,
     kafka: impl Future<Output = Result<Preflight>>,
 ) -> Result<()> {
-    let (client, slot_name) = (&sql.client, &config.postgres.slot);
+    let client = &sql.client;
     check_columns(client, &config.tables).await?;
     row_filters::check_keys(client, config).await?;
     let kafka = kafka.await?;
-    // The worker at work moves the row, then the witness, then the slot: they are read the other way round.
-    let slot = read_slot(client, slot_name).await?;
-    let witness = witness::read(config, &server.system.identifier).await?;
-    let held: Vec<Held> = witness.map(Held::from).into_iter().collect();
-    let row = position::read(client, slot_name).await?;
-    let idle = slot.map(|slot| Slot { active_pid: None, ..slot });
-    // The log has grown since it was asked.
-    let system = System { wal_end: Lsn::from(u64::MAX), ..server.system.clone() };
-    let server = Server { system, ..server.clone() };
-    let judged = server.judge(slot_name, idle.as_ref(), row.as_ref().map(position::Row::persisted), &held);
-    judged.map_err(Error::no_start)?;
-    let row = row.ok_or_else(|| Error::bug("the start check passed without a position row"))?;
-    kafka::check_placement(row.kafka_cluster.as_deref(), &row.partitions, &kafka)?;
-    let now = position::describe(client, config).await?;
-    match row.descriptor.difference(&now, &config.postgres.publication) {
-        Difference::Changed(what) => Err(publication_refusal(&what)),
-        Difference::None | Difference::NewLeaves(_) => Ok(()),
+    let snapshot = Snapshot::of(client, config, Some(replication)).await?.complete()?;
+    let is_obstacle =
+        |problem: &Problem| !matches!(problem, Problem::PublicationAltered(_) | Problem::Recorded(_));
+    if let Some(problem) = snapshot.problems().into_iter().find(is_obstacle) {
+        return Err(problem.error());
     }
+    let row = snapshot.row.ok_or_else(|| Error::bug("the start check passed without a position row"))?;
+    kafka::check_placement(row.kafka_cluster.as_deref(), &row.partitions, &kafka).map(drop)
 }

@@ -16,7 +16,7 @@ use crate::config::{Config, Witness};
 use crate::core::line::Bounds;
 use crate::core::opening::{Step, Taken};
 use crate::core::start_check::consistent_point::ConsistencyCheck;
-use crate::core::start_check::{Held, NoStart};
+use crate::core::start_check::{Held, NoStart, Slot};
 use crate::core::{Lsn, Place, Relay};
 use crate::error::{Error, Result};
 use crate::kafka::transactions::{TRANSACTION_MAX, transactional_id};
@@ -26,8 +26,10 @@ use crate::ownership::{HELD_BACK, Ownership, Phase};
 use crate::postgres::encoding::Encoding;
 use crate::postgres::replication::{self, Stream};
 use crate::postgres::{self, Sql};
+use crate::state::diagnosis;
 use crate::state::lost_topics::TopicNotes;
 use crate::state::position::Row;
+use crate::state::problem::Problem;
 use crate::state::{aside, audit, facts, position, refusal};
 use crate::worker::destination::{Connecting, Destination, connect};
 use crate::worker::keeper::{Keeper, NoteWriter};
@@ -67,12 +69,16 @@ pub(crate) async fn start(config: &Config, board: &Arc<Board>, memory: &mut Memo
                 }
                 bounded(start.go(step)).await??;
             }
-            Err(in_use @ NoStart::InUse(_)) => return Err(bounded(start.stand_by(in_use)).await?),
+            Err(in_use @ NoStart::InUse(_)) => return Err(bounded(start.stand_by(in_use)).await??),
             Err(why) => {
                 if matches!(why, NoStart::Gap(_) | NoStart::Ahead(_) | NoStart::Identity(_)) {
                     bounded(start.check_reused_ids(matches!(why, NoStart::Identity(_)))).await?;
                 }
-                return Err(Error::no_start(why));
+                let Start { memory, found, .. } = start;
+                let (name, server) = (&config.postgres.slot, memory.opening.here());
+                return Err(
+                    diagnosis::classify(why, name, server, found.slot.as_ref(), found.row.is_some()).error()
+                );
             }
         }
     }
@@ -96,6 +102,7 @@ struct Start<'a> {
 /// What the steps have brought so far.
 #[derive(Default)]
 struct Found {
+    slot: Option<Slot>,
     row: Option<Row>,
     ownership: Option<Ownership>,
     replication: Option<replication::Session>,
@@ -126,10 +133,15 @@ impl Start<'_> {
                     opening.decided(newest, started_over);
                 }
             }
-            Step::Slot => opening.slot(read_slot(client, slot).await?).map_err(Error::no_start)?,
+            Step::Slot => {
+                self.found.slot = read_slot(client, slot).await?;
+                opening.slot(self.found.slot.clone()).map_err(|why| Problem::from(why).error())?;
+            }
             Step::Row => {
                 self.found.row = position::read(client, slot).await?;
-                opening.row(self.found.row.as_ref().map(Row::persisted)).map_err(Error::no_start)?;
+                opening
+                    .row(self.found.row.as_ref().map(Row::persisted))
+                    .map_err(|why| Problem::from(why).error())?;
             }
             Step::Allowed => self.allowed().await?,
             Step::Server => self.server().await?,
@@ -165,8 +177,8 @@ impl Start<'_> {
     async fn allowed(&mut self) -> Result<()> {
         let (client, slot) = (&self.sql.client, &self.config.postgres.slot);
         let row = self.found.row.as_ref();
-        if let Some(sealed) = row.and_then(|row| row.sealed(slot)) {
-            return Err(sealed);
+        if let Some(sealed) = row.and_then(|row| diagnosis::seal(slot, row)) {
+            return Err(sealed.error());
         }
         aside::check(client, self.config).await?;
         self.found.ownership = Ownership::read(client, slot).await?;
@@ -196,11 +208,12 @@ impl Start<'_> {
     }
 
     /// Another worker has the slot. Gives why this one waits: for that, or for what would keep it from taking over.
-    async fn stand_by(self, in_use: NoStart) -> Error {
-        let Start { config, memory, sql, connecting, .. } = self;
+    async fn stand_by(self, in_use: NoStart) -> Result<Error> {
+        let Start { config, memory, sql, connecting, found, .. } = self;
+        let mut replication = brought(found.replication)?;
         let kafka = async { Ok(connecting.unwrap_or_else(|| connect(config, None)).result().await?.1) };
-        let look = standby::look(config, &sql, memory.opening.here(), kafka);
-        memory.standby.judge(Error::no_start(in_use), look).await
+        let look = standby::look(config, &sql, &mut replication, kafka);
+        Ok(memory.standby.judge(Problem::from(in_use).error(), look).await)
     }
 
     async fn publication(&mut self) -> Result<()> {

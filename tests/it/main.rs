@@ -57,6 +57,7 @@ mod support;
 
 mod access;
 mod adopt;
+mod agreement;
 mod alerts;
 mod backfill;
 mod blame;

@@ -23,7 +23,7 @@ fn a_server_without_logical_replication_is_named_with_every_setting_that_is_wron
         &[
             "wal_level is replica",
             "max_wal_senders is 0",
-            "max_replication_slots is 0 and 0 are taken, 2 are needed",
+            "max_replication_slots is 0, and 0 are taken",
             "ALTER SYSTEM",
         ],
     );
@@ -42,7 +42,7 @@ fn a_server_without_logical_replication_is_named_with_every_setting_that_is_wron
     assert!(!ended.line().contains("max_"), "{}", ended.line());
     cure(&mut bed, "wal_level = logical");
     cure(&mut bed, "max_replication_slots = 1");
-    bed.mistakes(&["init"], &["max_replication_slots is 1 and 0 are taken, 2 are needed"]);
+    bed.mistakes(&["init"], &["max_replication_slots is 1, and 0 are taken"]);
     cure(&mut bed, "max_replication_slots = 2");
     assert_eq!(bed.run(&["init"]).code, Some(0));
 }

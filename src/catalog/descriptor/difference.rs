@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use crate::catalog::descriptor::{Descriptor, Leaf, Table};
+use crate::core::Diagnostic;
+use crate::core::quote::Command;
 
 /// What `now` differs in from what was accepted.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -11,7 +13,7 @@ pub enum Difference {
     /// Partitions made since: accepted, and announced.
     NewLeaves(BTreeMap<String, Leaf>),
     /// Rows may have been left out of the stream.
-    Changed(String),
+    Changed(Diagnostic),
 }
 
 impl Descriptor {
@@ -24,23 +26,23 @@ impl Descriptor {
             let meant = Descriptor { filtered: self.has_filters(), ..now.clone() };
             let fix = now.publication.as_ref().and_then(|_| meant.problem(publication)?.fix);
             return Difference::Changed(match fix {
-                Some(fix) => format!("{change} (`{fix}` puts that right)"),
-                None => change,
+                Some(fix) => Diagnostic::new(change).fixed_by(Command::sql(&fix)),
+                None => change.into(),
             });
         }
         let mut new = BTreeMap::new();
         for (leaf, found) in &now.leaves {
             match self.leaves.get(leaf) {
                 _ if !found.is_logged() => {
-                    return Difference::Changed(format!(
-                        "partition {leaf} is not logged, its rows are not in the stream"
-                    ));
+                    return Difference::Changed(
+                        format!("partition {leaf} is not logged, its rows are not in the stream").into(),
+                    );
                 }
                 Some(accepted) if accepted.is_same(found) => {}
                 Some(_) => {
                     return Difference::Changed(format!(
                         "partition {leaf} was detached and attached again; what was written to it between is not in the stream"
-                    ));
+                    ).into());
                 }
                 None => {
                     new.insert(leaf.clone(), found.clone());
@@ -146,7 +148,7 @@ mod tests {
 
     fn check(edit: impl FnOnce(&mut Descriptor), says: &str) {
         match changed(edit) {
-            Difference::Changed(what) => assert!(what.contains(says), "{what}"),
+            Difference::Changed(what) => assert!(what.to_string().contains(says), "{what}"),
             other => panic!("{other:?} instead of {says:?}"),
         }
     }

@@ -8,18 +8,17 @@ use tokio::time::timeout;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use crate::catalog::descriptor::{Descriptor, Difference};
 use crate::config::{Config, Witness};
 use crate::core::Lsn;
-use crate::error::{Error, Result};
+use crate::error::{Error, Kind, Result};
 use crate::inspect::standbys::Danger;
 use crate::kafka::{self, Preflight};
 use crate::output::seconds;
-use crate::ownership::{Ownership, Phase};
-use crate::state::facts::slot_and_row;
+use crate::ownership::Phase;
 use crate::state::lost_topics::TopicNotes;
-use crate::state::refusal::publication_refusal;
-use crate::state::{aside, not_streamed, position, start};
+use crate::state::problem::Problem;
+use crate::state::snapshot::Snapshot;
+use crate::state::{aside, not_streamed, position};
 use crate::worker::observe::slot::{self, Sample};
 use crate::{inspect, postgres};
 
@@ -50,7 +49,7 @@ pub(crate) struct Server {
     pub topic_notes: TopicNotes,
     pub refusal: Option<Error>,
     /// The publication was altered and is what it was: the worker looks into it by itself.
-    pub reapplied: bool,
+    pub altered: Option<Error>,
     /// Where pollers have had a part in the outbox.
     pub phase: Option<Phase>,
     /// Whether events wait in a slot that nobody has; `None`: not known, or somebody has it.
@@ -95,24 +94,6 @@ impl Server {
         last.strip_prefix(instance).is_some_and(|rest| rest.starts_with('/'))
     }
 
-    /// Compares what `check` compares, whoever has the slot: a worker looks only now and then.
-    async fn compare(&mut self, client: &Client, config: &Config, row: &position::Row) -> Result<()> {
-        let now = position::describe(client, config).await?;
-        let publication = &config.postgres.publication;
-        if self.sample.is_active() && was_reapplied(&row.descriptor, &now, publication) {
-            self.reapplied = true;
-            return Ok(());
-        }
-        match inspect::changes(config, row, &now).into_iter().next() {
-            None => {}
-            Some(changed) if changed.name == "publication_changed" => {
-                self.refusal = Some(publication_refusal(&changed.found));
-            }
-            Some(changed) => return Err(Error::mistake(format!("{}: {}", changed.found, changed.fix))),
-        }
-        Ok(())
-    }
-
     /// Since when no worker has the slot; `None` while one has it.
     pub(crate) fn away(&self) -> Option<Away> {
         let written = || self.sample.at.duration_since(self.sample.row.as_ref()?.updated_at).ok();
@@ -148,16 +129,15 @@ pub(crate) async fn postgres(config: &Config) -> Result<Server> {
         let sql = postgres::connect(&settings).await?;
         let (client, name) = (&sql.client, &config.postgres.slot);
         let sample = slot::read(client, name).await?;
-        let (slot, row) = slot_and_row(client, name).await?;
+        let snapshot = Snapshot::of(client, config, None).await?;
         let checkpoint = "SELECT checkpoint_time, redo_lsn FROM pg_control_checkpoint()";
         let checkpoint = client.query_one(checkpoint, &[]).await.ok();
-        let ownership = Ownership::read(client, name).await.ok().flatten();
-        let phase = ownership.map(|ownership| ownership.phase);
+        let phase = snapshot.phase;
         let mut server = Server {
             sample,
             checkpoint: checkpoint.map(|row| (row.get(0), row.get(1))),
             refusal: None,
-            reapplied: false,
+            altered: None,
             phase,
             events_wait: None,
             parked: aside::waiting(client, name).await.unwrap_or_default(),
@@ -169,11 +149,15 @@ pub(crate) async fn postgres(config: &Config) -> Result<Server> {
         if phase == Some(Phase::Returned) {
             return Ok(server); // the worker has left, as it was wanted
         }
-        server.refusal = start::refusal(client, config, slot.as_ref(), row.as_ref()).await?;
-        let Some(row) = row else { return Ok(server) };
-        if server.refusal.is_none() {
-            server.compare(client, config, &row).await?;
+        match snapshot.problems().into_iter().next() {
+            None | Some(Problem::NotReady(_)) => {}
+            Some(altered @ Problem::PublicationAltered(_)) => server.altered = Some(altered.error()),
+            Some(problem) => match problem.error() {
+                mistake if mistake.kind == Kind::Mistake => return Err(mistake),
+                refusal => server.refusal = Some(refusal),
+            },
         }
+        let Some(row) = snapshot.row else { return Ok(server) };
         if server.refusal.is_none() && !server.sample.is_active() && phase != Some(Phase::Draining) {
             let look = timeout(LOOK_LIMIT * 3 / 2, events_wait(client, config, &row));
             server.events_wait = look.await.ok().flatten();
@@ -183,16 +167,6 @@ pub(crate) async fn postgres(config: &Config) -> Result<Server> {
     };
     let silent = |_| Error::wait(format!("PostgreSQL does not answer in {} s", POSTGRES_LIMIT.as_secs()));
     timeout(POSTGRES_LIMIT, asked).await.map_err(silent)?
-}
-
-/// Whether the publication was written anew with what it had, as tools do that apply their settings again and again.
-fn was_reapplied(was: &Descriptor, now: &Descriptor, publication: &str) -> bool {
-    let mut same = now.clone();
-    if let (Some(was), Some(now)) = (&was.publication, &mut same.publication) {
-        now.xmin.clone_from(&was.xmin);
-    }
-    let is_changed = |now: &Descriptor| matches!(was.difference(now, publication), Difference::Changed(_));
-    is_changed(now) && !is_changed(&same)
 }
 
 /// Looks into a copy of the slot, which goes with the session: whoever wants the slot itself can have it.
@@ -289,7 +263,7 @@ pub(crate) mod tests {
             cluster: None,
             topic_notes: TopicNotes::default(),
             refusal: None,
-            reapplied: false,
+            altered: None,
             phase: None,
             events_wait: None,
         }
@@ -304,22 +278,6 @@ pub(crate) mod tests {
         // Nobody has the slot since the last write, unless it is further back than the checkpoint.
         assert_eq!(lag(2_000_000, None), 1);
         assert_eq!(lag(500_000, None), 100);
-    }
-
-    #[test]
-    fn settings_that_are_applied_again_are_no_change() {
-        let descriptor = |xmin: &str, insert: bool| -> Descriptor {
-            let publication = serde_json::json!({
-                "oid": 7, "xmin": xmin, "insert": insert, "update": false, "delete": false, "truncate": false,
-                "via_root": true, "all_tables": false,
-            });
-            let descriptor = serde_json::json!({ "publication": publication, "tables": {}, "leaves": {} });
-            serde_json::from_value(descriptor).unwrap()
-        };
-        let was = descriptor("1", true);
-        assert!(was_reapplied(&was, &descriptor("2", true), "p"));
-        assert!(!was_reapplied(&was, &descriptor("2", false), "p"));
-        assert!(!was_reapplied(&was, &was, "p"), "nothing was applied");
     }
 
     #[test]

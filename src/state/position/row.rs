@@ -9,8 +9,8 @@ use tokio_postgres::{Client, GenericClient};
 
 use crate::catalog::descriptor::{Descriptor, Leaf, Table};
 use crate::config::Config;
+use crate::core::Lsn;
 use crate::core::start_check::Persisted;
-use crate::core::{Lsn, Why};
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::postgres::sql_error;
 use crate::state::refusal::LastRefusal;
@@ -48,19 +48,6 @@ pub(crate) struct Seal {
 }
 
 impl PositionRow {
-    /// Why no worker may go on from a sealed row.
-    pub(crate) fn sealed(&self, slot: &str) -> Option<Error> {
-        self.seal.as_ref().map(|seal| {
-            let (is, remedy) = if seal.held.is_some() {
-                ("is", ": run `outbox-tailer handover --accept` on the one where it goes on")
-            } else {
-                ("is being", ": if `outbox-tailer handover --seal` has ended too early, run it again, or `outbox-tailer handover --accept` to go on here")
-            };
-            let cause = format!("slot {slot} {is} sealed for the move to another server");
-            Error::refusal(Refusal::Sealed, Why::new(cause, remedy))
-        })
-    }
-
     /// Whether the slot has carried all of a table, as it is `now`. An upgrade writes filters in another way.
     pub(crate) fn carries(&self, now: &Table) -> bool {
         let is_upgraded = self.seal.as_ref().is_some_and(|seal| seal.same_files);

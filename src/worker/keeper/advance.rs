@@ -12,12 +12,13 @@ use crate::core::Lsn;
 use crate::core::aside::{Aside, Way};
 use crate::core::line::Advance;
 use crate::core::pgoutput::texts;
-use crate::error::{Error, Refusal, Result};
+use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 use crate::postgres::time::system_time;
 use crate::state::aside;
 use crate::state::parked;
 use crate::state::position::{IS_OURS_SQL, accept_leaves};
+use crate::state::problem::Problem;
 use crate::state::refusal::publication_refusal;
 use crate::state::watermark;
 use crate::worker::keeper::{AdvanceError, Moved, Request, Store};
@@ -173,11 +174,9 @@ impl Store {
     async fn explain(&mut self, found: Found) -> Result<(), AdvanceError> {
         let Found { now, epoch, confirmed, accepted } = found;
         let (Some(epoch), Some(confirmed), Some(accepted)) = (epoch, confirmed, accepted) else {
-            return Err(Error::refusal(
-                Refusal::Gap,
-                format!("the position row of slot {} was deleted", self.slot),
-            )
-            .into());
+            return Err(Problem::Gap(format!("the position row of slot {} was deleted", self.slot))
+                .error()
+                .into());
         };
         if epoch != self.epoch {
             return Err(Error::wait(format!(
@@ -187,13 +186,11 @@ impl Store {
             .into());
         }
         if confirmed != self.confirmed {
-            return Err(Error::lasting(
-                Refusal::Gap,
-                format!(
-                    "the position of slot {} was changed from {} to {confirmed} by another hand",
-                    self.slot, self.confirmed
-                ),
-            )
+            return Err(Problem::ByHand(format!(
+                "the position of slot {} was changed from {} to {confirmed} by another hand",
+                self.slot, self.confirmed
+            ))
+            .error()
             .into());
         }
         self.accepted = accepted;

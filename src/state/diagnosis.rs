@@ -1,0 +1,162 @@
+//! Turns a [`Snapshot`] into [`Problem`]s, without I/O.
+//!
+//! A starting worker reads the same facts step by step ([`crate::core::opening`]) and calls the same functions.
+
+use crate::catalog::descriptor::{Descriptor, Difference, Member};
+use crate::config::{Config, Witness};
+use crate::core::start_check::{Facts, Held, NoStart, Server, Slot, Start, judge, judge_history};
+use crate::error::Refusal;
+use crate::state::position::PositionRow;
+use crate::state::problem::Problem;
+use crate::state::snapshot::Snapshot;
+
+impl Snapshot<'_> {
+    /// Returns what would stop a worker that has the slot, in the order in which it finds out.
+    pub(crate) fn problems(&self) -> Vec<Problem> {
+        let sealed = self.row.as_ref().and_then(|row| seal(self.slot_name, row));
+        let history = self.start().err().filter(|problem| !self.witness_might_explain(problem));
+        let mut problems = Vec::from_iter(sealed.or(history));
+        let Some(row) = &self.row else { return problems };
+        // A worker that has the slot is past the refusal, or about to clear it.
+        let is_free = self.slot.as_ref().is_none_or(|slot| slot.active_pid.is_none());
+        let stands = self.has_lasting_refusal || self.has_open_refusal;
+        let record = row.refusal.as_ref().filter(|_| is_free && stands && problems.is_empty());
+        if let Some((config, now)) = &self.catalog {
+            let has_checked_wal = record.is_some_and(|record| record.is(Refusal::Publication));
+            problems.extend(publication(config, row, now).into_iter().map(|problem| match problem {
+                Problem::PublicationAltered(what) if has_checked_wal => Problem::PublicationChanged(what),
+                problem => problem,
+            }));
+        }
+        // What is wrong with the publication now is more accurate than the record of it.
+        if let Some(record) = record.filter(|record| problems.is_empty() || !record.is(Refusal::Publication))
+        {
+            problems.insert(0, Problem::Recorded(record.clone()));
+        }
+        problems
+    }
+
+    /// Compares slot, position, witness and server, whoever has the slot.
+    pub(crate) fn start(&self) -> Result<Start, Problem> {
+        self.with_facts(judge_history).map_err(|why| match (why, &self.pollers) {
+            (NoStart::NotSetUp(_), Some(pollers)) => Problem::Pollers(pollers.clone()),
+            (why, _) => classify(why, self.slot_name, &self.server, self.slot.as_ref(), self.row.is_some()),
+        })
+    }
+
+    /// Returns who has the slot, if that is what a start would end with.
+    pub(crate) fn holder(&self) -> Option<Problem> {
+        let why = self.with_facts(judge).err()?;
+        matches!(why, NoStart::InUse(_) | NoStart::NotYet(_)).then(|| why.into())
+    }
+
+    fn with_facts<T>(&self, decide: fn(&Facts<'_>) -> T) -> T {
+        let held = Vec::from_iter(self.witness.clone().flatten().map(Held::from));
+        let Server { database, system, history } = &self.server;
+        let row = self.row.as_ref().map(PositionRow::persisted);
+        let slot = self.slot.as_ref();
+        decide(&Facts { slot_name: self.slot_name, database, system, history, slot, row, held: &held })
+    }
+
+    /// A witness that was not asked can vouch for a slot ahead of the row: after a failover, or by a Kafka transaction.
+    fn witness_might_explain(&self, problem: &Problem) -> bool {
+        let (Problem::Ahead(_), None, Some((config, _)), Some(row)) =
+            (problem, &self.witness, &self.catalog, &self.row)
+        else {
+            return false;
+        };
+        config.witness != Witness::None
+            && (row.timeline < self.server.system.timeline || config.kafka.exactly_once)
+    }
+}
+
+/// Distinguishes the causes that the start check reports as one kind of gap.
+pub(crate) fn classify(
+    why: NoStart,
+    name: &str,
+    server: &Server,
+    slot: Option<&Slot>,
+    has_row: bool,
+) -> Problem {
+    match (why.into(), slot) {
+        (Problem::Gap(what), None) => Problem::SlotMissing(what),
+        (Problem::Gap(what), Some(slot)) => unusable(name, slot, &server.database).unwrap_or_else(|| {
+            if has_row {
+                Problem::Gap(what)
+            } else {
+                Problem::PositionMissing { what, slot: name.to_owned() }
+            }
+        }),
+        (problem, _) => problem,
+    }
+}
+
+/// Returns why no worker can stream from this slot.
+pub(crate) fn unusable(name: &str, slot: &Slot, database: &str) -> Option<Problem> {
+    match slot.wrong_kind(name, database) {
+        Some(what) => Some(Problem::SlotKind { what, hint: slot.right_kind(database) }),
+        None => slot.lost(name).map(|lost| match lost.into() {
+            Problem::Gap(what) => Problem::SlotLost(what),
+            other => other,
+        }),
+    }
+}
+
+pub(crate) fn seal(slot: &str, row: &PositionRow) -> Option<Problem> {
+    row.seal.as_ref().map(|seal| Problem::Sealed { slot: slot.to_owned(), is_complete: seal.held.is_some() })
+}
+
+/// Compares the configured publication and tables, as they are `now`, with those that the row records.
+pub(crate) fn publication(config: &Config, row: &PositionRow, now: &Descriptor) -> Vec<Problem> {
+    let configured = &config.postgres.publication;
+    let accepted = &row.descriptor;
+    if row.publication != *configured {
+        let slot = config.postgres.slot.clone();
+        return vec![Problem::PublicationName {
+            slot,
+            configured: configured.clone(),
+            recorded: row.publication.clone(),
+        }];
+    }
+    let added = || now.tables.iter().filter(|(name, _)| !accepted.tables.contains_key(*name));
+    let missing = added().find(|(_, table)| table.is_none());
+    let mut problems = Vec::from_iter(missing.map(|(name, _)| Problem::TableMissing(name.clone())));
+    if let Some(what) = accepted.renamed(now) {
+        problems.push(Problem::PublicationChanged(what.into()));
+    } else if let Some(name) = accepted.tables.keys().find(|name| !now.tables.contains_key(*name)) {
+        problems.push(Problem::OtherTables { table: name.clone(), is_configured: false });
+    } else if let Some((name, _)) = added().next() {
+        problems.push(Problem::OtherTables { table: name.clone(), is_configured: true });
+    }
+    let common = |descriptor: &Descriptor| {
+        let mut common = descriptor.clone();
+        common.tables.retain(|name, _| accepted.tables.contains_key(name) && now.tables.contains_key(name));
+        common
+    };
+    if let Difference::Changed(what) = common(accepted).difference(&common(now), configured) {
+        // With a row filter, the WAL also has the rows that other slots carry.
+        let can_settle = !config.postgres.row_filter && is_alike(accepted, now, configured);
+        problems.push(if can_settle {
+            Problem::PublicationAltered(what)
+        } else {
+            Problem::PublicationChanged(what)
+        });
+    }
+    problems
+}
+
+/// Returns whether the two differ only in the traces of an `ALTER`, and in what is published besides inserts.
+fn is_alike(accepted: &Descriptor, now: &Descriptor, publication: &str) -> bool {
+    let unmarked = |descriptor: &Descriptor| {
+        let mut descriptor = descriptor.clone();
+        if let Some(publication) = &mut descriptor.publication {
+            publication.xmin.clear();
+            (publication.update, publication.delete, publication.truncate) = (false, false, false);
+        }
+        for table in descriptor.tables.values_mut().flatten() {
+            table.member = table.member.take().map(|member| Member { oid: 0, xmin: String::new(), ..member });
+        }
+        descriptor
+    };
+    !matches!(unmarked(accepted).difference(&unmarked(now), publication), Difference::Changed(_))
+}

@@ -1,0 +1,192 @@
+//! What keeps a stream from starting, and what every command says about it.
+
+use crate::core::Diagnostic;
+use crate::core::quote::{self, Command};
+use crate::core::start_check::NoStart;
+use crate::error::{Error, Kind, Refusal, other_server};
+use crate::state::refusal::{LastRefusal, publication_refusal};
+
+/// A `String` without a name is the fact, with the names and positions that show it.
+#[derive(Debug, Clone)]
+pub(crate) enum Problem {
+    NotSetUp(String),
+    /// Nothing is set up because pollers deliver the outbox.
+    Pollers(String),
+    NotReady(String),
+    /// Another worker has the slot.
+    InUse(String),
+    SlotKind {
+        what: String,
+        hint: String,
+    },
+    SlotLost(String),
+    SlotMissing(String),
+    PositionMissing {
+        what: String,
+        slot: String,
+    },
+    Gap(String),
+    /// The slot is confirmed beyond the position.
+    Ahead(String),
+    /// The position row was modified externally.
+    ByHand(String),
+    Identity(String),
+    Sealed {
+        slot: String,
+        is_complete: bool,
+    },
+    PublicationName {
+        slot: String,
+        configured: String,
+        recorded: String,
+    },
+    TableMissing(String),
+    /// The table is either configured or set up, not both.
+    OtherTables {
+        table: String,
+        is_configured: bool,
+    },
+    /// The publication still publishes what it did. The worker finds out from the WAL whether it always has.
+    PublicationAltered(Diagnostic),
+    PublicationChanged(Diagnostic),
+    /// A refusal that a worker has left in the position row.
+    Recorded(LastRefusal),
+}
+
+pub(crate) const NOT_SET_UP: &str = "not_set_up";
+
+pub(crate) struct Explanation {
+    /// The name of `check`'s finding, which does not change between versions.
+    pub name: &'static str,
+    /// What should hold instead.
+    pub needed: &'static str,
+    pub error: Error,
+}
+
+impl Problem {
+    pub(crate) fn error(self) -> Error {
+        self.explain().error
+    }
+
+    pub(crate) fn explain(self) -> Explanation {
+        const UNMOVED: &str = "a slot and a position that nobody else has moved";
+        const RECORDED: &str =
+            "what `init` has recorded: rows written since the change may be missing from the stream";
+        let recover =
+            |what| Error::refusal(Refusal::Gap, Diagnostic::new(what).run(Command::tailer("recover")));
+        let (name, needed, error) = match self {
+            Problem::NotSetUp(what) => (
+                NOT_SET_UP,
+                "publication, slot and position",
+                Error::mistake(Diagnostic::new(what).run(Command::tailer("init"))),
+            ),
+            Problem::Pollers(what) => (NOT_SET_UP, "publication, slot and position", Error::mistake(what)),
+            Problem::NotReady(what) => ("slot_not_ready", "a slot that is ready", Error::wait(what)),
+            Problem::InUse(what) => {
+                ("slot_not_ready", "a slot that is ready", Error::new(Kind::Standby, what))
+            }
+            Problem::SlotKind { what, hint } => (
+                "slot_kind",
+                "a permanent logical slot of this database with pgoutput",
+                Error::refusal(Refusal::Gap, Diagnostic::new(what).with_hint(hint)),
+            ),
+            Problem::SlotLost(what) => {
+                ("slot_lost", "a slot that has all that was not streamed yet", recover(what))
+            }
+            Problem::SlotMissing(what) => ("slot_missing", "the slot of the position row", recover(what)),
+            Problem::PositionMissing { what, slot } => {
+                let adopt = Command::tailer("init").option("--adopt-slot", slot);
+                let hint = format!(
+                    "to take it over as it is, run `{adopt}`, or, where it is Debezium's, `outbox-tailer adopt`"
+                );
+                let diagnostic = Diagnostic::new(what).with_hint(hint).suggesting(adopt);
+                ("position_missing", "the position row of the slot", Error::refusal(Refusal::Gap, diagnostic))
+            }
+            Problem::Gap(what) | Problem::Ahead(what) => ("gap", UNMOVED, recover(what)),
+            Problem::ByHand(what) => ("gap", UNMOVED, recover(what).lasts()),
+            Problem::Identity(what) => (
+                "identity",
+                "the server that was published from",
+                Error::refusal(Refusal::Identity, other_server(what)),
+            ),
+            Problem::Sealed { slot, is_complete } => {
+                let accept = Command::tailer("handover --accept");
+                let (is, hint) = if is_complete {
+                    ("is", format!("run `{accept}` on the one where it goes on"))
+                } else {
+                    (
+                        "is being",
+                        format!(
+                            "if `outbox-tailer handover --seal` has ended too early, run it again, or `{accept}` to go on here"
+                        ),
+                    )
+                };
+                let what = Diagnostic::new(format!("slot {slot} {is} sealed for the move to another server"));
+                let error =
+                    Error::refusal(Refusal::Sealed, what.with_hint_after(": ", hint).suggesting(accept));
+                ("sealed", "a stream that has not ended here", error)
+            }
+            Problem::PublicationName { slot, configured, recorded } => {
+                let what =
+                    format!("postgres.publication is {configured}, slot {slot} was set up with {recorded}");
+                let value = quote::lines(&serde_json::json!(recorded).to_string()).replace('`', r"\u0060");
+                let diagnostic = Diagnostic::new(what)
+                    .with_hint_after("; set ", format!("postgres.publication = {value}"));
+                ("publication_name", "the publication of the slot", Error::mistake(diagnostic))
+            }
+            Problem::TableMissing(table) => {
+                let what = Diagnostic::new(format!("table {table}, which [[outbox]] names, does not exist"));
+                (
+                    "table_missing",
+                    "each configured table",
+                    Error::mistake(what.with_hint_after(": ", "correct its name")),
+                )
+            }
+            Problem::OtherTables { table, is_configured } => {
+                let what = Diagnostic::new(if is_configured {
+                    format!("table {table} is configured but not part of what `init` set up")
+                } else {
+                    format!("table {table} is published but not in this worker's configuration")
+                });
+                let init = Command::tailer("init");
+                let hint =
+                    format!("`{init}` adds and removes tables; or correct [[outbox]] and restart the worker");
+                let error = Error::refusal(Refusal::Publication, what.with_hint(hint).suggesting(init));
+                ("outbox_tables", "the same tables", error)
+            }
+            Problem::PublicationAltered(what) => {
+                let hint = "let the worker run: it checks in the WAL whether a row was left out, and continues if none was";
+                let error = Error::refusal(Refusal::Publication, what.with_hint(hint));
+                ("publication_changed", RECORDED, error)
+            }
+            Problem::PublicationChanged(what) => {
+                ("publication_changed", RECORDED, publication_refusal(&what))
+            }
+            Problem::Recorded(record) => {
+                let (name, needed) = match record.kind() {
+                    Some(Refusal::Poison) => ("poison", "events that can be published"),
+                    Some(Refusal::Fence) => ("fence", "events that say who delivers them"),
+                    Some(Refusal::Publication) => ("publication_changed", RECORDED),
+                    Some(Refusal::Identity) => ("identity", "the server that was published from"),
+                    _ => ("gap", UNMOVED),
+                };
+                (name, needed, record.error())
+            }
+        };
+        Explanation { name, needed, error }
+    }
+}
+
+impl From<NoStart> for Problem {
+    fn from(why: NoStart) -> Self {
+        match why {
+            NoStart::NotSetUp(why) => Problem::NotSetUp(why.cause().to_owned()),
+            NoStart::NotYet(what) => Problem::NotReady(what),
+            NoStart::InUse(what) => Problem::InUse(what),
+            NoStart::Gap(why) => Problem::Gap(why.cause().to_owned()),
+            NoStart::Ahead(why) => Problem::Ahead(why.cause().to_owned()),
+            NoStart::ByHand(why) => Problem::ByHand(why.cause().to_owned()),
+            NoStart::Identity(what) => Problem::Identity(what),
+        }
+    }
+}

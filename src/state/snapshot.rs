@@ -1,0 +1,118 @@
+//! Reads the facts of the start check. [`crate::state::diagnosis`] interprets them.
+
+use tokio_postgres::Client;
+
+use crate::catalog::descriptor::{Descriptor, describe};
+use crate::catalog::slot::{database, read_slot};
+use crate::config::Config;
+use crate::core::start_check::{Server, Slot};
+use crate::error::{Error, Result};
+use crate::kafka::witness::{self, Record};
+use crate::ownership::{Ownership, Phase};
+use crate::postgres::replication::Session;
+use crate::state::facts::{identify, identify_by_sql};
+use crate::state::position::{self, PositionRow};
+use crate::state::{audit, refusal, schema};
+
+/// What to read besides the slot and its position row.
+#[derive(Default)]
+pub(crate) struct Scope<'a, 's> {
+    /// The configuration of the slot's worker. Without it the publication is not compared.
+    pub config: Option<&'a Config>,
+    /// Reads the witness, too. Only a replication session has the timeline history to compare it with.
+    pub witness: Option<&'s mut Session>,
+    /// Treats a database without the worker's tables as one without a position row.
+    pub before_init: bool,
+}
+
+pub(crate) struct Snapshot<'a> {
+    pub slot_name: &'a str,
+    pub slot: Option<Slot>,
+    pub row: Option<PositionRow>,
+    /// Its timeline history is read only together with the witness.
+    pub server: Server,
+    /// `None` if the witness was not asked, or did not answer.
+    pub witness: Option<Option<Record>>,
+    pub witness_error: Option<Error>,
+    /// The configuration, and the publication and tables that it names.
+    pub catalog: Option<(&'a Config, Descriptor)>,
+    pub phase: Option<Phase>,
+    /// Why pollers deliver the outbox, if they do and nothing is set up.
+    pub pollers: Option<String>,
+    /// The row records a refusal that only a new start of the stream clears, and there was none since.
+    pub has_lasting_refusal: bool,
+    /// The row records a refusal, and no operator has decided anything since.
+    pub has_open_refusal: bool,
+}
+
+impl<'a> Snapshot<'a> {
+    /// Reads what PostgreSQL knows of the configured slot, and the witness if there is a replication session.
+    pub(crate) async fn of(
+        client: &Client,
+        config: &'a Config,
+        witness: Option<&mut Session>,
+    ) -> Result<Self> {
+        Self::read(client, &config.postgres.slot, Scope { config: Some(config), witness, before_init: false })
+            .await
+    }
+
+    /// A running worker moves the row, then the witness, then the slot. They are read in the opposite order, and the end of
+    /// the WAL last, so that its progress never looks like a gap.
+    pub(crate) async fn read(client: &Client, slot_name: &'a str, scope: Scope<'a, '_>) -> Result<Self> {
+        let slot = read_slot(client, slot_name).await?;
+        let mut witness = None;
+        let mut identified = None;
+        if let (Some(config), Some(session)) = (scope.config, scope.witness) {
+            let server = identify(session, database(client).await?).await?;
+            witness = Some(witness::read(config, &server.system.identifier).await);
+            identified = Some((session, server));
+        }
+        let has_tables = !scope.before_init || schema::is_there(client).await?;
+        let row = if has_tables { position::read(client, slot_name).await? } else { None };
+        let server = match identified {
+            Some((session, server)) => Server { system: session.identify_system().await?, ..server },
+            None => identify_by_sql(client).await?,
+        };
+        let (witness, witness_error) = match witness.transpose() {
+            Ok(witness) => (witness, None),
+            Err(error) => (None, Some(error)),
+        };
+        // Not every command's role may read this table.
+        let ownership =
+            if has_tables { Ownership::read(client, slot_name).await.ok().flatten() } else { None };
+        let pollers = match &ownership {
+            Some(ownership) if slot.is_none() && row.is_none() => ownership.allows_stream(client).await.err(),
+            _ => None,
+        };
+        let (has_lasting_refusal, has_open_refusal) = match row.as_ref().and_then(|row| row.refusal.as_ref())
+        {
+            Some(record) => (
+                refusal::standing_refusal(client, slot_name, record).await?.is_some(),
+                !record.is_decided(audit::last_decision(client, slot_name, i64::MAX).await?.0),
+            ),
+            None => (false, false),
+        };
+        let catalog = match scope.config {
+            Some(config) => Some((config, describe(client, config).await?)),
+            None => None,
+        };
+        Ok(Snapshot {
+            slot_name,
+            slot,
+            row,
+            server,
+            witness,
+            witness_error,
+            catalog,
+            phase: ownership.map(|ownership| ownership.phase),
+            pollers: pollers.map(|error| error.line()),
+            has_lasting_refusal,
+            has_open_refusal,
+        })
+    }
+
+    /// Fails if the witness was asked and did not answer.
+    pub(crate) fn complete(mut self) -> Result<Self> {
+        self.witness_error.take().map_or(Ok(self), Err)
+    }
+}

@@ -1,0 +1,140 @@
+//! `status`, `check` and the worker report the same problem with the same advice.
+
+use serde_json::Value;
+
+use crate::check::findings;
+use crate::support::bed::Bed;
+use crate::support::eventually;
+use crate::support::servers::{calm_postgres, shared_kafka};
+
+/// The name of `check`'s finding, the exit code of `status` and the worker, and the statement that causes the problem.
+const PROBLEMS: &[(&str, i32, &str)] = &[
+    ("slot_missing", 3, "SELECT pg_drop_replication_slot('{slot}')"),
+    (
+        "slot_kind",
+        3,
+        "SELECT pg_drop_replication_slot('{slot}'); SELECT pg_create_physical_replication_slot('{slot}')",
+    ),
+    ("gap", 3, "SELECT pg_replication_slot_advance('{slot}', pg_current_wal_flush_lsn())"),
+    ("gap", 3, "UPDATE outbox_tailer.position SET confirmed_lsn = 'FF/0'"),
+    ("position_missing", 3, "DELETE FROM outbox_tailer.position"),
+    ("identity", 3, "UPDATE outbox_tailer.position SET system_identifier = '1'"),
+    ("publication_name", 2, "UPDATE outbox_tailer.position SET publication = 'other'"),
+    (
+        "outbox_tables",
+        3,
+        "UPDATE outbox_tailer.position SET descriptor = jsonb_set(descriptor, '{tables,public.other}', 'null')",
+    ),
+    ("publication_changed", 3, "ALTER PUBLICATION {publication} DROP TABLE outbox_event"),
+];
+
+fn sql(bed: &mut Bed, statements: &str) {
+    let statements = statements.replace("{slot}", &bed.slot).replace("{publication}", &bed.publication);
+    statements.split(';').for_each(|statement| bed.sql(statement));
+}
+
+/// Returns the exit code and the first line of `status`.
+fn status(bed: &Bed) -> (Option<i32>, String) {
+    eventually("both servers answer in time", || {
+        let ended = bed.run(&["status", "--lag-seconds", "600"]);
+        (ended.code != Some(4)).then(|| (ended.code, ended.stdout.lines().next().unwrap().to_owned()))
+    })
+}
+
+fn finding(bed: &Bed, name: &str) -> Value {
+    let found = findings(bed, &[]);
+    found.iter().find(|found| found["name"] == name).unwrap_or_else(|| panic!("{name}: {found:#?}")).clone()
+}
+
+#[apply(test)]
+fn status_check_and_the_worker_give_the_same_diagnosis() {
+    let mut bed = Bed::new();
+    bed.does(&["init", "--wait", "100"]);
+    sql(&mut bed, "SELECT pg_copy_logical_replication_slot('{slot}', 'kept_{slot}')");
+    sql(&mut bed, "CREATE TABLE kept_position AS SELECT * FROM outbox_tailer.position");
+    for (name, code, cause) in PROBLEMS {
+        sql(&mut bed, cause);
+        // The worker comes last: the others must not depend on the refusal that it records.
+        let finding = finding(&bed, name);
+        let (status_code, status) = status(&bed);
+        let worker = bed.run(&["run", "--exit-on-refusal"]);
+        assert_eq!((status_code, worker.code), (Some(*code), Some(*code)), "{name}: {status}: {worker:#?}");
+        assert_eq!(finding["severity"], "fault");
+        // The end of the WAL moves, and the SQL of a fix is in the middle of the line.
+        let fact = finding["found"].as_str().unwrap().split([',', ':']).next().unwrap();
+        let advice = finding["fix"].as_str().unwrap().split("; ");
+        for part in advice.chain([fact]) {
+            assert!(status.contains(part), "{name}: {part:?} is not in {status:?}");
+            assert!(
+                worker.stderr.contains(part) || worker.stderr.contains(&part.replace('"', "\\\"")),
+                "{name}: {part:?} is not in {worker:#?}"
+            );
+        }
+        sql(
+            &mut bed,
+            "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = '{slot}';
+             SELECT pg_copy_logical_replication_slot('kept_{slot}', '{slot}');
+             DELETE FROM outbox_tailer.position; INSERT INTO outbox_tailer.position SELECT * FROM kept_position",
+        );
+    }
+}
+
+#[apply(test)]
+fn nobody_advises_recover_for_a_change_that_the_worker_settles() {
+    let mut bed = Bed::on(calm_postgres(), shared_kafka());
+    bed.init();
+    sql(&mut bed, "ALTER PUBLICATION {publication} SET (publish = 'insert, truncate')");
+    let (code, first) = status(&bed);
+    assert!(code == Some(0) && first.starts_with("WAITING: ") && first.contains("was altered"), "{first}");
+    let finding = finding(&bed, "publication_changed");
+    assert!(
+        finding["severity"] == "warning" && first.contains(finding["fix"].as_str().unwrap()),
+        "{finding:#}"
+    );
+    assert!(!first.contains("recover"), "{first}");
+
+    let mut worker = bed.delivering(1);
+    sql(&mut bed, "ALTER PUBLICATION {publication} SET (publish = 'insert')");
+    bed.insert(1, 1);
+    assert_eq!(status(&bed).0, Some(0));
+    worker.streams_again(2);
+    bed.arrived();
+    worker.stop();
+    assert!(worker.logged("recover").is_empty(), "{:#?}", worker.log());
+}
+
+#[apply(test)]
+fn a_change_that_has_left_a_row_out_is_refused_by_all_once_the_worker_has_checked() {
+    let mut bed = Bed::on(calm_postgres(), shared_kafka());
+    bed.does(&["init", "--wait", "100"]);
+    sql(&mut bed, "ALTER PUBLICATION {publication} SET (publish = 'truncate')");
+    bed.insert(1, 1);
+    sql(&mut bed, "ALTER PUBLICATION {publication} SET (publish = 'insert')");
+    assert!(status(&bed).1.starts_with("WAITING: "));
+    assert_eq!(bed.run(&["run", "--exit-on-refusal"]).code, Some(3));
+    let (code, first) = status(&bed);
+    assert!(code == Some(3) && first.contains("run `outbox-tailer recover`"), "{first}");
+    let finding = finding(&bed, "publication_changed");
+    assert!(finding["severity"] == "fault" && finding["fix"] == "run `outbox-tailer recover`", "{finding:#}");
+}
+
+#[apply(test)]
+fn the_documented_role_settles_a_change_after_a_write_to_another_schema() {
+    let mut bed = Bed::on(calm_postgres(), shared_kafka());
+    bed.sql("CREATE SCHEMA \"The App\"; CREATE TABLE \"The App\".t (n int)");
+    bed.init();
+    bed.log_in_as_tailer();
+    sql(
+        &mut bed,
+        "INSERT INTO \"The App\".t VALUES (1); ALTER PUBLICATION {publication} SET (publish = 'insert')",
+    );
+    bed.insert(1, 1);
+    let mut worker = bed.start();
+    let has_settled = eventually("the worker has checked the WAL", || {
+        let has_settled = !worker.logged("no row was left out").is_empty();
+        (has_settled || !worker.logged("refused: ").is_empty()).then_some(has_settled)
+    });
+    assert!(has_settled, "{:#?}", worker.log());
+    bed.arrived();
+    worker.stop();
+}
