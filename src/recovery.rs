@@ -31,6 +31,7 @@ use crate::kafka::witness::tell_old_server;
 use crate::kafka::{self, Preflight};
 use crate::output::note;
 use crate::ownership;
+use crate::postgres::encoding::Encoding;
 use crate::postgres::{self, replication, sql_error};
 use crate::recovery::report::Report;
 use crate::setup::first_position::make_row;
@@ -187,6 +188,8 @@ struct Recovery<'a> {
     /// Those that the events lead to.
     topics: BTreeSet<String>,
     publisher: Publisher,
+    /// `None` if the database stores UTF-8.
+    encoding: Option<Encoding>,
     /// The events that `on_poison` does not get past, by the name that `--skip` takes.
     unpublishable: BTreeMap<String, Error>,
     cluster: String,
@@ -236,6 +239,7 @@ impl<'a> Recovery<'a> {
             events: Events::default(),
             topics: BTreeSet::new(),
             publisher,
+            encoding: None,
             unpublishable: BTreeMap::new(),
             cluster,
             recorded: partitions,

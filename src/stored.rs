@@ -12,7 +12,7 @@ pub(crate) mod reading;
 pub(crate) mod reused_ids;
 pub(crate) mod rows;
 pub(crate) mod slot_changes;
-mod texts;
+pub(crate) mod texts;
 pub(crate) mod topic;
 pub(crate) mod topic_events;
 pub(crate) mod topics;

@@ -8,6 +8,7 @@ use tokio_postgres::{Client, Transaction};
 
 use crate::catalog::descriptor::{Descriptor, is_made_anew};
 use crate::core::Lsn;
+use crate::core::event::OnPoison;
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::output::note;
 use crate::postgres;
@@ -83,7 +84,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// An event that the server cannot send is named, or left out.
+    /// An event that the server cannot send is excluded from all reads but the one that publishes.
     pub(super) async fn check_texts(&mut self) -> Result<()> {
         let Some(encoding) = Encoding::of(&self.config.postgres).await? else { return Ok(()) };
         for at in 0..self.tables.len() {
@@ -92,12 +93,15 @@ impl Recovery<'_> {
                 let table = &self.tables[at];
                 if self.args.skip.contains(&self.name_to_skip(&table.name, &odd.id)) {
                     self.report.left_out.insert((table.name.clone(), odd.id.clone()));
-                } else if !table.is_skipped(odd.id.as_bytes()) {
+                } else if self.config.tables[at].on_poison == OnPoison::Stop
+                    && !table.is_skipped(odd.id.as_bytes())
+                {
                     self.note_unpublishable(odd.refusal(&table.name))?;
                 }
                 self.tables[at].leave_out(odd);
             }
         }
+        self.encoding = Some(encoding);
         Ok(())
     }
 }

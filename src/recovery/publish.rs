@@ -9,8 +9,8 @@ use crate::core::{Diagnostic, quote};
 use crate::error::{Error, Result};
 use crate::output::{Progress, note};
 use crate::recovery::Recovery;
-use crate::stored::reading;
 use crate::stored::topic_events::Name;
+use crate::stored::{reading, texts};
 
 /// One run names at most this many events that cannot be published.
 const NAMED_MAX: usize = 1000;
@@ -25,7 +25,7 @@ impl Recovery<'_> {
         let before = self.publisher.rows();
         let mut progress = Progress::new("published", Some(self.events.count(false)).filter(|n| *n > 0));
         for at in 0..self.tables.len() {
-            let sql = self.tables[at].select(&self.condition(&self.tables[at]));
+            let sql = self.tables[at].select_with_left_out(&self.condition(&self.tables[at]));
             let mut rows = pin!(reading::rows(transaction, &sql).await?);
             // The key of the last event that was published here, until a later one of it is found delivered.
             let mut open: Option<Vec<u8>> = None;
@@ -34,6 +34,14 @@ impl Recovery<'_> {
                 self.note_failure(committed).await?;
                 let table = &self.tables[at];
                 let (id, key) = (table.id_of(&row).unwrap_or_default(), table.key_of(&row));
+                // Set if the row is in the database's encoding, because a value cannot be converted.
+                let encoding =
+                    self.encoding.as_ref().filter(|_| !table.left_out.is_empty() && row.get(row.len() - 1));
+                let name = match encoding {
+                    Some(encoding) => Some(texts::name(encoding, id).await?),
+                    None => None,
+                };
+                let id = name.as_ref().map_or(id, String::as_bytes);
                 if table.is_skipped(id) {
                     continue;
                 }
@@ -56,7 +64,12 @@ impl Recovery<'_> {
                 if open.as_deref() != key {
                     open = key.map(<[u8]>::to_vec);
                 }
-                let published = self.publisher.publish(table, &row).await;
+                let mut insert = Vec::new();
+                table.insert(&row, &mut insert);
+                if let Some(encoding) = encoding {
+                    insert = encoding.utf8(insert.into()).await?.into();
+                }
+                let published = self.publisher.publish_encoded(table, insert).await;
                 self.note_failure(published).await?;
                 if self.unpublishable.is_empty() {
                     progress.tell(self.publisher.rows().saturating_sub(before));

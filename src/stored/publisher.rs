@@ -109,10 +109,15 @@ impl Publisher {
     /// # Errors
     /// A refusal when it can never be published, a wait when Kafka's producer gave up.
     pub(crate) async fn publish(&mut self, table: &Stored, row: &Row) -> Result<()> {
-        self.keep_pace().await;
-        let relation = self.relations.entry(table.oid).or_insert_with(|| table.relation().encode().into());
         let mut insert = Vec::new();
         table.insert(row, &mut insert);
+        self.publish_encoded(table, insert).await
+    }
+
+    /// Works like [`Publisher::publish`], for the output of [`Stored::insert`].
+    pub(crate) async fn publish_encoded(&mut self, table: &Stored, insert: Vec<u8>) -> Result<()> {
+        self.keep_pace().await;
+        let relation = self.relations.entry(table.oid).or_insert_with(|| table.relation().encode().into());
         self.resend.pending.push_back(QueuedRow { table: table.oid, relation: Arc::clone(relation), insert });
         self.send_pending(false).await
     }

@@ -3,15 +3,17 @@
 
 use std::pin::pin;
 
+use postgres_protocol::escape::escape_identifier;
 use serde_json::json;
 
 use crate::config::Config;
+use crate::core::pgoutput::Column;
 use crate::core::pgoutput::texts::{display, marked};
 use crate::core::quote;
 use crate::error::{Error, Refusal, Result};
 use crate::postgres;
 use crate::postgres::encoding::{AS_STORED_SQL, Encoding};
-use crate::stored::reading::{next, rows, unreadable, without_limits};
+use crate::stored::reading::{next, rows, text, unreadable, without_limits};
 use crate::stored::rows::Stored;
 
 /// An event that cannot be published for one of its columns.
@@ -70,6 +72,25 @@ impl Stored {
         Ok(odd)
     }
 
+    /// Works like [`Stored::select`], but includes the rows that are left out, with their values in the database's encoding. A
+    /// further column says whether a row is one of those.
+    pub(crate) fn select_with_left_out(&self, condition: &str) -> String {
+        if self.left_out.is_empty() {
+            return self.select(condition);
+        }
+        let is_left_out = format!("NOT ({})", self.without_left_out("true"));
+        let value = |column: &Column| {
+            let value = format!("r.{}", escape_identifier(&column.name));
+            format!(
+                "CASE WHEN NOT {is_left_out} THEN {} WHEN {value} IS DISTINCT FROM NULL
+                   THEN convert_to(format('%s', {value}), getdatabaseencoding()) END, ",
+                text(&value)
+            )
+        };
+        let columns = self.columns.iter().map(value).collect::<String>() + &is_left_out;
+        self.in_order(&columns, &format!("({condition}) OR {is_left_out}"))
+    }
+
     /// The event is not read any more.
     pub(crate) fn leave_out(&mut self, odd: Odd) {
         self.left_out.push(odd.stored_id);
@@ -77,6 +98,6 @@ impl Stored {
 }
 
 /// Returns a stored key or id as the worker shows it, so that `skip` and `parked` name the same event.
-async fn name(encoding: &Encoding, stored: &[u8]) -> Result<String> {
+pub(crate) async fn name(encoding: &Encoding, stored: &[u8]) -> Result<String> {
     Ok(encoding.text(stored).await?.unwrap_or_else(|| display(&marked(stored)).into_owned()))
 }

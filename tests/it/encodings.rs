@@ -212,12 +212,11 @@ fn recover_gets_past_keys_and_ids_that_are_not_utf8() {
         ));
         insert_bytes(&mut bed, ["3281", "6281", "45", "78"]);
         insert_bytes(&mut bed, ["33", "63", "45", "78"]);
-        let refused = bed.run(&["recover", "--wait", "100"]);
-        assert!(
-            refused.code == Some(3) && refused.line().contains(r"--skip '2\x81'"),
-            "{encoding}: {refused:#?}"
-        );
+        insert_bytes(&mut bed, ["3481", "64", "45", "78"]);
+        insert_bytes(&mut bed, ["35", "65", "45", "7881"]);
+        insert_bytes(&mut bed, ["36", "65", "45", "78"]);
         bed.does(&["recover", "--wait", "100", "--skip", r"2\x81"]);
+        assert_eq!(parked(&mut bed, 4), [r"1\x81 a\x81", r"4\x81 d", "5 e", "6 e"], "{encoding}");
         assert_eq!(bed.topic.read().iter().map(|message| message.id()).collect::<Vec<_>>(), ["3"]);
     }
 }
