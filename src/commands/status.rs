@@ -4,6 +4,7 @@
 //! named, not waited for.
 
 pub(crate) mod ask;
+mod progress;
 mod screen;
 
 use std::collections::BTreeSet;
@@ -11,22 +12,26 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use ask::Server;
-use serde_json::Value;
+use progress::Progress;
 use tokio::time::sleep;
 
 use crate::cli::StatusArgs;
 use crate::config::Config;
 use crate::core::quote;
 use crate::error::{Error, Kind, Refusal, Result};
+use crate::inspect::worker::Reply;
+use crate::inspect::worker::document::{SlotFigures, State, WorkerStatus};
 use crate::inspect::{self, standbys::Danger};
 use crate::kafka::Preflight;
 use crate::kafka::topics::is_other_cluster;
 use crate::output::{bytes, print_verbatim, seconds, visible};
 use crate::ownership::{HELD_BACK, Phase};
-use crate::state::refusal;
 
 /// The worker's own look at the slot counts up to this age.
 const FRESH_SECONDS: f64 = 15.0;
+
+/// A healthy worker confirms an event within this, plus `worker.position_interval_ms`.
+const STALLED_AFTER: Duration = Duration::from_secs(10);
 
 /// A slot that is lost within this is not fine, however quick its worker is.
 const LOST_SOON_SECONDS: f64 = 3600.0;
@@ -67,7 +72,7 @@ pub(crate) async fn status(config: &Config, args: &StatusArgs) -> Result<u8> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Level {
     Fine,
-    /// Events wait and no worker is there, not for long yet; or the worker has yet to check an altered publication.
+    /// Events do not flow, or are not known to, but not for long yet; or the worker has yet to check an altered publication.
     Waiting,
     Lagging,
     /// PostgreSQL, Kafka or a topic is not there, or nothing gets through.
@@ -106,8 +111,10 @@ struct Look<'a> {
     lag_seconds_max: f64,
     server: Result<Server>,
     kafka: Result<Preflight>,
-    /// `/status.json`
-    worker: Result<Value>,
+    worker: Result<WorkerStatus>,
+    worker_is_frozen: bool,
+    /// An error if it is not known.
+    progress: Result<Progress>,
     /// As the worker itself tells it, which may not be allowed to write it into the position row.
     told: Option<Error>,
     /// What a failover would lose.
@@ -140,12 +147,29 @@ impl<'a> Look<'a> {
         }
         let has_slot = server.as_ref().is_ok_and(|server| server.sample.slot.is_some());
         let dangers = if has_slot { dangers } else { Vec::new() };
-        Look {
+        let lag_seconds_max = args.lag_seconds as f64;
+        let mut look = Look {
             dangers,
             missing_witness,
             lost_topics,
-            ..Self::new(config, args.lag_seconds as f64, server, kafka, worker)
+            ..Self::new(config, lag_seconds_max, server, kafka, worker)
+        };
+        // A stream that is refused or blocked needs no proof, nor does one whose worker reports that it keeps up.
+        let keeps_up = look.worker.as_ref().is_ok_and(|worker| worker.ready)
+            && look
+                .watched()
+                .and_then(|slot| slot.lag_seconds)
+                .is_some_and(|lag| lag < STALLED_AFTER.as_secs_f64());
+        if let Ok(server) = &look.server
+            && has_slot
+            && !keeps_up
+            && look.refusal().is_none()
+            && look.obstacle(server).is_none()
+            && server.phase != Some(Phase::Draining)
+        {
+            look.progress = progress::probe(config, &server.sample).await;
         }
+        look
     }
 
     fn new(
@@ -153,23 +177,27 @@ impl<'a> Look<'a> {
         lag_seconds_max: f64,
         server: Result<Server>,
         kafka: Result<Preflight>,
-        worker: Result<Value>,
+        reply: Reply,
     ) -> Self {
-        let worker = worker.and_then(|worker| match &server {
+        let worker = reply.status.and_then(|worker| match &server {
             // Two databases may have slots of one name, and their workers one machine.
-            Ok(server) if worker["ready"] == true && !server.was_taken_by(&worker) => {
+            Ok(server) if worker.ready && !server.was_taken_by(&worker.instance) => {
                 Err(Error::wait("at observe.listen is that of another database"))
             }
             _ => Ok(worker),
         });
-        let refuses = worker.as_ref().ok().filter(|worker| worker["refusal"].is_string());
-        let told = refuses.map(|worker| refusal::named(&worker["refusal"], &worker["reason"]));
+        let told = worker.as_ref().ok().and_then(|worker| {
+            let refusal = Refusal::named(worker.refusal.as_ref()?).unwrap_or(Refusal::Gap);
+            Some(Error::refusal(refusal, worker.diagnostic.clone()))
+        });
         Look {
             config,
             lag_seconds_max,
             server,
             kafka,
             worker,
+            worker_is_frozen: reply.is_frozen,
+            progress: Ok(Progress::Advancing),
             told,
             dangers: Vec::new(),
             missing_witness: None,
@@ -183,23 +211,28 @@ impl<'a> Look<'a> {
 
     /// The worker's own figure of the slot, if it is fresh: it has watched the server and knows rates. One
     /// that stands by does not know what is acknowledged.
-    fn watched(&self, name: &str) -> Option<f64> {
-        let worker = self.worker.as_ref().ok().filter(|worker| worker["state"] != "standby")?;
-        let sample = &worker["slot_sample"];
-        sample["age_seconds"].as_f64().filter(|age| *age < FRESH_SECONDS)?;
+    fn watched(&self) -> Option<&SlotFigures> {
+        let worker = self.worker.as_ref().ok().filter(|worker| worker.state != State::Standby)?;
+        let sample = worker.slot_sample.as_ref().filter(|sample| sample.age_seconds < FRESH_SECONDS)?;
         // A command may have made the slot anew since.
         let is_gone = |wal_status: &str| ["lost", "missing"].contains(&wal_status);
         let now = self.server.as_ref().ok().map(|server| server.sample.wal_status().is_none_or(is_gone));
-        let then = sample["wal_status"].as_str().map(is_gone);
-        if now.zip(then).is_some_and(|(now, then)| now != then) {
-            return None;
-        }
-        sample[name].as_f64()
+        let then = sample.wal_status.as_deref().map(is_gone);
+        now.zip(then).is_none_or(|(now, then)| now == then).then_some(sample)
     }
 
+    /// Returns `None` if the lag is unknown, or the slot is gone.
     fn lag_seconds(&self) -> Option<f64> {
-        let at_a_glance = || Some(self.server.as_ref().ok()?.lag()?.as_secs_f64());
-        self.watched("lag_seconds").or_else(at_a_glance)
+        let server = self.server.as_ref().ok();
+        if server.is_some_and(|server| server.sample.is_gone()) {
+            return None;
+        }
+        let estimate =
+            self.watched().and_then(|slot| slot.lag_seconds).or_else(|| Some(server?.lag()?.as_secs_f64()));
+        match self.progress {
+            Ok(Progress::Pending(age)) => Some(age.as_secs_f64().max(estimate.unwrap_or(0.0))),
+            _ => estimate,
+        }
     }
 
     /// `None`: not at all, as long as it keeps up.
@@ -212,7 +245,7 @@ impl<'a> Look<'a> {
         let budget = self.config.observe.wal_budget_bytes;
         let headroom = self.server.as_ref().ok().and_then(|server| server.sample.headroom_bytes(budget));
         let is_over = |seconds: &f64| *seconds > 0.0 || headroom.is_none_or(|bytes| bytes == 0);
-        self.watched("seconds_until_lost").filter(is_over).or_else(at_a_glance)
+        self.watched().and_then(|slot| slot.seconds_until_lost).filter(is_over).or_else(at_a_glance)
     }
 
     fn refusal(&self) -> Option<&Error> {
@@ -249,7 +282,7 @@ impl<'a> Look<'a> {
         if let Some(refusal) = self.refusal() {
             let streams = self.server.as_ref().is_ok_and(|server| server.sample.is_active());
             let what = if streams { "the worker stops when it next looks" } else { "nothing is published" };
-            return (Level::Refused, format!("{what}: {}{}", refusal.line(), way_out(refusal)));
+            return (Level::Refused, format!("{what}: {}", refusal.line()));
         }
         let lost = self.seconds_until_lost().filter(|left| *left < WORTH_SAYING_SECONDS);
         let lost = lost.map_or(String::new(), |s| format!(", {} in {} at this rate", self.end(), seconds(s)));
@@ -278,11 +311,11 @@ impl<'a> Look<'a> {
         }
         let sample = &server.sample;
         if let Ok(worker) = &self.worker
-            && (worker["state"] == "blocked"
-                || (worker["state"] == "disconnected"
-                    && (!sample.is_active() || server.was_taken_by(worker))))
+            && (worker.state == State::Blocked
+                || (worker.state == State::Disconnected
+                    && (!sample.is_active() || server.was_taken_by(&worker.instance))))
         {
-            return Some(visible(worker["reason"].as_str().unwrap_or_default()).to_string());
+            return Some(visible(&worker.diagnostic.to_string()).into_owned());
         }
         sample.is_held_by_others().map(|other| format!("{} has the slot, which is no worker", visible(other)))
     }
@@ -291,13 +324,8 @@ impl<'a> Look<'a> {
     fn pace(&self, server: &Server, lost: &str) -> (Level, String) {
         let sample = &server.sample;
         let away = server.away();
-        let holder = match away {
-            None => "streaming".to_owned(),
-            Some(_) if server.phase == Some(Phase::Draining) => {
-                "pollers finish what is theirs first (`outbox-tailer cutover`)".to_owned()
-            }
-            Some(away) => format!("no worker has had the slot for {away}"),
-        };
+        let stalled = self.stalled(server);
+        let holder = stalled.as_deref().unwrap_or("streaming");
         let lag = self.lag_seconds();
         let behind =
             lag.map_or("an unknown time behind".to_owned(), |lag| format!("{} behind", seconds(lag)));
@@ -336,10 +364,48 @@ impl<'a> Look<'a> {
         if let Some(altered) = &server.altered {
             return (Level::Waiting, altered.line());
         }
-        if server.events_wait == Some(true) {
-            return (Level::Waiting, format!("events wait, {holder}"));
+        match (&stalled, &self.progress) {
+            (None, _) => (Level::Fine, format!("{holder}, {behind}{}", self.remarks(server))),
+            (Some(_), Ok(Progress::Pending(_))) => (Level::Waiting, format!("events wait, {holder}")),
+            (Some(_), _) => (Level::Waiting, format!("{holder}{}", self.remarks(server))),
         }
-        (Level::Fine, format!("{holder}, {behind}{}", self.remarks(server)))
+    }
+
+    /// Returns why events do not flow, or are not known to.
+    fn stalled(&self, server: &Server) -> Option<String> {
+        match server.away() {
+            Some(_) if server.phase == Some(Phase::Draining) => {
+                return Some("pollers finish what is theirs first (`outbox-tailer cutover`)".to_owned());
+            }
+            Some(away) => return Some(format!("no worker has had the slot for {away}")),
+            None => {}
+        }
+        let intervals = &self.config.worker;
+        let was_confirmed_lately = || {
+            let row = server.sample.row.as_ref()?;
+            let is_recent =
+                row.updated_at.elapsed().unwrap_or_default() < intervals.idle_interval + STALLED_AFTER;
+            Some(is_recent && server.sample.slot.as_ref()?.confirmed? >= row.confirmed)
+        };
+        match (&self.progress, self.worker.as_ref().map(|worker| worker.state)) {
+            (_, Ok(state @ (State::Starting | State::Stopping))) => {
+                Some(format!("the worker is {}", state.name()))
+            }
+            (Ok(Progress::Advancing), _) => None,
+            _ if self.worker_is_frozen => {
+                Some("the worker accepts connections and does not answer".to_owned())
+            }
+            (Ok(Progress::Pending(age)), _) if *age >= intervals.position_interval + STALLED_AFTER => {
+                Some(format!(
+                    "the worker that has the slot has not confirmed an event for {}",
+                    seconds(age.as_secs_f64())
+                ))
+            }
+            (Err(e), _) if was_confirmed_lately() != Some(true) => {
+                Some(format!("a worker has the slot, but whether events flow is unknown: {}", e.line()))
+            }
+            _ => None,
+        }
     }
 
     /// What is worth knowing of a stream that is fine.
@@ -356,21 +422,11 @@ impl<'a> Look<'a> {
     }
 }
 
-/// What clears a refusal whose message does not say it.
-fn way_out(refusal: &Error) -> &'static str {
-    match refusal.kind {
-        _ if !refusal.diagnostic().commands().is_empty() => "",
-        Kind::Refusal(Refusal::Gap | Refusal::Publication) => "; run `outbox-tailer recover`",
-        Kind::Refusal(Refusal::Identity) => "; point the worker at the right server and restart it",
-        _ => "",
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::config::{Overrides, parse};
@@ -378,10 +434,16 @@ mod tests {
     const KEEPS_UP: u64 = 2_999_000;
 
     fn judged(server: Server, worker: Value) -> (Level, String) {
+        probed(server, worker, Ok(Progress::Advancing))
+    }
+
+    fn probed(server: Server, worker: Value, progress: Result<Progress>) -> (Level, String) {
+        let status = serde_json::from_value(worker).map_err(|_| Error::wait("none answers"));
         let text = "postgres.url = 'postgres://u@h/d'\nkafka.brokers = 'k'";
         let config = parse(Some(text), String::new(), std::iter::empty(), &Overrides::default()).unwrap();
         let kafka = Preflight { cluster: String::new(), topics: BTreeMap::new() };
-        Look::new(&config, 60.0, Ok(server), Ok(kafka), Ok(worker)).verdict()
+        let reply = Reply { status, is_frozen: false };
+        Look { progress, ..Look::new(&config, 60.0, Ok(server), Ok(kafka), reply) }.verdict()
     }
 
     fn sampled(state: &str, age_seconds: u32, lag_seconds: u32) -> Value {
@@ -449,11 +511,16 @@ mod tests {
     }
 
     #[test]
-    fn events_that_wait_for_a_worker_are_not_fine() {
-        let mut server = ask::tests::server(KEEPS_UP, None);
-        server.events_wait = Some(true);
-        let (level, line) = judged(server, Value::Null);
-        assert!(level == Level::Waiting && line.starts_with("events wait, no worker has had"), "{line}");
+    fn it_is_fine_only_while_events_flow() {
+        let level = |pid, worker, progress| probed(ask::tests::server(KEEPS_UP, pid), worker, progress).0;
+        let pending = |age| Ok(Progress::Pending(Duration::from_secs(age)));
+        assert_eq!(level(None, Value::Null, Ok(Progress::Idle)), Level::Waiting);
+        assert_eq!(level(Some(1), json!({ "state": "starting" }), Ok(Progress::Idle)), Level::Waiting);
+        let levels = [1, 11, 61].map(|age| level(Some(1), Value::Null, pending(age)));
+        assert_eq!(levels, [Level::Fine, Level::Waiting, Level::Lagging]);
+        let mut unconfirmed = ask::tests::server(KEEPS_UP, Some(1));
+        unconfirmed.sample.row.as_mut().unwrap().confirmed = (KEEPS_UP + 1).into();
+        assert_eq!(probed(unconfirmed, Value::Null, Err(Error::wait("no free slot"))).0, Level::Waiting);
     }
 
     #[test]
@@ -461,7 +528,7 @@ mod tests {
         let refused = json!({ "state": "refused", "refusal": "identity", "reason": "another server" });
         let (level, line) = judged(ask::tests::server(KEEPS_UP, None), refused.clone());
         assert_eq!(level, Level::Refused);
-        assert!(line.contains("another server; point the worker at the right server"), "{line}");
+        assert!(line.ends_with("another server"), "{line}");
         assert_eq!(judged(ask::tests::server(KEEPS_UP, Some(1)), refused).0, Level::Fine);
     }
 }

@@ -1,62 +1,68 @@
 //! What the running worker says of itself.
 
+pub(crate) mod document;
+
 use std::time::Duration;
 
-use serde_json::Value;
+use document::{State, WorkerStatus};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::config::Config;
 use crate::error::{Error, Result};
-use crate::inspect::Finding;
+use crate::inspect::{Finding, Severity};
 
-const WORKER_LIMIT: Duration = Duration::from_secs(1);
+const CONNECT_LIMIT: Duration = Duration::from_secs(1);
+const ANSWER_LIMIT: Duration = Duration::from_secs(3);
 const WORKER_ANSWER_MAX_BYTES: u64 = 8 << 20;
+
+pub(crate) struct Reply {
+    pub status: Result<WorkerStatus>,
+    /// The connection was accepted and not answered, as when the process is stopped.
+    pub is_frozen: bool,
+}
 
 /// Why nothing gets through, where that shows only to whoever writes.
 pub(crate) async fn blocked(config: &Config) -> Option<Finding> {
-    let said = ask(config).await.ok()?;
-    let reason = said["reason"].as_str()?;
-    // The fix is one of the worker's typed commands, never a part of the reason, which may contain data.
-    let mut commands = said["commands"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    let remedy = commands.find_map(|command| {
-        Some((reason.split_once(&format!(" (`{command}` puts that right)"))?.0, command))
-    });
-    let (found, fix) = match (said["state"].as_str()?, remedy) {
-        ("blocked" | "disconnected", Some(told)) => told,
-        ("blocked", None) => (reason, "see `outbox-tailer status`"),
-        _ => return None,
-    };
+    let WorkerStatus { state, diagnostic, .. } = ask(config).await.status.ok()?;
+    // A disconnected worker without a remedy is only waiting for a server.
+    let is_blocked =
+        state == State::Blocked || (state == State::Disconnected && !diagnostic.commands().is_empty());
     let needed = "events that get through; the worker tries again by itself";
-    Some(Finding::fault("worker_blocked", format!("the worker says: {found}"), needed, fix))
+    let finding = Finding::of(Severity::Fault, "worker_blocked", &diagnostic, needed);
+    is_blocked.then(|| Finding { found: format!("the worker says: {}", finding.found), ..finding })
 }
 
-/// `/status.json` of the worker of this configuration, if it runs on this machine.
-///
-/// # Errors
-/// A wait when nobody answers, or somebody else.
-pub(crate) async fn ask(config: &Config) -> Result<Value> {
-    let Some(address) = &config.observe.listen else {
-        return Err(Error::wait("not asked, observe.listen is off"));
-    };
+/// Reads `/status.json` from the worker of this configuration, if it runs on this machine.
+pub(crate) async fn ask(config: &Config) -> Reply {
+    let mut is_frozen = false;
     let asked = async {
-        let mut stream = TcpStream::connect(address).await?;
-        // With 1.0 the body comes in one piece, up to the end of the connection.
-        let request = format!("GET /status.json HTTP/1.0\r\nHost: {address}\r\nConnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).await?;
-        let mut answer = Vec::new();
-        stream.take(WORKER_ANSWER_MAX_BYTES).read_to_end(&mut answer).await?;
-        std::io::Result::Ok(answer)
+        let Some(address) = &config.observe.listen else {
+            return Err(Error::wait("not asked, observe.listen is off"));
+        };
+        let nobody = || Error::wait(format!("none answers at {address} (observe.listen)"));
+        let connected = timeout(CONNECT_LIMIT, TcpStream::connect(address)).await.map_err(|_| nobody())?;
+        let answer = timeout(ANSWER_LIMIT, get(connected.map_err(|e| nobody().because(e))?, address)).await;
+        is_frozen = answer.is_err();
+        let answer = answer.map_err(|_| nobody())?.map_err(|e| nobody().because(e))?;
+        let head = answer.windows(4).position(|four| four == b"\r\n\r\n").ok_or_else(nobody)?;
+        let status: WorkerStatus =
+            serde_json::from_slice(&answer[head + 4..]).map_err(|e| nobody().because(e))?;
+        match status.slot.as_str() {
+            "" => Err(nobody()),
+            slot if slot == config.postgres.slot => Ok(status),
+            other => Err(Error::wait(format!("at {address} is that of slot {other}"))),
+        }
     };
-    let nobody = || Error::wait(format!("none answers at {address} (observe.listen)"));
-    let answer =
-        timeout(WORKER_LIMIT, asked).await.map_err(|_| nobody())?.map_err(|e| nobody().because(e))?;
-    let head = answer.windows(4).position(|four| four == b"\r\n\r\n").ok_or_else(nobody)?;
-    let said: Value = serde_json::from_slice(&answer[head + 4..]).map_err(|e| nobody().because(e))?;
-    match said["slot"].as_str() {
-        Some(slot) if slot == config.postgres.slot => Ok(said),
-        Some(other) => Err(Error::wait(format!("at {address} is that of slot {other}"))),
-        None => Err(nobody()),
-    }
+    Reply { status: asked.await, is_frozen }
+}
+
+async fn get(mut stream: TcpStream, address: &str) -> std::io::Result<Vec<u8>> {
+    // With 1.0 the body comes in one piece, up to the end of the connection.
+    let request = format!("GET /status.json HTTP/1.0\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).await?;
+    let mut answer = Vec::new();
+    stream.take(WORKER_ANSWER_MAX_BYTES).read_to_end(&mut answer).await?;
+    Ok(answer)
 }

@@ -7,7 +7,7 @@ use tokio_postgres::Client;
 use crate::core::quote::{self, Command};
 use crate::core::router::Unpublishable;
 use crate::core::{Diagnostic, Lsn, Place, Poison};
-use crate::error::{Error, RENAMED_AT, Refusal, Result, UNMET, halted_at, skip_command};
+use crate::error::{Error, RENAMED_AT, Refusal, Result, UNMET, halted_at};
 use crate::state::audit;
 
 /// The last refusal of a worker. Other releases read it, too.
@@ -40,10 +40,6 @@ pub(crate) struct PoisonEvent {
 impl PoisonEvent {
     fn place(&self) -> Option<Place> {
         Some(Place { commit_lsn: self.commit_lsn.as_ref()?.parse().ok()?, ordinal: self.ordinal? })
-    }
-
-    pub(crate) fn skip_command(&self) -> Option<Command> {
-        Some(skip_command(self.id.as_ref()?, self.place()))
     }
 
     /// Returns whether the argument of `skip` means this event: its id, its escaped id, or its place in the WAL.
@@ -158,12 +154,6 @@ pub(crate) fn publication_refusal(what: &(impl Into<Diagnostic> + Clone)) -> Err
         Refusal::Publication,
         what.clone().into().with_detail(detail).run(Command::tailer("recover")),
     )
-}
-
-/// A refusal by the name that the worker's health gives it.
-pub(crate) fn named(kind: &Value, message: &Value) -> Error {
-    let kind = kind.as_str().and_then(Refusal::named).unwrap_or(Refusal::Gap);
-    Error::refusal(kind, message.as_str().unwrap_or_default())
 }
 
 #[cfg(test)]

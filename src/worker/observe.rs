@@ -21,66 +21,19 @@ use std::ops::Add;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use serde::Serialize;
-
 use crate::config::Config;
 use crate::core::convert::unexpanded::ByReason;
 use crate::core::{Diagnostic, Ignored, Lsn, aside};
 use crate::error::{Error, Kind, Refusal, Result};
+pub(crate) use crate::inspect::worker::document::State;
 use crate::kafka::figures::KafkaFigures;
 use crate::postgres::time::system_time;
 use crate::worker::observe::latency::Latency;
 
 /// Events that the status page shows at most.
 const LAST_EVENTS: usize = 20;
-
-/// What the worker is doing, in one word.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum State {
-    Starting,
-    /// Another worker has the slot.
-    Standby,
-    CatchingUp,
-    Streaming,
-    /// The stream stands, but nothing gets through: Kafka, the position or the witness.
-    Blocked,
-    /// PostgreSQL or Kafka is not there, or not as it is needed.
-    Disconnected,
-    Refused,
-    Stopping,
-}
-
-impl State {
-    pub(crate) const ALL: [State; 8] = [
-        State::Starting,
-        State::Standby,
-        State::CatchingUp,
-        State::Streaming,
-        State::Blocked,
-        State::Disconnected,
-        State::Refused,
-        State::Stopping,
-    ];
-
-    /// As metrics, `/readyz` and `/status.json` name it.
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            State::Starting => "starting",
-            State::Standby => "standby",
-            State::CatchingUp => "catching_up",
-            State::Streaming => "streaming",
-            State::Blocked => "blocked",
-            State::Disconnected => "disconnected",
-            State::Refused => "refused",
-            State::Stopping => "stopping",
-        }
-    }
-
-    pub(crate) fn is_ready(self) -> bool {
-        matches!(self, State::CatchingUp | State::Streaming)
-    }
-}
+/// A session reports its state every second. A ready state that it has not renewed for this long has expired.
+const READY_LEASE: Duration = Duration::from_secs(8);
 
 /// Counts since the process began.
 #[derive(Debug, Default, Clone, Copy)]
@@ -185,6 +138,8 @@ pub(crate) struct Snapshot {
     /// Why, where the state needs a reason.
     pub reason: Diagnostic,
     pub since: Instant,
+    /// When the state was last reported.
+    renewed: Instant,
     pub refusal: Option<Refusal>,
     /// When PostgreSQL last sent something to the stream.
     pub heard: Instant,
@@ -230,6 +185,7 @@ impl Board {
             state: State::Starting,
             reason: Diagnostic::default(),
             since: now,
+            renewed: now,
             refusal: None,
             heard: now,
             flow: Flow::default(),
@@ -245,7 +201,14 @@ impl Board {
     }
 
     pub(crate) fn snapshot(&self) -> Snapshot {
-        self.lock().clone()
+        let mut snapshot = self.lock().clone();
+        if snapshot.state.is_ready() && snapshot.renewed.elapsed() >= READY_LEASE {
+            snapshot.state = State::Blocked;
+            snapshot.since = snapshot.renewed;
+            snapshot.reason = Diagnostic::new("the worker is not reading the stream")
+                .with_detail("it is starting a new session, delivering parked events, or hanging");
+        }
+        snapshot
     }
 
     fn lock(&self) -> MutexGuard<'_, Snapshot> {
@@ -255,8 +218,9 @@ impl Board {
     /// Says what the worker is doing from now on.
     pub(crate) fn enter(&self, state: State, reason: impl Into<Diagnostic>) {
         let mut snapshot = self.lock();
+        snapshot.renewed = Instant::now();
         if snapshot.state != state {
-            snapshot.since = Instant::now();
+            snapshot.since = snapshot.renewed;
         }
         snapshot.state = state;
         snapshot.reason = reason.into();
@@ -412,6 +376,16 @@ mod tests {
 
     fn acknowledged(board: &Board) -> Vec<(String, bool)> {
         board.snapshot().last_events.into_iter().map(|shown| (shown.event.id, shown.acknowledged)).collect()
+    }
+
+    #[test]
+    fn a_ready_state_expires_unless_it_is_renewed() {
+        let board = Board::new();
+        board.enter(State::Streaming, "");
+        board.lock().renewed -= READY_LEASE;
+        assert_eq!(board.snapshot().state, State::Blocked);
+        board.enter(State::Streaming, "");
+        assert_eq!(board.snapshot().state, State::Streaming);
     }
 
     #[test]

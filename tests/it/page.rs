@@ -144,41 +144,25 @@ fn the_page_says_when_the_worker_answers_no_more() {
 
 #[apply(test)]
 #[unless(missing)]
-fn a_refusal_has_a_headline_and_its_commands_in_blocks() {
-    let shown = |reason: &str, headline: &str, details: &str, commands: &[&str]| {
-        let mut refused = status("refused", reason);
-        refused["commands"] = json!(commands);
-        let page = dom(&serve(&refused, usize::MAX));
-        assert!(page.contains(&format!("<p id=\"reason\">{headline}</p>")), "{headline}: {page}");
-        assert!(page.contains(&format!("<p id=\"details\">{details}</p>")), "{details}: {page}");
-        let blocks: String =
-            commands.iter().map(|c| format!("<li class=\"\"><code class=\"\">{c}</code></li>")).collect();
-        assert!(page.contains(&format!("<ul id=\"commands\">{blocks}</ul>")), "{blocks}: {page}");
-    };
-    shown(
-        "slot shop is gone, events after 0/16B3748 that were not streamed yet can only come from the table: run `outbox-tailer recover`",
-        "slot shop is gone",
-        "events after 0/16B3748 that were not streamed yet can only come from the table",
-        &["outbox-tailer recover"],
-    );
-    shown(
-        "publication shop was altered (it publishes insert, update now) (`ALTER PUBLICATION shop SET (publish = 'insert');` puts that right): rows written meanwhile may be missing from the stream, and putting it right does not bring them back: run `outbox-tailer recover`",
-        "publication shop was altered (it publishes insert, update now) (`ALTER PUBLICATION shop SET (publish = 'insert');` puts that right)",
-        "rows written meanwhile may be missing from the stream, and putting it right does not bring them back",
-        &["ALTER PUBLICATION shop SET (publish = 'insert');", "outbox-tailer recover"],
-    );
-    shown(
-        "event 4711 of public.outbox_event (key 7) cannot be published: 20 kB are too much; nothing after it is published; to go past it: outbox-tailer skip 4711",
-        "event 4711 of public.outbox_event (key 7) cannot be published",
-        "20 kB are too much; nothing after it is published",
-        &["outbox-tailer skip 4711"],
-    );
-    shown(
-        "pollers deliver the outbox, since `outbox-tailer handback`",
-        "pollers deliver the outbox, since `outbox-tailer handback`",
-        "",
-        &[],
-    );
+fn a_lost_slot_shows_the_fields_of_its_refusal_and_no_lag() {
+    let mut bed = Bed::with_a_slot_to_lose();
+    bed.init();
+    bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot));
+    let mut worker = bed.start();
+    worker.refuses("gap");
+    let status = eventually("the worker has sampled the slot", || {
+        let status: Value = serde_json::from_str(&worker.get("/status.json").1).unwrap();
+        (status["slot_sample"]["wal_status"] == "missing").then_some(status)
+    });
+    let page = dom(&format!("http://{}/", worker.address()));
+    let page = page.split("<script").next().unwrap();
+    assert!(page.contains("<strong>unknown</strong>") && !page.contains("under 1 s"), "{page}");
+    for (id, field) in [("reason", "message"), ("hint", "hint")] {
+        let text = status[field].as_str().unwrap();
+        assert!(page.contains(&format!("<p id=\"{id}\">{text}</p>")), "{text}: {page}");
+    }
+    assert!(page.contains("<li class=\"\"><code class=\"\">outbox-tailer recover</code></li>"), "{page}");
+    worker.stop();
 }
 
 #[apply(test)]
@@ -223,7 +207,7 @@ fn an_event_that_kafka_has_not_acknowledged_is_told_from_others() {
 fn status(state: &str, reason: &str) -> Value {
     json!({
         "version": "0.1.0", "instance": "here:1", "slot": "s", "publication": "p",
-        "state": state, "reason": reason, "ready": false, "refusal": null, "since_seconds": 0.0, "uptime_seconds": 0.0,
+        "state": state, "reason": reason, "message": reason, "ready": false, "refusal": null, "since_seconds": 0.0, "uptime_seconds": 0.0,
         "positions": { "received": "0/0", "published": "0/0", "acknowledged": "0/0", "confirmed": "0/0" },
         "in_flight_events": 0, "in_flight_bytes": 0, "oldest_unacknowledged_seconds": 0.0,
         "published": 0, "acknowledged": 0, "repeated": 0, "reconnects": 0,

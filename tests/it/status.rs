@@ -55,9 +55,10 @@ fn beside_a_live_worker_it_is_fine_and_the_stream_goes_on() {
     let load = Load::start(&bed, 2, Duration::from_millis(2));
     let json = eventually("the worker tells of its stream", || {
         let (first, json) = status(&bed, &[], 0);
-        assert!(first.starts_with("FINE: streaming, "), "{first}");
         let worker = &json["worker"];
-        let told = worker["state"] == "streaming" && worker["slot_sample"].is_object();
+        let told = first.starts_with("FINE: streaming, ")
+            && worker["state"] == "streaming"
+            && worker["slot_sample"].is_object();
         (told && json["position"]["committed_at"].is_f64()).then_some(json)
     });
     load.stop();
@@ -85,11 +86,11 @@ fn beside_a_live_worker_it_is_fine_and_the_stream_goes_on() {
 fn without_a_worker_it_lags_as_time_goes_by() {
     let mut bed = observed();
     let (first, json) = status(&bed, &[], 0);
-    assert!(first.contains("no worker has had the slot"), "{first}");
+    assert!(first.starts_with("WAITING: no worker has had the slot"), "{first}");
     assert!(json["worker"].is_null() && json["errors"]["worker"].as_str().unwrap().contains("none answers"));
     bed.insert_many(1, 2000);
     let (first, _) = eventually("the slot is read in time", || {
-        Some(status(&bed, &["--lag-seconds", "600"], 0)).filter(|(_, json)| json["status"] != "fine")
+        Some(status(&bed, &["--lag-seconds", "600"], 0)).filter(|(first, _)| first.contains("events wait"))
     });
     assert!(first.starts_with("WAITING: events wait, no worker has had the slot"), "{first}");
     let json = eventually("a second has passed", || {
@@ -106,6 +107,53 @@ fn without_a_worker_it_lags_as_time_goes_by() {
         (ended.code == Some(0)).then_some(())
     });
     worker.stop();
+}
+
+/// One event takes less WAL than a healthy worker leaves unconfirmed, and the server never gives up on this worker.
+#[apply(test)]
+fn a_frozen_worker_is_not_fine_with_or_without_its_page() {
+    let server = Postgres::start(&["wal_sender_timeout=0", "autovacuum=off"]);
+    let mut bed = Bed::on(Arc::new(server), servers::shared_kafka());
+    bed.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
+    bed.write_config();
+    bed.init();
+    bed.log_in_as_tailer();
+    let mut worker = bed.delivering(1);
+    bed.confirmed();
+    let says = |bed: &Bed, arguments: &[&str], text: &str| {
+        let arguments = [&["status"], arguments].concat();
+        eventually(text, || Some(bed.run(&arguments)).filter(|ended| ended.stdout.starts_with(text))).code
+    };
+    says(&bed, &[], "FINE: streaming");
+    worker.signal("STOP");
+    says(&bed, &[], "WAITING: the worker accepts connections and does not answer");
+    bed.settings.observe = "listen = 'off'".to_owned();
+    bed.write_config();
+    bed.insert(2, 1);
+    assert_eq!(says(&bed, &["--lag-seconds", "2"], "LAGGING"), Some(6));
+    says(
+        &bed,
+        &["--lag-seconds", "600"],
+        "WAITING: events wait, the worker that has the slot has not confirmed",
+    );
+    worker.signal("CONT");
+    bed.arrived();
+    says(&bed, &[], "FINE: streaming");
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_recovered_position_is_not_said_to_precede_the_first_event() {
+    let mut bed = Bed::with_a_slot_to_lose();
+    bed.init();
+    bed.delivering(1).stop();
+    bed.released();
+    bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot));
+    bed.does(&["recover"]);
+    let screen = eventually("PostgreSQL answers", || {
+        Some(bed.run(&["status"]).stdout).filter(|screen| screen.contains("\nposition "))
+    });
+    assert!(!screen.contains("before the first event"), "{screen}");
 }
 
 /// Its HTTP port cannot be asked, and it writes the position all the time.
@@ -164,6 +212,7 @@ fn a_refusal_is_told_with_what_clears_it() {
     assert_eq!((&json["refusal"]["kind"], &json["slot"]["wal_status"]), (&"gap".into(), &"missing".into()));
     let screen = bed.run(&["status"]).stdout;
     assert!(screen.contains("missing") && !screen.contains("WAL until"), "{screen}");
+    assert!(json["slot"]["lag_seconds"].is_null(), "{json:#}");
 }
 
 #[apply(test)]
@@ -319,7 +368,7 @@ fn it_looks_again_until_it_is_told_to_stop() {
     let lines = BufReader::new(watching.stdout.take().unwrap()).lines();
     // One that is late is told as unreachable.
     let looks = lines.map(|line| serde_json::from_str::<Value>(&line.unwrap()).unwrap());
-    assert_eq!(looks.take(30).filter(|look| look["status"] == "fine").take(3).count(), 3);
+    assert_eq!(looks.take(30).filter(|look| look["status"] == "waiting").take(3).count(), 3);
     // Nobody reads any more.
     assert_eq!(watching.wait().unwrap().code(), Some(0));
 }

@@ -3,10 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
-use serde_json::Value;
 use tokio::time::timeout;
-use tokio_postgres::Client;
-use tokio_postgres::error::SqlState;
 
 use crate::config::{Config, Witness};
 use crate::core::Lsn;
@@ -18,8 +15,8 @@ use crate::ownership::Phase;
 use crate::state::lost_topics::TopicNotes;
 use crate::state::problem::Problem;
 use crate::state::snapshot::Snapshot;
-use crate::state::{aside, not_streamed, position};
-use crate::worker::observe::slot::{self, Sample};
+use crate::state::{aside, not_streamed};
+use crate::worker::observe::slot::{self, IDLE_BYTES, Sample};
 use crate::{inspect, postgres};
 
 /// Whole, and the part that is for connecting.
@@ -28,10 +25,6 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(3);
 /// Whole, and the part after which librdkafka says why nobody answers.
 const KAFKA_LIMIT: Duration = Duration::from_secs(4);
 const KAFKA_ASK_LIMIT: Duration = Duration::from_secs(3);
-/// For a look at what waits in the slot.
-const LOOK_LIMIT: Duration = Duration::from_secs(1);
-/// A worker that has the slot confirms less than this of others' WAL lazily.
-const IDLE_BYTES: u64 = 64 << 10;
 
 /// What PostgreSQL said.
 pub(crate) struct Server {
@@ -52,8 +45,6 @@ pub(crate) struct Server {
     pub altered: Option<Error>,
     /// Where pollers have had a part in the outbox.
     pub phase: Option<Phase>,
-    /// Whether events wait in a slot that nobody has; `None`: not known, or somebody has it.
-    pub events_wait: Option<bool>,
 }
 
 /// Before PostgreSQL 17 only the last position write is known, which a worker outlives.
@@ -88,9 +79,8 @@ impl Server {
     }
 
     /// Whether that worker was the last to take the slot.
-    pub(crate) fn was_taken_by(&self, worker: &Value) -> bool {
+    pub(crate) fn was_taken_by(&self, instance: &str) -> bool {
         let last = self.sample.row.as_ref().and_then(|row| row.instance.as_deref()).unwrap_or_default();
-        let instance = worker["instance"].as_str().unwrap_or_default();
         last.strip_prefix(instance).is_some_and(|rest| rest.starts_with('/'))
     }
 
@@ -139,7 +129,6 @@ pub(crate) async fn postgres(config: &Config) -> Result<Server> {
             refusal: None,
             altered: None,
             phase,
-            events_wait: None,
             parked: aside::waiting(client, name).await.unwrap_or_default(),
             not_streamed: not_streamed::count(client, name).await.ok(),
             placed: BTreeMap::new(),
@@ -158,36 +147,11 @@ pub(crate) async fn postgres(config: &Config) -> Result<Server> {
             },
         }
         let Some(row) = snapshot.row else { return Ok(server) };
-        if server.refusal.is_none() && !server.sample.is_active() && phase != Some(Phase::Draining) {
-            let look = timeout(LOOK_LIMIT * 3 / 2, events_wait(client, config, &row));
-            server.events_wait = look.await.ok().flatten();
-        }
         (server.placed, server.cluster) = (row.partitions, row.kafka_cluster);
         Ok(server)
     };
     let silent = |_| Error::wait(format!("PostgreSQL does not answer in {} s", POSTGRES_LIMIT.as_secs()));
     timeout(POSTGRES_LIMIT, asked).await.map_err(silent)?
-}
-
-/// Looks into a copy of the slot, which goes with the session: whoever wants the slot itself can have it.
-async fn events_wait(client: &Client, config: &Config, row: &position::Row) -> Option<bool> {
-    let copy = format!("outbox_tailer_status_{:016x}", fastrand::u64(..));
-    client.batch_execute(&format!("SET statement_timeout = {}", LOOK_LIMIT.as_millis())).await.ok()?;
-    let made = "SELECT pg_copy_logical_replication_slot($1::text::name, $2::text::name, true)";
-    client.execute(made, &[&config.postgres.slot, &copy]).await.ok()?;
-    // An insert is I, and a commit C (PostgreSQL manual, "Logical Replication Message Formats"); the latter's place is
-    // the transaction's end.
-    let look = "WITH coming AS MATERIALIZED (
-                  SELECT lsn, xid, get_byte(data, 0) AS kind
-                  FROM pg_logical_slot_peek_binary_changes($1::text::name, NULL, NULL, 'proto_version', '1',
-                                                           'publication_names', quote_ident($2)))
-                SELECT EXISTS (SELECT FROM coming ended WHERE kind = ascii('C') AND lsn > $3
-                               AND EXISTS (SELECT FROM coming WHERE xid = ended.xid AND kind = ascii('I')))";
-    match client.query_one(look, &[&copy, &row.publication, &row.confirmed]).await {
-        Ok(row) => Some(row.get(0)),
-        // What takes so long to read is much.
-        Err(e) => (e.code() == Some(&SqlState::QUERY_CANCELED)).then_some(true),
-    }
 }
 
 /// What a failover would lose, by those who would take over.
@@ -221,6 +185,7 @@ pub(crate) async fn lost_topics(config: &Config, notes: TopicNotes) -> BTreeSet<
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
+    use crate::state::position;
 
     const MINUTE: Duration = Duration::from_secs(60);
 
@@ -265,7 +230,6 @@ pub(crate) mod tests {
             refusal: None,
             altered: None,
             phase: None,
-            events_wait: None,
         }
     }
 

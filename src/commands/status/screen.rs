@@ -10,6 +10,7 @@ use super::ask::Server;
 use super::{Level, Look};
 use crate::error::{Error, Kind};
 use crate::inspect::standbys::Danger;
+use crate::inspect::worker::document::WorkerStatus;
 use crate::kafka::Preflight;
 use crate::output::{bytes, seconds, visible};
 use crate::state::{lost_topics, not_streamed};
@@ -47,7 +48,9 @@ impl Look<'_> {
             })
         });
         let refusal = self.refusal().and_then(|e| match e.kind {
-            Kind::Refusal(refusal) => Some(json!({ "kind": refusal.name(), "message": e.line() })),
+            Kind::Refusal(refusal) => {
+                Some(json!({ "kind": refusal.name(), "message": e.line(), "diagnostic": e.diagnostic() }))
+            }
             _ => None,
         });
         let topic = |(name, partitions, placed): (&str, i32, i32)| {
@@ -55,7 +58,7 @@ impl Look<'_> {
         };
         let topics =
             self.kafka.as_ref().ok().map(|kafka| self.topics(kafka).map(topic).collect::<Map<_, _>>());
-        let mut worker = self.worker.as_ref().ok().cloned();
+        let mut worker = self.worker.as_ref().ok().map(|worker| json!(worker));
         if let Some(Value::Object(worker)) = &mut worker {
             worker.retain(|name, _| name != "history" && name != "last_events"); // for the status page
         }
@@ -97,6 +100,12 @@ impl Look<'_> {
     pub(super) fn screen(&self) -> String {
         let (level, summary) = self.verdict();
         let mut screen = Screen(format!("{}: {}\n\n", painted(level), visible(&summary)));
+        // An earlier release has recorded this refusal, perhaps without the command in its line.
+        if let Some(refusal) =
+            self.refusal().map(Error::diagnostic).filter(|refusal| refusal.hint().is_none())
+        {
+            refusal.commands().iter().for_each(|command| screen.line("run", command));
+        }
         match &self.server {
             Ok(server) => self.show_server(server, &mut screen),
             Err(e) => screen.line("postgres", e.line()),
@@ -131,15 +140,15 @@ impl Look<'_> {
             }
         };
         screen.line("slot", format!("{}, {wal_status}, {holder}", self.config.postgres.slot));
-        if !["lost", "missing"].contains(&wal_status) {
+        if !sample.is_gone() {
             self.show_retained(server, screen);
         }
         let Some(row) = &sample.row else { return screen.line("position", "none") };
         let since = |at: SystemTime| ago(sample.at.duration_since(at).unwrap_or_default());
-        let event = row.committed_at.map_or("before the first event".to_owned(), |at| {
-            format!("the last event before it was committed {} ago", since(at))
-        });
-        screen.line("position", format!("{}, {event}", row.confirmed));
+        // The row has no commit time after `init` or `recover`, whatever was published before.
+        let event =
+            row.committed_at.map(|at| format!(", the last event before it was committed {} ago", since(at)));
+        screen.line("position", format!("{}{}", row.confirmed, event.unwrap_or_default()));
         let taken = match &row.instance {
             Some(instance) => {
                 format!("the slot was last taken by {}, epoch {}", visible(instance), row.epoch)
@@ -157,7 +166,10 @@ impl Look<'_> {
     fn show_retained(&self, server: &Server, screen: &mut Screen) {
         let sample = &server.sample;
         let size = |n: Option<u64>| n.map_or("?".to_owned(), bytes);
-        let lag = self.lag_seconds().map_or("?".to_owned(), seconds);
+        let lag = self
+            .lag_seconds()
+            .filter(|lag| *lag > 0.0 || self.progress.is_ok())
+            .map_or("?".to_owned(), seconds);
         let (unconfirmed, retained) = (size(sample.unconfirmed_bytes()), size(sample.retained_bytes()));
         screen.line("", format!("{lag} behind, {unconfirmed} unconfirmed, {retained} retained"));
         match sample.headroom_bytes(self.config.observe.wal_budget_bytes).map(bytes) {
@@ -191,37 +203,30 @@ impl Look<'_> {
     }
 }
 
-fn show_worker(worker: &Value, screen: &mut Screen) {
-    let text = |name: &str| visible(worker[name].as_str().unwrap_or_default()).into_owned();
-    let number = |value: &Value| value.as_f64().unwrap_or(0.0);
-    let (state, since) = (text("state").replace('_', " "), seconds(number(&worker["since_seconds"])));
-    screen.line("worker", format!("{}, {state} for {since}", text("instance")));
-    let reason = text("reason");
-    if !reason.is_empty() {
-        screen.line("", reason);
+fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
+    let state = worker.state.name().replace('_', " ");
+    screen.line("worker", format!("{}, {state} for {}", worker.instance, seconds(worker.since_seconds)));
+    if !worker.diagnostic.message().is_empty() {
+        screen.line("", &worker.diagnostic);
     }
     // The first point is taken at the start, before any event.
-    let last = worker["history"].as_array().and_then(|points| points.get(1..)?.last());
-    let rate =
-        last.map_or(String::new(), |point| format!("{:.1} events/s, ", number(&point["events_per_second"])));
-    let in_flight = number(&worker["in_flight_events"]);
+    let last = worker.history.iter().skip(1).next_back();
+    let rate = last.map_or(String::new(), |point| format!("{:.1} events/s, ", point.events_per_second));
     let time = |ms: f64| if ms < 1000.0 { format!("{ms:.1} ms") } else { seconds(ms / 1000.0) };
     // Older workers tell of their whole life only, which says nothing of now.
-    let recent = &worker["recent_latency_ms"];
-    let latency = |name: &str| recent[name].as_f64().map(time);
-    let from_commit = match latency("p50").zip(latency("p99")) {
-        Some((p50, p99)) => {
-            let within = seconds(number(&recent["seconds"]));
+    let recent = &worker.recent_latency_ms;
+    let from_commit = match (recent.p50.map(time), recent.p99.map(time), recent.seconds.map(seconds)) {
+        (Some(p50), Some(p99), Some(within)) => {
             format!(", from commit to Kafka {p50} (p50), {p99} (p99) in the last {within}")
         }
-        None => String::new(),
+        _ => String::new(),
     };
-    screen.line("", format!("{rate}{in_flight} in flight{from_commit}"));
-    if let Some(count) = worker["unexpanded_payloads"].as_u64().filter(|count| *count > 0) {
+    screen.line("", format!("{rate}{} in flight{from_commit}", worker.in_flight_events));
+    if let Some(count) = worker.unexpanded_payloads.filter(|count| *count > 0) {
         let payloads = if count == 1 { "payload was" } else { "payloads were" };
         screen.line("", format!("{count} {payloads} published as a string, not expanded; the log says why"));
     }
-    let findings = worker["findings"].as_array().map_or(0, Vec::len);
+    let findings = worker.findings.len();
     if findings > 0 {
         screen.line("", format!("it has found something to mend ({findings}): run `outbox-tailer check`"));
     }
@@ -262,7 +267,7 @@ mod tests {
         let shown = |rates: &[f64]| {
             let history: Vec<Value> = rates.iter().map(|rate| json!({ "events_per_second": rate })).collect();
             let mut screen = Screen(String::new());
-            show_worker(&json!({ "history": history }), &mut screen);
+            show_worker(&serde_json::from_value(json!({ "history": history })).unwrap(), &mut screen);
             screen.0
         };
         assert!(!shown(&[]).contains("events/s") && !shown(&[0.0]).contains("events/s"));

@@ -17,6 +17,8 @@ use tokio::sync::Semaphore;
 
 use crate::config::Config;
 use crate::core::quote;
+use crate::inspect::worker::document::{Positions, Quantiles, WorkerStatus};
+use crate::worker::observe::latency::Latency;
 use crate::worker::observe::sampler::Sampler;
 use crate::worker::observe::{Board, Shown, Snapshot, State};
 
@@ -128,7 +130,7 @@ async fn readyz(Shared(observer): Shared<Arc<Observer>>, RawQuery(query): RawQue
 }
 
 async fn status(Shared(observer): Shared<Arc<Observer>>) -> impl IntoResponse {
-    let document = quote::lines(&observer.document().to_string()).into_owned();
+    let document = quote::lines(&json!(observer.document()).to_string()).into_owned();
     ([(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")], document)
 }
 
@@ -143,67 +145,51 @@ impl Observer {
         snapshot
     }
 
-    fn document(&self) -> Value {
+    fn document(&self) -> WorkerStatus {
         let (snapshot, config) = (self.snapshot(), &self.config);
         let (flow, counts) = (&snapshot.flow, snapshot.counts());
         let seen = self.sampler.seen();
-        let seconds = |d: Duration| d.as_secs_f64();
-        let budget = config.observe.wal_budget_bytes;
-        let (recent, recent_time) = seen.recent_latency(&snapshot);
-        let sample = seen.sample.as_ref().map(|sample| {
-            json!({
-                "age_seconds": SystemTime::now().duration_since(sample.at).unwrap_or_default().as_secs_f64(),
-                "wal_status": sample.wal_status(),
-                "active": sample.is_active(),
-                "unconfirmed_bytes": sample.unconfirmed_bytes(),
-                "retained_bytes": sample.retained_bytes(),
-                "lag_seconds": seen.lag(&snapshot).map(seconds),
-                "headroom_bytes": sample.headroom_bytes(budget),
-                "seconds_until_lost": seen.until_lost(budget).map(seconds),
-                "seconds_until_idle_timeout": sample.until_idle_timeout().map(seconds),
-            })
-        });
-        json!({
-            "version": env!("CARGO_PKG_VERSION"),
-            "instance": config.worker.instance,
-            "slot": config.postgres.slot,
-            "publication": config.postgres.publication,
-            "state": snapshot.state,
-            "reason": snapshot.reason.to_string(),
-            "commands": snapshot.reason.commands(),
-            "ready": snapshot.state.is_ready(),
-            "refusal": snapshot.refusal.map(crate::error::Refusal::name),
-            "since_seconds": seconds(snapshot.since.elapsed()),
-            "uptime_seconds": seconds(self.board.began.elapsed()),
-            "positions": {
-                "received": flow.received.to_string(),
-                "published": flow.published.to_string(),
-                "acknowledged": flow.acknowledged.to_string(),
-                "confirmed": flow.confirmed.to_string(),
+        let quantiles = |(latency, period): (Latency, Duration)| Quantiles {
+            p50: latency.quantile_ms(0.5),
+            p99: latency.quantile_ms(0.99),
+            seconds: Some(period.as_secs_f64()),
+        };
+        WorkerStatus {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            instance: config.worker.instance.clone(),
+            slot: config.postgres.slot.clone(),
+            publication: config.postgres.publication.clone(),
+            state: snapshot.state,
+            diagnostic: snapshot.reason.clone(),
+            ready: snapshot.state.is_ready(),
+            refusal: snapshot.refusal.map(|refusal| refusal.name().to_owned()),
+            since_seconds: snapshot.since.elapsed().as_secs_f64(),
+            uptime_seconds: self.board.began.elapsed().as_secs_f64(),
+            positions: Positions {
+                received: flow.received.to_string(),
+                published: flow.published.to_string(),
+                acknowledged: flow.acknowledged.to_string(),
+                confirmed: flow.confirmed.to_string(),
             },
-            "in_flight_events": flow.in_flight_events,
-            "in_flight_bytes": flow.in_flight_bytes,
-            "oldest_unacknowledged_seconds": snapshot.oldest_seconds(),
-            "parked_events": flow.parked_events,
-            "dead_letters": counts.set_aside.dead_letters,
-            "not_streamed_events": seen.not_streamed.map(|count| count.events),
-            "unexpanded_payloads": counts.unexpanded.total(),
-            "published": counts.published,
-            "acknowledged": counts.acknowledged,
-            "repeated": counts.repeated,
-            "reconnects": snapshot.sessions.saturating_sub(1),
-            "latency_ms": { "p50": counts.latency.quantile_ms(0.5), "p99": counts.latency.quantile_ms(0.99) },
-            "recent_latency_ms": {
-                "p50": recent.quantile_ms(0.5),
-                "p99": recent.quantile_ms(0.99),
-                "seconds": seconds(recent_time),
-            },
-            "slot_sample": sample,
-            "slot_sample_failure": seen.failure,
-            "history": seen.history,
-            "last_events": snapshot.last_events.iter().map(last_event).collect::<Vec<_>>(),
-            "findings": seen.findings,
-        })
+            in_flight_events: flow.in_flight_events,
+            in_flight_bytes: flow.in_flight_bytes,
+            oldest_unacknowledged_seconds: snapshot.oldest_seconds(),
+            parked_events: Some(flow.parked_events),
+            dead_letters: Some(counts.set_aside.dead_letters),
+            not_streamed_events: seen.not_streamed.map(|count| count.events),
+            unexpanded_payloads: Some(counts.unexpanded.total()),
+            published: counts.published,
+            acknowledged: counts.acknowledged,
+            repeated: counts.repeated,
+            reconnects: snapshot.sessions.saturating_sub(1),
+            latency_ms: quantiles((counts.latency, self.board.began.elapsed())),
+            recent_latency_ms: quantiles(seen.recent_latency(&snapshot)),
+            slot_sample: seen.figures(&snapshot, config.observe.wal_budget_bytes),
+            slot_sample_failure: seen.failure.clone(),
+            history: seen.history.clone(),
+            last_events: snapshot.last_events.iter().map(last_event).collect(),
+            findings: seen.findings.iter().map(|finding| json!(finding)).collect(),
+        }
     }
 }
 

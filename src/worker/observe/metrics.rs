@@ -2,7 +2,7 @@
 //! what has no limit is +Inf, and a lost slot is a state.
 
 use std::fmt;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, prometheus_text};
@@ -12,6 +12,7 @@ use prometheus_client::registry::Registry;
 
 use crate::core::convert::unexpanded::Reason;
 use crate::error::Refusal;
+use crate::inspect::worker::document::SlotFigures;
 use crate::worker::observe::latency::BOUNDS_S;
 use crate::worker::observe::sampler::Seen;
 use crate::worker::observe::{Snapshot, State};
@@ -24,39 +25,20 @@ struct Scrape {
     snapshot: Snapshot,
     sampled_at: f64,
     failures: u64,
-    wal_status: Option<String>,
-    active: bool,
-    not_streamed_events: f64,
-    unconfirmed_bytes: f64,
-    retained_bytes: f64,
-    lag_seconds: f64,
-    safe_wal_bytes: f64,
-    headroom_bytes: f64,
-    seconds_until_lost: f64,
-    seconds_until_idle_timeout: f64,
+    not_streamed_events: Option<u64>,
+    safe_wal_bytes: Option<u64>,
+    slot: Option<SlotFigures>,
 }
 
 /// The whole text.
 pub(crate) fn text(snapshot: Snapshot, seen: &Seen, budget_bytes: Option<u64>) -> String {
     let sample = seen.sample.as_ref();
-    let known = |n: Option<u64>| n.map_or(f64::NAN, |n| n as f64);
-    let slot = sample.and_then(|sample| sample.slot.as_ref());
-    // Without a sample nothing is known; without a limit there is no end.
-    let limit = |n: Option<f64>| if sample.is_some() { n.unwrap_or(f64::INFINITY) } else { f64::NAN };
-    let seconds = |d: Duration| d.as_secs_f64();
     let scrape = Scrape {
         sampled_at: sample.map_or(0.0, |s| since_1970(s.at)),
         failures: seen.failures,
-        not_streamed_events: known(seen.not_streamed.map(|count| count.events)),
-        wal_status: sample.and_then(|s| s.wal_status()).map(str::to_owned),
-        active: sample.is_some_and(|s| s.is_active()),
-        unconfirmed_bytes: known(sample.and_then(|s| s.unconfirmed_bytes())),
-        retained_bytes: known(sample.and_then(|s| s.retained_bytes())),
-        lag_seconds: seen.lag(&snapshot).map_or(f64::NAN, seconds),
-        safe_wal_bytes: slot.and_then(|s| s.safe_wal_bytes).map_or(f64::NAN, |n| n.max(0) as f64),
-        headroom_bytes: limit(sample.and_then(|s| s.headroom_bytes(budget_bytes)).map(|n| n as f64)),
-        seconds_until_lost: limit(seen.until_lost(budget_bytes).map(seconds)),
-        seconds_until_idle_timeout: limit(sample.and_then(|s| s.until_idle_timeout()).map(seconds)),
+        not_streamed_events: seen.not_streamed.map(|count| count.events),
+        safe_wal_bytes: sample.and_then(|s| Some(s.slot.as_ref()?.safe_wal_bytes?.max(0).unsigned_abs())),
+        slot: seen.figures(&snapshot, budget_bytes),
         snapshot,
     };
     let mut registry = Registry::with_prefix("outbox_tailer");
@@ -69,6 +51,10 @@ pub(crate) fn text(snapshot: Snapshot, seen: &Seen, budget_bytes: Option<u64>) -
 
 fn since_1970(at: SystemTime) -> f64 {
     at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64()
+}
+
+fn known(count: Option<u64>) -> f64 {
+    count.map_or(f64::NAN, |count| count as f64)
 }
 
 type Encoded = Result<(), fmt::Error>;
@@ -145,31 +131,43 @@ impl Scrape {
     }
 
     fn slot(&self, to: &mut DescriptorEncoder<'_>) -> Encoded {
+        let unknown = SlotFigures::default();
+        let slot = self.slot.as_ref().unwrap_or(&unknown);
+        // Without a sample nothing is known; without a limit there is no end.
+        let limit = |n: Option<f64>| n.unwrap_or(if self.slot.is_some() { f64::INFINITY } else { f64::NAN });
         for (name, help, value) in [
-            ("slot_unconfirmed_bytes", "WAL after the slot's confirmed_flush_lsn.", self.unconfirmed_bytes),
-            ("slot_retained_bytes", "WAL that the server keeps for the slot.", self.retained_bytes),
+            (
+                "slot_unconfirmed_bytes",
+                "WAL after the slot's confirmed_flush_lsn.",
+                known(slot.unconfirmed_bytes),
+            ),
+            ("slot_retained_bytes", "WAL that the server keeps for the slot.", known(slot.retained_bytes)),
             (
                 "slot_lag_seconds",
                 "How long ago the server was where everything is acknowledged.",
-                self.lag_seconds,
+                slot.lag_seconds.unwrap_or(f64::NAN),
             ),
             (
                 "slot_safe_wal_bytes",
                 "safe_wal_size of the slot; NaN where the server has no limit.",
-                self.safe_wal_bytes,
+                known(self.safe_wal_bytes),
             ),
-            ("slot_headroom_bytes", "WAL until the slot is lost or over its budget.", self.headroom_bytes),
+            (
+                "slot_headroom_bytes",
+                "WAL until the slot is lost or over its budget.",
+                limit(slot.headroom_bytes.map(|n| n as f64)),
+            ),
             (
                 "slot_seconds_until_lost",
                 "Until the headroom is used up, at the rate of the last minutes.",
-                self.seconds_until_lost,
+                limit(slot.seconds_until_lost),
             ),
             (
                 "slot_seconds_until_idle_timeout",
                 "Until the server gives up a slot that nobody uses.",
-                self.seconds_until_idle_timeout,
+                limit(slot.seconds_until_idle_timeout),
             ),
-            ("slot_active", "Whether a walsender has the slot.", f64::from(u8::from(self.active))),
+            ("slot_active", "Whether a walsender has the slot.", f64::from(u8::from(slot.active))),
             (
                 "slot_sampled_timestamp_seconds",
                 "When the figures of the slot were read; 0: never.",
@@ -178,7 +176,7 @@ impl Scrape {
         ] {
             gauge(to, name, help, value)?;
         }
-        let wal_status = self.wal_status.as_deref();
+        let wal_status = slot.wal_status.as_deref();
         states(
             to,
             ("slot_wal_status", "wal_status"),
@@ -227,7 +225,7 @@ impl Scrape {
         let aside = [("parked", counts.set_aside.parked), ("dead_letter", counts.set_aside.dead_letters)];
         counters(to, ("set_aside", "way"), "Events that did not go where they should.", aside)?;
         let help = "Events in outbox_tailer.not_streamed, which this slot has not published.";
-        gauge(to, "not_streamed_events", help, self.not_streamed_events)?;
+        gauge(to, "not_streamed_events", help, known(self.not_streamed_events))?;
         let unexpanded = Reason::ALL.map(|reason| (reason.name(), counts.unexpanded.get(reason)));
         let help = "Payloads that could not be expanded and were published as a string.";
         counters(to, ("unexpanded_payloads", "reason"), help, unexpanded)?;

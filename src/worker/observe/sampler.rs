@@ -4,11 +4,11 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use serde::Serialize;
 use tokio::time::{sleep, timeout};
 
 use crate::config::Config;
 use crate::error::{Error, Result};
+use crate::inspect::worker::document::{Point, SlotFigures};
 use crate::inspect::{self, Finding};
 use crate::postgres::{self, Sql};
 use crate::state::not_streamed::{self, Count};
@@ -55,19 +55,6 @@ pub(crate) struct Seen {
     pub not_streamed: Option<Count>,
 }
 
-/// One point of the status page's charts.
-#[derive(Debug, Clone, Serialize)]
-pub(crate) struct Point {
-    /// Seconds since 1970.
-    pub at: f64,
-    pub lag_seconds: Option<f64>,
-    pub unconfirmed_bytes: Option<u64>,
-    pub retained_bytes: Option<u64>,
-    pub events_per_second: f64,
-    pub p50_ms: Option<f64>,
-    pub p99_ms: Option<f64>,
-}
-
 impl Seen {
     /// Why a worker that streams is not ready: PostgreSQL is silent towards it and us. The stream itself has to wait for
     /// longer before it knows.
@@ -99,8 +86,24 @@ impl Seen {
         Some(lag.max(unseen).max(Duration::from_secs_f64(snapshot.oldest_seconds())))
     }
 
+    /// Returns the figures of the latest sample, for the metrics and `/status.json`.
+    pub(crate) fn figures(&self, snapshot: &Snapshot, budget_bytes: Option<u64>) -> Option<SlotFigures> {
+        let sample = self.sample.as_ref()?;
+        Some(SlotFigures {
+            age_seconds: sample.at.elapsed().unwrap_or_default().as_secs_f64(),
+            wal_status: sample.wal_status().map(str::to_owned),
+            active: sample.is_active(),
+            unconfirmed_bytes: sample.unconfirmed_bytes(),
+            retained_bytes: sample.retained_bytes(),
+            lag_seconds: self.lag(snapshot).map(|lag| lag.as_secs_f64()),
+            headroom_bytes: sample.headroom_bytes(budget_bytes),
+            seconds_until_lost: self.until_lost(budget_bytes).map(|left| left.as_secs_f64()),
+            seconds_until_idle_timeout: sample.until_idle_timeout().map(|left| left.as_secs_f64()),
+        })
+    }
+
     /// See [`until_lost`].
-    pub(crate) fn until_lost(&self, budget_bytes: Option<u64>) -> Option<Duration> {
+    fn until_lost(&self, budget_bytes: Option<u64>) -> Option<Duration> {
         let headroom = self.sample.as_ref()?.headroom_bytes(budget_bytes);
         let (first, last) = (self.retained.front()?, self.retained.back()?);
         let within = last.0.duration_since(first.0).unwrap_or_default().max(Duration::from_secs(1));

@@ -116,6 +116,11 @@ impl Sample {
         }
     }
 
+    /// Returns whether the slot is lost or missing.
+    pub(crate) fn is_gone(&self) -> bool {
+        matches!(self.wal_status(), Some("lost" | "missing"))
+    }
+
     pub(crate) fn is_active(&self) -> bool {
         self.slot.as_ref().is_some_and(|slot| slot.active_pid.is_some())
     }
@@ -137,7 +142,7 @@ impl Sample {
     /// WAL that may still be written before the slot is lost, or over `budget_bytes` where the server
     /// has no limit. `None` without either.
     pub(crate) fn headroom_bytes(&self, budget_bytes: Option<u64>) -> Option<u64> {
-        if matches!(self.wal_status(), Some("lost" | "missing")) {
+        if self.is_gone() {
             return Some(0);
         }
         let safe = self.slot.as_ref()?.safe_wal_bytes;
@@ -171,7 +176,8 @@ impl Sample {
     /// How long ago the server was where the slot is, as far as one look can tell: since the position
     /// was last written.
     pub(crate) fn lag_at_a_glance(&self) -> Option<Duration> {
-        if self.unconfirmed_bytes()? == 0 || self.may_be_idle() {
+        // What another client has confirmed is not published.
+        if (self.unconfirmed_bytes()? == 0 && self.is_held_by_others().is_none()) || self.may_be_idle() {
             return Some(Duration::ZERO);
         }
         Some(self.at.duration_since(self.row.as_ref()?.updated_at).unwrap_or_default())

@@ -1,0 +1,88 @@
+//! Finds out from PostgreSQL alone whether events flow, for when no worker reports that they do.
+//!
+//! The slot's distance from the end of the WAL proves nothing: a few events take no more room than the WAL of other tables,
+//! which a healthy worker leaves unconfirmed.
+
+use std::time::{Duration, SystemTime};
+
+use tokio::time::{sleep, timeout};
+use tokio_postgres::Client;
+
+use crate::config::Config;
+use crate::core::pgoutput::{self, Message};
+use crate::error::{Error, Result};
+use crate::postgres::time::system_time;
+use crate::postgres::{self, sql_error};
+use crate::worker::observe::slot::{self, Sample};
+
+const TIME_LIMIT: Duration = Duration::from_secs(4);
+const DECODE_LIMIT: Duration = Duration::from_secs(1);
+/// Three times the default of `worker.position_interval_ms`.
+const WATCH_FOR: Duration = Duration::from_millis(300);
+/// Decoding stops after the transaction that reaches this number of messages.
+const MESSAGES_MAX: i32 = 1000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Progress {
+    /// The slot has advanced just now, or its worker reports that it streams.
+    Advancing,
+    /// The slot has confirmed every event.
+    Idle,
+    /// The oldest event that the slot has not confirmed was committed this long ago.
+    Pending(Duration),
+}
+
+/// Watches the slot for a moment, and looks for events in it unless it advances.
+pub(super) async fn probe(config: &Config, before: &Sample) -> Result<Progress> {
+    let confirmed = |sample: &Sample| sample.slot.as_ref().and_then(|slot| slot.confirmed);
+    let probed = async {
+        let sql = postgres::connect(&config.postgres).await?;
+        let has_advanced = async || {
+            let now = slot::read(&sql.client, &config.postgres.slot).await;
+            now.is_ok_and(|now| before.is_active() && confirmed(&now) > confirmed(before))
+        };
+        if before.is_active() {
+            sleep(WATCH_FOR).await;
+        }
+        if has_advanced().await {
+            return Ok(Progress::Advancing);
+        }
+        let pending = oldest_event(&sql.client, config).await;
+        if has_advanced().await { Ok(Progress::Advancing) } else { pending }
+    };
+    timeout(TIME_LIMIT, probed).await.map_err(|_| Error::wait("PostgreSQL does not answer in time"))?
+}
+
+/// Decodes a temporary copy of the slot, so that the slot itself stays available.
+async fn oldest_event(client: &Client, config: &Config) -> Result<Progress> {
+    let failed = |e| sql_error("cannot read a copy of the slot", e);
+    let copy = format!("outbox_tailer_status_{:016x}", fastrand::u64(..));
+    let limit = format!("SET statement_timeout = {}", DECODE_LIMIT.as_millis());
+    client.batch_execute(&limit).await.map_err(failed)?;
+    let create = "SELECT pg_copy_logical_replication_slot($1::text::name, $2::text::name, true)";
+    client.execute(create, &[&config.postgres.slot, &copy]).await.map_err(failed)?;
+    // An insert begins with I and its table's OID, a commit with C (PostgreSQL manual, "Logical Replication Message Formats").
+    let query = "
+        WITH messages AS MATERIALIZED (
+            SELECT * FROM pg_logical_slot_peek_binary_changes($1::text::name, NULL, $3, 'proto_version', '1',
+                                                              'publication_names', quote_ident($2))
+        ), inserts AS (
+            SELECT 'I'::bytea || oidsend(c.oid) FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+            WHERE n.nspname || '.' || c.relname = ANY ($4::text[])
+        )
+        SELECT count(*) < $3, clock_timestamp(),
+               (SELECT data FROM messages WHERE get_byte(data, 0) = ascii('C')
+                AND xid IN (SELECT xid FROM messages WHERE substr(data, 1, 5) IN (TABLE inserts)) ORDER BY lsn LIMIT 1)
+        FROM messages";
+    let tables: Vec<String> = config.tables.iter().map(|table| table.name()).collect();
+    let row = client.query_one(query, &[&copy, &config.postgres.publication, &MESSAGES_MAX, &tables]).await;
+    let row = row.map_err(failed)?;
+    match row.get::<_, Option<&[u8]>>(2).map(pgoutput::decode) {
+        Some(Ok(Message::Commit(commit))) => {
+            let age = row.get::<_, SystemTime>(1).duration_since(system_time(commit.commit_time_micros));
+            Ok(Progress::Pending(age.unwrap_or_default()))
+        }
+        None if row.get(0) => Ok(Progress::Idle),
+        _ => Err(Error::wait(format!("the first {MESSAGES_MAX} messages in the slot are not events"))),
+    }
+}

@@ -1,0 +1,139 @@
+//! `/status.json`: the worker writes it, and `status` and `check` read it.
+
+use std::collections::VecDeque;
+
+use serde::{Deserialize, Serialize};
+
+use crate::core::Diagnostic;
+
+/// What the worker is doing, in one word.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum State {
+    #[default]
+    Starting,
+    /// Another worker has the slot.
+    Standby,
+    CatchingUp,
+    Streaming,
+    /// The stream stands, but nothing gets through: Kafka, the position or the witness.
+    Blocked,
+    /// PostgreSQL or Kafka is not there, or not as it is needed.
+    Disconnected,
+    Refused,
+    Stopping,
+}
+
+impl State {
+    pub(crate) const ALL: [State; 8] = [
+        State::Starting,
+        State::Standby,
+        State::CatchingUp,
+        State::Streaming,
+        State::Blocked,
+        State::Disconnected,
+        State::Refused,
+        State::Stopping,
+    ];
+
+    /// As metrics, `/readyz` and `/status.json` name it.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            State::Starting => "starting",
+            State::Standby => "standby",
+            State::CatchingUp => "catching_up",
+            State::Streaming => "streaming",
+            State::Blocked => "blocked",
+            State::Disconnected => "disconnected",
+            State::Refused => "refused",
+            State::Stopping => "stopping",
+        }
+    }
+
+    pub(crate) fn is_ready(self) -> bool {
+        matches!(self, State::CatchingUp | State::Streaming)
+    }
+}
+
+/// A key that an earlier release does not send is read as `None`, or as empty.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct WorkerStatus {
+    pub version: String,
+    pub instance: String,
+    pub slot: String,
+    pub publication: String,
+    pub state: State,
+    /// Why the worker is in that state: the keys `reason`, `message`, `detail`, `hint` and `commands`.
+    #[serde(flatten)]
+    pub diagnostic: Diagnostic,
+    pub ready: bool,
+    pub refusal: Option<String>,
+    pub since_seconds: f64,
+    pub uptime_seconds: f64,
+    pub positions: Positions,
+    pub in_flight_events: usize,
+    pub in_flight_bytes: usize,
+    pub oldest_unacknowledged_seconds: f64,
+    pub parked_events: Option<u64>,
+    pub dead_letters: Option<u64>,
+    pub not_streamed_events: Option<u64>,
+    pub unexpanded_payloads: Option<u64>,
+    pub published: u64,
+    pub acknowledged: u64,
+    pub repeated: u64,
+    pub reconnects: u64,
+    pub latency_ms: Quantiles,
+    pub recent_latency_ms: Quantiles,
+    pub slot_sample: Option<SlotFigures>,
+    pub slot_sample_failure: String,
+    pub history: VecDeque<Point>,
+    /// Only the status page reads these two.
+    pub last_events: Vec<serde_json::Value>,
+    pub findings: Vec<serde_json::Value>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Positions {
+    pub received: String,
+    pub published: String,
+    pub acknowledged: String,
+    pub confirmed: String,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Quantiles {
+    pub p50: Option<f64>,
+    pub p99: Option<f64>,
+    /// The length of the period that they cover.
+    pub seconds: Option<f64>,
+}
+
+/// The worker's latest sample of the slot. `None` means unknown, or no limit.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct SlotFigures {
+    pub age_seconds: f64,
+    pub wal_status: Option<String>,
+    pub active: bool,
+    pub unconfirmed_bytes: Option<u64>,
+    pub retained_bytes: Option<u64>,
+    pub lag_seconds: Option<f64>,
+    pub headroom_bytes: Option<u64>,
+    pub seconds_until_lost: Option<f64>,
+    pub seconds_until_idle_timeout: Option<f64>,
+}
+
+/// One point of the status page's charts.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Point {
+    /// Seconds since 1970.
+    pub at: f64,
+    pub lag_seconds: Option<f64>,
+    pub unconfirmed_bytes: Option<u64>,
+    pub retained_bytes: Option<u64>,
+    pub events_per_second: f64,
+    pub p50_ms: Option<f64>,
+    pub p99_ms: Option<f64>,
+}
