@@ -15,7 +15,6 @@ use tokio::time::sleep;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use crate::catalog::descriptor::Difference;
 use crate::config::{Config, TableConfig};
 use crate::error::{Error, Kind, Result};
 use crate::output::Throttle;
@@ -26,10 +25,10 @@ use crate::prune::references::References;
 use crate::prune::rows::delete_rows;
 use crate::state::acknowledged::Proof;
 use crate::state::carrier::Carrier;
+use crate::state::diagnosis;
 use crate::state::heap::Heap;
 use crate::state::lost_topics::{self, TopicNotes, publishes_to};
 use crate::state::position;
-use crate::state::refusal::publication_refusal;
 
 /// Without `--retention` and `prune.retention`.
 pub(crate) const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -134,10 +133,8 @@ pub(crate) async fn pass(
     report.before = Some(proof.watermark.taken_at.clone());
     report.xid = proof.watermark.xid;
     let now = position::describe(client, config).await?;
-    if let Difference::Changed(what) =
-        carriers[0].row.descriptor.difference(&now, &config.postgres.publication)
-    {
-        return Err(publication_refusal(&what));
+    if let Some(problem) = diagnosis::publication(config, &carriers[0].row, &now).pop() {
+        return Err(problem.error());
     }
     let lost = lost_topics(config, client, &carriers).await?;
     // From here on the rule holds whatever happens: what comes into these heaps later is younger than the

@@ -9,7 +9,7 @@ use postgres_protocol::escape::escape_literal;
 use serde_json::json;
 use tokio_postgres::Client;
 
-use crate::catalog::descriptor::{Descriptor, Difference};
+use crate::catalog::descriptor::Descriptor;
 use crate::catalog::slot::{database, read_slot};
 use crate::cli::DropArgs;
 use crate::config::Config;
@@ -25,8 +25,8 @@ use crate::setup::publication::check_way_back;
 use crate::state::aside;
 use crate::state::audit::{self, Action};
 use crate::state::carrier::Carrier;
+use crate::state::diagnosis;
 use crate::state::position;
-use crate::state::refusal::publication_refusal;
 use crate::stored::slot_changes;
 
 /// Removes everything that `init` has made for the slot, except the schema with the audit records.
@@ -188,8 +188,8 @@ fn tell_debezium(confirmed: Lsn) {
 /// How many events the slot still holds; an error where that cannot be told.
 async fn undelivered(config: &Config, client: &mut Client, now: &Descriptor) -> Result<u64> {
     let carrier = Carrier::find(client, &config.postgres.slot).await?;
-    if let Difference::Changed(what) = carrier.row.descriptor.difference(now, &config.postgres.publication) {
-        return Err(publication_refusal(&what));
+    if let Some(problem) = diagnosis::publication(config, &carrier.row, now).pop() {
+        return Err(problem.error());
     }
     slot_changes::events(client, config, now, carrier.row.confirmed, async |_| Ok(())).await
 }

@@ -36,6 +36,7 @@ pub(crate) struct Snapshot<'a> {
     pub witness_error: Option<Error>,
     /// The configuration, and the publication and tables that it names.
     pub catalog: Option<(&'a Config, Descriptor)>,
+    /// Read with the configuration, or if there is no position row.
     pub phase: Option<Phase>,
     /// Why pollers deliver the outbox, if they do and nothing is set up.
     pub pollers: Option<String>,
@@ -78,8 +79,9 @@ impl<'a> Snapshot<'a> {
             Err(error) => (None, Some(error)),
         };
         // Not every command's role may read this table.
+        let needs_owner = has_tables && (scope.config.is_some() || row.is_none());
         let ownership =
-            if has_tables { Ownership::read(client, slot_name).await.ok().flatten() } else { None };
+            if needs_owner { Ownership::read(client, slot_name).await.ok().flatten() } else { None };
         let pollers = match &ownership {
             Some(ownership) if slot.is_none() && row.is_none() => ownership.allows_stream(client).await.err(),
             _ => None,
