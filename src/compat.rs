@@ -3,4 +3,6 @@
 //! A `core` module keeps an old path alive with `pub use crate::compat::…`. Nothing else in this crate uses this module.
 #![allow(deprecated)]
 
+pub(crate) mod handle;
 pub mod relay;
+pub(crate) mod route;

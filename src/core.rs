@@ -2,8 +2,8 @@
 //! feature. The simulator (`tests/sim`) runs all of it.
 //!
 //! - [`opening`]: the way to a stream. [`start_check`]: may it start here?
-//! - [`relay`]: one stream of messages to records and confirmable positions: [`pgoutput`], [`outbox`], [`router`],
-//!   [`progress`].
+//! - [`relay`] turns the WAL ([`pgoutput`]) into events (`row`). `driver` publishes events from any source: `routing` decides
+//!   what becomes of each ([`outbox`], [`router`]), and `window` tracks the records in flight ([`progress`]).
 //! - `fork`: whether a record in a topic proves that a stored row was published.
 //! - [`aside`]: events that are set aside, so that the others go on. [`letter`]: what is published of one instead.
 //! - [`mod@line`]: what a session does next. [`flush`]: how far the slot may be told.
@@ -15,8 +15,9 @@ mod compose;
 pub mod convert;
 #[doc(hidden)]
 pub mod diagnostic;
+#[doc(hidden)]
+pub mod driver;
 pub mod event;
-mod first;
 pub mod flush;
 #[doc(hidden)]
 pub mod fork;
@@ -33,10 +34,15 @@ pub mod published;
 pub mod quote;
 pub mod relay;
 pub mod router;
+#[doc(hidden)]
+pub mod routing;
+#[doc(hidden)]
+pub mod row;
 pub mod start_check;
 pub mod topics;
-mod transactions;
 pub mod why;
+#[doc(hidden)]
+pub mod window;
 
 #[doc(hidden)]
 pub use diagnostic::Diagnostic;

@@ -1,17 +1,19 @@
 //! The stages of the core, each over the same thousand events of 330 bytes in single-event
 //! transactions. A stage sets itself up and hands one round over its events to whoever measures.
 
-use std::collections::BTreeSet;
 use std::hint::black_box;
+use std::time::Duration;
 
 use outbox_tailer::core::aside::Asides;
+use outbox_tailer::core::driver::{Outcome, Report};
 use outbox_tailer::core::event::{Header, OnPoison};
 use outbox_tailer::core::outbox::{Binding, ColumnName, Mapping};
 use outbox_tailer::core::pgoutput::{self, Message, Tuple};
 use outbox_tailer::core::progress::{InFlight, Position, Progress};
 use outbox_tailer::core::router::{self, Limits, Route, Timestamp, Topic, TopicName};
+use outbox_tailer::core::routing::Options;
 use outbox_tailer::core::topics::TopicPattern;
-use outbox_tailer::core::{Checks, Input, Lsn, Outbox, Output, Place, Relay, Source, Sources, Table};
+use outbox_tailer::core::{Lsn, Outbox, Place, Relay, Source, Sources, Table};
 
 #[path = "../../tests/core/wire.rs"]
 #[allow(dead_code)] // the tests use the rest
@@ -87,7 +89,7 @@ fn progress(measure: Measure<'_>) {
 
 /// All of it: bytes and acknowledgements → records and position.
 fn relay(measure: Measure<'_>) {
-    passes(measure, Relay::new(vec![table()], BTreeSet::new()));
+    sets_aside(measure, OnPoison::Stop, None);
 }
 
 fn sets_aside(measure: Measure<'_>, on_poison: OnPoison, parked: Option<&str>) {
@@ -96,7 +98,8 @@ fn sets_aside(measure: Measure<'_>, on_poison: OnPoison, parked: Option<&str>) {
     (outbox.id, outbox.key, outbox.on_poison) = (mapping.id, mapping.key, on_poison);
     outbox.headers = mapping.headers.into_iter().map(|(name, column)| Header::Column(name, column)).collect();
     let source = Source::new(outbox, mapping.oid);
-    let mut relay = Relay::of(Sources::new(vec![source], vec![topic]), [].into(), Checks::default());
+    let options = Options { apply_on_poison: true, ..Options::default() };
+    let mut relay = Relay::with_options(Sources::new(vec![source], vec![topic]), options, true);
     let mut asides = Asides::default();
     if let Some(key) = parked {
         asides.remember(mapping.oid, Some(key.into()), 1);
@@ -107,21 +110,21 @@ fn sets_aside(measure: Measure<'_>, on_poison: OnPoison, parked: Option<&str>) {
 
 fn passes(measure: Measure<'_>, mut relay: Relay) {
     let (begin, commit, inserts) = (wire::begin(1), wire::commit(1, 2), inserts());
-    relay.handle(Input::Wal(&relation())).unwrap();
+    assert!(relay.read(&relation(), Duration::ZERO).unwrap().is_none());
     let mut published = Vec::new();
     measure(&mut || {
         for insert in &inserts {
-            relay.handle(Input::Wal(black_box(&begin))).unwrap();
-            match black_box(relay.handle(Input::Wal(black_box(insert))).unwrap()) {
-                Some(Output::Publish { seq, .. }) => published.push(seq),
+            assert!(relay.read(black_box(&begin), Duration::ZERO).unwrap().is_none());
+            match black_box(relay.read(black_box(insert), Duration::ZERO).unwrap()) {
+                Some(Outcome::Publish { seq, .. }) => published.push(seq),
                 other => panic!("{other:?}"),
             }
-            relay.handle(Input::Wal(black_box(&commit))).unwrap();
+            assert!(relay.read(black_box(&commit), Duration::ZERO).unwrap().is_none());
         }
         for seq in published.drain(..) {
-            relay.handle(Input::Acked(seq)).unwrap();
+            relay.driver.report(Report::Acked(seq)).unwrap();
         }
-        black_box(relay.confirmable());
+        black_box(relay.driver.progress().confirmable());
     });
 }
 

@@ -197,7 +197,7 @@ impl Asides {
         Err(NoRoom { why, way: aside.way, events, bytes, limit: self.limit })
     }
 
-    pub(super) fn add(&mut self, aside: Aside) {
+    pub(super) fn add(&mut self, aside: Arc<Aside>) {
         match aside.way {
             Way::Parked => {
                 self.remember(aside.table, aside.key.clone(), aside.bytes);
@@ -209,7 +209,7 @@ impl Asides {
             }
         }
         self.unstored = (self.unstored.0 + 1, self.unstored.1 + aside.bytes);
-        self.new.push_back(Arc::new(aside));
+        self.new.push_back(aside);
     }
 
     /// Returns the number and the bytes of the events that exist only in memory.
@@ -258,6 +258,7 @@ impl Asides {
 
     /// It is committed.
     pub(super) fn persisted(&mut self, position: Lsn) {
+        self.refused.retain(|place, _| place.commit_lsn >= position);
         let passed = self.new.partition_point(|aside| aside.place.commit_lsn < position);
         if let Some(last) = passed.checked_sub(1) {
             self.stored(self.new[last].place);

@@ -4,17 +4,16 @@
 //! Time is what has passed since the session began. The session does the I/O and asks here what to
 //! do; so does the simulator (`tests/sim`), with time and I/O of its own.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::core::first::Firsts;
+use crate::core::driver::Outcome;
+pub use crate::core::driver::{DeliveryError, Fault, Report};
 use crate::core::flush::Flush;
 use crate::core::place::Lsn;
-use crate::core::progress::{Position, Seq};
-use crate::core::relay::{Input, Output, Poison, Relay, RelayError};
-use crate::core::router::{TopicName, Unpublishable};
+use crate::core::progress::{Position, Progress, Seq};
+use crate::core::relay::{Relay, RelayError};
 use crate::core::start_check::Held;
-use crate::core::transactions::Transactions;
+use crate::core::window::{Window, WindowLimits};
 
 /// Foreign WAL below this is not worth a position write, unless somebody waits for that.
 const IDLE_ADVANCE_BYTES: u64 = 64 << 10;
@@ -28,10 +27,6 @@ const LAST_WRITES: Duration = Duration::from_millis(20);
 const LAST_TRANSACTION: Duration = Duration::from_secs(2);
 /// A producer that has had no acknowledgement for this long is replaced.
 const STUCK_LIMIT: Duration = Duration::from_secs(3600);
-/// Positions and acknowledged events kept behind an unacknowledged one, in windows.
-const QUEUED_WINDOWS: usize = 4;
-/// The same of a Kafka transaction.
-const TRANSACTION_WINDOWS: usize = 10;
 
 /// What a session keeps within.
 #[derive(Debug, Clone, Copy)]
@@ -48,46 +43,6 @@ pub struct Bounds {
     pub status_interval: Duration,
     pub silence_timeout: Duration,
     pub shutdown_timeout: Duration,
-}
-
-/// What the broker has said of one event.
-#[derive(Debug)]
-pub enum Report {
-    Acked(Seq),
-    Failed { seq: Seq, why: Box<DeliveryError> },
-}
-
-#[derive(Debug)]
-pub enum DeliveryError {
-    /// The broker takes no record of this size (or the event cannot be valid for it).
-    Rejected {
-        /// For its size, or for that of its batch.
-        size: bool,
-        event_id: String,
-        key: Option<String>,
-        bytes: usize,
-        reason: String,
-    },
-    /// Larger than the client's limit, and so not sent.
-    TooLarge { event_id: String, key: String, bytes: usize },
-    /// Refused, and not for the event: for its time, although it is not old (a clock is wrong, or another event of its batch
-    /// is too old), for a right that the user lacks, or for the topic's settings. That may last.
-    Untaken(String),
-    /// Anything that a new producer may get past.
-    Other(String),
-}
-
-/// Why the line stops by itself.
-#[derive(Debug)]
-pub enum Fault {
-    Event(Box<Poison>),
-    /// The same where events are set aside: once its place is on record, the next stream does that there.
-    ToSetAside(Box<Poison>),
-    /// A batch of several events was refused: which of them is at fault is not known.
-    Batch(String),
-    Delivery(String),
-    /// A report for an event that is not in flight.
-    Unknown(Seq),
 }
 
 /// What the next session of this worker has to know.
@@ -161,7 +116,6 @@ pub enum Act {
 pub struct Line {
     pub relay: Relay,
     pub flush: Flush,
-    batch_refused: bool,
     /// The broker takes no event like this one, which is not at fault.
     pub untaken: bool,
     /// What the witness was last to hold.
@@ -178,17 +132,8 @@ pub struct Line {
     asked: Option<Duration>,
     /// The oldest unacknowledged event, and since when it is that.
     oldest: (Seq, Duration),
-    /// The last event sent, if it must be acknowledged before another one is sent.
-    alone: Option<Seq>,
-    /// The size limits of added topics, where they are below [`Bounds::alone_over_bytes`].
-    small_topics: BTreeMap<String, usize>,
-    firsts: Firsts,
-    /// `None`: what the broker has acknowledged counts at once.
-    transactions: Option<Transactions>,
-    /// So many events still go one by one.
-    one_by_one: usize,
-    /// A delivery has failed.
-    failed: bool,
+    /// The position that follows from the Kafka transaction that is being committed.
+    committing: Option<Lsn>,
     /// Set once the session is to end after what is in flight.
     ending: Option<Ending>,
     /// Nothing is left but to end.
@@ -206,12 +151,17 @@ struct Ending {
 }
 
 impl Line {
-    pub fn new(relay: Relay, flush: Flush, bounds: Bounds) -> Self {
+    pub fn new(mut relay: Relay, flush: Flush, bounds: Bounds) -> Self {
+        relay.driver.window.limits = Some(WindowLimits {
+            events: bounds.window_events,
+            bytes: bounds.window_bytes,
+            alone_over_bytes: bounds.alone_over_bytes,
+            knows_topic_limits: bounds.knows_limits,
+        });
         Line {
             received: flush.position(),
             relay,
             flush,
-            batch_refused: false,
             untaken: false,
             record: Held::nothing(),
             bounds,
@@ -222,12 +172,7 @@ impl Line {
             last_heard: Duration::ZERO,
             asked: None,
             oldest: (0, Duration::ZERO),
-            alone: None,
-            small_topics: BTreeMap::new(),
-            firsts: Firsts::default(),
-            transactions: None,
-            one_by_one: 0,
-            failed: false,
+            committing: None,
             ending: None,
             over: false,
         }
@@ -238,45 +183,36 @@ impl Line {
         self.record = record;
     }
 
-    /// Adds a topic that an event has led to.
+    /// Returns the events in flight.
     #[doc(hidden)]
-    pub fn add_topic(&mut self, topic: TopicName) {
-        if let Some(limit) = topic.limits.topic {
-            self.limit_batches(&topic.name, limit);
-        }
-        self.relay.meet(topic);
+    pub fn progress(&self) -> &Progress {
+        self.relay.driver.progress()
+    }
+
+    fn window(&self) -> &Window {
+        &self.relay.driver.window
     }
 
     /// Lowers the size above which a record for this topic is sent alone.
     #[doc(hidden)]
     pub fn limit_batches(&mut self, topic: &str, bytes: usize) {
-        if bytes < *self.small_topics.get(topic).unwrap_or(&self.bounds.alone_over_bytes) {
-            self.small_topics.insert(topic.to_owned(), bytes);
-        }
+        self.relay.driver.limit_batches(topic, bytes);
     }
 
-    /// Ends [`Line::go_one_by_one`] early.
-    #[doc(hidden)]
-    pub fn resume_batching(&mut self) {
-        self.one_by_one = 0;
-    }
-
-    /// Each event is acknowledged before the next one is sent, to find the one that a broker refuses: for as many as may have
-    /// been in flight with it.
+    /// Sends each event alone, to find the one that the broker rejects.
     pub fn go_one_by_one(&mut self) {
-        self.one_by_one = self.bounds.window_events.saturating_mul(QUEUED_WINDOWS + 1);
+        self.relay.driver.window.send_one_by_one();
     }
 
-    /// Publishes in Kafka transactions. While more is to come, one lasts for so long.
+    /// Publishes in Kafka transactions. While more events follow, each lasts for `longest`.
     pub fn publish_in_transactions(&mut self, longest: Duration) {
-        self.transactions = Some(Transactions::new(longest));
+        self.relay.driver.window.use_transactions(longest);
+        self.caught_up(true);
     }
 
-    /// Whether nothing more of the stream is to come for now.
+    /// Notes whether the stream has nothing more for now.
     pub fn caught_up(&mut self, caught_up: bool) {
-        if let Some(transactions) = &mut self.transactions {
-            transactions.caught_up = caught_up;
-        }
+        self.relay.driver.window.set_caught_up(caught_up);
     }
 
     /// Gives one act after another, in the order of truth, until there is nothing to do but to wait. Each is taken for
@@ -290,14 +226,17 @@ impl Line {
             Write::At(due) => Some(due),
             Write::Nothing => None,
         };
-        if let Some(transactions) = &self.transactions {
-            if self.commits(transactions, now) {
+        if self.window().is_transactional() {
+            if self.commits(now) {
                 self.commit();
             }
-            if self.moves_position() && self.begin_commit() {
+            if self.moves_position()
+                && !self.relay.driver.has_failed()
+                && self.relay.driver.window.begin_commit()
+            {
                 return Act::Commit(self.record_of_commit());
             }
-            let due = self.transactions.as_ref().and_then(Transactions::due);
+            let due = self.window().commit_due();
             until = until.into_iter().chain(due.filter(|due| *due > now)).min();
         } else if let Some(lsn) = self.flush.witness() {
             return Act::Witness(self.record_of(lsn));
@@ -322,59 +261,40 @@ impl Line {
     fn record_of_commit(&mut self) -> Box<Held> {
         let (relay, record) = (&self.relay, &mut self.record);
         record.lsn = self.flush.position();
-        record.set_aside = record.set_aside.max(relay.asides().last_to_keep(relay.last_position()));
+        record.set_aside = record.set_aside.max(relay.asides().last_to_keep(relay.published()));
         record.published = relay.last_published().or(record.published.take());
         Box::new(record.clone())
     }
 
     /// Whether the Kafka transaction is to end now.
-    fn commits(&self, transactions: &Transactions, now: Duration) -> bool {
-        if self.failed || transactions.is_committing() || !self.moves_position() {
+    fn commits(&self, now: Duration) -> bool {
+        if self.relay.driver.has_failed() || self.is_committing() || !self.moves_position() {
             return false;
         }
-        if self.relay.in_flight_events() == 0 {
+        if self.progress().in_flight_events() == 0 {
             return self.flush.wants_witness();
         }
-        let is_ending = self.is_ending() && !self.is_finishing(now);
-        transactions.due().is_some_and(|due| due <= now) || is_ending || self.is_full()
+        self.window().is_commit_due(now) || (self.is_ending() && !self.is_finishing(now))
     }
 
-    /// For whoever moves no position: whether the open Kafka transaction has lasted long enough, or has no room.
-    pub fn is_commit_due(&self, now: Duration) -> bool {
-        let due = self.transactions.as_ref().and_then(Transactions::due);
-        due.is_some_and(|due| due <= now || self.is_full())
-    }
-
-    /// Nothing more is sent until [`Line::committed`].
+    /// Closes the Kafka transaction: nothing more is sent until [`Line::committed`].
     pub fn commit(&mut self) {
-        let position = self.relay.last_reached().max(self.flush.position());
-        if let Some(transactions) = &mut self.transactions {
-            transactions.commit(position);
-        }
+        self.committing =
+            self.window().is_transactional().then(|| self.relay.last_reached().max(self.flush.position()));
+        self.relay.driver.window.close();
     }
 
-    /// Returns `true` once after [`Line::commit`], when every event of the Kafka transaction is acknowledged.
-    ///
-    /// The witness record must not be sent earlier: a delayed EndTxn request of an earlier transaction could commit it
-    /// without the events that it reports as published.
-    #[doc(hidden)]
-    pub fn begin_commit(&mut self) -> bool {
-        let events = self.relay.in_flight_events();
-        !self.failed
-            && self.transactions.as_mut().is_some_and(|transactions| transactions.begin_commit(events))
-    }
-
-    /// The Kafka transaction is committed, and with it every event that was in flight.
+    /// Notes that the Kafka transaction is committed, and with it every event that was in flight.
     pub fn committed(&mut self) {
-        let Some(position) = self.transactions.as_mut().and_then(Transactions::committed) else { return };
-        let _ = self.relay.handle(Input::Committed);
+        let Some(position) = self.committing.take() else { return };
+        self.relay.driver.window.committed();
         self.flush.committed(position);
         self.status_due = true;
     }
 
-    /// Whether a Kafka transaction is being committed.
+    /// Returns whether a Kafka transaction is being committed.
     pub fn is_committing(&self) -> bool {
-        self.transactions.as_ref().is_some_and(Transactions::is_committing)
+        self.committing.is_some()
     }
 
     pub fn ended(&self) -> Ended {
@@ -382,7 +302,7 @@ impl Line {
             persisted: self.flush.position(),
             requested: self.flush.requested(),
             set_aside: self.relay.asides().kept(),
-            batch_refused: self.batch_refused,
+            batch_refused: self.relay.driver.suspects_batch,
         }
     }
 
@@ -392,22 +312,7 @@ impl Line {
 
     /// Whether more of the stream may be decoded.
     pub fn has_room(&self, now: Duration) -> bool {
-        let stored = self.transactions.as_ref().map_or((0, 0), |transactions| transactions.stored);
-        let events = self.relay.in_flight_events() - stored.0;
-        let bytes = self.relay.in_flight_bytes() - stored.1;
-        (!self.is_ending() || self.is_finishing(now))
-            && (events == 0 || self.alone.is_none())
-            && !self.relay.is_held()
-            && events < self.bounds.window_events
-            && bytes < self.bounds.window_bytes
-            && !self.is_full()
-            && !self.is_committing()
-    }
-
-    /// Whether there is no memory for more before the oldest event is acknowledged.
-    fn is_full(&self) -> bool {
-        let windows = if self.transactions.is_none() { QUEUED_WINDOWS } else { TRANSACTION_WINDOWS };
-        self.relay.queued() >= self.bounds.window_events.saturating_mul(windows)
+        (!self.is_ending() || self.is_finishing(now)) && self.relay.driver.has_room()
     }
 
     /// Whether to wait for more of the stream.
@@ -424,109 +329,38 @@ impl Line {
         self.asked = None;
     }
 
-    /// Takes the payload of one XLogData message; a record that is asked for must be sent now. An event that has to wait
-    /// ([`Relay::waits`]) is to be given again once there is room, or its topic is known.
-    ///
-    /// The producer must keep at most one batch unresolved in each partition. Idempotence alone does not preserve the
-    /// order, because a broker that has forgotten the producer accepts any sequence number.
-    ///
-    /// # Errors
-    /// As [`Relay::handle`].
-    pub fn wal<'a>(
+    /// Takes one XLogData message, as [`Relay::read`] does.
+    #[doc(hidden)]
+    pub fn read<'a>(
         &'a mut self,
         lsn: Lsn,
         data: &'a [u8],
         now: Duration,
-    ) -> Result<Option<Output<'a>>, RelayError> {
-        self.firsts.hold(&mut self.relay);
-        self.received = self.received.max(lsn);
-        let output = self.relay.handle(Input::Wal(data))?;
-        if let Some(Output::Publish { seq, record }) = &output {
-            self.firsts.sent(*seq, record);
-            let limit = self.small_topics.get(record.topic).unwrap_or(&self.bounds.alone_over_bytes);
-            let alone = self.one_by_one > 0 || record.batch_bytes > *limit;
-            self.alone = alone.then_some(*seq);
-            self.one_by_one = self.one_by_one.saturating_sub(1);
-            if let Some(transactions) = &mut self.transactions {
-                transactions.published(now);
-            }
-        }
-        Ok(output)
+    ) -> Result<Option<Outcome<'a>>, RelayError> {
+        self.note_received(lsn);
+        self.relay.read(data, now)
     }
 
-    /// # Errors
-    /// As [`Relay::handle`].
+    pub(crate) fn note_received(&mut self, lsn: Lsn) {
+        self.received = self.received.max(lsn);
+    }
+
+    /// Takes a primary keepalive.
     pub fn keepalive(&mut self, wal_end: Lsn, reply_requested: bool) -> Result<(), RelayError> {
-        self.received = self.received.max(wal_end);
-        self.relay.handle(Input::Keepalive { wal_end })?;
+        self.note_received(wal_end);
+        self.relay.keepalive(wal_end)?;
         self.status_due |= reply_requested;
         Ok(())
     }
 
-    /// Takes what the broker said of an event, or that the producer did not take it.
-    ///
-    /// After a failed delivery nothing else is sent: the line stops, and the producer is to be purged.
+    /// Takes a delivery report.
     ///
     /// # Errors
-    /// Why the line stops.
+    /// The first failed delivery. The session then ends, and the caller must purge the producer.
     pub fn report(&mut self, report: Report, now: Duration) -> Result<(), Fault> {
-        let (seq, why) = match report {
-            Report::Acked(seq) => {
-                match (&mut self.transactions, self.relay.in_flight(seq)) {
-                    (None, _) => drop(self.relay.handle(Input::Acked(seq))),
-                    // It counts once its transaction is committed.
-                    (Some(transactions), event) => {
-                        event.into_iter().for_each(|event| transactions.stored(event.bytes));
-                    }
-                }
-                self.firsts.acked(seq, &mut self.relay);
-                return Ok(());
-            }
-            Report::Failed { seq, why } => (seq, why),
-        };
-        let fault = match *why {
-            // A batch of several fails as a whole, and of some reasons the broker does not say whose
-            // they are; only an event that was alone is at fault.
-            DeliveryError::Rejected { size, reason, .. } if !self.was_alone(seq) => {
-                // A limit that was lowered is known at the next start.
-                self.batch_refused |= !(size && self.bounds.knows_limits);
-                Fault::Batch(reason)
-            }
-            DeliveryError::Rejected { event_id, key, bytes, reason, .. } => {
-                self.poison(seq, &event_id, key, Unpublishable::Rejected { bytes, reason })
-            }
-            DeliveryError::TooLarge { event_id, key, bytes } => {
-                let reason = "larger than message.max.bytes".to_owned();
-                self.poison(seq, &event_id, Some(key), Unpublishable::Rejected { bytes, reason })
-            }
-            DeliveryError::Untaken(why) => {
-                // One by one, what comes before it is delivered and confirmed, and not repeated by each new attempt.
-                self.batch_refused = true;
-                self.untaken = true;
-                Fault::Delivery(why)
-            }
-            DeliveryError::Other(why) => Fault::Delivery(why),
-        };
-        let _ = self.relay.handle(Input::Failed(seq));
-        // The first failure is the cause, the others follow from it.
-        if std::mem::replace(&mut self.failed, true) {
-            return Ok(());
-        }
-        self.end(now, false);
-        Err(fault)
-    }
-
-    /// Whether the event was alone in its batch.
-    fn was_alone(&self, seq: Seq) -> bool {
-        self.alone == Some(seq) || self.firsts.contains(seq)
-    }
-
-    fn poison(&self, seq: Seq, event_id: &str, key: Option<String>, why: Unpublishable) -> Fault {
-        match self.relay.poison(seq, event_id, key, why) {
-            Some(poison) if self.relay.sets_aside(&poison) => Fault::ToSetAside(Box::new(poison)),
-            Some(poison) => Fault::Event(Box::new(poison)),
-            None => Fault::Unknown(seq),
-        }
+        self.untaken |=
+            matches!(&report, Report::Failed { why, .. } if matches!(**why, DeliveryError::Untaken(_)));
+        self.relay.driver.report(report).inspect_err(|_| self.end(now, false))
     }
 
     /// Stops reading; what is in flight, if that is to be waited for, and the position of what is
@@ -544,7 +378,7 @@ impl Line {
     /// refused, nothing more may come into the topic.
     pub fn end_without_position(&mut self, now: Duration) {
         // An open Kafka transaction is aborted instead.
-        self.end(now, !self.failed && self.transactions.is_none());
+        self.end(now, !self.relay.driver.has_failed() && !self.window().is_transactional());
         if let Some(ending) = &mut self.ending {
             ending.position = false;
         }
@@ -574,18 +408,20 @@ impl Line {
     /// Whether there is nothing left to wait for, or no time to.
     pub fn is_over(&self, now: Duration) -> bool {
         self.ending.as_ref().is_some_and(|ending| {
-            let waits = (ending.in_flight && self.relay.in_flight_events() > 0) || self.is_finishing(now);
+            let waits =
+                (ending.in_flight && self.progress().in_flight_events() > 0) || self.is_finishing(now);
             // A producer that has failed commits nothing more, so the witness cannot follow the row.
-            let without_witness = self.failed && self.transactions.is_some();
+            let without_witness = self.relay.driver.has_failed() && self.window().is_transactional();
             let is_settled = if without_witness { Flush::is_persisted } else { Flush::is_settled };
-            let drained = !waits && (!ending.position || is_settled(&self.flush, self.relay.confirmable()));
+            let drained =
+                !waits && (!ending.position || is_settled(&self.flush, self.progress().confirmable()));
             drained || now >= ending.deadline
         })
     }
 
     /// Whether there is something to move the position to, and it is time.
     pub fn write(&mut self, now: Duration) -> Write {
-        let Some(position) = self.relay.confirmable() else { return Write::Nothing };
+        let Some(position) = self.progress().confirmable() else { return Write::Nothing };
         if !self.moves_position() || !self.flush.may_persist(position) {
             return Write::Nothing;
         }
@@ -666,8 +502,8 @@ impl Line {
         if ask && now - *self.asked.get_or_insert(now) >= self.bounds.silence_timeout / 2 {
             return Err(Lost::Silent(silent));
         }
-        let oldest = self.relay.oldest();
-        if self.relay.in_flight_events() == 0 || oldest != self.oldest.0 {
+        let oldest = self.progress().oldest();
+        if self.progress().in_flight_events() == 0 || oldest != self.oldest.0 {
             self.oldest = (oldest, now);
         }
         if self.stuck(now) >= STUCK_LIMIT {

@@ -87,19 +87,15 @@ impl OutboxEvent<'_> {
 /// A mapping bound to the columns of one Relation message.
 #[derive(Debug, Clone)]
 pub struct Binding {
-    /// What each column of the tuple is for.
-    roles: Vec<Role>,
+    /// The number of columns.
+    width: usize,
+    pub(super) id: usize,
+    pub(super) key: usize,
+    payload: usize,
     /// Position of each header's column; two headers may share one.
     headers: Vec<usize>,
     /// Position of the column that says who delivers the row.
     shared: Option<usize>,
-}
-
-#[derive(Debug, Clone, Copy, Default)]
-struct Role {
-    id: bool,
-    key: bool,
-    payload: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -122,11 +118,11 @@ impl Binding {
     /// [`BindError`] when a configured column is missing, or of a type that has no text.
     pub fn new(mapping: &Mapping, relation: &Relation) -> Result<Self, BindError> {
         let binding = Self::with_missing(mapping, relation, &[])?;
-        let is_used =
-            |at: usize, role: &Role| role.id || role.key || role.payload || binding.headers.contains(&at);
-        let mut used = binding.roles.iter().enumerate().filter(|(at, role)| is_used(*at, role));
-        match used.find(|(at, _)| relation.columns[*at].type_oid == BYTEA_OID) {
-            Some((at, _)) => Err(BindError::Bytea(relation.columns[at].name.clone())),
+        let is_used = |at: &usize| {
+            [binding.id, binding.key, binding.payload].contains(at) || binding.headers.contains(at)
+        };
+        match (0..binding.width).filter(is_used).find(|at| relation.columns[*at].type_oid == BYTEA_OID) {
+            Some(at) => Err(BindError::Bytea(relation.columns[at].name.clone())),
             None => Ok(binding),
         }
     }
@@ -141,10 +137,9 @@ impl Binding {
             let position = |name: &String| relation.columns.iter().position(|c| c.name == *name);
             column.0.iter().find_map(position).ok_or_else(|| BindError::NoColumn(column.clone()))
         };
-        let mut roles = vec![Role::default(); relation.columns.len()];
-        roles[find(&mapping.id)?].id = true;
-        roles[find(&mapping.key)?].key = true;
-        roles[find(&mapping.payload)?].payload = true;
+        let id = find(&mapping.id)?;
+        let key = find(&mapping.key)?;
+        let payload = find(&mapping.payload)?;
         let header = |(at, (_, column)): (usize, &(String, ColumnName))| match find(column) {
             Err(_) if may_miss.get(at) == Some(&true) => Ok(NOWHERE),
             found => found,
@@ -155,7 +150,7 @@ impl Binding {
             at.ok_or_else(|| BindError::NoOwner(column.clone()))
         };
         let shared = mapping.shared.as_ref().map(owner).transpose()?;
-        Ok(Binding { roles, headers, shared })
+        Ok(Binding { width: relation.columns.len(), id, key, payload, headers, shared })
     }
 
     /// Who delivers a row.
@@ -171,21 +166,28 @@ impl Binding {
     /// Picks the event out of a row, with the mapping that the binding was made of; `None` when the row has another number of columns than the
     /// Relation message told.
     pub fn event<'a>(&self, mapping: &'a Mapping, tuple: &Tuple<'a>) -> Option<OutboxEvent<'a>> {
-        if tuple.len() != self.roles.len() {
-            return None;
-        }
+        (tuple.len() == self.width).then(|| self.pick(mapping, tuple.values().map(Value::text)))
+    }
+
+    /// Picks the event out of a row's values, of which there must be one for each column.
+    #[inline]
+    pub(super) fn pick<'a>(
+        &self,
+        mapping: &'a Mapping,
+        values: impl Iterator<Item = Option<&'a [u8]>>,
+    ) -> OutboxEvent<'a> {
         let mut headers = Vec::with_capacity(mapping.headers.len() + 1);
         headers.extend(mapping.headers.iter().map(|(name, _)| (name.as_str(), None)));
         let mut event = OutboxEvent { id: None, key: None, payload: None, headers };
-        for (at, (value, role)) in tuple.values().zip(&self.roles).enumerate() {
-            let Value::Text(text) = value else { continue };
-            if role.id {
+        for (at, value) in values.enumerate() {
+            let Some(text) = value else { continue };
+            if at == self.id {
                 event.id = Some(text);
             }
-            if role.key {
+            if at == self.key {
                 event.key = Some(text);
             }
-            if role.payload {
+            if at == self.payload {
                 event.payload = Some(text);
             }
             for ((_, header), &column) in event.headers.iter_mut().zip(&self.headers) {
@@ -194,6 +196,6 @@ impl Binding {
                 }
             }
         }
-        Some(event)
+        event
     }
 }

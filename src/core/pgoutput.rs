@@ -82,6 +82,17 @@ pub enum Value<'a> {
     Text(&'a [u8]),
 }
 
+impl<'a> Value<'a> {
+    /// Returns `None` for SQL NULL.
+    #[inline]
+    pub(crate) fn text(self) -> Option<&'a [u8]> {
+        match self {
+            Value::Null => None,
+            Value::Text(text) => Some(text),
+        }
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     #[error("the message ends {missing} bytes too early")]

@@ -7,7 +7,7 @@ use crate::core::event::{Header, Layout, NullKey, OnPoison, Outbox, Time};
 use crate::core::outbox::{BYTEA_OID, BindError, Binding, Mapping, OutboxEvent, Shared};
 use crate::core::pgoutput::Relation;
 use crate::core::router::{Placement, Record, TopicName, Unpublishable, partition, record, unix_ms};
-use crate::core::topics::{TopicIndex, Topics};
+use crate::core::topics::{TopicCache, TopicIndex, Topics};
 
 /// A table that the relay publishes.
 #[derive(Debug, Clone)]
@@ -142,7 +142,7 @@ impl Plan {
         Ok(Bound { binding, columns, converts })
     }
 
-    /// The event's topic. `text` is room for its name, `table` this table's number.
+    /// Returns the event's topic. `table` is this table's index.
     ///
     /// # Errors
     /// When the name cannot be one.
@@ -151,23 +151,24 @@ impl Plan {
         &self,
         table: u16,
         event: &OutboxEvent<'_>,
-        topics: &mut Topics,
-        text: &mut Vec<u8>,
+        topics: &Topics,
+        cache: &mut TopicCache,
     ) -> Result<Met, Unpublishable> {
         if let Some(at) = self.fixed {
             return Ok(Met::Known(at));
         }
+        let text = &mut cache.text;
         text.clear();
         self.outbox
             .topic
             .write(event.headers[self.layout.topic.clone()].iter().map(|(_, value)| *value), text)?;
-        if let Some(at) = topics.seen(table, text) {
+        if let Some(at) = cache.get(table) {
             return Ok(Met::Known(at));
         }
-        let name = self.outbox.topic.name(text)?;
+        let name = self.outbox.topic.name(&cache.text)?;
         Ok(match topics.find(&name) {
             Some(at) => {
-                topics.see(table, text, at);
+                cache.insert(table, at);
                 Met::Known(at)
             }
             None => Met::New(name),
@@ -213,7 +214,16 @@ impl Plan {
         record(placement, key, value, headers)
     }
 
-    pub(crate) fn on_poison(&self) -> &OnPoison {
+    /// Returns the table's qualified name.
+    pub(super) fn name(&self) -> String {
+        format!("{}.{}", self.mapping.schema, self.mapping.table)
+    }
+
+    pub(super) fn is_named_as(&self, relation: &Relation) -> bool {
+        self.mapping.schema == relation.schema && self.mapping.table == relation.name
+    }
+
+    pub(super) fn on_poison(&self) -> &OnPoison {
         &self.outbox.on_poison
     }
 

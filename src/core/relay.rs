@@ -1,141 +1,36 @@
-//! What becomes of each message of the stream: published, passed over, or made to wait; and which position its
-//! acknowledgements make confirmable.
+//! The WAL as a source of events: decodes pgoutput messages, submits each outbox row to the [`Driver`], and queues the
+//! positions that its acknowledgements make confirmable.
 //!
-//! No I/O, no clock, no tasks. One [`Relay`] lives as long as one `START_REPLICATION`: dropping it
-//! drops everything in flight, so nothing of an earlier connection or producer can be mistaken for
-//! something of this one.
-//!
-//! ```text
-//! Wal, Keepalive ─▶ pgoutput ─▶ outbox ─▶ router ─▶ Publish(seq, record)
-//!                      │ commit, keepalive             │
-//!                      └───────▶ progress ◀────────────┘ Acked(seq)
-//!                                   │
-//!                                   ▼ confirmable position
-//! ```
+//! One [`Relay`] lives as long as one `START_REPLICATION`. Dropping it drops everything in flight, so nothing of an earlier
+//! connection or producer can be mistaken for something of this one.
 
-mod pass_over;
-mod set_aside;
-mod waiting;
+mod error;
+mod relations;
+mod replay;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
 
+pub use error::RelayError;
+use relations::{Described, Relations};
+use replay::{Earlier, Replay};
+
+pub use crate::compat::handle::{Checks, Input, Output};
+pub use crate::compat::route::Table;
 use crate::core::aside::Asides;
-use crate::core::convert::unexpanded::Unexpanded;
-use crate::core::event::{Header, Outbox, Time};
-use crate::core::outbox::{BindError, ColumnName, Mapping, Owner, Shared};
-use crate::core::pgoutput::{self, Begin, DecodeError, Message, Relation, Tuple};
-use crate::core::place::{Lsn, Place, RowAt};
-use crate::core::plan::{Bound, Met, Plan, Source, Sources};
-use crate::core::progress::{InFlight, Position, Progress, Seq};
+use crate::core::driver::{Driver, IgnoreReason, Outcome};
+use crate::core::outbox::Owner;
+use crate::core::pgoutput::{self, Begin, Commit, Message, Tuple};
+use crate::core::place::{Lsn, Place};
+use crate::core::plan::Sources;
+use crate::core::progress::Position;
 use crate::core::published::{Passing, Published};
-use crate::core::quote;
-use crate::core::router::{Record, Route, Timestamp, Topic, TopicName, Unpublishable};
-use crate::core::topics::{TopicIndex, TopicPattern, Topics};
-use pass_over::{Last, Pass};
+use crate::core::router::Unpublishable;
+pub use crate::core::routing::Poison;
+use crate::core::routing::{Options, Router};
+use crate::core::row::{Event, Origin, Row, RowFormat};
 
-/// What the relay is told.
-#[derive(Debug, Clone, Copy)]
-pub enum Input<'a> {
-    /// The payload of one XLogData message.
-    Wal(&'a [u8]),
-    /// A primary keepalive: the server has sent everything before `wal_end`.
-    Keepalive { wal_end: Lsn },
-    /// The broker has stored the event on all in-sync replicas.
-    Acked(Seq),
-    /// The Kafka transaction with all events that are in flight is committed.
-    Committed,
-    /// The producer has given an event up; whether the broker has it is unknown. From now on
-    /// nothing is published, and no position at or after the event becomes confirmable.
-    Failed(Seq),
-}
-
-/// What the relay asks for.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Output<'a> {
-    Publish {
-        seq: Seq,
-        record: Record<'a>,
-    },
-    /// An operator has decided to go past this event; it counts as delivered.
-    Skipped(Place),
-}
-
-/// The tables this relay publishes, in the order of the configuration.
-#[derive(Debug, Clone)]
-pub struct Table {
-    pub mapping: Mapping,
-    pub route: Route,
-}
-
-impl From<&Table> for Outbox {
-    fn from(Table { mapping, route }: &Table) -> Self {
-        let Topic::Fixed(topic) = &route.topic;
-        let header = |(name, column): &(String, ColumnName)| Header::Column(name.clone(), column.clone());
-        Outbox {
-            id: mapping.id.clone(),
-            key: mapping.key.clone(),
-            payload: mapping.payload.clone(),
-            headers: mapping.headers.iter().map(header).collect(),
-            timestamp: match route.timestamp {
-                Timestamp::Produce => Time::Produce,
-                Timestamp::Commit => Time::Commit,
-            },
-            ..Outbox::new(&mapping.schema, &mapping.table, TopicPattern::constant(&topic.name))
-        }
-    }
-}
-
-/// An event that can never be published as it is.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Poison {
-    pub table: String,
-    /// The event's id; its place in the WAL when that is NULL.
-    pub event_id: String,
-    pub key: Option<String>,
-    pub place: Place,
-    pub why: Unpublishable,
-}
-
-/// Why the stream cannot go on.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RelayError {
-    /// The server (or something between) broke the protocol.
-    #[error("cannot decode the WAL stream in the transaction at {at}: {source}")]
-    Decode { at: Lsn, source: DecodeError },
-    #[error("the WAL stream is out of order: {0}")]
-    Protocol(&'static str),
-    #[error("{table}, transaction at {at}: {source}")]
-    Columns { table: String, at: Lsn, source: BindError },
-    #[error(
-        "{table} is now another table (OID {oid}, not {expected}): what was written to it before is not in the stream"
-    )]
-    Swapped { table: String, oid: u32, expected: u32 },
-    #[error(
-        "{} was called {} when the transaction at {at} wrote to it",
-        quote::text(table),
-        quote::text(now)
-    )]
-    Renamed { table: String, now: String, at: Lsn },
-    #[error(
-        "event {} of {}, key {}, transaction at {}, cannot be published: {}",
-        quote::value(&.0.event_id), quote::text(&.0.table), quote::value(.0.key.as_deref().unwrap_or("NULL")),
-        .0.place.commit_lsn, .0.why
-    )]
-    Poison(Box<Poison>),
-    #[error(
-        "event {} of {}, transaction at {at}, does not say that it is ours, and since {fence} every event must: something has written past the trigger of the cutover",
-        quote::value(event_id),
-        quote::text(table)
-    )]
-    Unfenced { table: String, event_id: String, at: Lsn, fence: Lsn },
-    #[error(
-        "the stream does not show event {} of transaction {} at {}, which was published last: the database is a restored copy, or has another history",
-        quote::value(&.0.event_id), .0.xid, .0.at.commit_lsn
-    )]
-    Unmet(Box<Published>),
-}
-
-/// Counts of what came and made no record.
+/// Counts the messages that needed no record.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Ignored {
     pub updates: u64,
@@ -169,350 +64,164 @@ impl std::ops::Add for Ignored {
     }
 }
 
-/// What a stream of the server's is held to besides. Stored rows come under the names that they are read by.
-#[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
-pub struct Checks {
-    /// A row that was written while its table had another name is not for us to publish.
-    pub names: bool,
-    /// The server has not turned the texts into UTF-8, and some may have no such form.
-    pub texts: bool,
-}
-
-/// What an event waits for. Its message is to be given again once that has come.
+/// What an event waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Wait {
-    /// [`Relay::meet`] is to say how many partitions it has.
+    /// The number of partitions of this topic.
     Topic(String),
-    /// [`Relay::release`]: an earlier event there has to be acknowledged first.
+    /// The acknowledgement of an earlier record in this partition.
     Partition { topic: String, partition: i32 },
 }
 
+/// Turns the messages of one replication stream into events.
+///
+/// Whenever the driver has room, the caller calls `resume` if an event is pending, and otherwise `read` with the next
+/// message. An event is pending while its outcome is not final, so its message is never needed again.
 pub struct Relay {
-    tables: Vec<Plan>,
-    topics: Topics,
-    /// Partitions that take nothing for now.
-    held: BTreeSet<(TopicIndex, i32)>,
-    waits: Option<Wait>,
-    /// Topics that cannot be created, each with the reason.
-    rejected_topics: BTreeMap<String, String>,
-    /// Room for a topic's name, and for what is written in another way than PostgreSQL prints it.
-    text: Vec<u8>,
-    made: Vec<u8>,
-    checks: Checks,
-    /// Rows an operator has decided to go past, with the id they had.
-    skip: BTreeSet<(Place, String)>,
-    asides: Asides,
-    passing: Option<Box<Passing>>,
-    /// `None`: nobody asks for it.
-    last: Option<Last>,
-    /// The next message was given before.
-    again: bool,
-    relations: BTreeMap<u32, Known>,
+    #[doc(hidden)]
+    pub driver: Driver,
+    relations: Relations,
+    replay: Replay,
     transaction: Option<Transaction>,
-    progress: Progress,
-    failed: bool,
-    /// Greatest position noted; the stream must not go back.
-    last_lsn: Lsn,
-    events_end: Lsn,
-    commit_time_micros: Option<i64>,
+    pub(crate) pending: Option<Pending>,
+    /// The greatest position so far.
+    position: Position,
     ignored: Ignored,
-    unexpanded: Unexpanded,
-}
-
-/// A relation that the stream has described.
-enum Known {
-    Outbox { table: u16, bound: Box<Result<Bound, BindError>>, relation: Relation },
-    Swapped { table: u16 },
-    Renamed { table: u16, now: String },
-    Other,
-}
-
-impl Known {
-    /// The table's number and columns, if it is an outbox.
-    #[inline]
-    fn outbox(&self, tables: &[Plan], oid: u32, at: Lsn) -> Result<Option<(u16, &Bound)>, RelayError> {
-        let mapping = |table: &u16| &tables[usize::from(*table)].mapping;
-        match self {
-            Known::Outbox { table, bound, .. } => match &**bound {
-                Ok(bound) => Ok(Some((*table, bound))),
-                Err(source) => {
-                    Err(RelayError::Columns { table: name(mapping(table)), at, source: source.clone() })
-                }
-            },
-            Known::Other => Ok(None),
-            Known::Swapped { table } => {
-                let mapping = mapping(table);
-                Err(RelayError::Swapped { table: name(mapping), oid, expected: mapping.oid })
-            }
-            Known::Renamed { table, now } => {
-                Err(RelayError::Renamed { table: name(mapping(table)), now: now.clone(), at })
-            }
-        }
-    }
 }
 
 struct Transaction {
     begin: Begin,
-    /// Those into an outbox.
-    inserts: u64,
-    /// All inserts.
+    /// Counts the inserts into outbox tables.
+    events: u64,
+    /// Counts all inserts.
     rows: u64,
 }
 
+/// The last event whose first outcome was not final.
+pub(crate) struct Pending {
+    format: Arc<RowFormat>,
+    origin: Origin,
+    /// Its Insert message. An unpublishable event, which may be of any size, is not copied.
+    pub message: Vec<u8>,
+    pub state: PendingState,
+}
+
+#[derive(PartialEq)]
+pub(crate) enum PendingState {
+    Waits(Wait),
+    /// The stream cannot get past the event.
+    Unpublishable,
+    /// The outcome is final. The message is only kept because its record borrows from it.
+    Settled,
+}
+
 impl Relay {
-    pub fn new(tables: Vec<Table>, skip: BTreeSet<(Place, String)>) -> Self {
-        Self::checking(tables, skip, Checks::default())
-    }
-
-    pub fn checking(tables: Vec<Table>, skip: BTreeSet<(Place, String)>, checks: Checks) -> Self {
-        let topics = tables.iter().map(|table| {
-            let Topic::Fixed(topic) = &table.route.topic;
-            topic.clone()
-        });
-        let topics: Vec<TopicName> = topics.collect();
-        let source = |table: Table| Source {
-            outbox: Outbox::from(&table),
-            oid: table.mapping.oid,
-            shared: table.mapping.shared,
-            columns: Vec::new(),
-        };
-        Self::of(Sources { tables: tables.into_iter().map(source).collect(), topics }, skip, checks)
-    }
-
-    /// What topics the events lead to besides those that are known is asked for, by [`Relay::waits`].
-    pub fn of(sources: Sources, skip: BTreeSet<(Place, String)>, checks: Checks) -> Self {
-        let mut known = Topics::default();
-        for topic in sources.topics {
-            known.add(topic);
-        }
+    /// Creates a relay whose driver has no window yet. With `check_names`, rows of a renamed table are an error.
+    #[doc(hidden)]
+    pub fn with_options(sources: Sources, options: Options, check_names: bool) -> Self {
+        let mut relations = Relations::default();
+        relations.check_names = check_names;
         Relay {
-            tables: sources.tables.into_iter().map(|source| Plan::new(source, &known)).collect(),
-            topics: known,
-            held: BTreeSet::new(),
-            waits: None,
-            rejected_topics: BTreeMap::new(),
-            text: Vec::new(),
-            made: Vec::new(),
-            checks,
-            skip,
-            asides: Asides::default(),
-            passing: None,
-            last: None,
-            again: false,
-            relations: BTreeMap::new(),
+            driver: Driver::new(Router::new(sources, options), None),
+            relations,
+            replay: Replay::default(),
             transaction: None,
-            progress: Progress::new(),
-            failed: false,
-            last_lsn: Lsn::from(0),
-            events_end: Lsn::from(0),
-            commit_time_micros: None,
+            pending: None,
+            position: Position { lsn: 0.into(), events_end: 0.into(), commit_time_micros: None },
             ignored: Ignored::default(),
-            unexpanded: Unexpanded::default(),
         }
     }
 
-    /// Takes one input. Only [`Input::Wal`] can lead to an output, and to at most one. Without one the message was passed
-    /// over, or has to come again: see [`Relay::waits`].
-    ///
-    /// # Errors
-    /// [`RelayError`], after which the relay is of no more use than for what it has in flight.
-    ///
-    /// # Panics
-    /// When an acknowledgement names an event that is not in flight.
-    pub fn handle<'a>(&'a mut self, input: Input<'a>) -> Result<Option<Output<'a>>, RelayError> {
-        match input {
-            Input::Wal(_) if self.failed => Ok(None),
-            Input::Wal(bytes) => self.wal(bytes),
-            Input::Keepalive { wal_end } => {
-                // Inside a transaction the server may have sent part of it only.
-                if self.transaction.is_none() && !self.failed {
-                    self.pass_to(wal_end)?;
-                    self.position(wal_end);
-                }
-                Ok(None)
-            }
-            Input::Acked(seq) => {
-                self.progress.acked(seq);
-                Ok(None)
-            }
-            Input::Committed => {
-                self.progress.committed();
-                Ok(None)
-            }
-            Input::Failed(_) => {
-                self.failed = true;
-                Ok(None)
-            }
-        }
+    /// Sets what earlier sessions have set aside. Call it before the first message.
+    pub fn remember(&mut self, asides: Asides) {
+        self.driver.asides = asides;
     }
 
-    /// Why the last message led to nothing, and has to come again.
-    pub fn waits(&self) -> Option<&Wait> {
-        self.waits.as_ref()
+    pub fn asides(&self) -> &Asides {
+        &self.driver.asides
     }
 
-    /// Says what there is to know of a topic.
-    pub fn meet(&mut self, topic: TopicName) {
-        self.topics.add(topic);
+    #[doc(hidden)]
+    pub fn asides_mut(&mut self) -> &mut Asides {
+        &mut self.driver.asides
     }
 
-    /// Keeps events from a partition for now.
-    pub fn hold(&mut self, topic: &str, partition: i32) {
-        self.held.extend(self.topics.find(topic).map(|topic| (topic, partition)));
+    /// Notes that a position is committed, together with what was set aside before it.
+    pub fn persisted(&mut self, position: Lsn) {
+        self.driver.asides.persisted(position);
     }
 
-    pub fn release(&mut self, topic: &str, partition: i32) {
-        if let Some(topic) = self.topics.find(topic) {
-            self.held.remove(&(topic, partition));
-        }
+    /// Ignores what an earlier session has published. Call it before the first message.
+    pub fn pass_over(&mut self, passing: Passing) {
+        self.replay.passing = Some(Box::new(passing));
     }
 
-    /// Whether the event that waits would still be kept from its partition.
-    pub fn is_held(&self) -> bool {
-        let Some(Wait::Partition { topic, partition }) = &self.waits else { return false };
-        self.topics.find(topic).is_some_and(|topic| self.held.contains(&(topic, *partition)))
+    /// Enables [`Relay::last_published`]. `kept` is the commit LSN of the last event that is set aside in the database.
+    pub fn remember_last(&mut self, timeline: u32, kept: Option<Lsn>) {
+        self.replay.track_last(timeline, kept);
     }
 
-    /// The greatest place before which every event is acknowledged.
-    pub fn confirmable(&self) -> Option<Position> {
-        self.progress.confirmable()
+    /// Returns the last published event, for the witness record of a Kafka transaction that ends now.
+    pub fn last_published(&self) -> Option<Published> {
+        self.replay.last_published(self.asides(), self.published())
     }
 
-    /// Number of the oldest event that is not acknowledged, or of the next one.
-    pub fn oldest(&self) -> Seq {
-        self.progress.oldest()
+    /// Returns the position that [`Relay::last_published`] proves on this timeline.
+    pub fn last_reached(&self) -> Lsn {
+        let published = self.last_published().filter(|last| Some(last.timeline) == self.replay.timeline());
+        published.map_or(Lsn::from(0), |published| published.through)
     }
 
-    /// Events and positions from the oldest unacknowledged event on.
-    pub fn queued(&self) -> usize {
-        self.progress.queued()
-    }
-
-    pub fn in_flight_events(&self) -> usize {
-        self.progress.in_flight_events()
-    }
-
-    pub fn in_flight_bytes(&self) -> usize {
-        self.progress.in_flight_bytes()
-    }
-
-    /// Whether events were given out of a transaction whose commit has not come yet.
-    pub fn is_amid_events(&self) -> bool {
-        self.transaction.as_ref().is_some_and(|transaction| transaction.inserts > 0)
-    }
-
-    /// An event, while it is in flight.
-    pub fn in_flight(&self, seq: Seq) -> Option<InFlight> {
-        self.progress.in_flight(seq)
-    }
-
-    /// Every event that is in flight, oldest first.
-    pub fn all_in_flight(&self) -> impl Iterator<Item = InFlight> {
-        self.progress.all_in_flight()
-    }
-
-    /// The oldest event that is not acknowledged.
-    pub fn front(&self) -> Option<InFlight> {
-        self.progress.front()
-    }
-
-    /// Everything before it was given out to be published.
+    /// Returns the position before which every event was given to the producer.
     pub fn published(&self) -> Lsn {
-        self.last_lsn
-    }
-
-    /// As errors name it.
-    pub fn table_name(&self, event: InFlight) -> String {
-        name(&self.tables[usize::from(event.table)].mapping)
-    }
-
-    /// Names an event in flight that the producer or the broker has refused for good. `event_id`: its first header.
-    pub fn poison(
-        &self,
-        seq: Seq,
-        event_id: &str,
-        key: Option<String>,
-        why: Unpublishable,
-    ) -> Option<Poison> {
-        let event = self.progress.in_flight(seq)?;
-        let (table, plan) = (self.table_name(event), &self.tables[usize::from(event.table)]);
-        let event_id = plan.id_of(event_id);
-        let why = match self.asides.refused(event.place, &event_id) {
-            Some(first) => {
-                Unpublishable::Refused(format!("{}; and its dead letter is refused, too: {why}", first.why))
-            }
-            None => why,
-        };
-        Some(Poison { table, event_id, key, place: event.place, why })
+        self.position.lsn
     }
 
     pub fn ignored(&self) -> Ignored {
         self.ignored
     }
 
-    /// Returns the counts of payloads that were published as a string although the format is an expanded one.
-    #[doc(hidden)]
-    pub fn unexpanded(&self) -> &Unexpanded {
-        &self.unexpanded
+    /// Returns whether the stream is inside a transaction that has events.
+    pub fn is_amid_events(&self) -> bool {
+        self.transaction.as_ref().is_some_and(|transaction| transaction.events > 0)
     }
 
-    #[doc(hidden)]
-    pub fn unexpanded_mut(&mut self) -> &mut Unexpanded {
-        &mut self.unexpanded
-    }
-
-    fn wal<'a>(&'a mut self, bytes: &'a [u8]) -> Result<Option<Output<'a>>, RelayError> {
-        let message =
-            pgoutput::decode(bytes).map_err(|source| RelayError::Decode { at: self.at(), source })?;
-        if let Some(Wait::Topic(topic)) = &self.waits
-            && self.topics.find(topic).is_none()
-        {
-            return Err(RelayError::Protocol("a topic that an event waits for was not told"));
+    /// Returns what the pending event waits for, if there is one.
+    pub fn waits(&self) -> Option<&Wait> {
+        match &self.pending.as_ref()?.state {
+            PendingState::Waits(wait) => Some(wait),
+            PendingState::Unpublishable | PendingState::Settled => None,
         }
-        let again = self.waits.take().is_some() | std::mem::take(&mut self.again);
-        match message {
-            Message::Insert { relation, new } => {
-                if let Some(transaction) = &mut self.transaction {
-                    transaction.rows += u64::from(!again);
-                }
-                if self.passing.is_none() && self.asides.are_none() {
-                    return self.insert(relation, &new);
-                }
-                let letter = match self.pass(relation, &new)? {
-                    Pass::Over => return Ok(None),
-                    Pass::Letter(why) => Some(why),
-                    Pass::Not => None,
-                };
-                return match letter.or_else(|| self.why_aside(relation, &new)) {
-                    None => self.insert(relation, &new),
-                    Some(why) => self.set_aside(relation, &new, bytes, why),
-                };
-            }
+    }
+
+    /// Identifies the event that waits for its topic, so that an operator can skip it.
+    #[doc(hidden)]
+    pub fn event_without_topic(&self) -> Option<Box<Poison>> {
+        let Wait::Topic(topic) = self.waits()? else { return None };
+        let Pending { format, origin, message, .. } = self.pending.as_ref()?;
+        let why = Unpublishable::Topic { topic: topic.clone(), why: "is not available" };
+        Some(self.driver.router.poison(&pending_event(format, message, *origin), why))
+    }
+
+    /// Takes the payload of one XLogData message. Returns the outcome of an insert, and `None` for any other message.
+    ///
+    /// # Panics
+    /// If an event is pending or unpublishable, or a delivery has failed: the stream would pass an event.
+    #[doc(hidden)]
+    pub fn read<'a>(&'a mut self, bytes: &'a [u8], now: Duration) -> Result<Option<Outcome<'a>>, RelayError> {
+        self.assert_settled();
+        let at = self.transaction.as_ref().map_or(self.position.lsn, |open| open.begin.commit_lsn);
+        match pgoutput::decode(bytes).map_err(|source| RelayError::Decode { at, source })? {
+            Message::Insert { relation, new } => return self.insert(relation, new, bytes, now).map(Some),
             Message::Begin(begin) => {
-                if self.transaction.replace(Transaction { begin, inserts: 0, rows: 0 }).is_some() {
-                    return Err(RelayError::Protocol("Begin inside a transaction"));
+                if self.transaction.replace(Transaction { begin, events: 0, rows: 0 }).is_some() {
+                    return Err(protocol("Begin inside a transaction"));
                 }
-                self.pass_to(begin.commit_lsn)?;
+                self.replay.reach(begin.commit_lsn)?;
             }
-            Message::Commit(commit) => {
-                let Transaction { begin, inserts, .. } =
-                    self.transaction.take().ok_or_else(|| protocol("Commit without Begin"))?;
-                if begin.commit_lsn != commit.commit_lsn || commit.end_lsn < commit.commit_lsn {
-                    return Err(RelayError::Protocol("Commit does not fit its Begin"));
-                }
-                if inserts > 0 {
-                    self.events_end = commit.end_lsn;
-                    self.commit_time_micros = Some(commit.commit_time_micros);
-                }
-                self.pass_to(commit.end_lsn)?;
-                self.position(commit.end_lsn);
-            }
-            Message::Relation(relation) => {
-                let known = self.known(&relation);
-                self.relations.insert(relation.oid, known);
-            }
+            Message::Commit(commit) => self.commit(commit)?,
+            Message::Relation(relation) => self.relations.describe(relation, &self.driver.router),
             Message::Update { .. } => self.ignored.updates += 1,
             Message::Delete { .. } => self.ignored.deletes += 1,
             Message::Truncate { .. } => self.ignored.truncates += 1,
@@ -522,155 +231,169 @@ impl Relay {
         Ok(None)
     }
 
-    fn insert<'a>(&'a mut self, relation: u32, row: &Tuple<'a>) -> Result<Option<Output<'a>>, RelayError> {
+    /// Submits the pending event again.
+    ///
+    /// # Panics
+    /// If there is none.
+    #[doc(hidden)]
+    pub fn resume(&mut self, now: Duration) -> Outcome<'_> {
+        let pending = self.pending.as_mut().filter(|pending| pending.state != PendingState::Settled);
+        let Pending { format, origin, message, state } = pending.expect("an event is pending");
+        let begin = self.transaction.as_ref().expect("a pending event is in a transaction").begin;
+        let event = pending_event(format, message, *origin);
+        let outcome = self.driver.submit(&event, now);
+        *state = settle(&outcome, begin, &event, &mut self.replay, &mut self.ignored);
+        outcome
+    }
+
+    /// Takes a primary keepalive: the server has sent everything before `wal_end`.
+    #[doc(hidden)]
+    pub fn keepalive(&mut self, wal_end: Lsn) -> Result<(), RelayError> {
+        // Inside a transaction the server may have sent only part of it.
+        if self.transaction.is_none() && !self.driver.has_failed() {
+            self.advance(wal_end)?;
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn assert_settled(&mut self) {
+        assert!(!self.driver.has_failed(), "a message is read after a failed delivery");
+        if let Some(pending) = &self.pending {
+            assert!(
+                pending.state == PendingState::Settled,
+                "a message is read past {}",
+                pending.origin.place
+            );
+            self.pending = None;
+        }
+    }
+
+    #[inline]
+    fn insert<'a>(
+        &'a mut self,
+        relation: u32,
+        row: Tuple<'a>,
+        message: &[u8],
+        now: Duration,
+    ) -> Result<Outcome<'a>, RelayError> {
         let transaction =
             self.transaction.as_mut().ok_or_else(|| protocol("Insert outside a transaction"))?;
-        let at = transaction.begin.commit_lsn;
-        let known = self.relations.get(&relation).ok_or_else(|| protocol("Insert before its Relation"))?;
-        let Some((table_index, bound)) = known.outbox(&self.tables, relation, at)? else {
+        let described = self.relations.get(relation).ok_or_else(|| protocol("Insert before its Relation"))?;
+        let begin = transaction.begin;
+        let is_outbox = matches!(described, Described::Outbox(_) | Described::Unbound { .. });
+        transaction.rows += 1;
+        let mut origin = Origin {
+            place: Place { commit_lsn: begin.commit_lsn, ordinal: transaction.events },
+            row: transaction.rows,
+            commit_time_micros: begin.commit_time_micros,
+            has_dead_letter: false,
+        };
+        transaction.events += u64::from(is_outbox);
+
+        if self.replay.passing.is_some() {
+            // The row was handled before, so what is wrong with its table now does not matter.
+            let format = described.format(begin.commit_lsn).ok().flatten();
+            let event = format.and_then(|format| Event::new(format, Row::Tuple(row), origin));
+            let earlier = self.replay.classify(begin, origin.row, event.as_ref())?;
+            if earlier == Earlier::Published {
+                self.ignored.passed_over += u64::from(is_outbox);
+                return Ok(Outcome::Ignored(IgnoreReason::AlreadyPublished));
+            }
+            origin.has_dead_letter = earlier == Earlier::DeadLetter;
+        }
+        let Some(format) = described.format(begin.commit_lsn)? else {
             self.ignored.other_tables += 1;
-            return Ok(None);
+            return Ok(Outcome::Ignored(IgnoreReason::OtherTable));
         };
-        let table = &self.tables[usize::from(table_index)];
-        let event = bound
-            .binding
-            .event(&table.mapping, row)
+        let event = Event::new(format, Row::Tuple(row), origin)
             .ok_or_else(|| protocol("Insert does not fit its Relation"))?;
-        let place = Place { commit_lsn: at, ordinal: transaction.inserts };
-        transaction.inserts += 1;
-        let (id, key) = (event.id, event.key);
-        if let Some(shared) = &table.mapping.shared
-            && !is_ours(shared, bound.binding.owner(row), table, id, place)?
-        {
-            self.ignored.pollers += 1;
-            return Ok(None);
-        }
-        let poison = |why| Poison {
-            table: name(&table.mapping),
-            event_id: event_id(id, place),
-            key: key.map(lossy),
-            place,
-            why,
-        };
-        if !self.skip.is_empty() && self.skip.contains(&(place, event_id(id, place))) {
-            self.ignored.skipped += 1;
-            return Ok(Some(Output::Skipped(place)));
-        }
-        if self.checks.texts
-            && let Some(column) = event.no_text(&table.mapping)
-        {
-            let why = Unpublishable::NoText { column: column.clone() };
-            return Err(RelayError::Poison(Box::new(poison(why))));
-        }
-        let poisoned = |why| RelayError::Poison(Box::new(poison(why)));
-        let met = table.topic(table_index, &event, &mut self.topics, &mut self.text).map_err(poisoned)?;
-        let topic = match met {
-            Met::Known(topic) => topic,
-            Met::New(topic) => {
-                if let Some(why) = self.rejected_topics.get(&topic) {
-                    return Err(poisoned(Unpublishable::Refused(why.clone())));
-                }
-                self.waits = Some(Wait::Topic(topic));
-                transaction.inserts -= 1;
-                return Ok(None);
+        let table = &self.driver.router.tables[usize::from(format.table)];
+        if let Some(shared) = &table.mapping.shared {
+            let owner = format.bound.binding.owner(&row);
+            if owner == Owner::Pollers && begin.commit_lsn >= shared.fence {
+                let at = begin.commit_lsn;
+                return Err(RelayError::Unfenced {
+                    table: table.name(),
+                    event_id: event.name(),
+                    at,
+                    fence: shared.fence,
+                });
             }
-        };
-        let commit_time_micros = transaction.begin.commit_time_micros;
-        let name = self.topics.get(topic);
-        let mut unexpanded = None;
-        let (record, bytes) = table
-            .record(bound, name, event, commit_time_micros, &mut self.made, &mut unexpanded)
-            .map_err(poisoned)?;
-        if !self.held.is_empty() && self.held.contains(&(topic, record.partition)) {
-            self.waits = Some(Wait::Partition { topic: name.name.clone(), partition: record.partition });
-            transaction.inserts -= 1;
-            return Ok(None);
+            if owner != Owner::Us {
+                self.ignored.pollers += 1;
+                return Ok(Outcome::Ignored(IgnoreReason::Pollers));
+            }
         }
-        if let Some(reason) = unexpanded {
-            self.unexpanded.record(reason, self::name(&table.mapping), event_id(id, place));
+        let outcome = self.driver.submit(&event, now);
+        let state = settle(&outcome, begin, &event, &mut self.replay, &mut self.ignored);
+        if !matches!(state, PendingState::Settled) {
+            let message = if state == PendingState::Unpublishable { Vec::new() } else { message.to_vec() };
+            self.pending = Some(Pending { format: Arc::clone(format), origin, message, state });
         }
-        let bytes = bytes.try_into().unwrap_or(u32::MAX);
-        let seq = self.progress.publish(InFlight { bytes, place, table: table_index, commit_time_micros });
-        if let Some(passing) = &mut self.passing {
-            passing.dealt_with(RowAt { commit_lsn: at, row: transaction.rows }); // later ones are published already
-        } else if let Some(last) = &mut self.last {
-            last.set(transaction.begin, transaction.rows, id, place);
-        }
-        Ok(Some(Output::Publish { seq, record }))
+        Ok(outcome)
     }
 
-    fn known(&self, relation: &Relation) -> Known {
-        let same_name = |m: &Mapping| m.schema == relation.schema && m.table == relation.name;
-        let find =
-            |wanted: &dyn Fn(&Mapping) -> bool| (0u16..).zip(&self.tables).find(|(_, t)| wanted(&t.mapping));
-        if let Some((index, table)) = find(&|m| m.oid == relation.oid) {
-            if self.checks.names && !same_name(&table.mapping) {
-                return Known::Renamed {
-                    table: index,
-                    now: format!("{}.{}", relation.schema, relation.name),
-                };
-            }
-            let bound = Box::new(table.bind(relation));
-            Known::Outbox { table: index, bound, relation: relation.clone() }
-        } else if let Some((table, _)) = find(&same_name) {
-            Known::Swapped { table }
-        } else {
-            Known::Other
+    fn commit(&mut self, commit: Commit) -> Result<(), RelayError> {
+        let Transaction { begin, events, .. } =
+            self.transaction.take().ok_or_else(|| protocol("Commit without Begin"))?;
+        if begin.commit_lsn != commit.commit_lsn || commit.end_lsn < commit.commit_lsn {
+            return Err(protocol("Commit does not fit its Begin"));
         }
+        if events > 0 {
+            self.position.events_end = commit.end_lsn;
+            self.position.commit_time_micros = Some(commit.commit_time_micros);
+        }
+        self.advance(commit.end_lsn)
     }
 
-    /// A keepalive may repeat an earlier WAL end or trail the last commit.
-    fn position(&mut self, lsn: Lsn) {
+    /// Queues a position. A keepalive may repeat an earlier WAL end, or trail the last commit.
+    #[inline]
+    fn advance(&mut self, lsn: Lsn) -> Result<(), RelayError> {
+        self.replay.reach(lsn)?;
         // Nothing is confirmed before it is certain that this is the history in which we have published.
-        if lsn > self.last_lsn && self.passing.is_none() {
-            self.last_lsn = lsn;
-            let (events_end, commit_time_micros) = (self.events_end, self.commit_time_micros);
-            self.progress.position(Position { lsn, events_end, commit_time_micros });
+        if lsn > self.position.lsn && self.replay.passing.is_none() {
+            self.position.lsn = lsn;
+            self.driver.window.progress.position(self.position);
         }
-    }
-
-    /// Where the stream is, for messages.
-    fn at(&self) -> Lsn {
-        self.transaction.as_ref().map_or(self.last_lsn, |t| t.begin.commit_lsn)
+        Ok(())
     }
 }
 
-/// Whether a row of a table that pollers deliver, too, is for us.
-///
-/// # Errors
-/// When something has written past the fence.
-fn is_ours(
-    shared: &Shared,
-    owner: Owner,
-    table: &Plan,
-    id: Option<&[u8]>,
-    place: Place,
-) -> Result<bool, RelayError> {
-    if owner == Owner::Pollers && place.commit_lsn >= shared.fence {
-        return Err(RelayError::Unfenced {
-            table: name(&table.mapping),
-            event_id: event_id(id, place),
-            at: place.commit_lsn,
-            fence: shared.fence,
-        });
+/// Counts an outcome if it is final, and returns the state in which it leaves its event.
+#[inline]
+fn settle(
+    outcome: &Outcome<'_>,
+    begin: Begin,
+    event: &Event<'_>,
+    replay: &mut Replay,
+    ignored: &mut Ignored,
+) -> PendingState {
+    match outcome {
+        Outcome::Publish { .. } | Outcome::DeadLetter { .. } => replay.settle(begin, event, true),
+        Outcome::Ignored(IgnoreReason::Skipped(_)) => ignored.skipped += 1,
+        Outcome::Parked(_) | Outcome::Ignored(_) => replay.settle(begin, event, false),
+        Outcome::NeedsTopic(topic) => return PendingState::Waits(Wait::Topic(topic.clone())),
+        Outcome::Blocked { topic, partition } => {
+            return PendingState::Waits(Wait::Partition {
+                topic: (*topic).to_owned(),
+                partition: *partition,
+            });
+        }
+        Outcome::Unpublishable(_) => return PendingState::Unpublishable,
     }
-    Ok(owner == Owner::Us)
+    PendingState::Settled
 }
 
-/// Made only when it is needed: it would be dropped for each event otherwise.
+fn pending_event<'a>(format: &'a RowFormat, message: &'a [u8], origin: Origin) -> Event<'a> {
+    let Ok(Message::Insert { new, .. }) = pgoutput::decode(message) else {
+        panic!("the event at {} has no Insert message", origin.place);
+    };
+    Event::new(format, Row::Tuple(new), origin).expect("the row was checked when it was read")
+}
+
+/// Builds the error out of line, so that the hot path need not drop it.
 #[cold]
 fn protocol(what: &'static str) -> RelayError {
     RelayError::Protocol(what)
-}
-
-fn name(mapping: &Mapping) -> String {
-    format!("{}.{}", mapping.schema, mapping.table)
-}
-
-fn event_id(id: Option<&[u8]>, place: Place) -> String {
-    id.map_or_else(|| place.to_string(), lossy)
-}
-
-fn lossy(bytes: &[u8]) -> String {
-    pgoutput::texts::display(bytes).into_owned()
 }

@@ -1,22 +1,9 @@
-//! The [`Record`], its partition and its size. What goes into it is decided in `core::plan`; [`route`] is the simplest case of that, for
-//! programs written against the first release.
+//! The [`Record`], its partition and its size. `core::plan` decides what goes into it.
 
+pub use crate::compat::route::{Route, Timestamp, Topic, route};
 use crate::core::convert::ConvertError;
-use crate::core::outbox::{ColumnName, OutboxEvent};
+use crate::core::outbox::ColumnName;
 use crate::core::quote;
-
-/// Where the events of one outbox table go.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Route {
-    pub topic: Topic,
-    pub timestamp: Timestamp,
-}
-
-/// How the topic of an event is chosen.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Topic {
-    Fixed(TopicName),
-}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopicName {
@@ -46,15 +33,6 @@ impl std::fmt::Display for Limits {
         }
         write!(f, ", the client's message.max.bytes is {}", self.client)
     }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Timestamp {
-    /// The time of producing, as Debezium does.
-    #[default]
-    Produce,
-    /// The time of the commit, by the database server's clock.
-    Commit,
 }
 
 /// What goes to Kafka, borrowed from the WAL message and the mapping.
@@ -108,32 +86,10 @@ pub enum Unpublishable {
 pub const ID_HEADER: &str = "id";
 
 /// Where a record goes.
-pub(super) struct Placement<'a> {
+pub(crate) struct Placement<'a> {
     pub topic: &'a TopicName,
     pub partition: i32,
     pub timestamp_ms: Option<i64>,
-}
-
-/// The record of an event in a table of the simplest kind.
-///
-/// # Errors
-/// [`Unpublishable`], which only an operator's decision gets past.
-pub fn route<'a>(
-    route: &'a Route,
-    event: OutboxEvent<'a>,
-    commit_time_micros: i64,
-) -> Result<Record<'a>, Unpublishable> {
-    let Some(id) = event.id else { return Err(Unpublishable::NullId) };
-    let Some(key) = event.key else { return Err(Unpublishable::NullKey) };
-    let Topic::Fixed(topic) = &route.topic;
-    let mut headers = event.headers;
-    headers.insert(0, (ID_HEADER, Some(id)));
-    let timestamp_ms = match route.timestamp {
-        Timestamp::Produce => None,
-        Timestamp::Commit => Some(unix_ms(commit_time_micros)),
-    };
-    let placement = Placement { topic, partition: partition(key, topic.partitions), timestamp_ms };
-    record(placement, Some(key), event.payload, headers).map(|(record, _)| record)
 }
 
 /// Gives the bytes that the window counts, too.
@@ -141,7 +97,7 @@ pub fn route<'a>(
 /// # Errors
 /// When it is too large.
 #[inline(always)] // it is moved otherwise
-pub(super) fn record<'a>(
+pub(crate) fn record<'a>(
     placement: Placement<'a>,
     key: Option<&'a [u8]>,
     value: Option<&'a [u8]>,

@@ -15,7 +15,14 @@ pub type TopicIndex = usize;
 pub struct Topics {
     known: Vec<TopicName>,
     places: HashMap<String, TopicIndex>,
-    /// By table, what a topic was made of. Many texts may lead to one topic.
+}
+
+/// Remembers which topic the column values of earlier events have led to.
+#[derive(Default)]
+pub(super) struct TopicCache {
+    /// The values of the current event, as the topic pattern has joined them.
+    pub text: Vec<u8>,
+    /// By table. Many texts may lead to one topic.
     seen: Vec<HashMap<Box<[u8]>, TopicIndex>>,
 }
 
@@ -41,12 +48,14 @@ impl Topics {
     pub fn get(&self, at: TopicIndex) -> &TopicName {
         &self.known[at]
     }
+}
 
-    pub(super) fn seen(&self, table: u16, text: &[u8]) -> Option<TopicIndex> {
-        self.seen.get(usize::from(table))?.get(text).copied()
+impl TopicCache {
+    pub(super) fn get(&self, table: u16) -> Option<TopicIndex> {
+        self.seen.get(usize::from(table))?.get(&*self.text).copied()
     }
 
-    pub(super) fn see(&mut self, table: u16, text: &[u8], at: TopicIndex) {
+    pub(super) fn insert(&mut self, table: u16, at: TopicIndex) {
         let table = usize::from(table);
         if self.seen.len() <= table {
             self.seen.resize_with(table + 1, HashMap::new);
@@ -55,7 +64,7 @@ impl Topics {
         if seen.len() >= SEEN_MAX {
             seen.clear();
         }
-        seen.insert(text.into(), at);
+        seen.insert(self.text.as_slice().into(), at);
     }
 }
 

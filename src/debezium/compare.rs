@@ -15,12 +15,14 @@ use super::alike::Noticed;
 use crate::catalog::columns::described;
 use crate::config::{Config, Kafka, TableConfig, qualified};
 use crate::core::convert::{Column, Form};
+use crate::core::driver::Driver;
 use crate::core::event::Time;
-use crate::core::pgoutput::{Begin, encode};
-use crate::core::relay::Wait;
+use crate::core::pgoutput::{self, Relation};
 use crate::core::router::{ID_HEADER, Limits, Record, TopicName};
+use crate::core::routing::{Decision, Options, Router};
+use crate::core::row::{self, Event, Origin};
 use crate::core::topics::TopicPattern;
-use crate::core::{Checks, Input, Lsn, Output, Relay, Source, Sources};
+use crate::core::{Outbox, RelayError, Source, Sources};
 use crate::error::{Error, Result};
 use crate::kafka;
 use crate::output::visible;
@@ -247,32 +249,27 @@ fn write(
     count: &mut impl FnMut(&str) -> Option<i32>,
 ) -> std::result::Result<Message, String> {
     let sources = Sources { tables: vec![source.clone()], topics: Vec::new() };
-    let mut relay = Relay::of(sources, [].into(), Checks::default());
-    let columns = source.columns.iter().map(|column| (&*column.name, column.type_oid, column.type_modifier));
-    let relation = encode::relation(OID, &source.outbox.schema, &source.outbox.table, columns);
-    let mut insert = Vec::new();
-    encode::insert(OID, (0..source.columns.len()).map(|at| row.get(at)), &mut insert);
-    // The event is given again once its topic is known.
-    for message in [
-        &Begin { commit_lsn: Lsn::from(1), commit_time_micros: 0, xid: 0 }.encode(),
-        &relation,
-        &insert,
-        &insert,
-    ] {
-        match relay.handle(Input::Wal(message)) {
-            Ok(Some(Output::Publish { record, .. })) => {
-                return Ok(ours(&record, matches!(source.outbox.timestamp, Time::Column(..))));
-            }
-            Ok(_) => {}
-            Err(e) => return Err(e.to_string()),
-        }
-        if let Some(Wait::Topic(name)) = relay.waits().cloned() {
-            let partitions = count(&name).ok_or_else(|| format!("there is no topic {name}"))?;
-            let limits = Limits { topic: None, client: usize::MAX, compressed: false };
-            relay.meet(TopicName { name, partitions, limits });
-        }
+    let mut driver = Driver::new(Router::new(sources, Options::default()), None);
+    let column = |column: &Column| pgoutput::Column { name: column.name.clone(), type_oid: column.type_oid };
+    let Outbox { schema, table, .. } = source.outbox.clone();
+    let relation =
+        Relation { oid: OID, schema, name: table, columns: source.columns.iter().map(column).collect() };
+    let format = driver.router.bind(relation).expect("the source has this OID").map_err(|e| e.to_string())?;
+    let values: Vec<Option<&[u8]>> = (0..source.columns.len()).map(|at| row.get(at)).collect();
+    let event = Event::new(&format, row::Row::Values(&values), Origin::stored(1, 0))
+        .expect("one value for each column");
+    if let Decision::NeedsTopic(name) = driver.preview(&event) {
+        let partitions = count(&name).ok_or_else(|| format!("there is no topic {name}"))?;
+        let limits = Limits { topic: None, client: usize::MAX, compressed: false };
+        driver.router.add_topic(TopicName { name, partitions, limits });
     }
-    Err("the worker makes no record of it".to_owned())
+    match driver.preview(&event) {
+        Decision::Publish(routed) => {
+            Ok(ours(&routed.record, matches!(source.outbox.timestamp, Time::Column(..))))
+        }
+        Decision::Unpublishable(poison) => Err(RelayError::Poison(poison).to_string()),
+        _ => unreachable!("its topic is known, and nothing is skipped or set aside"),
+    }
 }
 
 fn ours(record: &Record<'_>, has_time: bool) -> Message {

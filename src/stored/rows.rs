@@ -268,9 +268,14 @@ impl Stored {
         Relation { oid: self.oid, schema: self.schema.clone(), name: self.table.clone(), columns }
     }
 
-    pub(crate) fn insert(&self, row: &Row, out: &mut Vec<u8>) {
+    /// Returns the values of a row, in the order of [`Stored::relation`].
+    pub(crate) fn values<'a>(&'a self, row: &'a Row) -> Vec<Option<&'a [u8]>> {
         let columns = (0..self.columns.len()).map(|at| row.get(at));
-        encode::insert(self.oid, columns.chain(self.mark.iter().map(|mark| Some(mark.as_bytes()))), out);
+        columns.chain(self.mark.iter().map(|mark| Some(mark.as_bytes()))).collect()
+    }
+
+    pub(crate) fn insert(&self, row: &Row, out: &mut Vec<u8>) {
+        encode::insert(self.oid, self.values(row).into_iter(), out);
     }
 }
 

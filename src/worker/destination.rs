@@ -7,7 +7,8 @@ use tokio_postgres::Client;
 use crate::catalog::descriptor::Descriptor;
 use crate::catalog::tables::tables;
 use crate::config::Config;
-use crate::core::{Checks, Place, Relay, Sources};
+use crate::core::routing::Options;
+use crate::core::{Place, Relay, Sources};
 use crate::error::Result;
 use crate::kafka::{self, Preflight, Producer, Watched};
 use crate::ownership::Ownership;
@@ -100,7 +101,7 @@ impl Destination {
         if let Some(ownership) = ownership {
             ownership.apply(&mut tables.tables);
         }
-        Ok(Relay::of(tables, skips, Checks { names: true, texts }))
+        Ok(Relay::with_options(tables, Options { skips, check_text: texts, apply_on_poison: true }, true))
     }
 
     /// What is asked of Kafka while the stream runs.

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use crate::config::{Config, Witness};
-use crate::core::Place;
 use crate::core::opening::Opening;
+use crate::core::{Diagnostic, Place};
 use crate::error::Error;
 use crate::postgres::encoding::is_untranslatable;
 use crate::worker::reused_ids::ReusedIdsCheck;
@@ -17,7 +17,7 @@ const SILENCES_MAX: u32 = 6;
 pub(crate) struct Memory {
     pub opening: Opening<Error>,
     /// Why the broker took nothing from the last session.
-    pub untaken: Option<String>,
+    pub untaken: Option<Diagnostic>,
     /// The last event that the broker may have rejected then.
     pub suspects_until: Option<Place>,
     /// Batch sizes for topics that have rejected larger batches, because their limit is unknown or was lowered.
@@ -61,7 +61,7 @@ impl Memory {
         }
         self.opening.ended(line);
         self.suspects_until = outcome.last_sent.max(self.suspects_until).filter(|_| outcome.untaken);
-        self.untaken = outcome.result.as_ref().err().filter(|_| outcome.untaken).map(Error::line);
+        self.untaken = outcome.result.as_ref().err().filter(|_| outcome.untaken).map(Error::diagnostic);
         self.unwitnessed = outcome.unwitnessed;
         self.published = outcome.published;
         self.as_stored |= outcome.result.as_ref().is_err_and(is_untranslatable);

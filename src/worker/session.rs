@@ -16,8 +16,6 @@ mod health;
 mod publish;
 pub(crate) mod transactions;
 
-use crate::core::quote;
-use crate::worker::new_topic::Meeting;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,20 +24,20 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use crate::core::line::{Act, Ended, Line, Status};
-use crate::core::{Lsn, Place, Poison};
-use crate::error::{Error, Kind, Result};
+use crate::core::{Diagnostic, Lsn, Place, Poison, quote};
+use crate::error::{Error, Kind, Refusal, Result};
 use crate::kafka::witness::Notary;
 use crate::kafka::{Answer, Producer};
+use crate::output::Throttle;
 use crate::postgres::encoding::Encoding;
-use crate::postgres::replication::{Received, Stream};
+use crate::postgres::replication::Stream;
 use crate::state::blocked::BlockedEvent;
 use crate::worker::keeper::{Keeper, Moved, Request, SessionNotes};
+use crate::worker::new_topic::Meeting;
 use crate::worker::observe::{Board, Counts, State};
 use blocked::Unacknowledged;
 use transactions::Transactions;
 
-/// An unchanged reason why the position does not move, or notice of the server, is told again after this.
-const REPEAT_BUSY: Duration = Duration::from_secs(60);
 /// With more WAL than this to come, the stream is read in large steps.
 const BEHIND_BYTES: u64 = 1 << 20;
 /// How often a session that is behind, but has no room for more, looks for acknowledgements.
@@ -54,7 +52,7 @@ pub(crate) struct Session {
     /// The last event that an earlier session of this process has published.
     pub published_before: Option<Place>,
     /// Why the broker took nothing from the last session, until it does.
-    pub untaken: Option<String>,
+    pub untaken: Option<Diagnostic>,
     /// The last event that the broker may have rejected then. Events after it need not go one by one.
     pub suspects_until: Option<Place>,
     pub keeper: Keeper,
@@ -125,10 +123,11 @@ struct Course {
     stuck_told: bool,
     /// Since when Kafka answers.
     answers_since: Duration,
-    /// When it was last said that the position does not move, and why.
-    busy_told: Option<(Instant, String)>,
-    /// The last notice of the server, and when it was told.
-    notice: Option<(Instant, String)>,
+    /// Why the position does not move.
+    busy: Option<String>,
+    busy_log: Throttle,
+    /// The server may send the same notice thousands of times.
+    notice_log: Throttle,
     /// Since when the position does not move, or the witness does not take it.
     held_up: Option<(Lsn, Instant)>,
     /// Whether that was told.
@@ -139,8 +138,6 @@ struct Course {
     begins_anew: bool,
     /// Why the session ends once it is over.
     why: Result<()>,
-    /// The message of an event that waits for its topic, or for the first record of its partition.
-    waiting: Option<Received>,
 }
 
 impl Course {
@@ -149,11 +146,18 @@ impl Course {
         self.began.elapsed()
     }
 
-    /// The server may say the same thousands of times.
     fn noticed(&mut self, text: &str) {
-        if self.notice.as_ref().is_none_or(|(at, told)| told != text || at.elapsed() > REPEAT_BUSY) {
+        if self.notice_log.allows(text) {
             tracing::warn!("PostgreSQL says: {}", quote::text(text));
-            self.notice = Some((Instant::now(), text.to_owned()));
+        }
+    }
+
+    /// Records an error that ends the session. A pending refusal prevails, because the next session might not find its cause
+    /// again. That of an unpublishable event does not: the events before it have to be delivered first.
+    fn fail(&mut self, error: Error) {
+        if !matches!(self.why, Err(Error { kind: Kind::Refusal(refusal), .. }) if refusal != Refusal::Poison)
+        {
+            self.why = Err(error);
         }
     }
 }
@@ -175,8 +179,9 @@ impl Session {
             stuck: false,
             stuck_told: false,
             answers_since: Duration::ZERO,
-            busy_told: None,
-            notice: None,
+            busy: None,
+            busy_log: Throttle::default(),
+            notice_log: Throttle::default(),
             held_up: None,
             held_up_told: false,
             server_silent: false,
@@ -184,17 +189,19 @@ impl Session {
             refused: None,
             begins_anew: false,
             why: Ok(()),
-            waiting: None,
         };
-        let mut result = self.serve(&mut course, stop).await;
+        if let Err(error) = self.serve(&mut course, stop).await {
+            course.fail(error);
+        }
+        let mut result = std::mem::replace(&mut course.why, Ok(()));
         let blocked = self.line.untaken.then(|| self.oldest_unacknowledged(&course)).flatten();
         if let (Err(error), Some(event)) = (&mut result, &blocked)
             && error.kind == Kind::Wait
         {
-            *error = Error::wait(format!("{}; {}", error.line(), event.describe()));
+            *error = Error::wait(event.append_to(error.diagnostic()));
         }
         self.log_unexpanded();
-        let undelivered = self.line.relay.in_flight_events();
+        let undelivered = self.line.progress().in_flight_events();
         let in_transactions = self.transactions.is_some();
         let reads = self.stream.reads();
         self.stream.finish().await; // first, so that another worker can have the slot
@@ -250,16 +257,16 @@ impl Session {
         let mut reports = Vec::new();
         loop {
             self.take_reports(course, &mut reports);
-            let more = self.publish(course).await?;
+            let more = self.publish(course, &mut reports).await?;
             let behind =
                 u64::from(self.server_end).saturating_sub(self.line.received().into()) > BEHIND_BYTES;
-            self.line.caught_up(!more && !behind && course.waiting.is_none());
+            self.line.caught_up(!more && !behind && self.line.relay.waits().is_none());
             let Some(Rest { mut reads, until }) = self.act(course).await? else {
-                return std::mem::replace(&mut course.why, Ok(()));
+                return Ok(());
             };
             let is_full = self.keeper.is_full(self.line.relay.asides());
             // While Kafka has not acknowledged, the session may fail, and the next one would stage the same rows again.
-            if is_full && self.line.relay.in_flight_events() == 0 {
+            if is_full && self.line.progress().in_flight_events() == 0 {
                 self.keeper.stage(self.line.relay.asides());
             }
             if is_full || self.meeting.is_asking() {
@@ -325,7 +332,7 @@ impl Session {
     }
 
     fn stop(&mut self, course: &Course) {
-        let in_flight = self.line.relay.in_flight_events();
+        let in_flight = self.line.progress().in_flight_events();
         tracing::info!(in_flight, "stopping: waiting for what is in flight");
         self.line.stop(course.now());
         self.board.enter(State::Stopping, "");
@@ -337,14 +344,15 @@ impl Session {
             Ok(Moved::To { lsn, wal_end }) => {
                 self.line.persisted(lsn, course.now());
                 self.server_end = wal_end;
-                course.busy_told = None;
+                course.busy = None;
+                course.busy_log.reset();
             }
             Ok(Moved::Busy(why)) => {
                 self.line.not_persisted(course.now());
-                if course.busy_told.as_ref().is_none_or(|(at, _)| at.elapsed() > REPEAT_BUSY) {
+                if course.busy_log.allows("") {
                     tracing::warn!(position = %self.line.flush.position(), "the position does not move: {why}");
-                    course.busy_told = Some((Instant::now(), why));
                 }
+                course.busy = Some(why);
             }
             Ok(Moved::Staged(last)) => {
                 self.keeper.is_staging = false;
@@ -387,10 +395,11 @@ impl Session {
         self.board.heard();
     }
 
-    /// The first reason is the one that is told, once what is in flight has come to its end.
+    /// Records a refusal, which takes effect when the events in flight are settled.
     fn refuse(&self, course: &mut Course, error: Error) {
-        if course.why.is_ok() {
-            self.board.enter(State::Blocked, &error.line());
+        let is_first = !matches!(course.why, Err(Error { kind: Kind::Refusal(_), .. }));
+        if course.why.is_ok() || (is_first && error.kind != Kind::Refusal(Refusal::Poison)) {
+            self.board.enter(State::Blocked, error.diagnostic());
             course.why = Err(error);
         }
     }

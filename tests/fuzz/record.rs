@@ -1,5 +1,6 @@
 //! A row of any relation, under any mapping, becomes the record that a slow and simple reading of the
 //! documentation gives, or is refused by the name of what is wrong with it.
+#![allow(deprecated, reason = "the released entry points are adapters over the driver, so this covers both")]
 
 use std::collections::BTreeSet;
 

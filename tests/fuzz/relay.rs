@@ -1,5 +1,6 @@
 //! Any sequence of WAL messages, keepalives, acknowledgements and failures, from a server that keeps
 //! to the protocol or does not, against a list of what came.
+#![allow(deprecated, reason = "the released entry points are adapters over the driver, so this covers both")]
 
 use std::collections::BTreeSet;
 

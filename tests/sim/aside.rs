@@ -1,16 +1,25 @@
 //! Events that cannot be published in some histories, what the database keeps of them, and the operator who has them
 //! delivered.
 
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
 use fastrand::Rng;
 use outbox_tailer::core::aside::{Aside, Asides, Limit, Way};
+use outbox_tailer::core::driver::{Driver, Goal, NextStep, Outcome};
 use outbox_tailer::core::event::OnPoison;
-use outbox_tailer::core::line::Report;
-use outbox_tailer::core::router::partition;
-use outbox_tailer::core::{Lsn, Place, Poison};
+use outbox_tailer::core::pgoutput::{self, Message};
+use outbox_tailer::core::routing::{Options, Router};
+use outbox_tailer::core::row::{self, Origin, Row};
+use outbox_tailer::core::window::WindowLimits;
+use outbox_tailer::core::{Lsn, Place, Poison, Sources};
 
-use crate::broker::{Broker, PARTITIONS};
+use crate::broker::Broker;
 use crate::server::{Event, Server};
 use crate::wire::OUTBOX_OID;
+use crate::worker;
+use crate::world::Env;
 
 pub const LETTERS: &str = "dead";
 /// Larger than any record that a topic takes before the operator has raised its limit.
@@ -81,7 +90,7 @@ impl Poisoning {
 #[derive(Debug, Clone)]
 pub struct Parked {
     pub event: Event,
-    commit_lsn: Lsn,
+    copy: Arc<Aside>,
     pub is_wanted: bool,
 }
 
@@ -119,20 +128,20 @@ impl Server {
     ///
     /// # Panics
     /// When an event is parked although nothing of its key waits.
-    pub fn keep(&mut self, asides: &[std::sync::Arc<Aside>], to: u64) {
+    pub fn keep(&mut self, asides: &[Arc<Aside>], to: u64) {
         self.refused.retain(|refused| u64::from(refused.place.commit_lsn) >= to);
         for aside in asides.iter().filter(|aside| aside.way == Way::Parked) {
             let number = |text: &[u8]| std::str::from_utf8(text).unwrap().parse::<u32>().unwrap();
             let (id, key) = (number(aside.event_id.as_bytes()), number(aside.key.as_ref().unwrap()) as u8);
             let waits = self.parked.iter().any(|parked| parked.event.key == key);
             assert!(aside.why.is_some() || waits, "event {id} is parked, and nothing of key {key} waits");
-            let (event, commit_lsn) = (Event { id, key, bytes: 0 }, aside.place.commit_lsn);
-            self.parked.push(Parked { event, commit_lsn, is_wanted: false });
+            let event = Event { id, key, bytes: 0 };
+            self.parked.push(Parked { event, copy: Arc::clone(aside), is_wanted: false });
         }
     }
 
     pub fn last_kept(&self, position: Lsn) -> Option<Lsn> {
-        self.parked.iter().map(|parked| parked.commit_lsn).filter(|lsn| *lsn < position).max()
+        self.parked.iter().map(|parked| parked.copy.place.commit_lsn).filter(|lsn| *lsn < position).max()
     }
 
     /// What a stream is told before its first event.
@@ -148,44 +157,83 @@ impl Server {
     }
 }
 
-/// Delivers what is asked for: of each key one event after the other.
+/// `parked --retry`: publishes the parked copies through the driver that every command for stored rows uses.
 pub struct Delivery {
     pub producer: usize,
-    /// Sent, and not acknowledged yet.
-    sent: Option<Event>,
-    events: u64,
+    driver: Driver,
+    /// Whether the driver knows the raised size limits.
+    is_mended: bool,
+    /// The number and id of each event from the oldest unacknowledged one on.
+    sent: VecDeque<(u64, u32)>,
+    rows: u64,
 }
 
 impl Delivery {
-    pub fn new(broker: &mut Broker) -> Self {
-        Delivery { producer: broker.connect(), sent: None, events: 0 }
+    pub fn new(sources: Sources, env: &mut Env) -> Self {
+        let bounds = env.settings.bounds;
+        let limits = WindowLimits {
+            events: bounds.window_events,
+            bytes: bounds.window_bytes,
+            alone_over_bytes: bounds.alone_over_bytes,
+            knows_topic_limits: bounds.knows_limits,
+        };
+        Delivery {
+            producer: env.broker.connect(),
+            driver: Driver::new(Router::new(sources, Options::default()), Some(limits)),
+            is_mended: env.broker.is_mended,
+            sent: VecDeque::new(),
+            rows: 0,
+        }
     }
 
-    /// Gives whether nothing is left to do.
-    ///
-    /// # Errors
-    /// When Kafka does not take an event.
+    /// Returns whether nothing is left to do, or an error if Kafka does not accept an event.
     pub fn turn(&mut self, server: &mut Server, broker: &mut Broker) -> Result<bool, &'static str> {
-        if let Some(event) = self.sent {
-            match broker.take_reports(self.producer).pop() {
-                None => return Ok(false),
-                Some(Report::Acked(_)) => server.parked.retain(|parked| parked.event.id != event.id),
-                Some(Report::Failed { .. }) => return Err("Kafka does not take what is parked"),
-            }
-            self.sent = None;
+        for report in broker.take_reports(self.producer) {
+            let _ = self.driver.report(report); // the next step says so
         }
-        let Some(wanted) = server.parked.iter().find(|parked| parked.is_wanted) else { return Ok(true) };
-        let key = wanted.event.key;
-        let of_key = server.parked.iter_mut().filter(|parked| parked.event.key == key);
-        if !broker.is_mended {
+        let oldest = self.driver.progress().front().map_or(u64::MAX, |event| event.place.commit_lsn.into());
+        while let Some((_, id)) = self.sent.front().copied().filter(|(number, _)| *number < oldest) {
+            server.parked.retain(|parked| parked.event.id != id);
+            self.sent.pop_front();
+        }
+        let is_unsent = |parked: &&Parked| self.sent.iter().all(|(_, id)| *id != parked.event.id);
+        let wanted = server.parked.iter().filter(is_unsent).find(|parked| parked.is_wanted);
+        let key = wanted.map(|parked| parked.event.key);
+        let next =
+            server.parked.iter().filter(is_unsent).find(|parked| Some(parked.event.key) == key).cloned();
+        match self.driver.next_step(if next.is_some() { Goal::Room } else { Goal::Drained }, Duration::ZERO) {
+            NextStep::Done => {}
+            NextStep::AwaitReport => return Ok(false),
+            NextStep::Failed => return Err("Kafka does not take what is parked"),
+            NextStep::Commit => unreachable!("the producer has no transactions"),
+        }
+        let Some(next) = next else { return Ok(true) };
+        if self.is_mended != broker.is_mended {
+            return Err("the limits were raised meanwhile");
+        }
+        if !self.is_mended {
+            let of_key = server.parked.iter_mut().filter(|parked| parked.event.key == next.event.key);
             of_key.for_each(|parked| parked.is_wanted = false); // it stays
             return Ok(false);
         }
-        let event = of_key.map(|parked| parked.event).next().expect("that which is wanted");
-        let at = partition(key.to_string().as_bytes(), PARTITIONS as i32) as usize;
-        self.events += 1;
-        broker.send(self.producer, at, self.events, event).map_err(|()| "the producer has given up")?;
-        self.sent = Some(event);
+        let (relation, insert) = next.copy.messages.as_ref().expect("a parked event has a copy");
+        let (Ok(Message::Relation(relation)), Ok(Message::Insert { new, .. })) =
+            (pgoutput::decode(relation), pgoutput::decode(insert))
+        else {
+            panic!("the copy of event {} is damaged", next.event.id);
+        };
+        let format = self.driver.router.bind(relation).unwrap().unwrap();
+        let event = row::Event::new(&format, Row::Tuple(new), Origin::stored(self.rows + 1, 0)).unwrap();
+        match self.driver.submit(&event, Duration::ZERO) {
+            Outcome::Publish { seq, record } => {
+                self.rows += 1;
+                self.sent.push_back((self.rows, next.event.id));
+                let sent = broker.send(self.producer, record.partition as usize, seq, worker::event(&record));
+                sent.map_err(|()| "the producer has given up")?;
+            }
+            Outcome::Blocked { .. } => {}
+            other => panic!("{other:?}"),
+        }
         Ok(false)
     }
 }

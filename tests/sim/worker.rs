@@ -3,18 +3,20 @@
 //! [`Worker::step`] is one step of the way to a stream, or one turn of the session's loop; a crash, a
 //! stall or another worker can come between any two.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use outbox_tailer::core::aside::Asides;
+use outbox_tailer::core::driver;
 use outbox_tailer::core::line::{Act, Advance, Bounds, DeliveryError, Fault, Line, Report, Status};
 use outbox_tailer::core::opening::{Opening, Step, Taken};
 use outbox_tailer::core::outbox::ColumnName;
 use outbox_tailer::core::router::{Limits, Record, TopicName};
+use outbox_tailer::core::routing::Options;
 use outbox_tailer::core::start_check::consistent_point::{ConsistencyCheck, Verdict};
 use outbox_tailer::core::start_check::{Held, NoStart, Server};
 use outbox_tailer::core::topics::TopicPattern;
-use outbox_tailer::core::{Checks, Lsn, Outbox, Output, Poison, Relay, RelayError, Source, Sources};
+use outbox_tailer::core::{Lsn, Outbox, Poison, Relay, RelayError, Source, Sources};
 
 use crate::aside::{Delivery, LETTERS};
 use crate::broker::PARTITIONS;
@@ -319,7 +321,7 @@ impl Start {
                 self.producer = Some(env.broker.fence());
             }
             Step::Take => self.take(env, at, opening, published)?,
-            Step::Parked => self.delivery = server.is_asked().then(|| Delivery::new(&mut env.broker)),
+            Step::Parked => self.delivery = server.is_asked().then(|| Delivery::new(sources(env), env)),
             Step::SetAside => self.asides = Some(server.asides()),
             Step::Begin => return Ok(Some(self.session(env, at, opening))),
             other => panic!("the models know nothing of {other:?}"),
@@ -367,7 +369,8 @@ impl Start {
         let (Some(taken), Some(connection)) = (self.taken.take(), self.connection) else {
             panic!("the stream goes on, and the row was not taken");
         };
-        let mut relay = relay(env);
+        let mut relay =
+            Relay::with_options(sources(env), Options { apply_on_poison: true, ..Options::default() }, false);
         relay.remember(self.asides.take().expect("what is set aside is known"));
         note!(env, "passes over: {:?}", opening.start().passing);
         if let Some(passing) = &opening.start().passing {
@@ -432,7 +435,7 @@ impl Session {
     fn turn(&mut self, env: &mut Env) -> Option<End> {
         let now = env.now - self.began;
         self.publish_buffered(env);
-        self.line.caught_up(self.buffer.is_empty());
+        self.line.caught_up(self.buffer.is_empty() && self.line.relay.waits().is_none());
         let reading = loop {
             match self.line.next_act(now) {
                 Act::Persist(advance) => self.persist(env, advance),
@@ -542,30 +545,26 @@ impl Session {
     fn publish_buffered(&mut self, env: &mut Env) {
         let now = env.now - self.began;
         while self.line.has_room(now) {
-            let Some(message) = self.buffer.pop_front() else { return };
-            match message {
-                Message::Wal { lsn, bytes } => {
-                    let output = match self.line.wal(Lsn::from(lsn), &bytes, now) {
-                        Err(RelayError::Poison(poison)) => {
-                            assert!(self.line.relay.sets_aside(&poison), "{}", RelayError::Poison(poison));
-                            self.line.relay.refuse(*poison);
-                            self.buffer.push_front(Message::Wal { lsn, bytes });
-                            continue;
-                        }
-                        Err(unmet @ RelayError::Unmet(_)) => {
-                            self.why = Some(End::Refused(NoStart::Identity(unmet.to_string())));
-                            self.line.end(now, false);
-                            return;
-                        }
-                        output => output.unwrap_or_else(|e| panic!("{e}")),
-                    };
-                    let Some(output) = output else {
-                        if self.line.relay.waits().is_some() {
-                            self.buffer.push_front(Message::Wal { lsn, bytes });
-                        }
-                        continue;
-                    };
-                    let Output::Publish { seq, record } = output else { panic!("nothing is skipped") };
+            let message;
+            let outcome = if self.line.relay.waits().is_some() {
+                Ok(Some(self.line.relay.resume(now)))
+            } else {
+                match self.buffer.pop_front() {
+                    None => return,
+                    Some(Message::Wal { lsn, bytes }) => {
+                        message = bytes;
+                        self.line.read(Lsn::from(lsn), &message, now)
+                    }
+                    Some(Message::Keepalive { wal_end, reply_requested }) => {
+                        self.line.keepalive(Lsn::from(wal_end), reply_requested).map(|()| None)
+                    }
+                }
+            };
+            match outcome {
+                Ok(Some(
+                    driver::Outcome::Publish { seq, record }
+                    | driver::Outcome::DeadLetter { seq, record, .. },
+                )) => {
                     let (partition, event) = (record.partition as usize, event(&record));
                     note!(env, "event {} of key {} is sent as number {seq}", event.id, event.key);
                     if env.broker.send(self.producer, partition, seq, event).is_err() {
@@ -574,14 +573,20 @@ impl Session {
                         return;
                     }
                 }
-                Message::Keepalive { wal_end, reply_requested } => {
-                    let taken = self.line.keepalive(Lsn::from(wal_end), reply_requested);
-                    if let Err(unmet) = taken {
-                        self.why = Some(End::Refused(NoStart::Identity(unmet.to_string())));
-                        self.line.end(now, false);
-                        return;
-                    }
+                Ok(
+                    None
+                    | Some(
+                        driver::Outcome::Parked(_)
+                        | driver::Outcome::Ignored(_)
+                        | driver::Outcome::Blocked { .. },
+                    ),
+                ) => {}
+                Err(unmet @ RelayError::Unmet(_)) => {
+                    self.why = Some(End::Refused(NoStart::Identity(unmet.to_string())));
+                    self.line.end(now, false);
+                    return;
                 }
+                other => panic!("{other:?}"),
             }
         }
     }
@@ -659,7 +664,7 @@ impl Session {
     }
 }
 
-fn relay(env: &Env) -> Relay {
+fn sources(env: &Env) -> Sources {
     let most = if env.broker.is_mended { 100_000 } else { 3000 };
     let topic = |name: &str, most| {
         let limits = Limits { topic: Some(most), client: 100_000, compressed: false };
@@ -672,10 +677,10 @@ fn relay(env: &Env) -> Relay {
     }
     let source = Source::new(outbox, OUTBOX_OID);
     let topics = vec![topic("t", most), topic(LETTERS, 100_000)];
-    Relay::of(Sources::new(vec![source], topics), BTreeSet::new(), Checks::default())
+    Sources::new(vec![source], topics)
 }
 
-fn event(record: &Record<'_>) -> Event {
+pub fn event(record: &Record<'_>) -> Event {
     let number = |bytes: &[u8]| std::str::from_utf8(bytes).ok()?.parse::<u32>().ok();
     let id = record.headers[0].1.and_then(number).expect("an id");
     let bytes = record.value.map_or(0, |value| value.len() as u16);

@@ -1,4 +1,4 @@
-//! Messages as the server would send them: stored rows take the stream's own way, and the tests speak for a server.
+//! Encodes pgoutput messages: parked copies are stored as Relation and Insert messages, and the tests play the server.
 
 use super::{Begin, Commit, Relation};
 

@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 
 use super::{Course, Session};
+use crate::core::Diagnostic;
 use crate::core::progress::Seq;
 use crate::core::router::{Record, Unpublishable};
-use crate::postgres::replication::Received;
 use crate::state::blocked::BlockedEvent;
 
 /// A key is only shown, so a prefix is enough.
@@ -16,13 +16,14 @@ const KEY_BYTES: usize = 128;
 /// The relay keeps neither, and in a Kafka transaction it does not know which events the broker has acknowledged.
 #[derive(Default)]
 pub(super) struct Unacknowledged {
+    /// One entry for each sequence number from `first` on, including those of commits.
     events: VecDeque<Sent>,
+    first: Seq,
     /// The id and then the key of each event. One buffer avoids an allocation for each.
     bytes: VecDeque<u8>,
 }
 
 struct Sent {
-    seq: Seq,
     id_len: usize,
     key_len: Option<usize>,
     is_acknowledged: bool,
@@ -36,45 +37,47 @@ impl Unacknowledged {
         self.bytes.extend(id);
         self.bytes.extend(key);
         let key_len = record.has_key.then_some(key.len());
-        self.events.push_back(Sent { seq, id_len: id.len(), key_len, is_acknowledged: false });
+        if self.events.is_empty() {
+            self.first = seq;
+        }
+        while self.first + (self.events.len() as Seq) < seq {
+            self.events.push_back(Sent { id_len: 0, key_len: None, is_acknowledged: true });
+        }
+        self.events.push_back(Sent { id_len: id.len(), key_len, is_acknowledged: false });
     }
 
     pub(crate) fn acknowledged(&mut self, seq: Seq) {
-        let Ok(at) = self.events.binary_search_by_key(&seq, |event| event.seq) else { return };
-        self.events[at].is_acknowledged = true;
+        self.events[(seq - self.first) as usize].is_acknowledged = true;
         while let Some(first) = self.events.front().filter(|first| first.is_acknowledged) {
             self.bytes.drain(..first.id_len + first.key_len.unwrap_or(0));
             self.events.pop_front();
+            self.first += 1;
         }
     }
 
     /// Returns the sequence number, id header and key of the oldest event.
     fn oldest(&self) -> Option<(Seq, String, Option<String>)> {
-        let Sent { seq, id_len, key_len, .. } = *self.events.front()?;
+        let Sent { id_len, key_len, .. } = *self.events.front()?;
         let text = |from: usize, len: usize| {
             String::from_utf8_lossy(&self.bytes.range(from..from + len).copied().collect::<Vec<u8>>())
                 .into_owned()
         };
-        Some((seq, text(0, id_len), key_len.map(|len| text(id_len, len))))
+        Some((self.first, text(0, id_len), key_len.map(|len| text(id_len, len))))
     }
 }
 
 impl Session {
     pub(super) fn oldest_unacknowledged(&self, course: &Course) -> Option<BlockedEvent> {
-        let (relay, (seq, id, key)) = (&self.line.relay, course.unacknowledged.oldest()?);
-        let event = relay.poison(seq, &id, key, Unpublishable::Refused(String::new()))?;
-        Some(BlockedEvent::new(&event, Some(relay.in_flight(seq)?.bytes)))
+        let (seq, id, key) = course.unacknowledged.oldest()?;
+        let event = self.line.relay.driver.poison(seq, &id, key, Unpublishable::Refused(String::new()))?;
+        Some(BlockedEvent::new(&event, Some(self.line.progress().in_flight(seq)?.bytes)))
     }
 
     /// Updates the event that an operator may skip: one that Kafka does not acknowledge, or one that waits for its topic.
     pub(super) fn watch_blocked(&self, course: &Course) {
         let unacknowledged = course.stuck.then(|| self.oldest_unacknowledged(course)).flatten();
-        let blocked = unacknowledged.or_else(|| match &course.waiting {
-            Some(Received::Wal { data, .. }) if self.meeting.why().is_some() => {
-                Some(BlockedEvent::new(&self.line.relay.waiting_event(data)?, None))
-            }
-            _ => None,
-        });
+        let without_topic = || self.meeting.why().and_then(|_| self.line.relay.event_without_topic());
+        let blocked = unacknowledged.or_else(|| Some(BlockedEvent::new(&*without_topic()?, None)));
         if *self.notes.blocked.borrow() != blocked {
             blocked.iter().for_each(|event| tracing::info!("{}", event.describe()));
             self.notes.blocked.send_replace(blocked);
@@ -82,10 +85,10 @@ impl Session {
     }
 
     /// Appends the blocked event, if there is one, to the reason why nothing gets through.
-    pub(super) fn with_blocked(&self, reason: &str) -> String {
+    pub(super) fn with_blocked(&self, reason: &str) -> Diagnostic {
         match &*self.notes.blocked.borrow() {
-            Some(event) => format!("{reason}; {}", event.describe()),
-            None => reason.to_owned(),
+            Some(event) => event.append_to(reason),
+            None => reason.into(),
         }
     }
 }

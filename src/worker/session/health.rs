@@ -22,19 +22,20 @@ impl Session {
     /// Leaves the figures on the board.
     pub(super) fn tell(&self, course: &Course, behind: bool) {
         let relay = &self.line.relay;
+        let progress = self.line.progress();
         self.board.flow(Flow {
             received: self.line.received(),
             published: relay.published(),
-            acknowledged: relay.confirmable().map_or(self.line.flush.position(), |position| position.lsn),
+            acknowledged: progress.confirmable().map_or(self.line.flush.position(), |position| position.lsn),
             confirmed: self.line.flush.tellable(),
-            in_flight_events: relay.in_flight_events(),
-            in_flight_bytes: relay.in_flight_bytes(),
-            oldest_commit_micros: relay.front().map(|event| event.commit_time_micros),
+            in_flight_events: progress.in_flight_events(),
+            in_flight_bytes: progress.in_flight_bytes(),
+            oldest_commit_micros: progress.front().map(|event| event.commit_time_micros),
             parked_events: relay.asides().waiting(),
             counts: Counts {
                 ignored: relay.ignored(),
                 set_aside: relay.asides().counts(),
-                unexpanded: relay.unexpanded().counts,
+                unexpanded: relay.driver.unexpanded.counts,
                 ..course.counts
             },
         });
@@ -43,16 +44,16 @@ impl Session {
         }
         let kafka = self.kafka.borrow();
         if let Some(why) = self.meeting.why() {
-            self.board.enter(State::Blocked, &self.with_blocked(&why));
+            self.board.enter(State::Blocked, self.with_blocked(&why));
         } else if let Some(why) = &kafka.fault {
-            self.board.enter(State::Blocked, &self.with_blocked(why));
+            self.board.enter(State::Blocked, self.with_blocked(why));
         } else if let Some(why) = self.untaken.as_ref().filter(|_| !course.stuck) {
-            self.board.enter(State::Blocked, why);
+            self.board.enter(State::Blocked, why.clone());
         } else if course.stuck {
             let text = format!("Kafka does not acknowledge the oldest event{}", why(&kafka));
-            self.board.enter(State::Blocked, &self.with_blocked(&text));
+            self.board.enter(State::Blocked, self.with_blocked(&text));
         } else if course.held_up.is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER) {
-            let busy = course.busy_told.as_ref().map(|(_, why)| format!("the position does not move: {why}"));
+            let busy = course.busy.as_ref().map(|why| format!("the position does not move: {why}"));
             self.board.enter(State::Blocked, busy.as_deref().unwrap_or(UNWITNESSED));
         } else {
             self.board.enter(if behind { State::CatchingUp } else { State::Streaming }, "");
@@ -70,7 +71,7 @@ impl Session {
         }
         self.meeting.tick();
         if self.meeting.rejections_expired() {
-            self.line.relay.forget_rejected_topics();
+            self.line.relay.driver.router.forget_rejected_topics();
         }
         let status = self.line.tick(course.now()).map_err(|lost| match lost {
             Lost::Silent(silent) => {
@@ -106,14 +107,14 @@ impl Session {
 
     /// Logs the payloads that were published as a string since the previous call.
     pub(super) fn log_unexpanded(&mut self) {
-        for report in self.line.relay.unexpanded_mut().take_reports() {
+        for report in self.line.relay.driver.unexpanded.take_reports() {
             tracing::warn!("{report}");
         }
     }
 
     /// Tells when the witness does not take the position. Why the row does not move is told where it does not.
     fn watch_position(&self, course: &mut Course) {
-        let (flush, acknowledged) = (&self.line.flush, self.line.relay.confirmable());
+        let (flush, acknowledged) = (&self.line.flush, self.line.progress().confirmable());
         let (told, persisted) = (flush.tellable(), flush.position());
         let waits = told < persisted || acknowledged.is_some_and(|p| p.events_end > persisted);
         let moved = course.held_up.is_none_or(|(was, _)| was != told);
@@ -122,7 +123,7 @@ impl Session {
             Some(since) if !moved => Some(since),
             _ => Some((told, Instant::now())),
         };
-        let is_held_up = course.busy_told.is_none()
+        let is_held_up = course.busy.is_none()
             && told < persisted
             && course.held_up.is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER);
         if is_held_up && !course.held_up_told {
@@ -140,7 +141,7 @@ impl Session {
 
     /// Tells when the broker takes events again, which it did not in the last session; or nothing is left to be taken.
     fn watch_rights(&mut self, course: &Course) {
-        let is_idle = self.line.relay.in_flight_events() == 0 && course.now() >= STUCK_AFTER;
+        let is_idle = self.line.progress().in_flight_events() == 0 && course.now() >= STUCK_AFTER;
         if self.untaken.is_some() && (course.counts.acknowledged > 0 || is_idle) {
             self.untaken = None;
             tracing::info!(ready = true, "streaming: Kafka takes events again");
@@ -161,7 +162,7 @@ impl Session {
             course.stuck_told = true;
             tracing::warn!(
                 ready = false,
-                in_flight = self.line.relay.in_flight_events(),
+                in_flight = self.line.progress().in_flight_events(),
                 "Kafka does not acknowledge the oldest event, for {} s now{}; nothing is confirmed, WAL is kept",
                 STUCK_AFTER.as_secs(),
                 why(&self.kafka.borrow())

@@ -2,12 +2,15 @@
 
 use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
+
 use super::{Course, Session};
-use crate::core::line::{Fault, Report};
+use crate::core::driver::{Fault, IgnoreReason, Outcome, Report};
 use crate::core::progress::Seq;
 use crate::core::router::Record;
-use crate::core::{Output, Poison, RelayError, Wait};
+use crate::core::{Lsn, RelayError};
 use crate::error::{Error, Kind, Result, stopped};
+use crate::kafka::Producer;
 use crate::postgres::encoding::is_untranslatable;
 use crate::postgres::replication::Received;
 use crate::postgres::time::postgres_micros;
@@ -25,9 +28,13 @@ const MESSAGES_AT_ONCE: usize = 1000;
 
 impl Session {
     /// Publishes what is there; gives whether more of it is left for the next turn.
-    pub(super) async fn publish(&mut self, course: &mut Course) -> Result<bool> {
+    pub(super) async fn publish(&mut self, course: &mut Course, reports: &mut Vec<Report>) -> Result<bool> {
         let published = self.publish_buffered(course).await;
-        self.producer.dispatch(true);
+        // Each dispatch costs a round trip to librdkafka's main thread, so it waits until no more can be decoded.
+        if !matches!(published, Ok(true)) {
+            self.take_reports(course, reports);
+            self.producer.dispatch(true);
+        }
         match published {
             Ok(more) => {
                 if more {
@@ -50,12 +57,12 @@ impl Session {
     /// Takes the topic that an event waits for, and others that may come.
     pub(super) fn met(&mut self, course: &mut Course, met: Result<Resolved>) -> Result<()> {
         match met {
-            Ok(Resolved::Rejected { topic, why }) => self.line.relay.reject_topic(topic, why),
+            Ok(Resolved::Rejected { topic, why }) => self.line.relay.driver.router.reject_topic(topic, why),
             Ok(Resolved::Topics(topics)) => {
                 for (topic, there) in topics {
                     self.board.topic(&topic.name, Partitions { there, placed: topic.partitions });
                     self.producer.add_topic(&topic);
-                    self.line.add_topic(topic);
+                    self.line.relay.driver.router.add_topic(topic);
                 }
             }
             Err(error) if matches!(error.kind, Kind::Refusal(_)) => {
@@ -75,80 +82,62 @@ impl Session {
             if !self.line.has_room(now) || self.meeting.is_asking() {
                 return Ok(false);
             }
-            let waited = course.waiting.take();
-            let has_waited = waited.is_some();
-            let Some(received) = waited.map_or_else(|| self.stream.take(), |waited| Ok(Some(waited)))? else {
-                return Ok(false);
+            let message;
+            let outcome = if self.line.relay.waits().is_some() {
+                self.line.relay.resume(now)
+            } else {
+                let Some(received) = self.stream.take()? else { return Ok(false) };
+                let Some((lsn, data)) = self.wal_data(course, received)? else { continue };
+                message = match &self.encoding {
+                    Some(encoding) => encoding.utf8(data).await?,
+                    None => data,
+                };
+                let Some(outcome) = self.line.read(lsn, &message, now).map_err(stopped)? else { continue };
+                outcome
             };
-            match received {
-                Received::Wal { lsn, data } => {
-                    let data = match &self.encoding {
-                        // What has waited is in UTF-8 already.
-                        Some(encoding) if !has_waited => encoding.utf8(data).await?,
-                        _ => data,
-                    };
-                    let output = match self.line.wal(lsn, &data, now) {
-                        Err(RelayError::Poison(poison)) => {
-                            self.refuse_event(*poison)?;
-                            course.waiting = Some(Received::Wal { lsn, data });
-                            continue;
-                        }
-                        output => output.map_err(stopped)?,
-                    };
-                    match output {
-                        Some(Output::Publish { seq, record }) => {
-                            let shown = (course.shown < SHOWN_EVENTS).then(|| {
-                                let (id, key) = id_and_key(&record);
-                                (shortened(id), shortened(key))
-                            });
-                            course.unacknowledged.push(seq, &record);
-                            self.producer.send(seq, &record);
-                            self.published(course, seq, shown);
-                        }
-                        Some(Output::Skipped(place)) => {
-                            tracing::warn!(%place, "event skipped, as an operator decided");
-                        }
-                        None => {
-                            let Some(wait) = self.line.relay.waits() else { continue };
-                            if let Wait::Topic(topic) = wait {
-                                self.meeting.ask(topic.clone())?;
-                            }
-                            course.waiting = Some(Received::Wal { lsn, data });
-                            return Ok(false);
-                        }
-                    }
+            match outcome {
+                Outcome::Publish { seq, record } | Outcome::DeadLetter { seq, record, .. } => {
+                    let shown = (course.shown < SHOWN_EVENTS).then(|| {
+                        let (id, key) = id_and_key(&record);
+                        (shortened(id), shortened(key))
+                    });
+                    course.unacknowledged.push(seq, &record);
+                    self.producer.send(seq, &record);
+                    self.published(course, seq, shown);
                 }
-                Received::Keepalive { wal_end, reply_requested } => {
-                    self.line.keepalive(wal_end, reply_requested).map_err(stopped)?;
+                Outcome::Ignored(IgnoreReason::Skipped(place)) => {
+                    tracing::warn!(%place, "event skipped, as an operator decided");
                 }
-                Received::Notice { rows_skipped: true, text } => {
-                    return Err(publication_refusal(&format!("the server skips rows: {text}")));
-                }
-                Received::Notice { text, .. } => course.noticed(&text),
+                Outcome::NeedsTopic(topic) => self.meeting.ask(topic)?,
+                Outcome::Unpublishable(poison) => return Err(stopped(RelayError::Poison(poison))),
+                Outcome::Parked(_) | Outcome::Ignored(_) | Outcome::Blocked { .. } => {}
             }
         }
         Ok(true)
     }
 
-    /// Has an event set aside when it comes again.
-    ///
-    /// # Errors
-    /// The refusal where it stops the stream.
-    fn refuse_event(&mut self, poison: Poison) -> Result<()> {
-        if !self.line.relay.sets_aside(&poison) {
-            return Err(stopped(RelayError::Poison(Box::new(poison))));
+    /// Returns the LSN and payload of an XLogData message, and handles any other message itself.
+    fn wal_data(&mut self, course: &mut Course, received: Received) -> Result<Option<(Lsn, Bytes)>> {
+        match received {
+            Received::Wal { lsn, data } => return Ok(Some((lsn, data))),
+            Received::Keepalive { wal_end, reply_requested } => {
+                self.line.keepalive(wal_end, reply_requested).map_err(stopped)?;
+            }
+            Received::Notice { rows_skipped: true, text } => {
+                return Err(publication_refusal(&format!("the server skips rows: {text}")));
+            }
+            Received::Notice { text, .. } => course.noticed(&text),
         }
-        self.line.relay.refuse(poison);
-        Ok(())
+        Ok(None)
     }
 
     /// Counts an event that was handed over.
     fn published(&mut self, course: &mut Course, seq: Seq, shown: Option<(String, String)>) {
         course.counts.published += 1;
-        let Some(event) = self.line.relay.in_flight(seq) else { return };
+        let Some(event) = self.line.progress().in_flight(seq) else { return };
         course.last_sent = Some(event.place);
         if self.suspects_until.take_if(|last| event.place >= *last).is_some() {
-            self.line.resume_batching();
+            self.line.relay.driver.window.resume_batching();
         }
         if course.published.is_some_and(|last| event.place <= last) {
             course.counts.repeated += 1;
@@ -157,7 +146,7 @@ impl Session {
         }
         if let Some((id, key)) = shown {
             course.shown += 1;
-            let table = self.line.relay.table_name(event);
+            let table = self.line.relay.driver.router.table_name(event.table);
             self.board.published(LastEvent { at: SystemTime::now(), table, id, key });
         }
     }
@@ -169,7 +158,7 @@ impl Session {
             // Before the relay forgets them.
             let clock = postgres_micros(SystemTime::now());
             let acked = reports.iter().filter_map(|report| match report {
-                Report::Acked(seq) => self.line.relay.in_flight(*seq),
+                Report::Acked(seq) => self.line.progress().in_flight(*seq),
                 Report::Failed { .. } => None,
             });
             for event in acked {
@@ -189,7 +178,7 @@ impl Session {
         }
         if let Err(fault) = self.line.report(report, now) {
             if let (Fault::Batch(_), Some((topic, limit))) = (&fault, self.producer.rejected_size()) {
-                let rejected = limit.min(self.line.relay.in_flight_bytes());
+                let rejected = limit.min(self.line.progress().in_flight_bytes());
                 course.batch_limit = Some((topic.to_owned(), rejected / 2));
             }
             self.producer.purge();
@@ -197,7 +186,7 @@ impl Session {
                 self.board.refused(&poison.event_id);
                 course.refused = Some(poison.clone());
             }
-            course.why = Err(fault_error(fault));
+            course.fail(fault_error(fault, &self.producer));
         }
     }
 }
@@ -218,12 +207,12 @@ fn shortened(mut text: String) -> String {
     text
 }
 
-fn fault_error(fault: Fault) -> Error {
+fn fault_error(fault: Fault, producer: &Producer) -> Error {
     match fault {
         Fault::Event(poison) => stopped(RelayError::Poison(poison)),
         Fault::ToSetAside(poison) => Error::wait(format!("{}; it is set aside", RelayError::Poison(poison))),
         Fault::Batch(reason) => Error::wait(format!("the broker refused a batch: {reason}")),
-        Fault::Delivery(why) => Error::wait(why),
+        Fault::Delivery(why) => Error::wait(producer.diagnose(why)),
         Fault::Unknown(seq) => Error::bug(format!("a report for event {seq}, which is not in flight")),
     }
 }

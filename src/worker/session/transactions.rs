@@ -38,7 +38,7 @@ impl Session {
             return if course.why.is_err() { Ok(()) } else { done.map(drop) };
         }
         let clock = postgres_micros(std::time::SystemTime::now());
-        for event in self.line.relay.all_in_flight() {
+        for event in self.line.progress().all_in_flight() {
             course.counts.acknowledged += 1;
             course.counts.latency.note(clock - event.commit_time_micros);
             course.committed = Some(event.place);

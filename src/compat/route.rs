@@ -1,0 +1,77 @@
+//! The first release's description of a table: one fixed topic, and headers from columns. [`Outbox`] replaces it.
+
+use crate::core::event::{Header, Outbox, Time};
+use crate::core::outbox::{ColumnName, Mapping, OutboxEvent};
+use crate::core::router::{
+    ID_HEADER, Placement, Record, TopicName, Unpublishable, partition, record, unix_ms,
+};
+use crate::core::topics::TopicPattern;
+
+/// Where the events of one outbox table go.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Route {
+    pub topic: Topic,
+    pub timestamp: Timestamp,
+}
+
+/// How the topic of an event is chosen.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Topic {
+    Fixed(TopicName),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Timestamp {
+    /// The time of producing, as Debezium does.
+    #[default]
+    Produce,
+    /// The time of the commit, by the database server's clock.
+    Commit,
+}
+
+/// A table that a relay publishes.
+#[derive(Debug, Clone)]
+pub struct Table {
+    pub mapping: Mapping,
+    pub route: Route,
+}
+
+impl From<&Table> for Outbox {
+    fn from(Table { mapping, route }: &Table) -> Self {
+        let Topic::Fixed(topic) = &route.topic;
+        let header = |(name, column): &(String, ColumnName)| Header::Column(name.clone(), column.clone());
+        Outbox {
+            id: mapping.id.clone(),
+            key: mapping.key.clone(),
+            payload: mapping.payload.clone(),
+            headers: mapping.headers.iter().map(header).collect(),
+            timestamp: match route.timestamp {
+                Timestamp::Produce => Time::Produce,
+                Timestamp::Commit => Time::Commit,
+            },
+            ..Outbox::new(&mapping.schema, &mapping.table, TopicPattern::constant(&topic.name))
+        }
+    }
+}
+
+/// Builds the record of an event.
+///
+/// # Errors
+/// [`Unpublishable`], which only an operator's decision gets past.
+pub fn route<'a>(
+    route: &'a Route,
+    event: OutboxEvent<'a>,
+    commit_time_micros: i64,
+) -> Result<Record<'a>, Unpublishable> {
+    let Some(id) = event.id else { return Err(Unpublishable::NullId) };
+    let Some(key) = event.key else { return Err(Unpublishable::NullKey) };
+    let Topic::Fixed(topic) = &route.topic;
+    let mut headers = event.headers;
+    headers.insert(0, (ID_HEADER, Some(id)));
+    let timestamp_ms = match route.timestamp {
+        Timestamp::Produce => None,
+        Timestamp::Commit => Some(unix_ms(commit_time_micros)),
+    };
+    let placement = Placement { topic, partition: partition(key, topic.partitions), timestamp_ms };
+    record(placement, Some(key), event.payload, headers).map(|(record, _)| record)
+}

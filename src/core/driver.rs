@@ -1,0 +1,359 @@
+//! Carries out routing decisions and tracks their records until the broker has them.
+//!
+//! The worker, `recover`, `backfill`, `cutover`, `handover`, `parked --retry` and the simulator all publish through a
+//! [`Driver`]. They differ only in where their events come from.
+//!
+//! ```text
+//! WAL (relay) ─┐                 ┌─ Router: a pure Decision
+//! table scan ──┼─ Event ─▶ Driver┼─ Asides: parked events and dead letters
+//! parked copy ─┘             │ ▲ └─ Window: records in flight, Kafka transaction
+//!                    Outcome ▼ │ Report
+//!                          producer
+//! ```
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::core::aside::{Aside, Asides};
+use crate::core::convert::unexpanded::Unexpanded;
+use crate::core::event::OnPoison;
+use crate::core::place::Place;
+use crate::core::progress::{InFlight, Progress, Seq};
+use crate::core::router::{Record, Unpublishable};
+use crate::core::routing::{Decision, Partition, Poison, Routed, Router, Scratch};
+use crate::core::row::Event;
+use crate::core::window::{Window, WindowLimits};
+
+/// What became of an event.
+#[derive(Debug)]
+#[must_use]
+pub enum Outcome<'a> {
+    /// The caller must send this record now.
+    Publish {
+        seq: Seq,
+        record: Record<'a>,
+    },
+    /// The caller must send this dead letter now.
+    DeadLetter {
+        seq: Seq,
+        record: Record<'a>,
+        event: Arc<Aside>,
+    },
+    Parked(Arc<Aside>),
+    Ignored(IgnoreReason),
+    /// Nothing has changed. The event is to be submitted again after the topic was added to the router, or rejected.
+    NeedsTopic(String),
+    /// Nothing has changed. The event is to be submitted again when the driver has room.
+    Blocked {
+        topic: &'a str,
+        partition: i32,
+    },
+    /// Nothing has changed, and submitting the event again would not help.
+    Unpublishable(Box<Poison>),
+}
+
+/// Why a row needs no record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IgnoreReason {
+    /// An operator has skipped the event at this place.
+    Skipped(Place),
+    /// An earlier session has published the event or its dead letter.
+    AlreadyPublished,
+    /// The pollers deliver the event.
+    Pollers,
+    /// The row is not in an outbox table.
+    OtherTable,
+}
+
+/// A delivery report.
+#[derive(Debug)]
+pub enum Report {
+    Acked(Seq),
+    Failed { seq: Seq, why: Box<DeliveryError> },
+}
+
+#[derive(Debug)]
+pub enum DeliveryError {
+    /// The broker has rejected the record's batch as invalid or too large.
+    Rejected {
+        /// The reason is the size of the record or of its batch.
+        size: bool,
+        event_id: String,
+        key: Option<String>,
+        bytes: usize,
+        reason: String,
+    },
+    /// The record exceeds the client's size limit, and was not sent.
+    TooLarge { event_id: String, key: String, bytes: usize },
+    /// The broker has rejected the record for a lasting reason that is not the event's fault: a missing ACL, the topic's
+    /// settings, a wrong clock, or the age of another event in the batch.
+    Untaken(String),
+    /// Any failure that a new producer may get past.
+    Other(String),
+}
+
+/// The first failed delivery, after which nothing more may be sent.
+#[derive(Debug)]
+pub enum Fault {
+    /// The broker has rejected this event.
+    Event(Box<Poison>),
+    /// The broker has rejected this event, and `on_poison` applies to it when it is submitted to the next driver.
+    ToSetAside(Box<Poison>),
+    /// The broker has rejected a batch of several events, and has not said which of them is at fault.
+    Batch(String),
+    Delivery(String),
+    /// The report names an event that is not in flight.
+    Unknown(Seq),
+}
+
+/// What a caller of [`Driver::next_step`] waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Goal {
+    /// Another event may be submitted.
+    Room,
+    /// Another event may be submitted in the same Kafka transaction, however long that becomes.
+    RoomWithoutCommit,
+    /// Every event is acknowledged, and its Kafka transaction is committed.
+    Drained,
+}
+
+/// What the caller has to do to reach a [`Goal`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NextStep {
+    Done,
+    /// Wait for a delivery report. At least one is outstanding.
+    AwaitReport,
+    /// Commit the Kafka transaction, and then call [`Window::committed`].
+    Commit,
+    /// A delivery has failed, so the goal cannot be reached.
+    Failed,
+}
+
+/// The state of publishing with one producer.
+///
+/// The caller waits until there is room ([`Driver::has_room`], or [`Driver::next_step`] if it has nothing else to do),
+/// calls [`Driver::submit`], and acts on the [`Outcome`]. It passes every delivery report to [`Driver::report`]. After a
+/// [`Fault`] it drops the driver and the producer, and starts again from the oldest unacknowledged event.
+///
+/// The producer must keep at most one batch unresolved in each partition: see [`super::batches`].
+pub struct Driver {
+    pub router: Router,
+    pub window: Window,
+    pub asides: Asides,
+    /// Counts the payloads that were published as a string although their format is an expanded one.
+    pub unexpanded: Unexpanded,
+    scratch: Scratch,
+    /// The partition for which the last event was [`Outcome::Blocked`].
+    pub(crate) blocked_on: Option<Partition>,
+    pub(crate) has_failed: bool,
+    /// The next driver should send records one by one, to find the one that the broker rejects.
+    pub suspects_batch: bool,
+}
+
+impl Driver {
+    pub fn new(router: Router, limits: Option<WindowLimits>) -> Self {
+        let mut window = Window::default();
+        window.limits = limits;
+        Driver {
+            router,
+            window,
+            asides: Asides::default(),
+            unexpanded: Unexpanded::default(),
+            scratch: Scratch::default(),
+            blocked_on: None,
+            has_failed: false,
+            suspects_batch: false,
+        }
+    }
+
+    pub fn progress(&self) -> &Progress {
+        &self.window.progress
+    }
+
+    pub fn has_failed(&self) -> bool {
+        self.has_failed
+    }
+
+    /// Lowers the size above which a record for a known topic is sent alone.
+    pub fn limit_batches(&mut self, topic: &str, bytes: usize) {
+        if let Some(topic) = self.router.topics.find(topic) {
+            self.window.limit_batches(topic, bytes);
+        }
+    }
+
+    /// Returns whether another event may be submitted.
+    pub fn has_room(&self) -> bool {
+        self.has_capacity() && !self.window.is_full()
+    }
+
+    fn has_capacity(&self) -> bool {
+        !self.has_failed && self.window.has_capacity() && !self.is_blocked()
+    }
+
+    /// Returns whether the event that was [`Outcome::Blocked`] still is.
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.blocked_on.is_some_and(|partition| self.window.blocked.contains(&partition))
+    }
+
+    /// Routes an event without acting on the decision.
+    pub fn preview<'a>(&'a mut self, event: &Event<'a>) -> Decision<'a> {
+        self.router.route(event, &self.asides, &[].into(), &mut self.scratch)
+    }
+
+    /// Routes an event and acts on the decision.
+    ///
+    /// # Panics
+    /// After a failed delivery.
+    #[inline]
+    pub fn submit<'a>(&'a mut self, event: &Event<'a>, now: Duration) -> Outcome<'a> {
+        assert!(!self.has_failed, "an event is submitted after a failed delivery");
+        let Driver { router, window, asides, .. } = self;
+        let router = &*router;
+        let decision = router.route(event, asides, &window.blocked, &mut self.scratch);
+        let mut send = |routed: &Routed<'_>| {
+            let in_flight = InFlight {
+                bytes: routed.bytes.try_into().unwrap_or(u32::MAX),
+                place: event.origin.place,
+                table: event.format.table,
+                commit_time_micros: event.origin.commit_time_micros,
+            };
+            window.add(in_flight, routed, router.topics.get(routed.topic).limits.topic, now)
+        };
+        self.blocked_on = None;
+        let (aside, letter) = match decision {
+            Decision::Publish(routed) => {
+                if let Some(reason) = routed.unexpanded {
+                    self.unexpanded.record(reason, router.table_name(event.format.table), event.name());
+                }
+                return Outcome::Publish { seq: send(&routed), record: routed.record };
+            }
+            Decision::Skip => return Outcome::Ignored(IgnoreReason::Skipped(event.origin.place)),
+            Decision::NeedsTopic(topic) => return Outcome::NeedsTopic(topic),
+            Decision::Blocked((topic, partition)) => {
+                self.blocked_on = Some((topic, partition));
+                return Outcome::Blocked { topic: &router.topics.get(topic).name, partition };
+            }
+            Decision::Unpublishable(poison) => return Outcome::Unpublishable(poison),
+            Decision::Park(aside) => (aside, None),
+            Decision::DeadLetter(routed, aside) => (aside, Some(routed)),
+        };
+        if let Err(full) = asides.check_room(&aside) {
+            return Outcome::Unpublishable(router.poison(event, Unpublishable::Refused(full.to_string())));
+        }
+        let aside: Arc<Aside> = aside.into();
+        asides.add(Arc::clone(&aside));
+        match letter {
+            None => Outcome::Parked(aside),
+            Some(_) if event.origin.has_dead_letter => Outcome::Ignored(IgnoreReason::AlreadyPublished),
+            Some(routed) => {
+                // If the broker rejects this record, it has rejected the dead letter and not the event.
+                if let Some(why) = aside.why.clone().filter(|_| !asides.is_refused(aside.place)) {
+                    asides.remember_refused(aside.place, aside.event_id.clone(), why);
+                }
+                Outcome::DeadLetter { seq: send(&routed), record: routed.record, event: aside }
+            }
+        }
+    }
+
+    /// Takes a delivery report.
+    ///
+    /// # Errors
+    /// The first failure; later ones only follow from it. The caller must purge the producer.
+    #[inline]
+    pub fn report(&mut self, report: Report) -> Result<(), Fault> {
+        match report {
+            Report::Acked(seq) => self.window.acknowledge(seq),
+            Report::Failed { seq, why } => {
+                let fault = self.fault(seq, *why);
+                if !std::mem::replace(&mut self.has_failed, true) {
+                    return Err(fault);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn fault(&mut self, seq: Seq, error: DeliveryError) -> Fault {
+        let (event_id, key, bytes, reason) = match error {
+            // A batch fails as a whole, so only an event that was alone in it is known to be at fault.
+            DeliveryError::Rejected { size, reason, .. } if !self.window.was_alone(seq) => {
+                // If a readable size limit was lowered, the next producer reads it.
+                let knows_limits = self.window.limits.is_some_and(|limits| limits.knows_topic_limits);
+                self.suspects_batch |= !(size && knows_limits);
+                return Fault::Batch(reason);
+            }
+            DeliveryError::Rejected { event_id, key, bytes, reason, .. } => (event_id, key, bytes, reason),
+            DeliveryError::TooLarge { event_id, key, bytes } => {
+                (event_id, Some(key), bytes, "larger than message.max.bytes".to_owned())
+            }
+            DeliveryError::Untaken(why) => {
+                // One by one, the earlier events are delivered and confirmed, and not duplicated by every new attempt.
+                self.suspects_batch = true;
+                return Fault::Delivery(why);
+            }
+            DeliveryError::Other(why) => return Fault::Delivery(why),
+        };
+        match self.poison(seq, &event_id, key, Unpublishable::Rejected { bytes, reason }) {
+            Some(poison) if self.sets_aside(&poison) => Fault::ToSetAside(Box::new(poison)),
+            Some(poison) => Fault::Event(Box::new(poison)),
+            None => Fault::Unknown(seq),
+        }
+    }
+
+    /// Describes an event in flight that cannot be published. `id_header` is the first header of its record.
+    pub fn poison(
+        &self,
+        seq: Seq,
+        id_header: &str,
+        key: Option<String>,
+        why: Unpublishable,
+    ) -> Option<Poison> {
+        let event = self.progress().in_flight(seq)?;
+        let plan = &self.router.tables[usize::from(event.table)];
+        let event_id = plan.id_of(id_header);
+        let why = match self.asides.refused(event.place, &event_id) {
+            Some(first) => {
+                Unpublishable::Refused(format!("{}; and its dead letter is refused, too: {why}", first.why))
+            }
+            None => why,
+        };
+        Some(Poison { table: plan.name(), event_id, key, place: event.place, why })
+    }
+
+    /// Returns whether `on_poison` has something left to try for a rejected event. A rejected dead letter is tried once
+    /// more, without the payload.
+    pub(crate) fn sets_aside(&self, poison: &Poison) -> bool {
+        let table = self.router.tables.iter().find(|table| table.name() == poison.table);
+        match (table.map(|table| table.on_poison()), self.asides.refused(poison.place, &poison.event_id)) {
+            (None | Some(OnPoison::Stop), _) => false,
+            (_, None) => true,
+            (Some(on_poison), Some(refused)) => *on_poison != OnPoison::ParkKey && !refused.as_letter,
+        }
+    }
+
+    /// Returns what a caller without other duties has to do next to reach `goal`.
+    ///
+    /// # Panics
+    /// If nothing could bring the goal closer, rather than let the caller wait for ever.
+    pub fn next_step(&mut self, goal: Goal, now: Duration) -> NextStep {
+        if self.has_failed {
+            return NextStep::Failed;
+        }
+        let is_drained = self.progress().in_flight_events() == 0;
+        match goal {
+            Goal::Room if self.window.is_commit_due(now) => self.window.close(),
+            Goal::Drained if !is_drained => self.window.close(),
+            _ => {}
+        }
+        if self.window.begin_commit() {
+            return NextStep::Commit;
+        }
+        let is_reached = match goal {
+            Goal::Room => self.has_room(),
+            Goal::RoomWithoutCommit => self.has_capacity(),
+            Goal::Drained => is_drained,
+        };
+        assert!(is_reached || self.window.unacknowledged().0 > 0, "no delivery report can lead to {goal:?}");
+        if is_reached { NextStep::Done } else { NextStep::AwaitReport }
+    }
+}

@@ -1,0 +1,75 @@
+//! The relations that the stream has described.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::error::RelayError;
+use crate::core::outbox::BindError;
+use crate::core::pgoutput::Relation;
+use crate::core::place::Lsn;
+use crate::core::routing::Router;
+use crate::core::row::RowFormat;
+
+#[derive(Default)]
+pub(super) struct Relations {
+    /// A row that was written while its table had another name must not be published.
+    pub check_names: bool,
+    by_oid: BTreeMap<u32, Described>,
+}
+
+/// A relation is wrong only once a row is inserted into it, so its error waits here.
+pub(super) enum Described {
+    Outbox(Arc<RowFormat>),
+    Other,
+    Unbound { table: String, source: BindError },
+    Swapped { table: String, oid: u32, expected: u32 },
+    Renamed { table: String, now: String },
+}
+
+impl Relations {
+    pub(super) fn describe(&mut self, relation: Relation, router: &Router) {
+        let oid = relation.oid;
+        let find_by_name = || router.tables.iter().find(|table| table.is_named_as(&relation));
+        let described = match router.tables.iter().find(|table| table.mapping.oid == oid) {
+            Some(table) if self.check_names && !table.is_named_as(&relation) => Described::Renamed {
+                table: table.name(),
+                now: format!("{}.{}", relation.schema, relation.name),
+            },
+            Some(table) => match router.bind(relation).expect("the table was just found") {
+                Ok(format) => Described::Outbox(Arc::new(format)),
+                Err(source) => Described::Unbound { table: table.name(), source },
+            },
+            None => find_by_name().map_or(Described::Other, |table| Described::Swapped {
+                table: table.name(),
+                oid,
+                expected: table.mapping.oid,
+            }),
+        };
+        self.by_oid.insert(oid, described);
+    }
+
+    #[inline]
+    pub(super) fn get(&self, oid: u32) -> Option<&Described> {
+        self.by_oid.get(&oid)
+    }
+}
+
+impl Described {
+    /// Returns the format of an outbox table, or `None` for any other, for a row of the transaction committed `at`.
+    #[inline]
+    pub(super) fn format(&self, at: Lsn) -> Result<Option<&Arc<RowFormat>>, RelayError> {
+        match self {
+            Described::Outbox(format) => Ok(Some(format)),
+            Described::Other => Ok(None),
+            Described::Unbound { table, source } => {
+                Err(RelayError::Columns { table: table.clone(), at, source: source.clone() })
+            }
+            Described::Swapped { table, oid, expected } => {
+                Err(RelayError::Swapped { table: table.clone(), oid: *oid, expected: *expected })
+            }
+            Described::Renamed { table, now } => {
+                Err(RelayError::Renamed { table: table.clone(), now: now.clone(), at })
+            }
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! With `exactly_once`: filters out what a committed Kafka transaction has already published, and remembers the last event
+//! for the next witness record. See [`crate::core::published`].
+
+use super::error::RelayError;
+use crate::core::aside::{Asides, Way};
+use crate::core::pgoutput::Begin;
+use crate::core::place::{Lsn, RowAt};
+use crate::core::published::{Passing, Published};
+use crate::core::row::Event;
+
+#[derive(Default)]
+pub(super) struct Replay {
+    /// What an earlier session has published, until the stream has passed it.
+    pub passing: Option<Box<Passing>>,
+    /// `None` unless witness records name the last event.
+    last: Option<Last>,
+}
+
+/// The last event that was given to the producer.
+struct Last {
+    timeline: u32,
+    /// The commit LSN of the last event that was set aside in the database before this session.
+    kept: Option<Lsn>,
+    /// The last event of an earlier session, which stays the last one until another is published.
+    before: Option<Published>,
+    row: u64,
+    begin: Option<Begin>,
+    id: Vec<u8>,
+}
+
+/// What an earlier session has done with a row.
+#[derive(PartialEq)]
+pub(super) enum Earlier {
+    /// Nothing that has lasted.
+    Nothing,
+    Published,
+    /// It has published the dead letter, but has not recorded it in the database.
+    DeadLetter,
+}
+
+impl Replay {
+    pub(super) fn track_last(&mut self, timeline: u32, kept: Option<Lsn>) {
+        self.last = Some(Last { timeline, kept, before: None, row: 0, begin: None, id: Vec::new() });
+    }
+
+    pub(super) fn timeline(&self) -> Option<u32> {
+        self.last.as_ref().map(|last| last.timeline)
+    }
+
+    /// Returns the event that a Kafka transaction which ends now has to name. `position` follows from its commit.
+    pub(super) fn last_published(&self, asides: &Asides, position: Lsn) -> Option<Published> {
+        let last = self.last.as_ref()?;
+        let kept = last.kept.max(asides.kept());
+        let mut set_aside = asides.not_kept();
+        if let Some(Passing { published, .. }) = self.passing.as_deref() {
+            set_aside.extend_from_slice(&published.set_aside);
+            return Some(Published { set_aside, kept: kept.max(published.kept), ..published.clone() });
+        }
+        let Some(begin) = last.begin else {
+            let before = last.before.clone()?;
+            set_aside.extend_from_slice(&before.set_aside);
+            let through = before.through.max(position);
+            return Some(Published { set_aside, kept: kept.max(before.kept), through, ..before });
+        };
+        // Within the first transaction of a session there is no position yet but the one that an earlier session has proved.
+        let before = last.before.as_ref().filter(|before| before.timeline == last.timeline);
+        Some(Published {
+            timeline: last.timeline,
+            at: RowAt { commit_lsn: begin.commit_lsn, row: last.row },
+            xid: begin.xid,
+            commit_time_micros: begin.commit_time_micros,
+            event_id: String::from_utf8_lossy(&last.id).into_owned(),
+            through: before.map_or(position, |before| before.through.max(position)),
+            set_aside,
+            kept,
+        })
+    }
+
+    /// Classifies row number `row` of a transaction. `event` is `None` if the row cannot be read as one.
+    ///
+    /// # Errors
+    /// If another row stands where the last published event was.
+    pub(super) fn classify(
+        &mut self,
+        begin: Begin,
+        row: u64,
+        event: Option<&Event<'_>>,
+    ) -> Result<Earlier, RelayError> {
+        let Some(passing) = self.passing.as_mut().filter(|passing| !passing.is_met) else {
+            self.finish();
+            return Ok(Earlier::Nothing);
+        };
+        let published = &passing.published;
+        let at = RowAt { commit_lsn: begin.commit_lsn, row };
+        if passing.left.is_none() && at >= published.at {
+            let is_same = at == published.at
+                && begin.xid == published.xid
+                && begin.commit_time_micros == published.commit_time_micros
+                && event
+                    .and_then(Event::id)
+                    .is_none_or(|id| String::from_utf8_lossy(id) == published.event_id);
+            if !is_same {
+                return Err(RelayError::Unmet(Box::new(published.clone())));
+            }
+        }
+        passing.is_met = at == published.at;
+        Ok(match published.set_aside.iter().find(|(set_aside, _)| *set_aside == at) {
+            None => Earlier::Published,
+            Some((_, Way::Parked)) => Earlier::Nothing,
+            Some((_, Way::DeadLetter)) => Earlier::DeadLetter,
+        })
+    }
+
+    /// Notes the final outcome of an event. `is_sent`: it has a record.
+    #[inline]
+    pub(super) fn settle(&mut self, begin: Begin, event: &Event<'_>, is_sent: bool) {
+        let row = event.origin.row;
+        if let Some(passing) = &mut self.passing {
+            // It does not become the last event, because later ones are published already.
+            passing.dealt_with(RowAt { commit_lsn: begin.commit_lsn, row });
+        } else if let Some(last) = self.last.as_mut().filter(|_| is_sent) {
+            last.begin = Some(begin);
+            last.row = row;
+            last.id.clear();
+            match event.id() {
+                Some(id) => last.id.extend_from_slice(id),
+                None => last.id.extend_from_slice(event.name().as_bytes()),
+            }
+        }
+    }
+
+    /// Notes that the stream has sent everything before `lsn`.
+    ///
+    /// # Errors
+    /// If the last published event was not among it.
+    #[inline]
+    pub(super) fn reach(&mut self, lsn: Lsn) -> Result<(), RelayError> {
+        let Some(passing) = &self.passing else { return Ok(()) };
+        if passing.is_met || passing.left.is_some_and(|left| lsn >= left) {
+            self.finish();
+        } else if passing.left.is_none() && lsn > passing.published.at.commit_lsn {
+            return Err(RelayError::Unmet(Box::new(passing.published.clone())));
+        }
+        Ok(())
+    }
+
+    fn finish(&mut self) {
+        if let Some((passing, last)) = self.passing.take().zip(self.last.as_mut()) {
+            // An event that this stream has shown is on its timeline.
+            let timeline = if passing.is_met { last.timeline } else { passing.published.timeline };
+            last.before = Some(Published { timeline, ..passing.published });
+        }
+    }
+}

@@ -1,0 +1,270 @@
+//! Decides what becomes of one event. Routing changes no state, so it can be repeated and previewed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::core::aside::{Aside, Asides, Way};
+use crate::core::convert::unexpanded::Reason;
+use crate::core::event::OnPoison;
+use crate::core::letter::{Contents, Letter, letter};
+use crate::core::outbox::{BindError, OutboxEvent};
+use crate::core::pgoutput::{Relation, texts};
+use crate::core::place::Place;
+use crate::core::plan::{Met, Plan, Sources};
+use crate::core::router::{Record, TopicName, Unpublishable};
+use crate::core::row::{Event, RowFormat};
+use crate::core::topics::{TopicCache, TopicIndex, Topics};
+
+/// An event that can never be published as it is.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Poison {
+    pub table: String,
+    /// The event's id; its place in the WAL when that is NULL.
+    pub event_id: String,
+    pub key: Option<String>,
+    pub place: Place,
+    pub why: Unpublishable,
+}
+
+/// What is to be done with an event.
+pub enum Decision<'a> {
+    Publish(Routed<'a>),
+    /// The event cannot be published, and this record takes its place.
+    DeadLetter(Routed<'a>, Box<Aside>),
+    /// The event cannot be published, or an earlier event of its key is parked.
+    Park(Box<Aside>),
+    /// The partitions of this topic are not known yet.
+    NeedsTopic(String),
+    /// The record's partition accepts nothing at the moment.
+    Blocked(Partition),
+    /// The event cannot be published, and `on_poison` does not get past it.
+    Unpublishable(Box<Poison>),
+    /// An operator has skipped the event.
+    Skip,
+}
+
+/// A topic and one of its partitions.
+pub type Partition = (TopicIndex, i32);
+
+/// A record that is ready to be sent.
+pub struct Routed<'a> {
+    pub record: Record<'a>,
+    pub(super) topic: TopicIndex,
+    /// The size of key, value and headers.
+    pub(super) bytes: usize,
+    /// Why the payload has stayed a string although its format is an expanded one.
+    pub(super) unexpanded: Option<Reason>,
+}
+
+/// What the router does beyond building records.
+#[derive(Default)]
+pub struct Options {
+    /// The events that an operator has skipped, each with its id.
+    pub skips: BTreeSet<(Place, String)>,
+    /// The values were not converted by the server, so some might not be valid UTF-8.
+    pub check_text: bool,
+    /// Without it, an event that cannot be published is [`Decision::Unpublishable`] in every table.
+    pub apply_on_poison: bool,
+}
+
+/// Buffers and caches that routing reuses. Their contents never affect a decision.
+#[derive(Default)]
+pub(super) struct Scratch {
+    topics: TopicCache,
+    record: Vec<u8>,
+    letter: Vec<u8>,
+}
+
+/// The outbox tables and the topics that are known so far.
+pub struct Router {
+    pub(super) tables: Vec<Plan>,
+    pub(crate) topics: Topics,
+    /// Topics that cannot be created, each with the reason.
+    rejected_topics: BTreeMap<String, String>,
+    options: Options,
+}
+
+impl Router {
+    pub fn new(sources: Sources, options: Options) -> Self {
+        let mut topics = Topics::default();
+        for topic in sources.topics {
+            topics.add(topic);
+        }
+        let tables = sources.tables.into_iter().map(|source| Plan::new(source, &topics)).collect();
+        Router { tables, topics, rejected_topics: BTreeMap::new(), options }
+    }
+
+    /// Binds the columns of a relation to the outbox table with its OID. Returns `None` if there is no such table.
+    pub fn bind(&self, relation: Relation) -> Option<Result<RowFormat, BindError>> {
+        let (table, plan) = (0..).zip(&self.tables).find(|(_, plan)| plan.mapping.oid == relation.oid)?;
+        Some(plan.bind(&relation).map(|bound| RowFormat { table, bound, relation }))
+    }
+
+    pub fn add_topic(&mut self, topic: TopicName) {
+        self.topics.add(topic);
+    }
+
+    /// Makes every event for `topic` unpublishable for the reason `why`.
+    pub fn reject_topic(&mut self, topic: String, why: String) {
+        self.rejected_topics.insert(topic, why);
+    }
+
+    /// Makes the next event for each rejected topic ask for it again: the topic may exist by now.
+    pub fn forget_rejected_topics(&mut self) {
+        self.rejected_topics.clear();
+    }
+
+    /// Returns the qualified name of a table.
+    pub fn table_name(&self, table: u16) -> String {
+        self.tables[usize::from(table)].name()
+    }
+
+    /// Decides what becomes of an event, given what is set aside and which partitions are blocked.
+    #[inline]
+    pub(super) fn route<'a>(
+        &'a self,
+        event: &Event<'a>,
+        asides: &Asides,
+        blocked: &BTreeSet<Partition>,
+        scratch: &'a mut Scratch,
+    ) -> Decision<'a> {
+        let Scratch { topics, record, letter } = scratch;
+        let plan = &self.tables[usize::from(event.format.table)];
+        let fields = event.fields(&plan.mapping);
+        let place = event.origin.place;
+        let skips = &self.options.skips;
+        let rejected = || asides.is_refused(place).then(|| asides.refused(place, &event.name())).flatten();
+
+        // `None` is the reason of an event that only waits behind its key.
+        let reason = if event.origin.has_dead_letter {
+            Some("its dead letter was published by an earlier session".to_owned())
+        } else if !skips.is_empty() && skips.contains(&(place, event.name())) {
+            return Decision::Skip;
+        } else if !asides.are_none() && asides.is_parked(plan.mapping.oid, fields.key) {
+            None
+        } else if !asides.are_none()
+            && let Some(rejected) = rejected()
+        {
+            Some(rejected.why.clone())
+        } else {
+            match self.record(plan, event, fields, blocked, topics, record) {
+                Ok(decision) => return decision,
+                Err(why) if self.options.apply_on_poison && *plan.on_poison() != OnPoison::Stop => {
+                    Some(why.to_string())
+                }
+                Err(why) => return Decision::Unpublishable(self.poison(event, why)),
+            }
+        };
+        let aside = set_aside(plan, event, reason);
+        match plan.on_poison() {
+            OnPoison::DeadLetter(topic) if aside.why.is_some() => {
+                let with_payload = rejected().is_none_or(|rejected| !rejected.as_letter);
+                match self.dead_letter(event, aside, topic, with_payload, topics, letter) {
+                    Ok(Decision::DeadLetter(routed, _)) if blocked.contains(&routed.partition()) => {
+                        Decision::Blocked(routed.partition())
+                    }
+                    Ok(decision) => decision,
+                    Err(why) => Decision::Unpublishable(self.poison(event, why)),
+                }
+            }
+            _ => Decision::Park(aside),
+        }
+    }
+
+    #[inline]
+    fn record<'a>(
+        &'a self,
+        plan: &'a Plan,
+        event: &Event<'a>,
+        fields: OutboxEvent<'a>,
+        blocked: &BTreeSet<Partition>,
+        cache: &mut TopicCache,
+        buffer: &'a mut Vec<u8>,
+    ) -> Result<Decision<'a>, Unpublishable> {
+        if self.options.check_text
+            && let Some(column) = fields.no_text(&plan.mapping)
+        {
+            return Err(Unpublishable::NoText { column: column.clone() });
+        }
+        let topic = match plan.topic(event.format.table, &fields, &self.topics, cache)? {
+            Met::Known(topic) => topic,
+            Met::New(name) => return self.needs_topic(name),
+        };
+        let mut unexpanded = None;
+        let time = event.origin.commit_time_micros;
+        let (record, bytes) =
+            plan.record(&event.format.bound, self.topics.get(topic), fields, time, buffer, &mut unexpanded)?;
+        if !blocked.is_empty() && blocked.contains(&(topic, record.partition)) {
+            return Ok(Decision::Blocked((topic, record.partition)));
+        }
+        Ok(Decision::Publish(Routed { record, topic, bytes, unexpanded }))
+    }
+
+    #[cold]
+    fn dead_letter<'a>(
+        &'a self,
+        event: &Event<'a>,
+        mut aside: Box<Aside>,
+        topic: &str,
+        payload: bool,
+        cache: &mut TopicCache,
+        buffer: &'a mut Vec<u8>,
+    ) -> Result<Decision<'a>, Unpublishable> {
+        let Some(topic) = self.topics.find(topic) else { return self.needs_topic(topic.to_owned()) };
+        let plan = &self.tables[usize::from(event.format.table)];
+        let fields = event.fields(&plan.mapping);
+        let intended = plan.topic(event.format.table, &fields, &self.topics, cache).ok();
+        let intended = intended.as_ref().map(|intended| intended.name(&self.topics));
+        let contents = Contents { aside: &aside, topic: intended, payload };
+        let letter = letter(plan, &event.format.bound, self.topics.get(topic), &fields, &contents, buffer);
+        let Some(Letter { record, bytes, is_whole }) = letter else {
+            let why = aside.why.unwrap_or_default();
+            return Err(Unpublishable::Refused(format!("{why}; nor can its dead letter")));
+        };
+        aside.way = Way::DeadLetter;
+        aside.messages.take_if(|_| is_whole);
+        Ok(Decision::DeadLetter(Routed { record, topic, bytes, unexpanded: None }, aside))
+    }
+
+    #[cold]
+    fn needs_topic(&self, name: String) -> Result<Decision<'static>, Unpublishable> {
+        match self.rejected_topics.get(&name) {
+            Some(why) => Err(Unpublishable::Refused(why.clone())),
+            None => Ok(Decision::NeedsTopic(name)),
+        }
+    }
+
+    #[cold]
+    pub(super) fn poison(&self, event: &Event<'_>, why: Unpublishable) -> Box<Poison> {
+        Box::new(Poison {
+            table: self.table_name(event.format.table),
+            event_id: event.name(),
+            key: event.key().map(|key| texts::display(key).into_owned()),
+            place: event.origin.place,
+            why,
+        })
+    }
+}
+
+impl Routed<'_> {
+    pub(super) fn partition(&self) -> Partition {
+        (self.topic, self.record.partition)
+    }
+}
+
+#[cold]
+fn set_aside(plan: &Plan, event: &Event<'_>, why: Option<String>) -> Box<Aside> {
+    let (relation, insert) = event.encode();
+    Box::new(Aside {
+        table: plan.mapping.oid,
+        table_name: plan.name(),
+        place: event.origin.place,
+        row: event.origin.row,
+        commit_time_micros: event.origin.commit_time_micros,
+        event_id: event.name(),
+        key: event.key().map(<[u8]>::to_vec),
+        way: Way::Parked,
+        why,
+        bytes: insert.len() as u64,
+        messages: Some((relation, insert)),
+    })
+}

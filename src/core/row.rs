@@ -1,0 +1,104 @@
+//! An event as every source hands it to the driver: the WAL, a table scan, or a parked copy.
+
+use crate::core::outbox::{Mapping, OutboxEvent};
+use crate::core::pgoutput::{Relation, Tuple, Value, encode, texts};
+use crate::core::place::Place;
+use crate::core::plan::Bound;
+
+/// The columns of an outbox table's rows, bound to its configuration by [`super::routing::Router::bind`].
+pub struct RowFormat {
+    /// The table's index in the router.
+    pub(super) table: u16,
+    pub(super) bound: Bound,
+    pub(super) relation: Relation,
+}
+
+/// The values of a row in text format, in the order of its [`RowFormat`].
+#[derive(Clone, Copy)]
+pub enum Row<'a> {
+    Tuple(Tuple<'a>),
+    /// `None` is SQL NULL.
+    Values(&'a [Option<&'a [u8]>]),
+}
+
+/// Where and when an event was written.
+#[derive(Debug, Clone, Copy)]
+pub struct Origin {
+    pub place: Place,
+    /// The row's number among all inserts of its transaction, from 1; 0 if it does not come from the WAL.
+    pub row: u64,
+    /// Microseconds since 2000-01-01 UTC.
+    pub commit_time_micros: i64,
+    /// An earlier session has published the event's dead letter, but has not recorded it in the database.
+    pub has_dead_letter: bool,
+}
+
+impl Origin {
+    /// Returns the origin of a stored row. It has no LSN, so its number in the scan stands in for one.
+    pub fn stored(number: u64, commit_time_micros: i64) -> Self {
+        let place = Place { commit_lsn: number.into(), ordinal: 0 };
+        Origin { place, row: 0, commit_time_micros, has_dead_letter: false }
+    }
+}
+
+/// One row of an outbox table.
+#[derive(Clone, Copy)]
+pub struct Event<'a> {
+    pub(super) format: &'a RowFormat,
+    pub(super) row: Row<'a>,
+    pub origin: Origin,
+}
+
+impl<'a> Event<'a> {
+    /// Returns `None` if the row does not have as many columns as its format.
+    #[inline]
+    pub fn new(format: &'a RowFormat, row: Row<'a>, origin: Origin) -> Option<Self> {
+        let columns = match row {
+            Row::Tuple(tuple) => tuple.len(),
+            Row::Values(values) => values.len(),
+        };
+        (columns == format.relation.columns.len()).then_some(Event { format, row, origin })
+    }
+
+    /// Extracts the columns that the table's mapping names.
+    #[inline]
+    pub(super) fn fields(&self, mapping: &'a Mapping) -> OutboxEvent<'a> {
+        let binding = &self.format.bound.binding;
+        match self.row {
+            Row::Tuple(tuple) => binding.pick(mapping, tuple.values().map(Value::text)),
+            Row::Values(values) => binding.pick(mapping, values.iter().copied()),
+        }
+    }
+
+    pub(super) fn id(&self) -> Option<&'a [u8]> {
+        self.value(self.format.bound.binding.id)
+    }
+
+    pub(super) fn key(&self) -> Option<&'a [u8]> {
+        self.value(self.format.bound.binding.key)
+    }
+
+    /// Returns the id as messages and `skip` have it. An event whose id is NULL is named by its place.
+    pub(super) fn name(&self) -> String {
+        self.id().map_or_else(|| self.origin.place.to_string(), |id| texts::display(id).into_owned())
+    }
+
+    /// Returns pgoutput's Relation and Insert messages for the row, the format in which a parked copy is stored.
+    pub(super) fn encode(&self) -> (Vec<u8>, Vec<u8>) {
+        let relation = &self.format.relation;
+        let mut insert = Vec::new();
+        match self.row {
+            Row::Tuple(tuple) => encode::insert(relation.oid, tuple.values().map(Value::text), &mut insert),
+            Row::Values(values) => encode::insert(relation.oid, values.iter().copied(), &mut insert),
+        }
+        insert.shrink_to_fit();
+        (relation.encode(), insert)
+    }
+
+    fn value(&self, column: usize) -> Option<&'a [u8]> {
+        match self.row {
+            Row::Tuple(tuple) => tuple.values().nth(column)?.text(),
+            Row::Values(values) => values[column],
+        }
+    }
+}
