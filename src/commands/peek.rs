@@ -17,10 +17,14 @@ use crate::catalog::slot::read_slot;
 use crate::catalog::tables::tables;
 use crate::cli::PeekArgs;
 use crate::config::{Config, Kafka};
+use crate::core::aside::Aside;
+use crate::core::driver::{IgnoreReason, Outcome, Report};
+use crate::core::pgoutput::texts;
 use crate::core::quote;
-use crate::core::router::{Limits, Record, TopicName};
+use crate::core::router::{Limits, Record, TopicName, Unpublishable};
+use crate::core::routing::Options;
 use crate::core::start_check::consistent_point::ConsistencyCheck;
-use crate::core::{Checks, Input, Lsn, Output, Poison, Relay, RelayError, Sources, Wait};
+use crate::core::{Lsn, Poison, Relay, RelayError, Sources};
 use crate::error::{Error, Refusal, Result, stopped};
 use crate::kafka::{self, Preflight, TopicFacts};
 use crate::output::{print, visible};
@@ -56,8 +60,9 @@ pub(crate) async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
         ownership.apply(&mut tables.tables);
     }
     let encoding = Encoding::of(&config.postgres).await?;
-    let checks = Checks { names: true, texts: encoding.is_some() };
-    let mut relay = Relay::of(tables, audit::skips(&sql.client, &config.postgres.slot).await?, checks);
+    let skips = audit::skips(&sql.client, &config.postgres.slot).await?;
+    let options = Options { skips, check_text: encoding.is_some(), apply_on_poison: true };
+    let mut relay = Relay::with_options(tables, options, true);
     relay.remember(aside::read(&sql.client, &config.postgres.slot, config.worker.set_aside).await?);
     let (mut stream, end) = copy(&sql, config, encoding.is_some()).await?;
     let mut preview = Preview { relay, encoding, brokers, args, shown: 0 };
@@ -235,18 +240,6 @@ impl Preview<'_> {
         }
     }
 
-    /// An event that cannot be published ends the look, unless the worker sets it aside.
-    fn refuse(&mut self, poison: Box<Poison>) -> Result<()> {
-        let is_set_aside = self.relay.sets_aside(&poison);
-        let error = RelayError::Poison(poison.clone());
-        if !is_set_aside {
-            return Err(stopped(error));
-        }
-        note(&format!("{error}; the worker sets it aside"));
-        self.relay.refuse(*poison);
-        Ok(())
-    }
-
     /// A topic that no event has gone to yet: the worker will place keys over the partitions that it finds.
     async fn meet(&mut self, name: String) {
         let found = match self.brokers {
@@ -260,40 +253,40 @@ impl Preview<'_> {
             note(&format!("Kafka does not show topic {name}: partitions are shown as if it had one"));
         }
         let limits = Limits { topic: None, client: usize::MAX, compressed: false };
-        self.relay.meet(TopicName { name, partitions: partitions.unwrap_or(1), limits });
+        self.relay.driver.router.add_topic(TopicName { name, partitions: partitions.unwrap_or(1), limits });
     }
 
     /// Takes one message of the stream; gives whether to go on.
     async fn message(&mut self, data: &[u8]) -> Result<bool> {
-        let parked = self.relay.asides().waiting();
-        let output = match self.relay.handle(Input::Wal(data)) {
-            Err(RelayError::Poison(poison)) => {
-                self.refuse(poison)?;
-                return Box::pin(self.message(data)).await;
-            }
-            output => output.map_err(stopped)?,
+        let Some(mut outcome) = self.relay.read(data, Duration::ZERO).map_err(stopped)? else {
+            return Ok(true);
         };
-        let (seq, mut message) = match output {
-            Some(Output::Publish { seq, record }) => (seq, Message::new(&record)),
-            Some(Output::Skipped(place)) => {
+        while let Outcome::NeedsTopic(name) = outcome {
+            self.meet(name).await;
+            outcome = self.relay.resume(Duration::ZERO);
+        }
+        if let Outcome::Parked(event) | Outcome::DeadLetter { event, .. } = &outcome {
+            note(&why_set_aside(event));
+        }
+        let (seq, mut message) = match outcome {
+            Outcome::Publish { seq, record } | Outcome::DeadLetter { seq, record, .. } => {
+                (seq, Message::new(&record))
+            }
+            Outcome::Ignored(IgnoreReason::Skipped(place)) => {
                 note(&format!("the event at {place} is skipped, as an operator decided"));
                 return Ok(true);
             }
-            None => {
-                if self.relay.asides().waiting() > parked {
-                    note("an event is parked, because an earlier one of its key is");
-                }
-                let Some(Wait::Topic(name)) = self.relay.waits() else { return Ok(true) };
-                self.meet(name.clone()).await;
-                return Box::pin(self.message(data)).await;
-            }
+            Outcome::Parked(_) | Outcome::Ignored(_) => return Ok(true),
+            Outcome::Unpublishable(poison) => return Err(stopped(RelayError::Poison(poison))),
+            Outcome::NeedsTopic(_) | Outcome::Blocked { .. } => unreachable!("nothing is in flight"),
         };
-        if let Some(event) = self.relay.in_flight(seq) {
-            message.commit_lsn = event.place.commit_lsn.to_string();
-        }
-        let unexpanded = self.relay.unexpanded_mut().take_reports();
-        // Or the relay would keep it.
-        let _ = self.relay.handle(Input::Acked(seq));
+        let driver = &mut self.relay.driver;
+        let event = driver.progress().in_flight(seq).expect("the event was just submitted");
+        message.commit_lsn = event.place.commit_lsn.to_string();
+        let unexpanded = driver.unexpanded.take_reports();
+        // Otherwise memory would grow with every event.
+        driver.report(Report::Acked(seq)).expect("an acknowledgement is no fault");
+        self.relay.persisted(self.relay.published());
         if self
             .args
             .key
@@ -317,6 +310,20 @@ impl Preview<'_> {
         self.shown += 1;
         Ok(self.shown < self.args.limit)
     }
+}
+
+fn why_set_aside(event: &Aside) -> String {
+    let Some(why) = event.why.clone() else {
+        return "an event is parked, because an earlier one of its key is".to_owned();
+    };
+    let poison = Poison {
+        table: event.table_name.clone(),
+        event_id: event.event_id.clone(),
+        key: event.key.as_deref().map(|key| texts::display(key).into_owned()),
+        place: event.place,
+        why: Unpublishable::Refused(why),
+    };
+    format!("{}; the worker sets it aside", RelayError::Poison(Box::new(poison)))
 }
 
 /// A record as text. PostgreSQL sends UTF-8 unless the database has no encoding; what is none is replaced.

@@ -78,6 +78,7 @@ pub enum Wait {
 ///
 /// Whenever the driver has room, the caller calls `resume` if an event is pending, and otherwise `read` with the next
 /// message. An event is pending while its outcome is not final, so its message is never needed again.
+#[non_exhaustive]
 pub struct Relay {
     #[doc(hidden)]
     pub driver: Driver,

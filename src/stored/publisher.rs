@@ -10,6 +10,7 @@ use tokio_postgres::{Client, Row};
 
 use crate::catalog::tables::topic;
 use crate::config::Config;
+use crate::core::driver::{Goal, NextStep};
 use crate::core::event::OnPoison;
 use crate::core::flush::Flush;
 use crate::core::line::{Bounds, Fault, Line, Report};
@@ -180,7 +181,7 @@ impl Publisher {
 
     async fn commit(&mut self, witness: Option<WitnessRecord>) -> Result<()> {
         self.line.commit();
-        while !self.line.begin_commit() {
+        while self.line.relay.driver.next_step(Goal::RoomWithoutCommit, Duration::ZERO) != NextStep::Commit {
             if !self.is_at_work() {
                 return Err(Error::wait("the Kafka transaction cannot be committed after a failed delivery"));
             }
@@ -288,7 +289,7 @@ impl Publisher {
         for topic in topics.clone().into_iter().filter(|topic| !found.topics.contains_key(topic)) {
             if let Some(why) = kafka::collision(&config.kafka, &topic).await {
                 topics.retain(|other| *other != topic);
-                self.line.relay.reject_topic(topic.clone(), why.clone());
+                self.line.relay.driver.router.reject_topic(topic.clone(), why.clone());
                 self.rejected_topics.push((topic, why));
             }
         }
@@ -313,7 +314,7 @@ impl Publisher {
         for (name, facts) in &found.topics {
             let topic = topic(config, name, placed[name], facts.max_message_bytes, limit);
             self.producer.add_topic(&topic);
-            self.line.add_topic(topic.clone());
+            self.line.relay.driver.router.add_topic(topic.clone());
             self.sources.topics.push(topic);
         }
         self.placed.extend(placed);
@@ -331,7 +332,7 @@ impl Publisher {
     }
 
     async fn drain(&mut self) -> Result<()> {
-        for report in self.line.relay.unexpanded_mut().take_reports() {
+        for report in self.line.relay.driver.unexpanded.take_reports() {
             tracing::warn!("{report}");
         }
         self.take_reports()?;
@@ -420,7 +421,7 @@ fn new_line(
     let mut line = Line::new(relay, Flush::new(Lsn::from(0), None), bounds);
     for topic in topics {
         producer.add_topic(&topic);
-        line.add_topic(topic);
+        line.relay.driver.router.add_topic(topic);
     }
     if in_transactions {
         line.publish_in_transactions(TRANSACTION_MAX);

@@ -3,6 +3,7 @@
 //!
 //! `released/` holds the release's own files and is never edited; see the README beside this file.
 
+#![allow(deprecated, reason = "the released code uses the released entry points")]
 #![allow(clippy::duplicate_mod)] // each bench brings its own
 
 // The release's `tests/core`, which names its modules from the root.

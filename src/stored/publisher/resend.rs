@@ -107,7 +107,7 @@ impl Publisher {
             self.have_room().await?;
             self.fence().await?;
             if self.rows >= self.resend.suspects_until {
-                self.line.resume_batching();
+                self.line.relay.driver.window.resume_batching();
             }
             let Some(row) = self.resend.pending.pop_front() else { return Ok(()) };
             if self.described.replace(row.table) != Some(row.table) {
@@ -172,7 +172,7 @@ impl Publisher {
             self.fenced.is_some(),
         );
         for (topic, why) in &self.rejected_topics {
-            self.line.relay.reject_topic(topic.clone(), why.clone());
+            self.line.relay.driver.router.reject_topic(topic.clone(), why.clone());
         }
         for (topic, bytes) in &resend.batch_limits {
             self.producer.limit_batches(topic, *bytes);
