@@ -267,14 +267,15 @@ fn no_two_files_need_each_other() {
 }
 
 /// Of each file of the core, the types that the first release let other programs fill or match whole.
-const RELEASED: [(&str, &str); 8] = [
-    ("line", "Bounds Report DeliveryError Fault Lost Status Write Line"),
+const RELEASED: [(&str, &str); 9] = [
+    ("line", "Bounds Lost Status Write Line"),
     ("outbox", "Mapping Shared Owner ColumnName OutboxEvent Binding BindError"),
     ("pgoutput", "Message Begin Commit Relation Column Value DecodeError"),
     ("place", "Place"),
     ("progress", "Position InFlight"),
-    ("relay", "Input Output Table Poison RelayError Ignored"),
-    ("router", "Route Topic TopicName Limits Timestamp Record Unpublishable"),
+    ("relay", "Ignored"),
+    ("relay::error", "RelayError"),
+    ("router", "TopicName Limits Record Unpublishable"),
     ("start_check", "System Held Persisted Slot Facts Start NoStart"),
 ];
 
