@@ -26,12 +26,12 @@
 //! Each module uses only those above it, and no two files need each other (`tests/house.rs` checks both). Other programs
 //! may build on [`core`] and [`relay`].
 //!
-//! - [`core`]: what is decided. No I/O, no clock, no tasks; builds without the `worker` feature. `opening` has the order of looks
-//!   at a start, `start_check` whether the stream may start, `line` what a session does next, `flush` how far the slot may be told.
-//!   `relay` decides what becomes of each message: published, passed over, set aside, or made to wait. `aside` knows what is set
-//!   aside, `letter` what is published of it instead.
-//!   Of an event `event` says what can be asked for, `topics` and `plan` decide topic, partition and whether it can be published,
-//!   `convert::value` how a value is written, `router` has partitions and sizes.
+//! - [`core`]: all decisions, without I/O, clock or tasks. It builds without the `worker` feature.
+//!   - Starting: `opening` orders the reads of a start, and `start_check` judges whether the stream may start.
+//!   - Publishing: `relay` turns the WAL into events (`row`); stored rows and parked copies are the other sources. `driver`
+//!     publishes events from any of them: `routing` decides what becomes of each, `window` tracks the records in flight, and
+//!     `aside` the parked events and dead letters. `plan`, `topics`, `convert`, `letter` and `router` build the record.
+//!   - Confirming: `line` decides what a session does next, and `flush` how far the slot may be confirmed.
 //! - `compat`: old paths and deprecated entry points of the library. Nothing else in this crate uses them.
 //! - `error`: what went wrong and what to do about it. `output`: results, notes and progress. `signals`: interrupted work.
 //! - `config`: file, environment and flags to settings, and which wins.
