@@ -11,5 +11,5 @@ pub(crate) mod time;
 pub(crate) mod tls;
 
 pub(crate) use endpoint::{AFTER_LOGIN, Endpoint, endpoints, options, plain_is_left};
-pub(crate) use errors::{login_kind, sql_error, sqlstate_kind, tls_error};
+pub(crate) use errors::{login_kind, sql_error, sqlstate_kind};
 pub(crate) use sql::*;

@@ -4,7 +4,6 @@ use tokio_postgres::error::SqlState;
 
 use crate::core::quote;
 use crate::error::{Error, Kind};
-use crate::postgres::tls;
 
 /// What follows from an error of the log-in.
 pub(crate) fn login_kind(code: &str, message: &str) -> Kind {
@@ -29,14 +28,6 @@ const POOLER_WAITS: [&str; 9] = [
     "memory",
     "resources",
 ];
-
-/// Of TLS with a server: its certificate, or what else the two do not agree upon.
-pub(crate) fn tls_error(what: &str, e: &rustls::Error) -> Error {
-    match tls::Refused::find(e) {
-        Some(refused) => Error::mistake(format!("{what} by TLS: {refused}")),
-        None => Error::mistake(format!("{what} by TLS")).because(e.clone()),
-    }
-}
 
 /// Turns a tokio-postgres error into ours, by its SQLSTATE.
 pub(crate) fn sql_error(what: &str, e: tokio_postgres::Error) -> Error {

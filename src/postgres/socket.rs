@@ -14,24 +14,18 @@
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
-use sha2::Digest;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream, UnixStream};
 use tokio::time::{Instant, timeout};
 use tokio_postgres::config::Host;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
-use x509_cert::der::Decode;
-use x509_cert::der::oid::db::rfc5912;
 
 use crate::config::{Postgres, TlsMode};
 use crate::error::{Error, Result};
-use crate::postgres::{Endpoint, tls, tls_error};
+use crate::postgres::{Endpoint, tls};
 
 /// More at once would open the window, and the server would pay for each message again.
 const READ_BYTES: usize = 32 << 10;
@@ -81,7 +75,7 @@ pub(crate) struct Reads {
 enum Transport {
     Tcp(TcpStream),
     Unix(UnixStream),
-    Tls(Box<TlsStream<TcpStream>>),
+    Tls(Box<tls::Stream<TcpStream>>),
 }
 
 impl Socket {
@@ -110,22 +104,10 @@ impl Socket {
         })
     }
 
-    /// Digest of the server's certificate for `tls-server-end-point` channel binding (RFC 5929):
-    /// with the hash of its signature, SHA-256 in place of MD5 and SHA-1.
+    /// See [`tls::Stream::server_end_point`].
     pub(crate) fn channel_binding(&self) -> Option<Vec<u8>> {
-        use rfc5912::{
-            ECDSA_WITH_SHA_384, ECDSA_WITH_SHA_512, SHA_384_WITH_RSA_ENCRYPTION, SHA_512_WITH_RSA_ENCRYPTION,
-        };
         let Transport::Tls(stream) = &self.transport else { return None };
-        let der = stream.get_ref().1.peer_certificates()?.first()?;
-        let oid = x509_cert::Certificate::from_der(der).ok()?.signature_algorithm.oid;
-        Some(match oid {
-            SHA_384_WITH_RSA_ENCRYPTION | ECDSA_WITH_SHA_384 => sha2::Sha384::digest(der).to_vec(),
-            SHA_512_WITH_RSA_ENCRYPTION | ECDSA_WITH_SHA_512 => sha2::Sha512::digest(der).to_vec(),
-            rfc5912::ID_RSASSA_PSS => return None, // names its hash elsewhere
-            oid if oid.to_string().starts_with("1.3.101.") => return None, // Ed25519, Ed448: no hash
-            _ => sha2::Sha256::digest(der).to_vec(),
-        })
+        stream.server_end_point()
     }
 
     pub(crate) fn is_unix(&self) -> bool {
@@ -299,15 +281,10 @@ async fn negotiate(
             return Err(Error::wait(format!("PostgreSQL at {endpoint} does not answer the request for TLS")));
         }
     }
-    let server_name = rustls::pki_types::ServerName::try_from(name.to_owned())
-        .map_err(|e| Error::mistake(format!("{name} cannot stand in a certificate")).because(e))?;
-    let connector = TlsConnector::from(Arc::new(tls::client_config(&settings.tls, mode)?));
-    let stream = connector.connect(server_name, tcp).await.map_err(|e| {
+    let stream = tls::connector(&settings.tls, mode)?.handshake(name, tcp).await.map_err(|e| {
         let what = format!("cannot connect to PostgreSQL at {endpoint}");
-        match e.get_ref().and_then(|inner| inner.downcast_ref()) {
-            Some(refused) => tls_error(&what, refused),
-            None => Error::wait(format!("{what}: the TLS handshake was broken off")).because(e),
-        }
+        tls::mistake(&what, &e)
+            .unwrap_or_else(|| Error::wait(format!("{what}: the TLS handshake was broken off")).because(e))
     })?;
     Ok(Transport::Tls(Box::new(stream)))
 }
@@ -318,7 +295,7 @@ impl Transport {
         let queued = match self {
             Transport::Unix(unix) => rustix::io::ioctl_fionread(unix)?,
             Transport::Tcp(tcp) => rustix::io::ioctl_fionread(tcp)?,
-            Transport::Tls(stream) => rustix::io::ioctl_fionread(stream.get_ref().0)?,
+            Transport::Tls(stream) => rustix::io::ioctl_fionread(stream.socket())?,
         };
         Ok(usize::try_from(queued).unwrap_or(usize::MAX))
     }

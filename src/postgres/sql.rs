@@ -6,12 +6,11 @@ use futures_util::FutureExt as _;
 use tokio_postgres::config::{Host, SslMode};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, NoTls, RowStream, Transaction};
-use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::config::{Postgres, TlsMode};
 use crate::error::{Error, Kind, Result};
 use crate::postgres::endpoint::{AFTER_LOGIN, Endpoint, endpoints, options, plain_is_left};
-use crate::postgres::errors::{login_kind, tls_error};
+use crate::postgres::errors::login_kind;
 use crate::postgres::login::{self, SessionKind};
 use crate::postgres::{socket, sql_error, tls};
 
@@ -119,7 +118,7 @@ async fn connect_with(settings: &Postgres, endpoint: &Endpoint, mode: TlsMode) -
             let (client, connection) = config.connect(NoTls).await.map_err(failed)?;
             Ok((client, tokio::spawn(connection)))
         } else {
-            let tls = MakeRustlsConnect::new(tls::client_config(&settings.tls, mode)?);
+            let tls = tls::connector(&settings.tls, mode)?;
             let (client, connection) = config.connect(tls).await.map_err(failed)?;
             Ok((client, tokio::spawn(connection)))
         }
@@ -158,23 +157,8 @@ fn refused(settings: &Postgres, endpoint: &Endpoint, e: tokio_postgres::Error) -
         error.kind = kind;
         return error;
     }
-    match handshake_error(&e) {
-        Some(rustls) => tls_error(&what, rustls),
-        None => sql_error(&what, e),
-    }
-}
-
-fn handshake_error(e: &tokio_postgres::Error) -> Option<&rustls::Error> {
-    let mut source = std::error::Error::source(e);
-    while let Some(cause) = source {
-        if let Some(io) = cause.downcast_ref::<std::io::Error>()
-            && let Some(tls) = io.get_ref().and_then(|inner| inner.downcast_ref())
-        {
-            return Some(tls);
-        }
-        source = cause.source();
-    }
-    None
+    let cause = std::error::Error::source(&e).and_then(|cause| cause.downcast_ref());
+    cause.and_then(|cause| tls::mistake(&what, cause)).unwrap_or_else(|| sql_error(&what, e))
 }
 
 /// Runs a statement whose values are written as the stream writes them. The statement itself is understood before, by

@@ -1,22 +1,20 @@
-//! One rustls configuration for both kinds of PostgreSQL session, with libpq's meaning of the modes.
+//! TLS for both kinds of PostgreSQL session, with libpq's meaning of the modes. Like libpq and librdkafka, it uses OpenSSL.
 
-mod verifier;
+mod names;
+mod stream;
 
 use std::path::Path;
-use std::sync::Arc;
 
+use openssl::error::ErrorStack;
 use openssl::pkey::PKey;
+use openssl::ssl::{SslContext, SslContextBuilder, SslMethod, SslMode, SslVerifyMode, SslVersion};
 use openssl::x509::X509;
-use rustls::ClientConfig;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use openssl::x509::verify::X509VerifyFlags;
 
 use crate::config::{Tls, TlsMode, check_size, read_limited};
 use crate::error::{Error, Result};
-use crate::postgres::tls::verifier::{Checks, Verifier};
 
-pub(crate) use crate::postgres::tls::verifier::Refused;
+pub(crate) use stream::{Connector, Stream, mistake};
 
 /// In place of a file: the authorities that the system trusts (`sslrootcert` in the PostgreSQL manual).
 const SYSTEM: &str = "system";
@@ -31,12 +29,11 @@ pub(crate) fn accepts_any_public_certificate(tls: &Tls) -> bool {
     tls.mode == Some(TlsMode::VerifyCa) && tls.ca_file.is_none()
 }
 
-/// Builds the client configuration; certificates are read anew at each call, so that rotated ones
-/// are picked up at the next connect.
+/// Reads the certificates at each call, so that rotated ones are picked up at the next connect.
 ///
 /// # Errors
 /// A mistake that names the file when one cannot be read or holds no certificate.
-pub(crate) fn client_config(tls: &Tls, mode: TlsMode) -> Result<ClientConfig> {
+pub(crate) fn connector(tls: &Tls, mode: TlsMode) -> Result<Connector> {
     let file = tls.ca_file.as_deref().filter(|path| *path != Path::new(SYSTEM));
     if tls.ca_file.is_some() && file.is_none() && mode != TlsMode::VerifyFull {
         // Anybody may have a certificate of theirs, for a name of his own.
@@ -44,41 +41,58 @@ pub(crate) fn client_config(tls: &Tls, mode: TlsMode) -> Result<ClientConfig> {
             "the system's authorities (sslrootcert=system) say something only about a name: postgres.tls_mode must be verify-full, or not be set",
         ));
     }
-    #[allow(deprecated)] // newer releases of rustls advise another one, for its post-quantum key exchange
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let checks = match (mode, file) {
-        (TlsMode::VerifyFull, _) => Checks::ChainAndName(authorities(file)?),
-        (TlsMode::VerifyCa, _) | (TlsMode::Require, Some(_)) => Checks::Chain(authorities(file)?),
-        (TlsMode::Disable | TlsMode::Prefer | TlsMode::Require, _) => Checks::Nothing,
+    let authorities = match (mode, file) {
+        (TlsMode::VerifyFull | TlsMode::VerifyCa, _) | (TlsMode::Require, Some(_)) => {
+            Some(authorities(file)?)
+        }
+        (TlsMode::Disable | TlsMode::Prefer | TlsMode::Require, _) => None,
     };
-    let verifier = Arc::new(Verifier { checks, provider: Arc::clone(&provider) });
-    let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
-        .with_safe_default_protocol_versions()
-        .map_err(|e| Error::bug("TLS versions").because(e))?
-        .dangerous()
-        .with_custom_certificate_verifier(verifier);
-    let (Some(certificate), Some(key)) = (&tls.certificate_file, &tls.key_file) else {
-        return Ok(builder.with_no_client_auth());
-    };
-    let chain = certificates(certificate)?;
+    let mut context = context(authorities).map_err(|e| Error::mistake("cannot set up OpenSSL").because(e))?;
+    if let (Some(certificate), Some(key)) = (&tls.certificate_file, &tls.key_file) {
+        set_identity(&mut context, certificate, key)?;
+    }
+    Ok(Connector::new(context.build(), mode == TlsMode::VerifyFull))
+}
+
+/// Does not use `SslConnector`, which would parse the system's CA bundle at every connect.
+fn context(authorities: Option<Vec<X509>>) -> Result<SslContextBuilder, ErrorStack> {
+    let mut context = SslContext::builder(SslMethod::tls_client())?;
+    // These three hold whatever the distribution's openssl.cnf says. Level 1 is OpenSSL's own default up to 3.1.
+    context.set_security_level(1);
+    context.set_min_proto_version(Some(SslVersion::TLS1_2))?;
+    context.set_cipher_list("ECDHE+AESGCM:ECDHE+CHACHA20")?;
+    // A write that would block is repeated from a buffer that may have moved (SSL_CTX_set_mode(3)).
+    let writes = SslMode::ACCEPT_MOVING_WRITE_BUFFER | SslMode::ENABLE_PARTIAL_WRITE;
+    context.set_mode(writes | SslMode::AUTO_RETRY | SslMode::NO_AUTO_CHAIN);
+    context.set_verify(if authorities.is_some() { SslVerifyMode::PEER } else { SslVerifyMode::NONE });
+    // An intermediate CA may be trusted without its root.
+    context.verify_param_mut().set_flags(X509VerifyFlags::PARTIAL_CHAIN)?;
+    for authority in authorities.into_iter().flatten() {
+        context.cert_store_mut().add_cert(authority)?;
+    }
+    Ok(context)
+}
+
+fn set_identity(context: &mut SslContextBuilder, certificate: &Path, key: &Path) -> Result<()> {
+    let bad_certificate = |e| unreadable(certificate, "certificate", e);
+    let bad_key = |e| unreadable(key, "private key", e);
+    let mut chain = certificates(certificate)?;
+    let own = chain.remove(0);
     let pem = read_limited(key).map_err(|e| unreadable(key, "private key", e))?;
-    let der = PrivateKeyDer::from_pem_slice(&pem).map_err(|e| unreadable(key, "private key", e))?;
-    // rustls would compare them by webpki, which reads no certificate of version 1.
-    let own = PKey::private_key_from_der(der.secret_der()).map_err(|e| unreadable(key, "private key", e))?;
-    let certified =
-        parse(certificate, &chain[0])?.public_key().map_err(|e| unreadable(certificate, "certificate", e))?;
-    if !certified.public_eq(&own) {
+    // Without a passphrase, OpenSSL would ask for one on the terminal.
+    let private = PKey::private_key_from_pem_passphrase(&pem, b"").map_err(bad_key)?;
+    if !own.public_key().map_err(bad_certificate)?.public_eq(&private) {
         return Err(Error::mistake(format!("{} does not fit {}", key.display(), certificate.display())));
     }
-    let signing = provider.key_provider.load_private_key(der);
-    let signing = signing.map_err(|e| unreadable(key, "private key", e))?;
-    Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, signing)))))
+    context.set_certificate(&own).map_err(bad_certificate)?;
+    chain.into_iter().try_for_each(|issuer| context.add_extra_chain_cert(issuer)).map_err(bad_certificate)?;
+    context.set_private_key(&private).map_err(bad_key)
 }
 
 /// Those in the file, or the system's.
 fn authorities(file: Option<&Path>) -> Result<Vec<X509>> {
     if let Some(path) = file {
-        return certificates(path)?.iter().map(|certificate| parse(path, certificate)).collect();
+        return certificates(path);
     }
     // rustls-native-certs reads this file instead of the system's store.
     if let Some(path) = std::env::var_os("SSL_CERT_FILE") {
@@ -95,18 +109,13 @@ fn authorities(file: Option<&Path>) -> Result<Vec<X509>> {
     Ok(system)
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
+fn certificates(path: &Path) -> Result<Vec<X509>> {
     let pem = read_limited(path).map_err(|e| unreadable(path, "certificate", e))?;
-    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
-    let certificates = read.map_err(|e| unreadable(path, "certificate", e))?;
+    let certificates = X509::stack_from_pem(&pem).map_err(|e| unreadable(path, "certificate", e))?;
     if certificates.is_empty() {
         return Err(Error::mistake(format!("{} holds no PEM certificate", path.display())));
     }
     Ok(certificates)
-}
-
-fn parse(path: &Path, certificate: &CertificateDer<'_>) -> Result<X509> {
-    X509::from_der(certificate).map_err(|e| unreadable(path, "certificate", e))
 }
 
 fn unreadable(path: &Path, what: &str, e: impl std::error::Error + Send + Sync + 'static) -> Error {

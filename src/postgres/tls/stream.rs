@@ -1,0 +1,179 @@
+//! The TLS handshake and the stream that follows it, for the replication session and for tokio-postgres.
+
+use std::convert::Infallible;
+use std::io;
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use openssl::error::ErrorStack;
+use openssl::hash::MessageDigest;
+use openssl::nid::Nid;
+use openssl::ssl::{self, ErrorCode, Ssl, SslContext, SslVerifyMode};
+use openssl::x509::X509VerifyResult;
+use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
+use tokio_openssl::SslStream;
+use tokio_postgres::Socket;
+use tokio_postgres::tls::{ChannelBinding, MakeTlsConnect, TlsConnect, TlsStream};
+
+use super::names::Names;
+use crate::error::Error;
+
+/// `SSL_R_UNEXPECTED_EOF_WHILE_READING` (openssl/sslerr.h): OpenSSL 3 reports a closed socket as a protocol error.
+const UNEXPECTED_EOF: i32 = 294;
+
+/// Why the server's certificate was not accepted.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Refused(String);
+
+/// Returns a mistake if `error` is about the certificate or the protocol, and `None` if the connection was merely lost.
+pub(crate) fn mistake(what: &str, error: &io::Error) -> Option<Error> {
+    let cause = error.get_ref()?;
+    if let Some(refused) = cause.downcast_ref::<Refused>() {
+        return Some(Error::mistake(format!("{what} by TLS: {refused}")));
+    }
+    let errors =
+        cause.downcast_ref::<ssl::Error>().filter(|e| e.code() == ErrorCode::SSL)?.ssl_error()?.errors();
+    if errors.iter().any(|e| e.reason_code() == UNEXPECTED_EOF) {
+        return None;
+    }
+    let reason = errors.iter().find_map(|e| e.reason()).unwrap_or("protocol error");
+    Some(Error::mistake(format!("{what} by TLS")).because(io::Error::other(reason)))
+}
+
+#[derive(Clone)]
+pub(crate) struct Connector {
+    context: SslContext,
+    checks_name: bool,
+}
+
+impl Connector {
+    pub(super) fn new(context: SslContext, checks_name: bool) -> Self {
+        Connector { context, checks_name }
+    }
+
+    /// OpenSSL verifies the chain during the handshake. As in libpq, the name is checked after it, before anything is sent.
+    pub(crate) async fn handshake<S>(self, host: &str, socket: S) -> io::Result<Stream<S>>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let mut ssl = Ssl::new(&self.context)?;
+        if host.parse::<IpAddr>().is_err() {
+            ssl.set_hostname(host.trim_end_matches('.'))?; // RFC 6066, section 3: no address, no trailing dot
+        }
+        let mut stream = SslStream::new(ssl, BufReader::with_capacity(16 << 10, socket))?;
+        let connected = Pin::new(&mut stream).connect().await;
+        let verdict = stream.ssl().verify_result();
+        if self.context.verify_mode() == SslVerifyMode::PEER && verdict != X509VerifyResult::OK {
+            let remedy = match verdict.as_raw() {
+                // X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_CERT_HAS_EXPIRED (openssl/x509_vfy.h)
+                9 | 10 => "renew it, or the authority's, or see to this machine's clock",
+                _ => "postgres.tls_ca_file (sslrootcert) must hold the authority that has signed it",
+            };
+            let why =
+                format!("the server's certificate is not trusted: {}; {remedy}", verdict.error_string());
+            return Err(io::Error::other(Refused(why)));
+        }
+        connected.map_err(|e| e.into_io_error().unwrap_or_else(io::Error::other))?;
+        let names = stream.ssl().peer_certificate().as_ref().map(Names::of).unwrap_or_default();
+        if self.checks_name && !names.hold(host) {
+            return Err(io::Error::other(Refused(format!(
+                "the server's certificate is for {} and not for {host}: put a name of the certificate into postgres.url, or have one made for this name",
+                names.list()
+            ))));
+        }
+        Ok(Stream(stream))
+    }
+}
+
+pub(crate) struct Handshake {
+    connector: Connector,
+    host: String,
+}
+
+impl MakeTlsConnect<Socket> for Connector {
+    type Stream = Stream<Socket>;
+    type TlsConnect = Handshake;
+    type Error = Infallible;
+
+    fn make_tls_connect(&mut self, host: &str) -> Result<Handshake, Infallible> {
+        Ok(Handshake { connector: self.clone(), host: host.to_owned() })
+    }
+}
+
+impl TlsConnect<Socket> for Handshake {
+    type Stream = Stream<Socket>;
+    type Error = io::Error;
+    type Future = Pin<Box<dyn Future<Output = io::Result<Self::Stream>> + Send>>;
+
+    fn connect(self, socket: Socket) -> Self::Future {
+        Box::pin(async move { self.connector.handshake(&self.host, socket).await })
+    }
+}
+
+/// The buffer saves two system calls for each record; the walsender sends a record for each message.
+pub(crate) struct Stream<S>(SslStream<BufReader<S>>);
+
+impl<S: AsyncRead + Unpin> Stream<S> {
+    /// Empties the thread's error queue first, as SSL_get_error(3) demands: librdkafka may have left entries there, and a
+    /// read that would block would then count as failed.
+    fn for_io(&mut self) -> Pin<&mut SslStream<BufReader<S>>> {
+        let _ = ErrorStack::get();
+        Pin::new(&mut self.0)
+    }
+
+    pub(crate) fn socket(&self) -> &S {
+        self.0.get_ref().get_ref()
+    }
+
+    /// The digest of the server's certificate for `tls-server-end-point` channel binding (RFC 5929): with the hash of its
+    /// signature, and SHA-256 in place of MD5 and SHA-1. `None` if the signature names no hash, as with Ed25519.
+    pub(crate) fn server_end_point(&self) -> Option<Vec<u8>> {
+        let certificate = self.0.ssl().peer_certificate()?;
+        let digest = match certificate.signature_algorithm().object().nid().signature_algorithms()?.digest {
+            Nid::MD5 | Nid::SHA1 => MessageDigest::sha256(),
+            other => MessageDigest::from_nid(other)?,
+        };
+        Some(certificate.digest(digest).ok()?.to_vec())
+    }
+}
+
+impl TlsStream for Stream<Socket> {
+    fn channel_binding(&self) -> ChannelBinding {
+        self.server_end_point().map_or_else(ChannelBinding::none, ChannelBinding::tls_server_end_point)
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Stream<S> {
+    /// `SSL_read` returns one record at most, so this goes on with those that are buffered already. If one of those fails,
+    /// the bytes before it are returned; the connection stays failed for the next call.
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        ready!(self.for_io().poll_read(cx, buf))?;
+        while buf.remaining() > 0 && !self.0.get_ref().buffer().is_empty() {
+            let before = buf.remaining();
+            if self.for_io().poll_read(cx, buf).is_pending() || buf.remaining() == before {
+                break;
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Stream<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.for_io().poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.for_io().poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.for_io().poll_shutdown(cx)
+    }
+}
