@@ -15,7 +15,7 @@ use openssl::x509::extension::BasicConstraints;
 use openssl::x509::{X509, X509Name};
 
 use crate::mistakes::server_with_passwords;
-use crate::support::bed::Bed;
+use crate::support::bed::{Bed, Rule};
 use crate::support::servers::{self, shared_kafka};
 use crate::support::{eventually, worker};
 
@@ -157,6 +157,32 @@ fn a_server_without_tls_is_told_at_once_and_waited_for_later() {
     assert_eq!(worker.says("has no TLS")["ready"], false);
     bed.sql("ALTER SYSTEM SET ssl = on");
     reload(&mut bed);
+    worker.streams_again(2);
+    bed.insert(1, 1);
+    bed.arrived();
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_backlog_arrives_over_tls_and_a_crash_of_the_server_is_waited_for() {
+    let mut bed = bed(&certify("root.example", None));
+    bed.settings.postgres = "tls_mode = 'require'".to_owned();
+    bed.settings.url = bed.settings.url.replace("postgres@", "app:right@");
+    bed.write_config();
+    bed.init();
+    bed.exempt(&[Rule::SlotForward], "a crash makes a slot forget what it had not saved yet");
+    // Many TLS records in one read, and messages that span several records.
+    bed.insert_many(1, 10_000);
+    bed.note_bytes = 100_000;
+    bed.insert_many(2, 20);
+    let mut worker = bed.streaming();
+    assert_eq!(bed.arrived().0.len(), 10_020);
+    // The sockets close without a close_notify alert, which is no fault of the TLS settings.
+    bed.postgres.stop("immediate");
+    let waiting = worker.says("waiting: ");
+    assert!(!waiting.to_string().contains("by TLS"), "{waiting}");
+    bed.postgres.start_again();
+    bed.client = bed.connect();
     worker.streams_again(2);
     bed.insert(1, 1);
     bed.arrived();
