@@ -1,4 +1,4 @@
-//! Stored rows on their way to Kafka, as the stream would have brought them.
+//! Publishes stored rows and parked copies through the same driver as the worker.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,14 +10,14 @@ use tokio_postgres::{Client, Row};
 
 use crate::catalog::tables::topic;
 use crate::config::Config;
-use crate::core::driver::{Goal, NextStep};
-use crate::core::event::OnPoison;
-use crate::core::flush::Flush;
-use crate::core::line::{Bounds, Fault, Line, Report};
-use crate::core::pgoutput::{Begin, Commit};
-use crate::core::quote;
-use crate::core::{Checks, Lsn, Output, Poison, Relay, RelayError, Sources, Wait};
-use crate::error::{Error, Kind, Refusal, Result, stopped};
+use crate::core::aside::Aside;
+use crate::core::driver::{Driver, Fault, Goal, NextStep, Outcome, Report};
+use crate::core::pgoutput::{Message, Relation, decode};
+use crate::core::routing::{Options, Router};
+use crate::core::row::{self, Event, Origin, RowFormat};
+use crate::core::window::WindowLimits;
+use crate::core::{Poison, Sources, quote};
+use crate::error::{Error, Kind, Refusal, Result};
 use crate::kafka::transactions::{Committed, TRANSACTION_MAX, WitnessRecord, transactional_id};
 use crate::kafka::{self, Preflight, Producer};
 use crate::output::{Waiting, note};
@@ -57,18 +57,16 @@ pub(crate) async fn producer(
 
 /// Publishes stored rows in the order in which they are given.
 pub(crate) struct Publisher {
-    line: Line,
+    driver: Driver,
     producer: Producer,
     config: Config,
     began: Instant,
-    /// Rows so far; for the line each is a transaction, and its number the place in the log.
+    /// The number of rows that were sent or parked.
     rows: u64,
     /// The tables, and the topics that are known so far.
     sources: Sources,
-    /// The Relation message of each table, by OID.
-    relations: BTreeMap<u32, Arc<[u8]>>,
-    /// The table whose Relation message was taken last.
-    described: Option<u32>,
+    /// By table OID.
+    formats: BTreeMap<u32, Arc<RowFormat>>,
     /// Topics that cannot be created, each with the reason.
     rejected_topics: Vec<(String, String)>,
     resend: Resend,
@@ -87,15 +85,14 @@ impl Publisher {
     pub(crate) fn new(config: &Config, sources: Sources, mut producer: Producer, rate: Option<u32>) -> Self {
         let began = Instant::now();
         Publisher {
-            line: new_line(config, &sources, &mut producer, false, config.kafka.exactly_once),
+            driver: new_driver(config, &sources, Some(&mut producer), false),
             fenced: config.kafka.exactly_once.then_some(false),
             producer,
             config: config.clone(),
             began,
             rows: 0,
             sources,
-            relations: BTreeMap::new(),
-            described: None,
+            formats: BTreeMap::new(),
             rejected_topics: Vec::new(),
             resend: Resend::default(),
             only_checks: false,
@@ -118,52 +115,60 @@ impl Publisher {
     /// Works like [`Publisher::publish`], for the output of [`Stored::insert`].
     pub(crate) async fn publish_encoded(&mut self, table: &Stored, insert: Vec<u8>) -> Result<()> {
         self.keep_pace().await;
-        let relation = self.relations.entry(table.oid).or_insert_with(|| table.relation().encode().into());
-        self.resend.pending.push_back(QueuedRow { table: table.oid, relation: Arc::clone(relation), insert });
+        if !self.formats.contains_key(&table.oid) {
+            let format = self.bind(table.relation())?;
+            self.formats.insert(table.oid, Arc::new(format));
+        }
+        self.resend.pending.push_back(QueuedRow { format: Arc::clone(&self.formats[&table.oid]), insert });
         self.send_pending(false).await
     }
 
-    /// Publishes what was parked, and waits until it is acknowledged. `witness`: goes into the same Kafka transaction. Gives how
-    /// many are delivered, from the first on, also beside an error as [`Publisher::publish`] has it.
+    fn bind(&self, relation: Relation) -> Result<RowFormat> {
+        let table = format!("{}.{}", relation.schema, relation.name);
+        let format = self
+            .driver
+            .router
+            .bind(relation)
+            .ok_or_else(|| Error::bug(format!("{table} is no outbox table")))?;
+        format.map_err(|why| {
+            Error::refusal(
+                Refusal::Columns,
+                format!("rows of {} cannot be published: {why}", quote::text(&table)),
+            )
+        })
+    }
+
+    /// Publishes parked copies, in one Kafka transaction with `witness` if there are transactions, and waits until they are
+    /// acknowledged. Returns how many are delivered, from the first on, also after an error. Nothing is resent.
     pub(crate) async fn publish_parked(
         &mut self,
         parked: &[Parked],
         witness: Option<WitnessRecord>,
     ) -> (usize, Result<()>) {
         let before = self.rows;
-        let published = self.all_of(parked, witness).await;
-        if published.is_ok() || self.fenced.is_some() {
-            return (if published.is_ok() { parked.len() } else { 0 }, published);
+        let mut result = self.submit_parked(parked).await;
+        // After an error, a Kafka transaction is left uncommitted; without one, the earlier events are on their way.
+        if result.is_ok() || self.fenced.is_none() {
+            result = result.and(self.wait(Goal::Drained, witness).await);
         }
-        // The last one was not sent, or was refused; those before it may be on their way.
-        let sent = self.rows.saturating_sub(before + 1);
-        if self.is_at_work() && self.drain().await.is_err() {
-            tracing::debug!("one more is refused");
-        }
-        let delivered = self.acknowledged().saturating_sub(before).min(sent);
-        (usize::try_from(delivered).unwrap_or(0), published)
+        (usize::try_from(self.acknowledged().saturating_sub(before)).unwrap_or(0), result)
     }
 
-    async fn all_of(&mut self, parked: &[Parked], witness: Option<WitnessRecord>) -> Result<()> {
+    async fn submit_parked(&mut self, parked: &[Parked]) -> Result<()> {
         for event in parked {
-            self.have_room().await?;
-            self.describe(&event.relation)?;
-            self.transaction(&event.message, event.committed_at).await?;
-        }
-        if self.fenced.is_some() { self.commit(witness).await } else { self.drain().await }
-    }
-
-    /// Ends a Kafka transaction that has lasted long enough: to be called now and then where nothing is published for long, or
-    /// the broker gives it up.
-    pub(crate) async fn commit_in_time(&mut self) -> Result<()> {
-        if self.line.is_commit_due(self.began.elapsed()) { self.send_pending(false).await } else { Ok(()) }
-    }
-
-    async fn have_room(&mut self) -> Result<()> {
-        while !self.line.has_room(self.began.elapsed()) {
-            self.reported().await?;
+            let Ok(Message::Relation(relation)) = decode(&event.relation) else {
+                return Err(Error::bug("the columns of a parked copy cannot be decoded"));
+            };
+            let format = self.bind(relation)?;
+            self.submit(&format, &event.message, event.committed_at, Goal::RoomWithoutCommit).await?;
         }
         Ok(())
+    }
+
+    /// Commits the Kafka transaction if it has lasted long enough. Call it now and then while nothing is published, or the broker
+    /// aborts the transaction.
+    pub(crate) async fn commit_in_time(&mut self) -> Result<()> {
+        if self.driver.window.is_commit_due(self.began.elapsed()) { self.settle().await } else { Ok(()) }
     }
 
     /// Fences others off, before the first event.
@@ -179,14 +184,28 @@ impl Publisher {
         Ok(())
     }
 
-    async fn commit(&mut self, witness: Option<WitnessRecord>) -> Result<()> {
-        self.line.commit();
-        while self.line.relay.driver.next_step(Goal::RoomWithoutCommit, Duration::ZERO) != NextStep::Commit {
-            if !self.is_at_work() {
-                return Err(Error::wait("the Kafka transaction cannot be committed after a failed delivery"));
+    /// Takes delivery reports and commits Kafka transactions until the driver has reached `goal`.
+    async fn wait(&mut self, goal: Goal, mut witness: Option<WitnessRecord>) -> Result<()> {
+        loop {
+            self.take_reports()?;
+            match self.driver.next_step(goal, self.began.elapsed()) {
+                NextStep::Done => return Ok(()),
+                NextStep::Failed => {
+                    return Err(Error::wait("nothing can be published after a failed delivery"));
+                }
+                NextStep::Commit => self.commit(witness.take()).await?,
+                NextStep::AwaitReport => {
+                    self.producer.dispatch(false);
+                    if timeout(SILENCE, self.producer.reported()).await.is_err() {
+                        self.producer.check()?;
+                        note("Kafka does not acknowledge; waiting");
+                    }
+                }
             }
-            self.reported().await?;
         }
+    }
+
+    async fn commit(&mut self, witness: Option<WitnessRecord>) -> Result<()> {
         let mut commit = self.producer.commit(witness);
         let done = loop {
             match timeout(SILENCE, commit.done()).await {
@@ -202,76 +221,54 @@ impl Publisher {
             self.producer.replace_client(&self.config.kafka)?;
             self.fenced = Some(false);
         }
-        self.line.committed();
+        self.driver.window.committed();
         Ok(())
     }
 
-    /// Takes a Relation message.
-    fn describe(&mut self, relation: &[u8]) -> Result<()> {
-        let (at, now) = (Lsn::from(self.rows), self.began.elapsed());
-        self.line.wal(at, relation, now).map(drop).map_err(unpublishable)
-    }
-
-    /// Takes an Insert message, as a transaction of its own.
-    async fn transaction(&mut self, insert: &[u8], committed_at: SystemTime) -> Result<()> {
-        self.fence().await?;
+    /// Waits for `room`, and submits a row that is encoded as pgoutput's Insert. Returns the event if it is set aside.
+    async fn submit(
+        &mut self,
+        format: &RowFormat,
+        insert: &[u8],
+        committed_at: SystemTime,
+        room: Goal,
+    ) -> Result<Option<Arc<Aside>>> {
+        let origin = Origin::stored(self.rows + 1, postgres_micros(committed_at));
+        let event = match decode(insert) {
+            Ok(Message::Insert { new, .. }) => Event::new(format, row::Row::Tuple(new), origin),
+            _ => None,
+        };
+        let event = event.ok_or_else(|| Error::bug("a stored row does not fit its columns"))?;
+        let aside = loop {
+            self.wait(room, None).await?;
+            self.fence().await?;
+            let (seq, record, aside) = match self.driver.submit(&event, self.began.elapsed()) {
+                Outcome::Publish { seq, record } => (seq, record, None),
+                Outcome::DeadLetter { seq, record, event } => (seq, record, Some(event)),
+                Outcome::Parked(event) => break Some(event),
+                Outcome::Unpublishable(poison) => return Err(poisoned(&poison)),
+                Outcome::Ignored(reason) => unreachable!("a stored row is ignored: {reason:?}"),
+                Outcome::Blocked { .. } => continue,
+                Outcome::NeedsTopic(topic) => {
+                    self.meet([topic].into()).await?;
+                    continue;
+                }
+            };
+            if self.only_checks {
+                self.driver.report(Report::Acked(seq)).expect("an acknowledgement cannot fail");
+            } else {
+                self.producer.send(seq, &record);
+                self.producer.dispatch(true);
+            }
+            break aside;
+        };
         self.rows += 1;
-        let (at, now) = (Lsn::from(self.rows), self.began.elapsed());
-        let commit_time_micros = postgres_micros(committed_at);
-        let begin = Begin { commit_lsn: at, commit_time_micros, xid: 0 };
-        self.line.wal(at, &begin.encode(), now).map_err(unpublishable)?;
-        let published = self.insert(insert, at, now).await;
-        if !self.is_at_work() {
-            return published;
-        }
-        let commit = Commit { commit_lsn: at, end_lsn: at, commit_time_micros };
-        // Also of one that cannot be published: others may follow.
-        self.line.wal(at, &commit.encode(), now).map_err(unpublishable)?;
-        published
+        Ok(aside)
     }
 
-    async fn insert(&mut self, insert: &[u8], at: Lsn, now: Duration) -> Result<()> {
-        while let Some(wait) = self.hand_over(insert, at, now)? {
-            match wait {
-                Wait::Topic(topic) => self.meet([topic].into()).await?,
-                Wait::Partition { .. } => {
-                    while self.line.relay.is_held() {
-                        self.reported().await?;
-                    }
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Whether more can be published: not after a failed delivery.
+    /// Returns whether more can be published, which is not so after a failed delivery.
     pub(crate) fn is_at_work(&self) -> bool {
-        !self.line.is_ending()
-    }
-
-    /// Gives what the event waits for; nothing is sent then.
-    fn hand_over(&mut self, insert: &[u8], at: Lsn, now: Duration) -> Result<Option<Wait>> {
-        loop {
-            match self.line.wal(at, insert, now) {
-                Err(RelayError::Poison(poison)) => {
-                    if !self.line.relay.sets_aside(&poison) {
-                        return Err(poisoned(&poison));
-                    }
-                    self.line.relay.refuse(*poison);
-                }
-                Err(other) => return Err(stopped(other)),
-                Ok(Some(Output::Publish { seq, .. })) if self.only_checks => {
-                    return self.line.report(Report::Acked(seq), now).map(|()| None).map_err(failed);
-                }
-                Ok(Some(Output::Publish { seq, record })) => {
-                    self.producer.send(seq, &record);
-                    self.producer.dispatch(true);
-                    return Ok(None);
-                }
-                // Unless it waits, the event is parked.
-                Ok(_) => return Ok(self.line.relay.waits().cloned()),
-            }
-        }
+        !self.driver.has_failed()
     }
 
     /// Asks for topics together, and places their keys as the worker does.
@@ -289,7 +286,7 @@ impl Publisher {
         for topic in topics.clone().into_iter().filter(|topic| !found.topics.contains_key(topic)) {
             if let Some(why) = kafka::collision(&config.kafka, &topic).await {
                 topics.retain(|other| *other != topic);
-                self.line.relay.driver.router.reject_topic(topic.clone(), why.clone());
+                self.driver.router.reject_topic(topic.clone(), why.clone());
                 self.rejected_topics.push((topic, why));
             }
         }
@@ -314,7 +311,7 @@ impl Publisher {
         for (name, facts) in &found.topics {
             let topic = topic(config, name, placed[name], facts.max_message_bytes, limit);
             self.producer.add_topic(&topic);
-            self.line.relay.driver.router.add_topic(topic.clone());
+            self.driver.router.add_topic(topic.clone());
             self.sources.topics.push(topic);
         }
         self.placed.extend(placed);
@@ -328,28 +325,21 @@ impl Publisher {
 
     /// Waits until every event is acknowledged.
     pub(crate) async fn settle(&mut self) -> Result<()> {
-        self.send_pending(true).await
-    }
-
-    async fn drain(&mut self) -> Result<()> {
-        for report in self.line.relay.driver.unexpanded.take_reports() {
+        self.send_pending(true).await?;
+        for report in self.driver.unexpanded.take_reports() {
             tracing::warn!("{report}");
-        }
-        self.take_reports()?;
-        while self.is_at_work() && self.line.relay.in_flight_events() > 0 {
-            if self.fenced.is_some() { self.commit(None).await? } else { self.reported().await? }
         }
         Ok(())
     }
 
-    /// Number of rows given so far.
+    /// Returns the number of rows that were sent or parked.
     pub(crate) fn rows(&self) -> u64 {
         self.rows
     }
 
     /// Number of rows of which all are acknowledged, and those before them.
     pub(crate) fn acknowledged(&self) -> u64 {
-        self.line.relay.confirmable().map_or(self.resend.delivered, |position| position.lsn.into())
+        self.driver.progress().front().map_or(self.rows, |oldest| u64::from(oldest.place.commit_lsn) - 1)
     }
 
     async fn keep_pace(&mut self) {
@@ -363,71 +353,46 @@ impl Publisher {
         *due = (*due).max(now - MAKE_UP) + *pause;
     }
 
-    async fn reported(&mut self) -> Result<()> {
-        self.producer.dispatch(false);
-        if timeout(SILENCE, self.producer.reported()).await.is_err() {
-            self.producer.check()?;
-            note("Kafka does not acknowledge; waiting");
-        }
-        self.take_reports()
-    }
-
     fn take_reports(&mut self) -> Result<()> {
         if self.only_checks {
             return Ok(());
         }
         self.producer.take_reports(&mut self.reports);
-        let now = self.began.elapsed();
-        let reported = self.reports.drain(..).try_for_each(|report| self.line.report(report, now));
+        let reported = self.reports.drain(..).try_for_each(|report| self.driver.report(report));
         let Err(fault) = reported else {
             self.producer.dispatch(true);
             return Ok(());
         };
         self.learn_from(&fault);
         self.producer.purge();
-        Err(failed(fault))
+        Err(failed(fault, &self.producer))
     }
 }
 
-fn new_line(
+/// Without a producer, the driver has neither limits nor Kafka transactions.
+fn new_driver(
     config: &Config,
     sources: &Sources,
-    producer: &mut Producer,
-    applies_on_poison: bool,
-    in_transactions: bool,
-) -> Line {
-    let mut tables = sources.clone();
-    tables
-        .tables
-        .iter_mut()
-        .filter(|_| !applies_on_poison)
-        .for_each(|table| table.outbox.on_poison = OnPoison::Stop);
-    let (window_events, window_bytes) = kafka::window(&config.kafka, &config.worker);
-    let bounds = Bounds {
-        window_events,
-        window_bytes,
+    producer: Option<&mut Producer>,
+    apply_on_poison: bool,
+) -> Driver {
+    // A parked copy can hold a value that could not be converted to UTF-8.
+    let router =
+        Router::new(sources.clone(), Options { check_text: true, apply_on_poison, ..Options::default() });
+    let Some(producer) = producer else { return Driver::new(router, None) };
+    sources.topics.iter().for_each(|topic| producer.add_topic(topic));
+    let (events, bytes) = kafka::window(&config.kafka, &config.worker);
+    let limits = WindowLimits {
+        events,
+        bytes,
         alone_over_bytes: producer.alone_over_bytes,
-        knows_limits: producer.knows_limits,
-        // There is no position, no server that streams and no end to wait for.
-        position_interval: Duration::ZERO,
-        idle_interval: Duration::ZERO,
-        status_interval: Duration::ZERO,
-        silence_timeout: Duration::ZERO,
-        shutdown_timeout: Duration::ZERO,
+        knows_topic_limits: producer.knows_limits,
     };
-    let topics = tables.topics.clone();
-    // A parked event can hold a value that could not be converted to UTF-8.
-    let relay = Relay::of(tables, [].into(), Checks { texts: true, ..Checks::default() });
-    let mut line = Line::new(relay, Flush::new(Lsn::from(0), None), bounds);
-    for topic in topics {
-        producer.add_topic(&topic);
-        line.relay.driver.router.add_topic(topic);
+    let mut driver = Driver::new(router, Some(limits));
+    if config.kafka.exactly_once {
+        driver.window.use_transactions(TRANSACTION_MAX);
     }
-    if in_transactions {
-        line.publish_in_transactions(TRANSACTION_MAX);
-        line.caught_up(false);
-    }
-    line
+    driver
 }
 
 /// Asks for topics together; makes those that are missing where the configuration wants that.
@@ -446,21 +411,14 @@ async fn ask(config: &Config, topics: Vec<String>) -> Result<Preflight> {
     }
 }
 
-fn failed(fault: Fault) -> Error {
+fn failed(fault: Fault, producer: &Producer) -> Error {
     match fault {
         Fault::Event(poison) | Fault::ToSetAside(poison) => poisoned(&poison),
         Fault::Batch(reason) => Error::wait(format!(
             "the broker refused a batch, and which of its events it meant is not known: {reason} (with DescribeConfigs on the topic its size limit is known)"
         )),
-        Fault::Delivery(why) => Error::wait(why),
+        Fault::Delivery(why) => Error::wait(producer.diagnose(why)),
         Fault::Unknown(seq) => Error::bug(format!("a report for event {seq}, which is not in flight")),
-    }
-}
-
-fn unpublishable(error: RelayError) -> Error {
-    match error {
-        RelayError::Poison(poison) => poisoned(&poison),
-        other => stopped(other),
     }
 }
 

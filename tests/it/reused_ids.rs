@@ -374,6 +374,7 @@ fn promote(bed: &mut Bed, standby: Postgres, mode: &str) {
 
 /// The events that the worker has published between the switchovers are not taken for those of a lost history.
 #[apply(test)]
+#[before_release]
 fn a_switchover_and_a_switchover_back_cause_no_warning() {
     let mut bed = environment(IDENTITY, "", "at_least_once");
     let settings = ["hot_standby_feedback=on", "primary_slot_name=standby", "sync_replication_slots=on"];

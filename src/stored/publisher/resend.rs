@@ -5,19 +5,19 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use super::{Publisher, new_line};
+use super::{Publisher, new_driver};
 use crate::core::aside::{Aside, Way};
-use crate::core::line::Fault;
+use crate::core::driver::{Fault, Goal};
+use crate::core::row::RowFormat;
 use crate::core::{Lsn, Place, Poison};
 use crate::error::Result;
 use crate::kafka::{self, Producer};
 use crate::postgres;
 use crate::state::aside;
 
-/// A stored row as pgoutput's Relation and Insert messages.
 pub(super) struct QueuedRow {
-    pub table: u32,
-    pub relation: Arc<[u8]>,
+    pub format: Arc<RowFormat>,
+    /// The values, encoded as pgoutput's Insert.
     pub insert: Vec<u8>,
 }
 
@@ -26,11 +26,9 @@ pub(super) struct QueuedRow {
 pub(super) struct Resend {
     /// The rows that the current producer has not been given.
     pub pending: VecDeque<QueuedRow>,
-    /// The rows that it has been given, from the oldest unacknowledged one on, with their numbers.
-    sent: VecDeque<(u64, QueuedRow)>,
+    /// The last rows that it has been given, from the oldest unacknowledged one on, each with its event if that is set aside.
+    sent: VecDeque<(QueuedRow, Option<Arc<Aside>>)>,
     sent_bytes: usize,
-    /// The number of rows that earlier producers have delivered.
-    pub delivered: u64,
     /// A delivery has failed, and a new producer can get past that.
     pub is_needed: bool,
     /// The events that the broker has rejected and to which `on_poison` applies.
@@ -47,7 +45,7 @@ impl Publisher {
     /// Applies each table's `on_poison`, given what the database has set aside. Call it before the first row.
     pub(crate) async fn apply_on_poison(&mut self) -> Result<()> {
         self.resend.set_aside = Some(Vec::new());
-        self.replace_line().await
+        self.replace_driver().await
     }
 
     /// Returns the parked events and dead letters among the acknowledged rows, which the caller has to store.
@@ -58,13 +56,13 @@ impl Publisher {
     /// Sends nothing more. Further rows are only routed, to find those that cannot be published.
     pub(crate) async fn stop_sending(&mut self) -> Result<()> {
         if !self.only_checks {
-            if let Err(e) = self.drain().await {
+            if let Err(e) = self.wait(Goal::Drained, None).await {
                 tracing::debug!("the rows in flight were not all delivered: {}", e.line());
             }
             self.only_checks = true;
             self.fenced = None;
             self.pace = None;
-            self.replace_line().await?;
+            self.replace_driver().await?;
         }
         Ok(())
     }
@@ -82,7 +80,7 @@ impl Publisher {
                             .await?;
                     // The new epoch aborts the open transaction.
                     self.fenced = self.fenced.map(|_| false);
-                    self.replace_line().await?;
+                    self.replace_driver().await?;
                 }
                 sent => return sent,
             }
@@ -92,49 +90,43 @@ impl Publisher {
     async fn try_send_pending(&mut self, drains: bool) -> Result<()> {
         let (_, window_bytes) = kafka::window(&self.config.kafka, &self.config.worker);
         loop {
-            self.take_reports()?;
-            if self.line.is_commit_due(self.began.elapsed()) {
-                self.commit(None).await?;
-            }
             self.forget_acknowledged();
             if self.resend.sent_bytes > window_bytes || drains && self.resend.pending.is_empty() {
-                self.drain().await?;
+                self.wait(Goal::Drained, None).await?;
                 self.forget_acknowledged();
             }
-            if self.resend.pending.is_empty() {
-                return Ok(());
-            }
-            self.have_room().await?;
-            self.fence().await?;
-            if self.rows >= self.resend.suspects_until {
-                self.line.relay.driver.window.resume_batching();
-            }
             let Some(row) = self.resend.pending.pop_front() else { return Ok(()) };
-            if self.described.replace(row.table) != Some(row.table) {
-                self.describe(&row.relation)?;
+            if self.rows >= self.resend.suspects_until {
+                self.driver.window.resume_batching();
             }
-            let published = self.transaction(&row.insert, SystemTime::now()).await;
-            self.resend.sent_bytes += row.insert.len();
-            self.resend.sent.push_back((self.rows, row));
-            published?;
+            match self.submit(&row.format, &row.insert, SystemTime::now(), Goal::Room).await {
+                Ok(aside) => {
+                    // The copy is kept here, so it does not count against the window.
+                    aside.iter().for_each(|aside| self.driver.asides.stored(aside.place));
+                    self.resend.sent_bytes += row.insert.len();
+                    self.resend.sent.push_back((row, aside));
+                }
+                Err(e) => {
+                    // After a failed delivery, the fault lies with an earlier row.
+                    if self.driver.has_failed() {
+                        self.resend.pending.push_front(row);
+                    }
+                    return Err(e);
+                }
+            }
         }
     }
 
     fn forget_acknowledged(&mut self) {
-        let acknowledged = self.acknowledged();
+        let unacknowledged = self.rows - self.acknowledged();
         let Resend { sent, sent_bytes, set_aside, .. } = &mut self.resend;
-        for (_, row) in sent.drain(..sent.partition_point(|(number, _)| *number <= acknowledged)) {
+        for (row, aside) in sent.drain(..sent.len() - unacknowledged as usize) {
             *sent_bytes -= row.insert.len();
-        }
-        if let Some(set_aside) = set_aside {
-            let next = Lsn::from(acknowledged + 1);
-            // A row's number is no LSN: the stored place is one that no stream has.
-            let place = Place { commit_lsn: Lsn::from(0), ordinal: 0 };
-            let passed = self.line.relay.asides().passed(next);
-            self.line.relay.persisted(next);
-            set_aside.extend(
-                passed.into_iter().map(|aside| Arc::new(Aside { place, ..Arc::unwrap_or_clone(aside) })),
-            );
+            if let (Some(aside), Some(set_aside)) = (aside, &mut *set_aside) {
+                // A row's number is no LSN: the stored place is one that no stream has.
+                let place = Place { commit_lsn: Lsn::from(0), ordinal: 0 };
+                set_aside.push(Arc::new(Aside { place, ..Arc::unwrap_or_clone(aside) }));
+            }
         }
     }
 
@@ -144,7 +136,7 @@ impl Publisher {
             (Fault::ToSetAside(poison), _) => self.resend.rejected.push((**poison).clone()),
             // Halving ends at batches that fit, or at one event that does not.
             (Fault::Batch(_), Some((topic, limit))) => {
-                let rejected = limit.min(self.line.relay.in_flight_bytes());
+                let rejected = limit.min(self.driver.progress().in_flight_bytes());
                 self.resend.batch_limits.insert(topic.to_owned(), rejected / 2);
             }
             (Fault::Batch(_), None) => self.resend.suspects_until = self.rows,
@@ -154,32 +146,24 @@ impl Publisher {
     }
 
     /// Starts again at the oldest unacknowledged row.
-    async fn replace_line(&mut self) -> Result<()> {
+    async fn replace_driver(&mut self) -> Result<()> {
         self.forget_acknowledged();
         self.rows = self.acknowledged();
-        self.described = None;
         let resend = &mut self.resend;
-        resend.delivered = self.rows;
         resend.sent_bytes = 0;
         resend.is_needed = false;
-        resend.sent.drain(..).rev().for_each(|(_, row)| resend.pending.push_front(row));
-        let applies_on_poison = resend.set_aside.is_some();
-        self.line = new_line(
-            &self.config,
-            &self.sources,
-            &mut self.producer,
-            applies_on_poison,
-            self.fenced.is_some(),
-        );
+        resend.sent.drain(..).rev().for_each(|(row, _)| resend.pending.push_front(row));
+        let producer = (!self.only_checks).then_some(&mut self.producer);
+        self.driver = new_driver(&self.config, &self.sources, producer, resend.set_aside.is_some());
         for (topic, why) in &self.rejected_topics {
-            self.line.relay.driver.router.reject_topic(topic.clone(), why.clone());
+            self.driver.router.reject_topic(topic.clone(), why.clone());
         }
         for (topic, bytes) in &resend.batch_limits {
             self.producer.limit_batches(topic, *bytes);
-            self.line.limit_batches(topic, *bytes);
+            self.driver.limit_batches(topic, *bytes);
         }
         if resend.suspects_until > self.rows {
-            self.line.go_one_by_one();
+            self.driver.window.send_one_by_one();
         }
         let Some(set_aside) = &resend.set_aside else { return Ok(()) };
         let sql = postgres::connect(&self.config.postgres).await?;
@@ -194,7 +178,7 @@ impl Publisher {
         for poison in &resend.rejected {
             asides.remember_refused(poison.place, poison.event_id.clone(), poison.why.to_string());
         }
-        self.line.relay.remember(asides);
+        self.driver.asides = asides;
         Ok(())
     }
 }

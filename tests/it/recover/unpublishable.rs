@@ -91,6 +91,7 @@ fn events_that_only_the_broker_rejects_are_parked_with_their_keys() {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_limit_on_parked_events_holds() {
     let (mut bed, _) = environment("park_key", "", "");
     bed.settings.worker = "set_aside_max_events = 5".to_owned();
