@@ -13,7 +13,7 @@ use crate::core::quote;
 use crate::error::{Error, Refusal, Result};
 use crate::postgres;
 use crate::postgres::encoding::{AS_STORED_SQL, Encoding};
-use crate::stored::reading::{next, rows, text, unreadable, without_limits};
+use crate::stored::reading::{next, text, unreadable, without_limits};
 use crate::stored::rows::Stored;
 
 /// An event that cannot be published for one of its columns.
@@ -52,8 +52,11 @@ impl Stored {
         let mut sql = postgres::connect(&config.postgres).await?;
         let transaction = sql.client.transaction().await.map_err(unreadable)?;
         without_limits(&transaction).await?;
+        // The statement is UTF-8, so it has to be parsed while the server still converts what it receives.
+        let portal = transaction.bind(self.select(condition).as_str(), &[]).await.map_err(unreadable)?;
         transaction.batch_execute(AS_STORED_SQL).await.map_err(unreadable)?;
-        let mut rows = pin!(rows(&transaction, &self.select(condition)).await?);
+        postgres::write_as_streamed(&transaction, true).await.map_err(unreadable)?;
+        let mut rows = pin!(transaction.query_portal_raw(&portal, 0).await.map_err(unreadable)?);
         let mut odd = Vec::new();
         while let Some(row) = next(&mut rows).await? {
             for (at, column) in self.columns.iter().enumerate() {

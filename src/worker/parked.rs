@@ -104,6 +104,8 @@ impl Retry<'_> {
             return Ok(Some((0, "its table is not configured any more: put its [[outbox]] back".to_owned())));
         };
         let outbox = source.outbox.clone();
+        // A batch is one Kafka transaction, so it cannot wait for a commit to make room in the window.
+        let (window_events, _) = crate::kafka::window(&self.config.kafka, &self.config.worker);
         let (mut next, mut limit) = (0, 1);
         while next < key.ids.len() {
             if self.budget.is_zero() {
@@ -133,7 +135,7 @@ impl Retry<'_> {
             }
             let Err(error) = result else {
                 next += count;
-                limit = BATCH_EVENTS_MAX.min(limit * 2);
+                limit = BATCH_EVENTS_MAX.min(window_events).min(limit * 2);
                 continue;
             };
             next = key.ids.partition_point(|id| *id < events[delivered].id);
