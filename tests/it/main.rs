@@ -66,6 +66,7 @@ mod brokers_say;
 mod cases;
 mod check;
 mod clock;
+mod combinations;
 mod compat;
 mod copied_slots;
 mod cutover;

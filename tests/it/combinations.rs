@@ -1,0 +1,62 @@
+//! Features in combination. A seed draws configurations, and for each an order of writes, kills and commands. The
+//! topics are then compared with what was written.
+//!
+//! `OUTBOX_SEED` gives another draw, and `OUTBOX_COMBINATION` runs one of its configurations.
+
+mod events;
+mod options;
+mod scenario;
+
+use std::sync::Mutex;
+
+use fastrand::Rng;
+
+use crate::support::number;
+use crate::support::patience::together;
+use options::{Options, covering_set};
+use scenario::Scenario;
+
+const DEFAULT_SEED: u64 = 1;
+/// A scenario mostly waits.
+const AT_ONCE: usize = 3;
+
+/// Runs the selected configurations of the draw, and fails at the end if any of them has failed.
+fn run(mut is_selected: impl FnMut(&Options) -> bool) {
+    let seed = number("OUTBOX_SEED", DEFAULT_SEED);
+    let only = std::env::var("OUTBOX_COMBINATION").ok().map(|text| text.parse().expect("a number"));
+    let mut rng = Rng::with_seed(seed);
+    let drawn = covering_set(&mut rng).into_iter().map(|options| (options, rng.fork())).enumerate();
+    let selected: Vec<_> = drawn
+        .filter(|(index, (options, _))| {
+            only.map_or_else(|| is_selected(options), |only: usize| only == *index)
+        })
+        .collect();
+    let count = selected.len();
+    let queue = Mutex::new(selected.into_iter());
+    let next = || queue.lock().unwrap().next();
+    let work = || {
+        let failed = std::iter::from_fn(next).filter_map(|(index, (options, rng))| {
+            let name = format!("OUTBOX_SEED={seed} OUTBOX_COMBINATION={index}");
+            eprintln!("{name}: {options:?}");
+            // A panic is printed with the name of its thread.
+            let thread = std::thread::Builder::new().name(name.clone());
+            thread.spawn(move || Scenario::run(options, rng)).unwrap().join().is_err().then_some(name)
+        });
+        failed.collect::<Vec<_>>()
+    };
+    let failed = together([work; AT_ONCE]).concat();
+    assert!(count > 0, "the draw has no such configuration");
+    assert!(failed.is_empty(), "{} of {count} configurations failed: {failed:#?}", failed.len());
+}
+
+#[apply(test)]
+fn one_configuration_for_each_on_poison_loses_nothing() {
+    let mut seen = std::collections::HashSet::new();
+    run(|options| seen.insert(options.on_poison));
+}
+
+#[apply(test)]
+#[before_release]
+fn every_pair_of_options_loses_nothing() {
+    run(|_| true);
+}

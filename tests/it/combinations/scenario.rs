@@ -1,0 +1,377 @@
+//! One configuration: an application that writes, an operator who follows the manual, and the final comparison.
+
+use std::collections::{BTreeSet, HashSet};
+use std::time::{Duration, Instant};
+
+use fastrand::Rng;
+use serde_json::Value;
+
+use super::events::{Event, Kind, TABLE, TYPES};
+use super::options::Options;
+use crate::support::bed::Bed;
+use crate::support::oracle::{self, Committed, Message, Reader, Topic};
+use crate::support::worker::{self, Ended, Worker};
+use crate::support::{eventually, poll, servers};
+
+/// An event that is not accounted for after this time is lost, or the worker hangs.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
+const PARTITIONS: i32 = 3;
+
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    Kill,
+    Restart,
+    Retry,
+    KillDuringRetry,
+    GiveUp,
+    RaiseLimit,
+    Backfill,
+    LoseSlot,
+}
+
+const STEPS: [Step; 5] = [Step::Kill, Step::Restart, Step::RaiseLimit, Step::Backfill, Step::LoseSlot];
+const PARKING_STEPS: [Step; 3] = [Step::Retry, Step::KillDuringRetry, Step::GiveUp];
+
+pub struct Scenario {
+    /// Declared before `bed`, which drops its slot.
+    worker: Worker,
+    bed: Bed,
+    options: Options,
+    rng: Rng,
+    /// The event topics, and then the dead letter topic.
+    topics: Vec<Topic>,
+    readers: Vec<Reader>,
+    /// In commit order.
+    events: Vec<Event>,
+    /// The ids that the operator has skipped or given up.
+    skipped: HashSet<String>,
+    /// The ids that a backfill had to publish again.
+    backfilled: HashSet<String>,
+    is_limit_raised: bool,
+    /// Printed after a failure.
+    history: Vec<String>,
+}
+
+impl Scenario {
+    pub fn run(options: Options, mut rng: Rng) {
+        let mut steps = STEPS.to_vec();
+        if options.on_poison == "park_key" {
+            steps.extend(PARKING_STEPS);
+        }
+        rng.shuffle(&mut steps);
+        let mut scenario = Scenario::start(options, rng);
+        for step in steps {
+            scenario.write();
+            scenario.history.push(format!("{step:?}"));
+            scenario.take(step);
+        }
+        scenario.finish();
+        scenario.compare();
+    }
+
+    fn start(options: Options, rng: Rng) -> Self {
+        let Options { delivery, on_poison, topic_suffix, payload_format, encoding, compression, .. } =
+            options;
+        let mut bed = Bed::with(servers::calm_postgres(), servers::shared_kafka(), "", &[]);
+        let name = format!("{}_events", bed.database);
+        bed.sql(&format!(
+            "CREATE DATABASE {name} ENCODING '{encoding}' TEMPLATE template0 LC_COLLATE 'C' LC_CTYPE 'C'"
+        ));
+        bed.database.clone_from(&name);
+        bed.settings.url = bed.postgres.url(&name);
+        bed.client = bed.connect();
+        bed.sql(TABLE);
+        bed.settings.kafka = format!("delivery = '{delivery}'");
+        bed.settings.properties = format!("'compression.type' = '{compression}'");
+        bed.settings.witness = format!("topic = '{name}-witness'");
+        options.window.clone_into(&mut bed.settings.worker);
+        bed.settings.outbox = format!(
+            "[[outbox]]\ntable = 'outbox_event'\ntopic = '{name}{topic_suffix}'\npayload_format = '{payload_format}'\non_poison = '{on_poison}'\n"
+        );
+        if on_poison == "dead_letter" {
+            bed.settings.outbox += &format!("dead_letter_topic = '{name}-dead'\n");
+        }
+        bed.write_config();
+
+        let names = BTreeSet::from(TYPES.map(|event_type| topic_name(&bed, &options, event_type)));
+        let limit = options.limit_bytes.to_string();
+        let settings = [("max.message.bytes", limit.as_str())];
+        let mut topics = Topic::create_all(&bed.brokers, &Vec::from_iter(names), PARTITIONS, &settings);
+        topics.push(Topic::create(&bed.brokers, &format!("{name}-dead"), 1, &[]));
+        bed.does(&["init", "--wait", "100"]);
+        let mut worker = Worker::start(&bed.config, &[]);
+        worker.streams();
+        Scenario {
+            worker,
+            bed,
+            options,
+            rng,
+            readers: topics.iter().map(Reader::new).collect(),
+            topics,
+            events: Vec::new(),
+            skipped: HashSet::new(),
+            backfilled: HashSet::new(),
+            is_limit_raised: false,
+            history: Vec::new(),
+        }
+    }
+
+    /// Commits some transactions with ordinary events and one that is not.
+    fn write(&mut self) {
+        let mut unusual =
+            vec![Kind::NearLimit, Kind::NearLimit, Kind::TooLarge, Kind::TooLarge, Kind::NullKey];
+        if self.options.encoding == "WIN1252" {
+            unusual.push(Kind::NotUtf8);
+        }
+        let mut kinds = vec![Kind::Ordinary; self.rng.usize(4..16)];
+        let at = self.rng.usize(..kinds.len());
+        kinds[at] = self.rng.choice(unusual).unwrap();
+        self.history.push(format!("e{} is {:?}", self.events.len() + at + 1, kinds[at]));
+        for transaction in kinds.chunks(self.rng.usize(1..16)) {
+            let mut statements = String::new();
+            for kind in transaction {
+                let event = Event::draw(self.events.len() + 1, *kind, &self.options, &mut self.rng);
+                statements += &event.insert_statement();
+                self.events.push(event);
+            }
+            self.bed.client.batch_execute(&statements).unwrap();
+        }
+    }
+
+    fn take(&mut self, step: Step) {
+        match step {
+            Step::Kill => {
+                self.worker.kill();
+                self.start_worker();
+            }
+            Step::Restart => {
+                self.worker.address(); // it handles signals by then
+                self.worker.stop();
+                self.start_worker();
+            }
+            Step::Retry => {
+                self.settle();
+                self.ask_worker(&["--retry"]);
+            }
+            Step::KillDuringRetry => {
+                self.settle();
+                let sessions = self.worker.logged("session ended").len();
+                let mut retry = worker::spawn(&self.bed.config, &["parked", "--retry", "--wait", "100"]);
+                eventually("the retry begins", || {
+                    let has_begun = self.worker.logged("session ended").len() > sessions;
+                    (has_begun || retry.try_wait().unwrap().is_some()).then_some(())
+                });
+                // Not a wait: it draws the moment of the kill.
+                std::thread::sleep(Duration::from_millis(self.rng.u64(..1000)));
+                self.take(Step::Kill);
+                self.settle();
+                retry.wait().unwrap();
+            }
+            Step::GiveUp => {
+                self.settle();
+                self.give_up_first();
+            }
+            Step::RaiseLimit => self.raise_limit(),
+            Step::Backfill => self.backfill(),
+            Step::LoseSlot => self.lose_slot(),
+        }
+    }
+
+    fn start_worker(&mut self) {
+        self.worker = Worker::start(&self.bed.config, &[]);
+    }
+
+    fn event(&self, id: &str) -> &Event {
+        let event = self.events.iter().find(|event| event.id == id);
+        event.unwrap_or_else(|| panic!("event {id} was never committed"))
+    }
+
+    /// Returns the id in the `skip` or `--skip` that a command suggests.
+    fn suggested_skip(&self, ended: &Ended) -> Option<String> {
+        let text = format!("{}{}", ended.stdout, ended.stderr);
+        let digits = |rest: &str| rest.chars().take_while(char::is_ascii_digit).collect::<String>();
+        let number = text.split("skip e").skip(1).map(digits).filter(|number| !number.is_empty()).last()?;
+        let id = format!("e{number}");
+        assert_ne!(self.event(&id).kind, Kind::Ordinary, "{text}");
+        assert_eq!(self.options.on_poison, "stop", "{text}");
+        Some(id)
+    }
+
+    /// Waits until each event is published, a dead letter, parked or skipped. Skips the events that halt the worker.
+    fn settle(&mut self) {
+        let began = Instant::now();
+        loop {
+            let mut accounted = self.skipped.clone();
+            for reader in &mut self.readers {
+                let mut before = None;
+                while before.replace(reader.messages.len()) != Some(reader.messages.len()) {
+                    reader.poll();
+                }
+                accounted.extend(reader.messages.iter().map(Message::id));
+            }
+            if self.options.on_poison == "park_key" {
+                let sql =
+                    "SELECT event_id FROM outbox_tailer.set_aside WHERE way = 'parked' AND wanted IS NULL";
+                accounted.extend(self.bed.client.query(sql, &[]).unwrap().iter().map(|row| row.get(0)));
+            }
+            let missing = self.events.iter().filter(|event| !accounted.contains(&event.id));
+            let missing: Vec<_> = missing.map(|event| (event.id.clone(), event.kind)).collect();
+            if missing.is_empty() {
+                return;
+            }
+            assert!(self.worker.has_ended().is_none(), "the worker has ended");
+            let status = || self.bed.run(&["status"]).stdout;
+            assert!(began.elapsed() < SETTLE_TIMEOUT, "not accounted for: {missing:?}\n{}", status());
+            if self.bed.value("SELECT refusal IS NOT NULL FROM outbox_tailer.position")
+                && let Some(id) = self.suggested_skip(&self.bed.run(&["status"]))
+                && !accounted.contains(&id)
+            {
+                self.bed.does(&["skip", &id]);
+                self.skipped.insert(id);
+            }
+            poll(began);
+        }
+    }
+
+    /// Returns the ids of the events that are parked for a reason of their own, not behind another.
+    fn blockers(&self) -> Vec<String> {
+        let listed = self.bed.does(&["parked", "--json"]).stdout;
+        let listed = listed.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+        let blockers = listed.filter(|event| event["why"].is_string());
+        let id = |event: Value| {
+            let id = event["event_id"].as_str().unwrap();
+            assert_ne!(self.event(id).kind, Kind::Ordinary, "{event}");
+            id.to_owned()
+        };
+        blockers.map(id).collect()
+    }
+
+    /// Runs `parked`, which exits with 3 if events stay parked.
+    fn ask_worker(&self, arguments: &[&str]) {
+        let ended = self.bed.run(&[&["parked", "--wait", "100"], arguments].concat());
+        assert!(matches!(ended.code, Some(0 | 3)), "{arguments:?}: {ended:#?}");
+    }
+
+    fn give_up_first(&mut self) -> Option<String> {
+        let id = self.blockers().into_iter().next()?;
+        self.ask_worker(&["--give-up", &id]);
+        assert!(self.skipped.insert(id.clone()), "{id} was given up before");
+        Some(id)
+    }
+
+    fn raise_limit(&mut self) {
+        self.settle();
+        self.worker.stop();
+        let limit = (self.options.limit_bytes * 4).to_string();
+        self.topics[..self.topics.len() - 1].iter().for_each(|topic| topic.set("max.message.bytes", &limit));
+        self.is_limit_raised = true;
+        self.start_worker();
+        self.worker.streams();
+    }
+
+    fn backfill(&mut self) {
+        self.settle();
+        let key = self.events.iter().rev().find_map(|event| event.key.clone()).unwrap();
+        let streamed = self.readers[..self.readers.len() - 1].iter().flat_map(|reader| &reader.messages);
+        let ids: Vec<_> = streamed.filter(|record| record.key() == key).map(Message::id).collect();
+        let ended = self.bed.is_answered(&["backfill", "--key", &key]);
+        // The header that a backfill adds can take an event above the limit.
+        let is_near_limit =
+            |id: &String| self.event(id).kind == Kind::NearLimit && ended.stderr.contains(&format!("{id} "));
+        if ended.code == Some(3) && !self.is_limit_raised && ids.iter().any(is_near_limit) {
+            return;
+        }
+        assert_eq!(ended.code, Some(0), "{ended:#?}");
+        self.backfilled.extend(ids);
+    }
+
+    fn lose_slot(&mut self) {
+        self.worker.kill();
+        let drop_slot = format!("SELECT pg_drop_replication_slot('{}')", self.bed.slot);
+        eventually("the slot is dropped", || self.bed.client.batch_execute(&drop_slot).ok());
+        self.write();
+        let mut skips: Vec<String> = Vec::new();
+        loop {
+            let mut arguments = vec!["recover", "--wait", "100"];
+            arguments.extend(skips.iter().flat_map(|id| ["--skip", id]));
+            let ended = self.bed.is_answered(&arguments);
+            if ended.code == Some(0) {
+                break;
+            }
+            let id = self.suggested_skip(&ended).filter(|id| ended.code == Some(3) && !skips.contains(id));
+            skips.push(id.unwrap_or_else(|| panic!("{arguments:?}: {ended:#?}")));
+        }
+        self.skipped.extend(skips);
+        self.start_worker();
+        self.worker.streams();
+    }
+
+    /// Leaves nothing parked. The limit is raised by now, so only what can never be published has to be given up.
+    fn finish(&mut self) {
+        self.settle();
+        if self.options.on_poison == "park_key" {
+            self.ask_worker(&["--retry"]);
+            while let Some(id) = self.give_up_first() {
+                assert!(self.event(&id).kind.is_never_publishable(), "{id} stayed parked");
+            }
+            assert_eq!(self.bed.does(&["parked", "--json"]).stdout, "");
+            self.settle();
+        }
+        eventually("`status` is FINE", || self.bed.run(&["status"]).stdout.starts_with("FINE").then_some(()));
+        self.worker.stop();
+    }
+
+    fn compare(&self) {
+        let (dead_letter_topic, topics) = self.topics.split_last().unwrap();
+        let is_exactly_once = self.options.delivery == "exactly_once";
+        let mut dead_letters = HashSet::new();
+        for record in dead_letter_topic.read() {
+            let id = record.id();
+            self.event(&id).assert_is_dead_letter(&record);
+            assert!(dead_letters.insert(id.clone()) || !is_exactly_once, "{id} has two dead letters");
+        }
+        let mut backfilled = HashSet::new();
+        for topic in topics {
+            let records = topic.read();
+            records
+                .iter()
+                .for_each(|record| self.event(&record.id()).assert_is_record(record, &self.options));
+            let (copies, streamed): (Vec<_>, Vec<_>) =
+                records.into_iter().partition(|record| record.header("backfill").is_some());
+            let expected = self.events.iter().filter(|event| {
+                topic_name(&self.bed, &self.options, event.event_type) == topic.name
+                    && !self.skipped.contains(&event.id)
+                    && !dead_letters.contains(&event.id)
+            });
+            let as_committed = |event: &Event| oracle::Event {
+                key: event.key.clone().unwrap_or_default(),
+                id: event.id.clone(),
+                end_lsn: 0,
+            };
+            let committed = Committed { events: expected.map(as_committed).collect() };
+            let duplicates = oracle::check(&committed, &streamed).repeats;
+            assert!(duplicates == 0 || !is_exactly_once, "{} has {duplicates} duplicates", topic.name);
+            oracle::check_so_far(&committed, &copies);
+            backfilled.extend(copies.iter().map(Message::id));
+        }
+        assert!(
+            backfilled.is_superset(&self.backfilled),
+            "{backfilled:?} lacks some of {:?}",
+            self.backfilled
+        );
+    }
+}
+
+impl Drop for Scenario {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{:?} failed after: {}", self.options, self.history.join(", "));
+        }
+        self.topics.iter().for_each(Topic::delete);
+        Topic::at(&self.bed.brokers, &format!("{}-witness", self.bed.database), 1).delete();
+    }
+}
+
+fn topic_name(bed: &Bed, options: &Options, event_type: &str) -> String {
+    format!("{}{}", bed.database, options.topic_suffix.replace("{event_type}", event_type))
+}
