@@ -223,9 +223,6 @@ pub(crate) fn table_parameters(tables: &[TableConfig]) -> (Vec<String>, Vec<Stri
 }
 
 /// Reads what the publication and the configured tables are now.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn describe(client: &impl GenericClient, config: &Config) -> Result<Descriptor> {
     let (schemas, tables) = table_parameters(&config.tables);
     let sql = format!("SELECT {DESCRIPTOR_SQL}");

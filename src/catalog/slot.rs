@@ -6,17 +6,12 @@ use crate::core::start_check::Slot;
 use crate::error::Result;
 use crate::postgres::sql_error;
 
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn database(client: &Client) -> Result<String> {
     let row = client.query_one("SELECT current_database()::text", &[]).await;
     Ok(row.map_err(|e| sql_error("cannot read the database's name", e))?.get(0))
 }
 
 /// How much of the log the slot has not confirmed; `None` without a slot.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn unconfirmed_bytes(client: &Client, slot: &str) -> Result<Option<u64>> {
     let sql =
         "SELECT greatest(pg_current_wal_lsn() - confirmed_flush_lsn, 0)::bigint FROM pg_replication_slots
@@ -26,9 +21,6 @@ pub(crate) async fn unconfirmed_bytes(client: &Client, slot: &str) -> Result<Opt
 }
 
 /// The slot's row; reads columns by name, so that it works on all versions.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn read_slot(client: &Client, slot: &str) -> Result<Option<Slot>> {
     let sql = "SELECT plugin::text, slot_type, database::text, temporary, two_phase, active_pid, wal_status,
                       to_jsonb(s)->>'invalidation_reason', confirmed_flush_lsn,

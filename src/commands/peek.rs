@@ -97,7 +97,7 @@ async fn usable(client: &Client, config: &Config) -> Result<position::Row> {
         Some(problem) if !is_readable => return Err(problem.error()),
         // An event that cannot be published comes first, and says so itself.
         Some(Problem::Recorded(record)) if record.is(Refusal::Poison) => {}
-        Some(Problem::PublicationAltered(_)) | None => {}
+        None => {}
         Some(problem) => note(&format!("the worker publishes nothing: {}", problem.error().line())),
     }
     snapshot.row.ok_or_else(|| Error::wait(format!("slot {name} has no position row")))

@@ -204,7 +204,7 @@ impl Driver {
     ///
     /// # Panics
     /// After a failed delivery.
-    #[inline]
+    #[inline(always)] // saves copying the record
     pub fn submit<'a>(&'a mut self, event: &Event<'a>, now: Duration) -> Outcome<'a> {
         assert!(!self.has_failed, "an event is submitted after a failed delivery");
         let Driver { router, window, asides, .. } = self;

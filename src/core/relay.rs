@@ -212,8 +212,8 @@ impl Relay {
     #[doc(hidden)]
     pub fn read<'a>(&'a mut self, bytes: &'a [u8], now: Duration) -> Result<Option<Outcome<'a>>, RelayError> {
         self.assert_settled();
-        let at = self.transaction.as_ref().map_or(self.position.lsn, |open| open.begin.commit_lsn);
-        match pgoutput::decode(bytes).map_err(|source| RelayError::Decode { at, source })? {
+        let at = || self.transaction.as_ref().map_or(self.position.lsn, |open| open.begin.commit_lsn);
+        match pgoutput::decode(bytes).map_err(|source| RelayError::Decode { at: at(), source })? {
             Message::Insert { relation, new } => return self.insert(relation, new, bytes, now).map(Some),
             Message::Begin(begin) => {
                 if self.transaction.replace(Transaction { begin, events: 0, rows: 0 }).is_some() {

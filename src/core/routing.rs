@@ -119,7 +119,7 @@ impl Router {
     }
 
     /// Decides what becomes of an event, given what is set aside and which partitions are blocked.
-    #[inline]
+    #[inline(always)] // saves copying the record
     pub(super) fn route<'a>(
         &'a self,
         event: &Event<'a>,
@@ -170,7 +170,7 @@ impl Router {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn record<'a>(
         &'a self,
         plan: &'a Plan,

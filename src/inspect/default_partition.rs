@@ -9,9 +9,6 @@ use crate::inspect::finding::{Finding, Severity};
 use crate::postgres::sql_error;
 
 /// Warns of an outbox table, by its OID, whose DEFAULT partition holds rows.
-///
-/// # Errors
-/// By SQLSTATE.
 pub async fn default_partition(client: &impl GenericClient, table: u32) -> Result<Option<Finding>> {
     let failed = |e| sql_error("cannot read the outbox's partitions", e);
     let sql = "SELECT p.partdefid::regclass::text, p.partrelid::regclass::text, has_table_privilege(p.partdefid, 'SELECT')

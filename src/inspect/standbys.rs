@@ -45,9 +45,6 @@ SELECT s.slot_name IS NOT NULL, coalesce((to_jsonb(s)->>'synced')::boolean, fals
 FROM (VALUES ($1::text)) wanted(name) LEFT JOIN pg_replication_slots s ON s.slot_name = wanted.name";
 
 /// `None`: it has the slot, or is of a version that could not.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn ask(standby: &Sql, slot: &str) -> Result<Option<Danger>> {
     if standby.version < SYNCHRONIZES {
         return Ok(None);

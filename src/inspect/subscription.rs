@@ -7,9 +7,6 @@ use crate::error::Result;
 use crate::postgres::sql_error;
 
 /// The subscription that writes into one of the tables, if there is one.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn subscription(client: &Client, now: &Descriptor) -> Result<Option<String>> {
     let sql = "SELECT s.subname::text FROM pg_subscription s JOIN pg_subscription_rel r ON r.srsubid = s.oid
                WHERE s.subenabled AND r.srrelid = ANY ($1::oid[]) LIMIT 1";

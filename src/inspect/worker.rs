@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::config::Config;
-use crate::error::{Error, Result};
+use crate::error::{Error, Refusal, Result};
 use crate::inspect::{Finding, Severity};
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(1);
@@ -25,7 +25,16 @@ pub(crate) struct Reply {
 
 /// Why nothing gets through, where that shows only to whoever writes.
 pub(crate) async fn blocked(config: &Config) -> Option<Finding> {
-    let WorkerStatus { state, diagnostic, .. } = ask(config).await.status.ok()?;
+    let WorkerStatus { state, diagnostic, refusal, .. } = ask(config).await.status.ok()?;
+    // Only the WAL shows which columns a row had, so no other check finds this.
+    if state == State::Refused && refusal.as_deref() == Some(Refusal::Columns.name()) {
+        return Some(Finding::of(
+            Severity::Fault,
+            "worker_blocked",
+            &diagnostic,
+            "rows that have the configured columns",
+        ));
+    }
     // A disconnected worker without a remedy is only waiting for a server.
     let is_blocked =
         state == State::Blocked || (state == State::Disconnected && !diagnostic.commands().is_empty());

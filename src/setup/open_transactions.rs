@@ -20,9 +20,6 @@ pub(crate) struct OpenTransaction {
 
 /// Those that have been open for so long, or may have been: the server starts no slot before they end, and keeps the
 /// log from their beginning on for each one that there is.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn open_transactions(client: &Client, open_for: Duration) -> Result<Vec<OpenTransaction>> {
     // A role without pg_read_all_stats sees of others who they are, and not since when.
     let sql = "SELECT 'PID ' || pid || coalesce(' (' || nullif(concat_ws(', ', usename, state,

@@ -10,9 +10,6 @@ use crate::postgres::sql_error;
 use crate::state::audit::Origin;
 
 /// An outbox table that the publication does not have, and the statement that adds it.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn missing(
     client: &Client,
     name: &str,
@@ -34,9 +31,6 @@ pub(crate) async fn missing(
 }
 
 /// What `adopt` puts on record of it.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn record(client: &Client, name: &str) -> Result<serde_json::Value> {
     Ok(json!({ "name": name, "version": version(client, name).await? }))
 }
@@ -89,9 +83,6 @@ fn unreadable(e: tokio_postgres::Error) -> Error {
 
 /// Whether the publication may have been made or changed after the slot: what was written before that
 /// is not in the stream.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn publication_may_be_younger(
     client: &Client,
     publication: &str,

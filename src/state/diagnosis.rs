@@ -31,7 +31,7 @@ impl Snapshot<'_> {
         // What is wrong with the publication now is more accurate than the record of it.
         if let Some(record) = record.filter(|record| problems.is_empty() || !record.is(Refusal::Publication))
         {
-            problems.insert(0, Problem::Recorded(record.clone()));
+            problems.insert(0, Problem::Recorded(record.clone().into()));
         }
         problems
     }
@@ -122,7 +122,7 @@ pub(crate) fn publication(config: &Config, row: &PositionRow, now: &Descriptor) 
     let missing = added().find(|(_, table)| table.is_none());
     let mut problems = Vec::from_iter(missing.map(|(name, _)| Problem::TableMissing(name.clone())));
     if let Some(what) = accepted.renamed(now) {
-        problems.push(Problem::PublicationChanged(what.into()));
+        problems.push(Problem::PublicationChanged(Box::new(what.into())));
     } else if let Some(name) = accepted.tables.keys().find(|name| !now.tables.contains_key(*name)) {
         problems.push(Problem::OtherTables { table: name.clone(), is_configured: false });
     } else if let Some((name, _)) = added().next() {
@@ -137,9 +137,9 @@ pub(crate) fn publication(config: &Config, row: &PositionRow, now: &Descriptor) 
         // With a row filter, the WAL also has the rows that other slots carry.
         let can_settle = !config.postgres.row_filter && is_alike(accepted, now, configured);
         problems.push(if can_settle {
-            Problem::PublicationAltered(what)
+            Problem::PublicationAltered(what.into())
         } else {
-            Problem::PublicationChanged(what)
+            Problem::PublicationChanged(what.into())
         });
     }
     problems

@@ -126,17 +126,11 @@ pub(crate) fn taking_away(slot: &str) -> String {
 }
 
 /// Takes the position from its worker.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn take_away(client: &impl GenericClient, slot: &str) -> Result<(), tokio_postgres::Error> {
     client.execute(&taking_away(slot), &[]).await.map(drop)
 }
 
 /// The same when a cutover has put up a fence: what was refused for the old one is behind the new one.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn clear_fence_refusal(
     client: &impl GenericClient,
     slot: &str,
@@ -148,9 +142,6 @@ pub(crate) async fn clear_fence_refusal(
 
 /// The same when a seal is broken. The slot may have been told more than the row says by an earlier seal, behind which
 /// there was nothing to deliver.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn break_seal(client: &impl GenericClient, slot: &str) -> Result<(), tokio_postgres::Error> {
     let sql = format!(
         "{TAKE_AWAY}, confirmed_lsn = greatest(confirmed_lsn, confirmed_flush_lsn)
@@ -160,9 +151,6 @@ pub(crate) async fn break_seal(client: &impl GenericClient, slot: &str) -> Resul
 }
 
 /// The same when a gap is accepted: the stream goes on at `resume` on `timeline`. Gives whether the row is still what was read.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn pass_gap(
     client: &impl GenericClient,
     slot: &str,
@@ -188,17 +176,11 @@ pub(crate) fn forgetting(slot: &str) -> String {
 }
 
 /// Forgets the position; another one follows in the same transaction.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn forget(client: &impl GenericClient, slot: &str) -> Result<(), tokio_postgres::Error> {
     client.execute(&forgetting(slot), &[]).await.map(drop)
 }
 
 /// Records what publication and tables are accepted to be.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn accept(
     client: &impl GenericClient,
     slot: &str,
@@ -209,9 +191,6 @@ pub(crate) async fn accept(
 }
 
 /// The same for another list of tables.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn accept_tables(
     client: &impl GenericClient,
     slot: &str,
@@ -222,9 +201,6 @@ pub(crate) async fn accept_tables(
 }
 
 /// As [`crate::state::schema::flush_log`], for the worker: it may lock nothing but its own row.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn flush_log(client: &Client, slot: &str) -> Result<(), tokio_postgres::Error> {
     let lock = "SELECT FROM outbox_tailer.position WHERE slot = $1 FOR KEY SHARE";
     client.execute(lock, &[&slot]).await.map(drop)
@@ -237,9 +213,6 @@ pub(crate) const WRITTEN_BY_SQL: &str =
 
 /// Leaves word of a refusal in the row, where operators and commands find it; not while another
 /// worker streams, whose row it is. Gives whether it was written.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn record_refusal(
     client: &Client,
     slot: &str,
@@ -256,9 +229,6 @@ pub(crate) async fn record_refusal(
 }
 
 /// Records the Kafka cluster and the number of partitions over which keys are placed.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn record_kafka(
     client: &impl GenericClient,
     slot: &str,
@@ -283,9 +253,6 @@ async fn write_kafka(
 }
 
 /// Records another Kafka cluster, or topics that were made anew: what was known of the old ones goes.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn accept_kafka(
     client: &impl GenericClient,
     slot: &str,
@@ -325,9 +292,6 @@ pub(crate) async fn place(
 
 /// Adds newly seen partitions to what is accepted. One that holds rows may have been filled before it was
 /// attached: they are not traced.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn accept_leaves(
     client: &Client,
     slot: &str,
@@ -344,9 +308,6 @@ pub(crate) async fn accept_leaves(
 }
 
 /// Everything before it is published; `None` without a row.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn confirmed(client: &Client, slot: &str) -> Result<Option<Lsn>> {
     let sql = "SELECT confirmed_lsn FROM outbox_tailer.position WHERE slot = $1";
     let row = client.query_opt(sql, &[&slot]).await.map_err(|e| sql_error("cannot read the position", e))?;
@@ -354,9 +315,6 @@ pub(crate) async fn confirmed(client: &Client, slot: &str) -> Result<Option<Lsn>
 }
 
 /// The other slots that have a position in this database.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn others(client: &Client, slot: &str) -> Result<Vec<String>> {
     let sql = "SELECT slot FROM outbox_tailer.position WHERE slot <> $1 ORDER BY slot";
     let others = client.query(sql, &[&slot]).await.map_err(|e| sql_error("cannot read the positions", e))?;
@@ -364,9 +322,6 @@ pub(crate) async fn others(client: &Client, slot: &str) -> Result<Vec<String>> {
 }
 
 /// Whether another slot goes by this publication.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn is_shared(client: &Client, slot: &str, publication: &str) -> Result<bool> {
     let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.position WHERE publication = $1 AND slot <> $2)";
     let row = client.query_one(sql, &[&publication, &slot]).await;

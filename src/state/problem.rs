@@ -47,10 +47,10 @@ pub(crate) enum Problem {
         is_configured: bool,
     },
     /// The publication still publishes what it did. The worker finds out from the WAL whether it always has.
-    PublicationAltered(Diagnostic),
-    PublicationChanged(Diagnostic),
+    PublicationAltered(Box<Diagnostic>),
+    PublicationChanged(Box<Diagnostic>),
     /// A refusal that a worker has left in the position row.
-    Recorded(LastRefusal),
+    Recorded(Box<LastRefusal>),
 }
 
 pub(crate) const NOT_SET_UP: &str = "not_set_up";
@@ -160,7 +160,7 @@ impl Problem {
                 ("publication_changed", RECORDED, error)
             }
             Problem::PublicationChanged(what) => {
-                ("publication_changed", RECORDED, publication_refusal(&what))
+                ("publication_changed", RECORDED, publication_refusal(&*what))
             }
             Problem::Recorded(record) => {
                 let (name, needed) = match record.kind() {

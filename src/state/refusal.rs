@@ -131,9 +131,6 @@ pub(crate) fn refusal_record(refusal: Refusal, error: &Error, decision: Option<i
 }
 
 /// The refusal that an earlier process has left in the row and that only such a decision clears.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn standing_refusal(
     client: &Client,
     slot: &str,

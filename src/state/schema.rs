@@ -12,8 +12,6 @@ pub(crate) const VERSION: i32 = 2;
 /// The one that those need where events are set aside, and the newest that this program knows.
 pub(crate) const SETS_ASIDE: i32 = 3;
 
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn is_there(client: &Client) -> Result<bool> {
     // `to_regclass` would need USAGE on the schema.
     let sql = "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
@@ -22,9 +20,6 @@ pub(crate) async fn is_there(client: &Client) -> Result<bool> {
 }
 
 /// Whether nothing is left to migrate, also when a DBA applied the files by hand.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn is_current(client: &Client, needed: i32) -> Result<bool> {
     if !is_there(client).await? {
         return Ok(false);
@@ -61,9 +56,6 @@ pub(crate) async fn check(client: &impl GenericClient) -> Result<()> {
 /// Writes a row lock into the log, and waits for the disk: then everything that is committed can be decoded. A message
 /// would do, too; but a slot that goes back to Debezium would bring it, and Debezium publishes messages to a topic of
 /// their own.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn flush_log(client: &Client) -> Result<(), tokio_postgres::Error> {
     client.batch_execute("SELECT FROM outbox_tailer.schema_version FOR KEY SHARE").await
 }

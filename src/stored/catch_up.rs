@@ -43,9 +43,6 @@ pub(crate) async fn wait_until_published(
 }
 
 /// An idle worker moves the position only once so much was written.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn nudge(client: &Client) -> Result<()> {
     let sql = "SELECT pg_logical_emit_message(true, 'outbox-tailer', repeat(' ', 65536))";
     client.query_one(sql, &[]).await.map(drop).map_err(|e| sql_error("cannot write to the log", e))

@@ -40,9 +40,6 @@ struct Gap {
 
 impl Gaps {
     /// Finds the gaps before rows that meet a condition.
-    ///
-    /// # Errors
-    /// By SQLSTATE.
     pub(crate) async fn read(client: &impl GenericClient, table: &Stored, condition: &str) -> Result<Self> {
         let (Some(_), [number]) = (&table.number_header, &*table.order) else { return Ok(Gaps::default()) };
         // Where most events do not follow the one before by one, the numbers are no count.

@@ -9,15 +9,10 @@ use crate::error::{Error, Result};
 use crate::postgres::{rows_as_streamed, sql_error};
 
 /// Runs a statement without parameters; its rows come one by one, as fast as they are taken.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn rows(client: &Transaction<'_>, sql: &str) -> Result<RowStream> {
     rows_as_streamed(client, sql).await.map_err(unreadable)
 }
 
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn next(rows: &mut Pin<&mut RowStream>) -> Result<Option<Row>> {
     rows.try_next().await.map_err(unreadable)
 }
@@ -27,9 +22,6 @@ pub(crate) fn unreadable(e: tokio_postgres::Error) -> Error {
 }
 
 /// Reading goes at the pace of Kafka: no limit of the server's may end it.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn without_limits(client: &impl GenericClient) -> Result<()> {
     let sql = "SELECT set_config(name, '0', true) FROM pg_settings
                WHERE name IN ('statement_timeout', 'idle_in_transaction_session_timeout', 'transaction_timeout')";

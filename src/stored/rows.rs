@@ -208,9 +208,6 @@ impl Stored {
 
     /// Tells by the ids of the rows whether the table holds the same as at another time, in whatever order, on
     /// whatever server.
-    ///
-    /// # Errors
-    /// By SQLSTATE.
     pub(crate) async fn sum(&self, client: &impl GenericClient) -> Result<String> {
         let sql = format!(
             "SELECT count(*) || '/' || coalesce(sum(hashtextextended(format('%s', {}), 0)), 0) FROM {}",
@@ -221,9 +218,6 @@ impl Stored {
 
     /// The condition, in this transaction, for the rows that made up such a sum: the others were written since.
     /// `None`: some of them are gone, or were changed after others had been written.
-    ///
-    /// # Errors
-    /// By SQLSTATE.
     pub(crate) async fn summed(&self, transaction: &Transaction<'_>, sum: &str) -> Result<Option<String>> {
         if sum == "0/0" {
             return Ok(Some("false".to_owned()));

@@ -127,9 +127,6 @@ impl Inserts<'_> {
 }
 
 /// Keeps what the slot brings from `from` on in `pg_temp.coming`, as long as the transaction lasts.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn keep(
     transaction: &Transaction<'_>,
     reader: &mut Client,
@@ -166,9 +163,6 @@ async fn fill(
 /// come. Gives their number.
 ///
 /// Of both there may be millions, so they are compared all at once.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn record_rest(
     transaction: &Transaction<'_>,
     reader: &mut Client,

@@ -40,9 +40,6 @@ impl Odd {
 
 impl Stored {
     /// Those among the rows that meet a condition.
-    ///
-    /// # Errors
-    /// By SQLSTATE.
     pub(crate) async fn odd(
         &self,
         config: &Config,

@@ -17,9 +17,6 @@ use crate::stored::reading::{text, unreadable};
 const ROWS: u32 = 100_000;
 
 /// The topics of the stored rows, but those that the configuration names. A row that leads to none is the event's fault.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn topics_of_rows(client: &impl GenericClient, config: &Config) -> Result<BTreeSet<String>> {
     let (named, mut topics) = (config.topics(), BTreeSet::new());
     for table in config.tables.iter().filter(|table| table.topic.fixed().is_none()) {

@@ -26,8 +26,6 @@ pub(crate) struct Passed {
 }
 
 impl Passed {
-    /// # Errors
-    /// By SQLSTATE.
     pub(crate) async fn by(
         client: &Client,
         slot: &str,

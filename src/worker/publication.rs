@@ -33,7 +33,7 @@ pub(crate) async fn check(
         return Err(error); // it was undone, and nobody knows what was written meanwhile
     }
     match accepted.difference(&now, publication) {
-        Difference::Changed(what) => return Err(Problem::PublicationChanged(what).error()),
+        Difference::Changed(what) => return Err(Problem::PublicationChanged(what.into()).error()),
         Difference::NewLeaves(leaves) => {
             let failed = |e| sql_error("cannot record the new partitions", e);
             position::accept_leaves(&sql.client, &config.postgres.slot, &leaves).await.map_err(failed)?;

@@ -399,7 +399,13 @@ impl Session {
     fn refuse(&self, course: &mut Course, error: Error) {
         let is_first = !matches!(course.why, Err(Error { kind: Kind::Refusal(_), .. }));
         if course.why.is_ok() || (is_first && error.kind != Kind::Refusal(Refusal::Poison)) {
-            self.board.enter(State::Blocked, error.diagnostic());
+            match error.kind {
+                // Only the next start can tell whether the change has left a row out.
+                Kind::Refusal(Refusal::Publication) => {
+                    self.board.enter(State::Starting, error.diagnostic().message())
+                }
+                _ => self.board.enter(State::Blocked, error.diagnostic()),
+            }
             course.why = Err(error);
         }
     }

@@ -54,6 +54,6 @@ fn descriptors(one: &[u8], other: &[u8]) {
         Difference::NewLeaves(new) => {
             assert!(!new.is_empty() && new.keys().all(|name| !accepted.leaves.contains_key(name)));
         }
-        Difference::Changed(what) => assert!(!what.is_empty()),
+        Difference::Changed(what) => assert!(!what.message().is_empty()),
     }
 }

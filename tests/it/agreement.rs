@@ -3,9 +3,9 @@
 use serde_json::Value;
 
 use crate::check::findings;
-use crate::support::bed::Bed;
+use crate::support::bed::{Bed, EVENTS};
+use crate::support::servers::{calm_postgres, free_port, shared_kafka};
 use crate::support::eventually;
-use crate::support::servers::{calm_postgres, shared_kafka};
 
 /// The name of `check`'s finding, the exit code of `status` and the worker, and the statement that causes the problem.
 const PROBLEMS: &[(&str, i32, &str)] = &[
@@ -31,6 +31,14 @@ const PROBLEMS: &[(&str, i32, &str)] = &[
 fn sql(bed: &mut Bed, statements: &str) {
     let statements = statements.replace("{slot}", &bed.slot).replace("{publication}", &bed.publication);
     statements.split(';').for_each(|statement| bed.sql(statement));
+}
+
+/// Returns an environment in which `check` and `status` can ask the worker.
+fn with_reachable_worker() -> Bed {
+    let mut bed = Bed::on(calm_postgres(), shared_kafka());
+    bed.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
+    bed.write_config();
+    bed
 }
 
 /// Returns the exit code and the first line of `status`.
@@ -81,7 +89,7 @@ fn status_check_and_the_worker_give_the_same_diagnosis() {
 
 #[apply(test)]
 fn nobody_advises_recover_for_a_change_that_the_worker_settles() {
-    let mut bed = Bed::on(calm_postgres(), shared_kafka());
+    let mut bed = with_reachable_worker();
     bed.init();
     sql(&mut bed, "ALTER PUBLICATION {publication} SET (publish = 'insert, truncate')");
     let (code, first) = status(&bed);
@@ -97,7 +105,11 @@ fn nobody_advises_recover_for_a_change_that_the_worker_settles() {
     sql(&mut bed, "ALTER PUBLICATION {publication} SET (publish = 'insert')");
     bed.insert(1, 1);
     assert_eq!(status(&bed).0, Some(0));
-    worker.streams_again(2);
+    eventually("the worker has settled the change", || {
+        let found = findings(&bed, &[]);
+        assert!(found.iter().all(|finding| finding["name"] != "worker_blocked"), "{found:#?}");
+        (worker.logged("streaming").len() >= 2).then_some(())
+    });
     bed.arrived();
     worker.stop();
     assert!(worker.logged("recover").is_empty(), "{:#?}", worker.log());
@@ -116,6 +128,23 @@ fn a_change_that_has_left_a_row_out_is_refused_by_all_once_the_worker_has_checke
     assert!(code == Some(3) && first.contains("run `outbox-tailer recover`"), "{first}");
     let finding = finding(&bed, "publication_changed");
     assert!(finding["severity"] == "fault" && finding["fix"] == "run `outbox-tailer recover`", "{finding:#}");
+}
+
+#[apply(test)]
+fn check_reports_a_refusal_for_a_column_that_has_its_name_again() {
+    let mut bed = with_reachable_worker();
+    bed.init();
+    let mut worker = bed.delivering(1);
+    bed.exempt(EVENTS, "the last one is never published");
+    bed.sql(
+        "ALTER TABLE outbox_event RENAME event_type TO kind;
+         INSERT INTO outbox_event (order_id, revision, kind, payload) VALUES (99, 1, 'OrderPaid', '{}');
+         ALTER TABLE outbox_event RENAME kind TO event_type",
+    );
+    worker.refuses("columns");
+    assert_eq!(status(&bed).0, Some(3));
+    assert_eq!(finding(&bed, "worker_blocked")["severity"], "fault");
+    worker.stop();
 }
 
 #[apply(test)]

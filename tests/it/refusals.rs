@@ -694,10 +694,10 @@ fn a_payload_that_only_the_broker_can_refuse_is_refused_and_skipped() {
     let mut restarted = bed.start();
     restarted.refuses("poison");
     restarted.stop();
-    let skip = format!("`outbox-tailer skip {id}`");
+    let skip = format!("outbox-tailer skip {id}");
     bed.refusal_is_recorded();
     let found = findings(&bed, &[]);
-    assert!(found.iter().any(|found| found["fix"].as_str().unwrap().contains(&skip)), "{found:#?}");
+    assert!(found.iter().any(|found| found["commands"][0] == skip), "{found:#?}");
     holds(&mut bed);
     assert_eq!(bed.topic.read().len(), published, "the restart repeated something");
     let committed = bed.committed();

@@ -82,6 +82,13 @@ impl Publisher {
                     self.fenced = self.fenced.map(|_| false);
                     self.replace_driver().await?;
                 }
+                Err(e) if self.driver.has_failed() && self.fenced == Some(true) => {
+                    // Consumers of committed records would wait until the transaction times out.
+                    self.fenced = Some(false);
+                    self.producer.purge();
+                    self.producer.abort().await;
+                    return Err(e);
+                }
                 sent => return sent,
             }
         }
@@ -133,7 +140,9 @@ impl Publisher {
     /// Notes what the next producer has to do differently after a failed delivery.
     pub(super) fn learn_from(&mut self, fault: &Fault) {
         match (fault, self.producer.rejected_size()) {
-            (Fault::ToSetAside(poison), _) => self.resend.rejected.push((**poison).clone()),
+            (Fault::ToSetAside(poison), _) if self.resend.set_aside.is_some() => {
+                self.resend.rejected.push((**poison).clone())
+            }
             // Halving ends at batches that fit, or at one event that does not.
             (Fault::Batch(_), Some((topic, limit))) => {
                 let rejected = limit.min(self.driver.progress().in_flight_bytes());

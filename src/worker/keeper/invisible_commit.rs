@@ -63,9 +63,6 @@ pub(crate) async fn first_invisible(
 }
 
 /// Whether a transaction is not visible yet.
-///
-/// # Errors
-/// By SQLSTATE.
 pub(crate) async fn is_running(client: &Client, xid: &str) -> Result<bool, Error> {
     let running: Vec<String> = client.query_one(RUNNING_SQL, &[]).await?.get(0);
     Ok(running.contains(&format!("COMMIT {xid}")))

@@ -91,6 +91,19 @@ fn events_that_only_the_broker_rejects_are_parked_with_their_keys() {
 }
 
 #[apply(test)]
+fn backfill_does_not_apply_on_poison_and_names_the_event_that_the_broker_rejects() {
+    let (mut bed, large) = environment("park_key", LZ4, EXACTLY_ONCE);
+    report(&bed);
+    bed.sql("DELETE FROM outbox_tailer.set_aside");
+    let ended = bed.is_answered(&["backfill", "--key", "4"]);
+    assert!(ended.code == Some(3) && ended.stderr.contains(&large[2]), "{ended:#?}");
+    // A Kafka transaction that `backfill` has left open would outlast this wait.
+    drop_slot(&mut bed);
+    let ended = bed.is_answered(&["recover", "--wait", "15"]);
+    assert_eq!(ended.code, Some(0), "{ended:#?}");
+}
+
+#[apply(test)]
 #[before_release]
 fn the_limit_on_parked_events_holds() {
     let (mut bed, _) = environment("park_key", "", "");
