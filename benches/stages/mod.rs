@@ -114,12 +114,16 @@ fn passes(measure: Measure<'_>, mut relay: Relay) {
     let mut published = Vec::new();
     measure(&mut || {
         for insert in &inserts {
-            assert!(relay.read(black_box(&begin), Duration::ZERO).unwrap().is_none());
+            let None = relay.read(black_box(&begin), Duration::ZERO).unwrap() else {
+                panic!("it is no insert")
+            };
             match black_box(relay.read(black_box(insert), Duration::ZERO).unwrap()) {
                 Some(Outcome::Publish { seq, .. }) => published.push(seq),
                 other => panic!("{other:?}"),
             }
-            assert!(relay.read(black_box(&commit), Duration::ZERO).unwrap().is_none());
+            let None = relay.read(black_box(&commit), Duration::ZERO).unwrap() else {
+                panic!("it is no insert")
+            };
         }
         for seq in published.drain(..) {
             relay.driver.report(Report::Acked(seq)).unwrap();

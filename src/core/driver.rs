@@ -18,9 +18,9 @@ use crate::core::aside::{Aside, Asides};
 use crate::core::convert::unexpanded::Unexpanded;
 use crate::core::event::OnPoison;
 use crate::core::place::Place;
-use crate::core::progress::{InFlight, Progress, Seq};
+use crate::core::progress::{Progress, Seq};
 use crate::core::router::{Record, Unpublishable};
-use crate::core::routing::{Decision, Partition, Poison, Routed, Router, Scratch};
+use crate::core::routing::{Decision, Partition, Poison, Router, Scratch};
 use crate::core::row::Event;
 use crate::core::window::{Window, WindowLimits};
 
@@ -210,22 +210,16 @@ impl Driver {
         let Driver { router, window, asides, .. } = self;
         let router = &*router;
         let decision = router.route(event, asides, &window.blocked, &mut self.scratch);
-        let mut send = |routed: &Routed<'_>| {
-            let in_flight = InFlight {
-                bytes: routed.bytes.try_into().unwrap_or(u32::MAX),
-                place: event.origin.place,
-                table: event.format.table,
-                commit_time_micros: event.origin.commit_time_micros,
-            };
-            window.add(in_flight, routed, router.topics.get(routed.topic).limits.topic, now)
-        };
         self.blocked_on = None;
         let (aside, letter) = match decision {
             Decision::Publish(routed) => {
                 if let Some(reason) = routed.unexpanded {
                     self.unexpanded.record(reason, router.table_name(event.format.table), event.name());
                 }
-                return Outcome::Publish { seq: send(&routed), record: routed.record };
+                return Outcome::Publish {
+                    seq: window.add(event, &routed, router, now),
+                    record: routed.record,
+                };
             }
             Decision::Skip => return Outcome::Ignored(IgnoreReason::Skipped(event.origin.place)),
             Decision::NeedsTopic(topic) => return Outcome::NeedsTopic(topic),
@@ -250,7 +244,11 @@ impl Driver {
                 if let Some(why) = aside.why.clone().filter(|_| !asides.is_refused(aside.place)) {
                     asides.remember_refused(aside.place, aside.event_id.clone(), why);
                 }
-                Outcome::DeadLetter { seq: send(&routed), record: routed.record, event: aside }
+                Outcome::DeadLetter {
+                    seq: window.add(event, &routed, router, now),
+                    record: routed.record,
+                    event: aside,
+                }
             }
         }
     }

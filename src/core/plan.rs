@@ -180,7 +180,7 @@ impl Plan {
     ///
     /// # Errors
     /// [`Unpublishable`], which only an operator's decision gets past.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn record<'a>(
         &'a self,
         bound: &'a Bound,

@@ -243,7 +243,8 @@ impl Relay {
         let begin = self.transaction.as_ref().expect("a pending event is in a transaction").begin;
         let event = pending_event(format, message, *origin);
         let outcome = self.driver.submit(&event, now);
-        *state = settle(&outcome, begin, &event, &mut self.replay, &mut self.ignored);
+        *state = settle(&outcome, begin, &event, &mut self.replay, &mut self.ignored)
+            .unwrap_or(PendingState::Settled);
         outcome
     }
 
@@ -327,8 +328,7 @@ impl Relay {
             }
         }
         let outcome = self.driver.submit(&event, now);
-        let state = settle(&outcome, begin, &event, &mut self.replay, &mut self.ignored);
-        if !matches!(state, PendingState::Settled) {
+        if let Some(state) = settle(&outcome, begin, &event, &mut self.replay, &mut self.ignored) {
             let message = if state == PendingState::Unpublishable { Vec::new() } else { message.to_vec() };
             self.pending = Some(Pending { format: Arc::clone(format), origin, message, state });
         }
@@ -361,29 +361,29 @@ impl Relay {
     }
 }
 
-/// Counts an outcome if it is final, and returns the state in which it leaves its event.
-#[inline]
+/// Counts an outcome if it is final, and otherwise returns the state of its pending event.
+#[inline(always)]
 fn settle(
     outcome: &Outcome<'_>,
     begin: Begin,
     event: &Event<'_>,
     replay: &mut Replay,
     ignored: &mut Ignored,
-) -> PendingState {
+) -> Option<PendingState> {
     match outcome {
         Outcome::Publish { .. } | Outcome::DeadLetter { .. } => replay.settle(begin, event, true),
         Outcome::Ignored(IgnoreReason::Skipped(_)) => ignored.skipped += 1,
         Outcome::Parked(_) | Outcome::Ignored(_) => replay.settle(begin, event, false),
-        Outcome::NeedsTopic(topic) => return PendingState::Waits(Wait::Topic(topic.clone())),
+        Outcome::NeedsTopic(topic) => return Some(PendingState::Waits(Wait::Topic(topic.clone()))),
         Outcome::Blocked { topic, partition } => {
-            return PendingState::Waits(Wait::Partition {
+            return Some(PendingState::Waits(Wait::Partition {
                 topic: (*topic).to_owned(),
                 partition: *partition,
-            });
+            }));
         }
-        Outcome::Unpublishable(_) => return PendingState::Unpublishable,
+        Outcome::Unpublishable(_) => return Some(PendingState::Unpublishable),
     }
-    PendingState::Settled
+    None
 }
 
 fn pending_event<'a>(format: &'a RowFormat, message: &'a [u8], origin: Origin) -> Event<'a> {

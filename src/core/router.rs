@@ -145,6 +145,7 @@ impl Record<'_> {
     }
 
     /// Bytes of key, value and headers: what the window counts.
+    #[inline]
     pub fn payload_bytes(&self) -> usize {
         let headers = self.headers.iter().map(|(name, value)| name.len() + value.map_or(0, <[u8]>::len));
         self.key.len() + self.value.map_or(0, <[u8]>::len) + headers.sum::<usize>()

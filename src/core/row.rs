@@ -61,7 +61,7 @@ impl<'a> Event<'a> {
     }
 
     /// Extracts the columns that the table's mapping names.
-    #[inline]
+    #[inline(always)]
     pub(super) fn fields(&self, mapping: &'a Mapping) -> OutboxEvent<'a> {
         let binding = &self.format.bound.binding;
         match self.row {

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::core::progress::{InFlight, Progress, Seq};
-use crate::core::routing::{Partition, Routed};
+use crate::core::routing::{Partition, Routed, Router};
+use crate::core::row::Event;
 use crate::core::topics::TopicIndex;
 
 /// Positions and acknowledged events may queue up behind an unacknowledged event, up to this many windows.
@@ -110,17 +111,23 @@ impl Window {
         &mut self.topics[topic]
     }
 
-    /// Adds a record that is about to be sent. `topic_limit` is its topic's `max.message.bytes`.
-    #[inline]
+    /// Adds the record of an event, which is about to be sent.
+    #[inline(always)]
     pub(super) fn add(
         &mut self,
-        event: InFlight,
+        event: &Event<'_>,
         routed: &Routed<'_>,
-        topic_limit: Option<usize>,
+        router: &Router,
         now: Duration,
     ) -> Seq {
-        let seq = self.progress.publish(event);
+        let seq = self.progress.publish(InFlight {
+            bytes: routed.bytes.try_into().unwrap_or(u32::MAX),
+            place: event.origin.place,
+            table: event.format.table,
+            commit_time_micros: event.origin.commit_time_micros,
+        });
         let Some(limits) = self.limits else { return seq };
+        let topic_limit = router.topics.get(routed.topic).limits.topic;
         let topic = self.topic(routed.topic);
         let exceeds = |limit: Option<usize>| limit.is_some_and(|limit| routed.record.batch_bytes > limit);
         let is_large =

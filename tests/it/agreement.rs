@@ -4,8 +4,8 @@ use serde_json::Value;
 
 use crate::check::findings;
 use crate::support::bed::{Bed, EVENTS};
-use crate::support::servers::{calm_postgres, free_port, shared_kafka};
 use crate::support::eventually;
+use crate::support::servers::{calm_postgres, free_port, shared_kafka};
 
 /// The name of `check`'s finding, the exit code of `status` and the worker, and the statement that causes the problem.
 const PROBLEMS: &[(&str, i32, &str)] = &[

@@ -56,7 +56,7 @@ impl Relations {
 
 impl Described {
     /// Returns the format of an outbox table, or `None` for any other, for a row of the transaction committed `at`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn format(&self, at: Lsn) -> Result<Option<&Arc<RowFormat>>, RelayError> {
         match self {
             Described::Outbox(format) => Ok(Some(format)),

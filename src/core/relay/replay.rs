@@ -135,6 +135,11 @@ impl Replay {
     /// If the last published event was not among it.
     #[inline]
     pub(super) fn reach(&mut self, lsn: Lsn) -> Result<(), RelayError> {
+        if self.passing.is_none() { Ok(()) } else { self.reach_while_passing(lsn) }
+    }
+
+    #[cold]
+    fn reach_while_passing(&mut self, lsn: Lsn) -> Result<(), RelayError> {
         let Some(passing) = &self.passing else { return Ok(()) };
         if passing.is_met || passing.left.is_some_and(|left| lsn >= left) {
             self.finish();
