@@ -62,6 +62,7 @@ impl Progress {
     }
 
     /// Notes an event that is about to be handed to the producer.
+    #[inline]
     pub fn publish(&mut self, event: InFlight) -> Seq {
         let seq = self.front + self.queue.len() as Seq;
         self.queue.push_back(Entry::Event { acked: false, event });

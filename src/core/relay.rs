@@ -208,7 +208,7 @@ impl Relay {
     /// Takes the payload of one XLogData message. Returns the outcome of an insert, and `None` for any other message.
     ///
     /// # Panics
-    /// If an event is pending or unpublishable, or a delivery has failed: the stream would pass an event.
+    /// If an event is pending or unpublishable, because the stream would pass it; and as [`Driver::submit`] does.
     #[doc(hidden)]
     pub fn read<'a>(&'a mut self, bytes: &'a [u8], now: Duration) -> Result<Option<Outcome<'a>>, RelayError> {
         self.assert_settled();
@@ -260,7 +260,6 @@ impl Relay {
 
     #[inline]
     fn assert_settled(&mut self) {
-        assert!(!self.driver.has_failed(), "a message is read after a failed delivery");
         if let Some(pending) = &self.pending {
             assert!(
                 pending.state == PendingState::Settled,
