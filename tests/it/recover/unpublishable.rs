@@ -95,7 +95,9 @@ fn backfill_does_not_apply_on_poison_and_names_the_event_that_the_broker_rejects
     let (mut bed, large) = environment("park_key", LZ4, EXACTLY_ONCE);
     report(&bed);
     bed.sql("DELETE FROM outbox_tailer.set_aside");
+    let mut worker = bed.streaming();
     let ended = bed.is_answered(&["backfill", "--key", "4"]);
+    worker.stop();
     assert!(ended.code == Some(3) && ended.stderr.contains(&large[2]), "{ended:#?}");
     // A Kafka transaction that `backfill` has left open would outlast this wait.
     drop_slot(&mut bed);
