@@ -28,6 +28,8 @@ pub mod outbox;
 pub mod pgoutput;
 pub mod place;
 mod plan;
+#[doc(hidden)]
+pub mod plural;
 pub mod progress;
 pub mod published;
 #[doc(hidden)]
