@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line arguments. The doc comments on the clap types are the text of `--help`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -24,16 +24,17 @@ pub struct Cli {
 }
 
 const EXIT_CODES: &str = "\
-Each command has examples: outbox-tailer help COMMAND
+For examples of a command, run: outbox-tailer help COMMAND
 
-Exit codes: 0 done; 1 a bug; 2 a mistake in what was given (neither publication nor slot was changed); 3 a refusal \
-(events may be missing, or one cannot be published), or a fault that check has found; 4 a server did not \
-answer in time; 5 ended by a second signal; 6 lagging (status), or warnings only (check).";
+Exit codes: 0 success; 1 internal error; 2 configuration or usage error (the publication and the slot are unchanged); \
+3 refusal (publishing is halted because events might be missing or an event cannot be published), or check found a fault; \
+4 a server or another resource was unavailable; 5 terminated by a second signal; 6 lagging (status), or only warnings (check).";
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Global options")]
 pub struct Common {
-    /// Configuration file, also looked for in /etc/outbox-tailer [default: outbox-tailer.toml in this directory]
+    /// Configuration file [default: outbox-tailer.toml in the current directory, then in
+    /// /etc/outbox-tailer]
     #[arg(
         long,
         short,
@@ -43,22 +44,22 @@ pub struct Common {
         value_name = "FILE"
     )]
     pub config: Option<PathBuf>,
-    /// Connection string of the PostgreSQL database
+    /// PostgreSQL connection string
     #[arg(long, global = true, value_name = "URL")]
     pub database_url: Option<String>,
-    /// Kafka brokers, as host:port,host:port
+    /// Kafka bootstrap brokers, as host:port,host:port
     #[arg(long, global = true, value_name = "LIST")]
     pub brokers: Option<String>,
-    /// Replication slot
+    /// Name of the replication slot
     #[arg(long, global = true, value_name = "NAME")]
     pub slot: Option<String>,
-    /// Publication
+    /// Name of the publication
     #[arg(long, global = true, value_name = "NAME")]
     pub publication: Option<String>,
-    /// How the log is written
+    /// Log output format
     #[arg(long, global = true, env = "OUTBOX_TAILER_LOG_FORMAT", hide_env_values = true, value_enum, default_value_t = LogFormat::Auto, value_name = "FORMAT")]
     pub log_format: LogFormat,
-    /// Log level: error, warn, info, debug, trace or off [default: info for run, else warn]
+    /// Log level: error, warn, info, debug, trace or off [default: info for run, otherwise warn]
     #[arg(long, global = true, env = "OUTBOX_TAILER_LOG", hide_env_values = true, value_name = "LEVEL")]
     pub log: Option<String>,
 }
@@ -82,108 +83,115 @@ impl Common {
     }
 }
 
-/// The examples of a command's help.
+/// Builds the "Examples" section of a command's help.
 macro_rules! examples {
     ($($line:literal),+ $(,)?) => { concat!("Examples:" $(, "\n  outbox-tailer ", $line)+) };
 }
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Publish each event that is committed, until told to stop
+    /// Run the worker: publish committed outbox events to Kafka until stopped
     #[command(after_help = examples!["run", "--log-format json run"])]
     Run(RunArgs),
-    /// Create the publication, the slot and the position; run it again after a change of the outbox tables
+    /// Create the publication, the replication slot and the position row; run it again after adding
+    /// or changing outbox tables
     #[command(after_help = concat!(
         examples!["init --dry-run", "init", "init --from-now"],
-        "\n\nAs another role than the configuration's, with a password that `ps` does not show:\n  ",
+        "\n\nTo connect as a role other than the configured one, without exposing the password to `ps`:\n  ",
         "OUTBOX_TAILER_DATABASE_URL=postgres://owner:secret@localhost/shop \\
     outbox-tailer init"
     ))]
     Init(InitArgs),
-    /// Leave out an event that cannot be published
+    /// Skip an event that cannot be published, so that the worker can resume
     #[command(after_help = examples!["skip 4711 --reason 'a test'"])]
     Skip(SkipArgs),
-    /// List the events that are set aside because they cannot be published; have them delivered, or leave them out
+    /// List, retry or discard events that were parked or dead-lettered because they could not be
+    /// published
     #[command(after_help = examples!["parked", "parked --retry", "parked --retry 42", "parked --give-up 4711 --reason 'a test'"])]
     Parked(ParkedArgs),
-    /// Say what is wrong with the set-up, and what mends it; changes nothing
+    /// Check the PostgreSQL and Kafka setup and suggest fixes, without changing anything
     #[command(after_help = examples!["check", "check --for run", "check --json"])]
     Check(CheckArgs),
-    /// Show the state of slot, position, Kafka and worker
+    /// Show the state of the replication slot, the stored position, Kafka and the worker
     #[command(after_help = examples!["status", "status --watch", "status --json"])]
     Status(StatusArgs),
-    /// Print the next messages, and leave them to be published
+    /// Print the next Kafka records to be published, without consuming them from the slot
     #[command(after_help = examples!["peek", "peek --key 42 --limit 1", "peek --json"])]
     Peek(PeekArgs),
-    /// Take over from pollers, which may go on running
+    /// Migrate from pollers to WAL streaming; the pollers can keep running
     #[command(after_help = examples!["cutover --dry-run", "cutover", "cutover --flag status --pending NEW --delivered SENT", "cutover --after-id 100"])]
     Cutover(CutoverArgs),
-    /// Give the outbox back to the pollers
+    /// Undo a cutover, so that the pollers publish the outbox again
     #[command(after_help = examples!["handback --dry-run", "handback"])]
     Handback(HandbackArgs),
-    /// Publish what is missing after the slot was lost, dropped or advanced, and create a new slot
+    /// Publish the events that were missed because the slot was invalidated, dropped or advanced,
+    /// and create a new slot
     #[command(after_help = examples!["recover --dry-run", "recover", "recover --skip 4711"])]
     Recover(RecoverArgs),
-    /// Publish stored events once more
+    /// Republish events that are still stored in the outbox tables
     #[command(after_help = concat!(
         examples!["backfill --dry-run", "backfill --key 42 --topic orders.replay", "backfill --since '2026-01-31 12:00'"],
-        "\n\nValues are written as PostgreSQL prints them; times are UTC unless they name a zone."
+        "\n\nWrite values as PostgreSQL prints them. Times are in UTC unless they include a time zone."
     ))]
     Backfill(Box<BackfillArgs>),
-    /// Delete old events that are in Kafka
+    /// Delete old outbox rows that have been published to Kafka
     #[command(after_help = examples!["prune --dry-run", "prune --retention 12h"])]
     Prune(PruneArgs),
-    /// Take over from Debezium: its connector's settings, and its slot
+    /// Migrate from Debezium: translate the connector's configuration and take over its replication
+    /// slot
     #[command(after_help = examples![
         "--brokers localhost:9092 adopt connector.json --write outbox-tailer.toml",
         "--config outbox-tailer.toml adopt connector.json",
     ])]
     Adopt(AdoptArgs),
-    /// Move the stream to another server: a major upgrade, a copy, or a dump and its restore
+    /// Move streaming to another PostgreSQL server, for a major upgrade, a copy, or a dump and
+    /// restore
     #[command(after_help = examples!["handover --seal", "handover --accept"])]
     Handover(HandoverArgs),
-    /// Go on after a gap, without publishing the events in it
+    /// Resume streaming after a gap in the slot's history, without publishing the missed events
     #[command(after_help = examples!["accept-gap --dry-run", "accept-gap --reason 'test orders'"])]
     AcceptGap(AcceptGapArgs),
-    /// Remove the slot, the publication and the position
+    /// Drop the replication slot, the publication and the position row
     #[command(after_help = examples!["drop --dry-run", "drop"])]
     Drop(DropArgs),
-    /// Try everything in a database and a topic of its own, which are dropped at the end
+    /// Run a demo in a temporary database and topic, which are dropped at the end
     #[command(after_help = examples![
         "--database-url postgres://postgres@localhost/postgres --brokers localhost:9092 demo --events 500",
         "--database-url postgres://postgres@localhost/postgres demo",
     ])]
     Demo(DemoArgs),
-    /// Write man pages, and completions for bash, zsh and fish
+    /// Write man pages and shell completions for bash, zsh and fish
     #[command(after_help = examples!["manual ~/.local/share"])]
     Manual(ManualArgs),
 }
 
 #[derive(Debug, Args)]
 pub struct RunArgs {
-    /// Exit with code 3 at a refusal, instead of staying up and not ready
+    /// Exit with code 3 when the worker halts with a refusal, instead of staying up and reporting
+    /// not ready
     #[arg(long)]
     pub exit_on_refusal: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct InitArgs {
-    /// Print the SQL statements; changes nothing
+    /// Print the SQL statements without running them
     #[arg(long)]
     pub dry_run: bool,
-    /// Do not publish the rows that are in the outbox now
+    /// Publish only new events, and not the rows that are already in the outbox
     #[arg(long)]
     pub from_now: bool,
-    /// Take over an existing pgoutput slot, at its confirmed LSN
+    /// Take over an existing pgoutput slot, starting at its confirmed_flush_lsn
     #[arg(long, value_name = "NAME")]
     pub adopt_slot: Option<String>,
-    /// Recreate slot and position. Events that are not published yet are left out
+    /// Recreate the slot and the position row. Events that are not yet published are skipped
     #[arg(long)]
     pub start_over: bool,
-    /// Record the Kafka cluster and the number of partitions of each topic again
+    /// Accept the current Kafka cluster and partition counts in place of the recorded ones
     #[arg(long)]
     pub accept_kafka: bool,
-    /// Only accept that this topic has lost events, so that prune deletes their rows again
+    /// Accept that this topic has lost events, so that prune resumes deleting their rows; do
+    /// nothing else
     #[arg(long, value_name = "TOPIC")]
     #[arg(conflicts_with_all = ["from_now", "adopt_slot", "start_over", "accept_kafka", "sample"])]
     pub accept_lost_topic: Option<String>,
@@ -213,47 +221,49 @@ impl From<InitArgs> for InitOptions {
 
 #[derive(Debug, Args)]
 pub struct SkipArgs {
-    /// The id that the refusal names
+    /// ID of the event, as printed by status or in the worker's log
     #[arg(allow_negative_numbers = true)]
     pub event_id: String,
-    /// Reason, for the audit record
+    /// Reason to store in the audit record
     #[arg(long, default_value = "")]
     pub reason: String,
 }
 
 #[derive(Debug, Args)]
 pub struct ParkedArgs {
-    /// Have the worker deliver the events of this key [default: of every key]
+    /// Ask the worker to retry the parked events of this key [default: all keys]
     #[arg(long, value_name = "KEY", num_args = 0..=1, allow_negative_numbers = true)]
     pub retry: Option<Option<String>>,
-    /// Leave this event out for good, and have the others of its key delivered
+    /// Discard this event permanently, and retry the other parked events of its key
     #[arg(long, value_name = "EVENT_ID", conflicts_with = "retry", allow_negative_numbers = true)]
     pub give_up: Option<String>,
-    /// Reason, for the audit record
+    /// Reason to store in the audit record
     #[arg(long, default_value = "", requires = "give_up")]
     pub reason: String,
     /// Seconds to wait for the worker
     #[arg(long, default_value_t = 30, value_name = "SECONDS")]
     pub wait: u64,
-    /// One JSON object for each event
+    /// Print one JSON object per event
     #[arg(long, conflicts_with_all = ["retry", "give_up"])]
     pub json: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct CheckArgs {
-    /// One JSON object
+    /// Print the result as a JSON object
     #[arg(long)]
     pub json: bool,
-    /// Also check the role's rights for this command; cutover stands for handback, accept-gap, adopt and handover, too [default: init before the set-up, run after it]
+    /// Also check that the role has the privileges for this command; cutover also covers handback,
+    /// accept-gap, adopt and handover [default: init before setup, run afterwards]
     #[arg(long = "for", value_enum, value_name = "COMMAND")]
     pub purpose: Option<Purpose>,
-    /// With `--for cutover`: the column in which pollers mark a row that they have published [default: published_at]
+    /// With `--for cutover`: timestamp column that pollers set when they publish a row [default:
+    /// published_at]
     #[arg(long, value_name = "NAME")]
     pub column: Option<String>,
     #[command(flatten)]
     pub flag: FlagArgs,
-    /// List transactions that have been open for this many seconds
+    /// Report transactions that have been open for at least this many seconds
     #[arg(long, default_value_t = OLD_TRANSACTION_SECONDS, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(..=31_536_000))]
     pub old_transaction: u64,
 }
@@ -279,53 +289,56 @@ impl clap::ValueEnum for Purpose {
 
 #[derive(Debug, Args)]
 pub struct StatusArgs {
-    /// One JSON object
+    /// Print the status as a JSON object
     #[arg(long)]
     pub json: bool,
-    /// Repeat every 2 seconds, or at this interval
+    /// Refresh at this interval, or every 2 seconds if no value is given
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2")]
     pub watch: Option<u64>,
-    /// Lagging, with exit code 6, from this many seconds on
+    /// Report LAGGING, with exit code 6, when the lag reaches this many seconds
     #[arg(long, default_value_t = 60, value_name = "N")]
     pub lag_seconds: u64,
 }
 
 #[derive(Debug, Args)]
 pub struct PeekArgs {
-    /// Number of messages at most
+    /// Maximum number of records to print
     #[arg(long, default_value_t = 10, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub limit: u64,
-    /// Only messages with this key
+    /// Print only records with this key
     #[arg(long, value_name = "K", allow_negative_numbers = true)]
     pub key: Option<String>,
-    /// One JSON object for each message
+    /// Print one JSON object per record
     #[arg(long)]
     pub json: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct CutoverArgs {
-    /// Column in which pollers mark a row that they have published; the last cutover's is remembered [default: published_at]
+    /// Timestamp column that pollers set when they publish a row; a repeated cutover reuses the
+    /// previous one [default: published_at]
     #[arg(long, value_name = "NAME")]
     pub column: Option<String>,
     #[command(flatten)]
     pub flag: FlagArgs,
-    /// The pollers go by the time, although the table has a status or the last cutover had a flag
+    /// Confirm that pollers select rows by the timestamp column only, even if the table has a
+    /// status column or the previous cutover used --flag
     #[arg(long, conflicts_with = "flag")]
     pub no_flag: bool,
-    /// Publish what stopped pollers have left
+    /// Publish the pending rows that stopped pollers left behind
     #[arg(long)]
     pub drain: bool,
-    /// The last id that a stopped poller has published
+    /// For a poller that tracks its progress by ID and is stopped: the last ID that it published
     #[arg(long, value_name = "ID", conflicts_with_all = ["column", "flag", "drain", "for_good"])]
     pub after_id: Option<String>,
-    /// Column of that id [default: the configured id]
+    /// Column that --after-id refers to [default: the configured id column]
     #[arg(long, value_name = "NAME", requires = "after_id")]
     pub id_column: Option<String>,
-    /// Remove the trigger, so that the column can be dropped; there is no way back
+    /// Remove the cutover trigger, so that the pollers' timestamp column can be dropped; handback
+    /// is then impossible
     #[arg(long, conflicts_with_all = ["flag", "drain"])]
     pub for_good: bool,
-    /// Say what would be done; changes nothing
+    /// Print the planned steps without changing anything
     #[arg(long)]
     pub dry_run: bool,
     /// Seconds to wait for locks and for older transactions
@@ -335,13 +348,13 @@ pub struct CutoverArgs {
 
 #[derive(Debug, Args)]
 pub struct FlagArgs {
-    /// Column with the pollers' flag or status; the trigger sets it, too
+    /// Flag or status column by which pollers select rows; the cutover trigger also sets it
     #[arg(long, value_name = "NAME")]
     pub flag: Option<String>,
-    /// Value of that column in a row that is not published
+    /// Value of the --flag column in an unpublished row
     #[arg(long, default_value = "false", value_name = "VALUE", requires = "flag")]
     pub pending: String,
-    /// Value that pollers write after publishing
+    /// Value that pollers write to the --flag column after publishing a row
     #[arg(long, default_value = "true", value_name = "VALUE", requires = "flag")]
     pub delivered: String,
 }
@@ -358,35 +371,38 @@ impl FlagArgs {
 
 #[derive(Debug, Args)]
 pub struct HandbackArgs {
-    /// Say what would be done; changes nothing
+    /// Print the planned steps without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// Seconds to wait for a worker and for locks; no limit while events are held
+    /// Seconds to wait for a worker and for locks; there is no limit once new events are being held
+    /// back for the pollers
     #[arg(long, default_value_t = 30, value_name = "SECONDS")]
     pub wait: u64,
 }
 
 #[derive(Debug, Args)]
 pub struct RecoverArgs {
-    /// Say what would be published and what is missing for good; changes nothing
+    /// Report which events would be published and which are unrecoverable, without changing
+    /// anything
     #[arg(long)]
     pub dry_run: bool,
-    /// One JSON object, on the last line
+    /// Print the result as a JSON object on the last line
     #[arg(long)]
     pub json: bool,
-    /// Events a second at most
+    /// Maximum number of events to publish per second
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub rate: Option<u32>,
-    /// Leave out an event that cannot be published; may be repeated
+    /// Skip an event that cannot be published; can be repeated
     #[arg(long, value_name = "EVENT_ID")]
     pub skip: Vec<String>,
-    /// Search the whole topic for what was published, also for rows that were updated since
+    /// Search each topic from its beginning for published events; this also finds the events of old
+    /// rows that were updated later
     #[arg(long)]
     pub whole_topic: bool,
-    /// Also publish old events if it is not known whether they were published
+    /// Also publish old events that might already have been published, at the risk of duplicates
     #[arg(long)]
     pub repeat_unproven: bool,
-    /// Accept another server, or a restored copy, as the right one
+    /// Accept a different or restored PostgreSQL server in place of the recorded one
     #[arg(long)]
     pub accept_identity: bool,
     /// Seconds to wait for locks and for older transactions
@@ -404,115 +420,120 @@ impl From<RecoverArgs> for RecoverOptions {
 
 #[derive(Debug, Args, Default)]
 pub struct BackfillArgs {
-    /// Only this table [default: all]
+    /// Select only events from this table [default: all]
     #[arg(long, value_name = "NAME")]
     pub table: Option<String>,
-    /// Only events of this key; may be repeated
+    /// Select only events with this key; can be repeated
     #[arg(long, value_name = "KEY")]
     pub key: Vec<String>,
-    /// Only keys from this one on
+    /// Select only keys greater than or equal to this one
     #[arg(long, value_name = "KEY")]
     pub from_key: Option<String>,
-    /// Only keys up to this one
+    /// Select only keys less than or equal to this one
     #[arg(long, value_name = "KEY")]
     pub to_key: Option<String>,
-    /// Only the event with this id; may be repeated
+    /// Select only the event with this ID; can be repeated
     #[arg(long, value_name = "EVENT_ID")]
     pub id: Vec<String>,
-    /// Only from this value of the `order` column on
+    /// Select only events whose `order` column is at least this value
     #[arg(long, value_name = "N")]
     pub from_revision: Option<String>,
-    /// Only up to this value of the `order` column
+    /// Select only events whose `order` column is at most this value
     #[arg(long, value_name = "N")]
     pub to_revision: Option<String>,
-    /// Only events written at this time or later
+    /// Select only events written at or after this time
     #[arg(long, value_name = "TIME")]
     pub since: Option<String>,
-    /// Only events written before this time
+    /// Select only events written before this time
     #[arg(long, value_name = "TIME")]
     pub until: Option<String>,
-    /// Column that tells when an event was written [default: the commit's, with track_commit_timestamp]
+    /// Timestamp column for --since and --until [default: the commit time, which requires
+    /// track_commit_timestamp]
     #[arg(long, value_name = "NAME")]
     pub time_column: Option<String>,
-    /// Only events that accept-gap or init --from-now has left out
+    /// Select only events that accept-gap or init --from-now skipped
     #[arg(long, conflicts_with = "topic")]
     pub not_streamed: bool,
-    /// Publish to this topic instead
+    /// Publish to this topic instead of the configured one
     #[arg(long, value_name = "NAME")]
     pub topic: Option<String>,
-    /// Events a second at most
+    /// Maximum number of events to publish per second
     #[arg(long, value_name = "N", default_value_t = 20_000, value_parser = clap::value_parser!(u32).range(1..))]
     pub rate: u32,
-    /// Start an interrupted backfill from the beginning
+    /// Restart an interrupted backfill from the beginning instead of resuming it
     #[arg(long)]
     pub again: bool,
-    /// Count the events; publishes nothing
+    /// Count the events without publishing them
     #[arg(long)]
     pub dry_run: bool,
-    /// One JSON object
+    /// Print the result as a JSON object
     #[arg(long)]
     pub json: bool,
-    /// Seconds to wait for the stream to publish what is committed now
+    /// Seconds to wait for the worker to publish the events committed before this command started
     #[arg(long, default_value_t = 60, value_name = "SECONDS")]
     pub wait: u64,
 }
 
 #[derive(Debug, Args)]
 pub struct PruneArgs {
-    /// Keep younger events; a number with s, min, h or d [default: prune.retention, or 7d]
+    /// Keep events newer than this; a number followed by s, min, h or d [default: prune.retention,
+    /// or 7d]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub retention: Option<Duration>,
-    /// Number of rows at most
+    /// Maximum number of rows to delete
     #[arg(long, value_name = "N")]
     pub max_rows: Option<u64>,
-    /// Rows in one transaction
+    /// Number of rows to delete per transaction
     #[arg(long, default_value_t = 5_000, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub batch_rows: u32,
     /// Milliseconds to pause after each transaction
     #[arg(long, default_value_t = 100, value_name = "MS")]
     pub pause_ms: u64,
-    /// Count the rows; deletes nothing
+    /// Count the rows without deleting them
     #[arg(long)]
     pub dry_run: bool,
-    /// One JSON object
+    /// Print the result as a JSON object
     #[arg(long)]
     pub json: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct AcceptGapArgs {
-    /// Reason, for the audit record
+    /// Reason to store in the audit record
     #[arg(long, default_value = "")]
     pub reason: String,
     /// Seconds to wait for transactions that write to the outbox
     #[arg(long, default_value_t = 30, value_name = "SECONDS")]
     pub wait: u64,
-    /// Say where the stream would go on, and what it would leave out; changes nothing
+    /// Report where streaming would resume and which events would be skipped, without changing
+    /// anything
     #[arg(long)]
     pub dry_run: bool,
-    /// One JSON object
+    /// Print the result as a JSON object
     #[arg(long)]
     pub json: bool,
 }
 
 #[derive(Debug, Args, Default)]
 pub struct AdoptArgs {
-    /// The connector's configuration: JSON or properties of Kafka Connect, Strimzi's KafkaConnector, or Debezium Server's application.properties
+    /// Debezium connector configuration: Kafka Connect JSON or properties, a Strimzi
+    /// KafkaConnector, or Debezium Server's application.properties
     #[arg(value_name = "CONNECTOR_FILE")]
     pub connector: PathBuf,
-    /// Configuration of the Connect worker; its converters are used where the connector sets none
+    /// Kafka Connect worker configuration, whose converters apply if the connector sets none
     #[arg(long, value_name = "FILE")]
     pub worker: Option<PathBuf>,
-    /// Write the configuration to this file, which must not exist
+    /// Write the translated configuration to this file, which must not exist
     #[arg(long, value_name = "FILE")]
     pub write: Option<PathBuf>,
-    /// Take over although the listed differences exist
+    /// Take over despite the listed differences from the connector's behaviour
     #[arg(long)]
     pub accept_differences: bool,
-    /// Say what would be done; changes nothing
+    /// Print the planned steps without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// Seconds to wait until Debezium has confirmed, and again until it is stopped
+    /// Seconds to wait for Debezium to confirm its position to the slot, and again for the
+    /// connector to be stopped
     #[arg(long, default_value_t = 600, value_name = "SECONDS")]
     pub wait: u64,
 }
@@ -520,58 +541,59 @@ pub struct AdoptArgs {
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("side").required(true))]
 pub struct HandoverArgs {
-    /// On the old server, with producers stopped: publish the rest and end the stream
+    /// On the old server, after stopping writes to the outbox: publish the remaining events and end
+    /// streaming there
     #[arg(long, group = "side")]
     pub seal: bool,
-    /// On the new server: publish what is missing, and go on there
+    /// On the new server: publish any missing events and resume streaming there
     #[arg(long, group = "side")]
     pub accept: bool,
-    /// Leave out an event that cannot be published; may be repeated
+    /// Skip an event that cannot be published; can be repeated
     #[arg(long, value_name = "EVENT_ID", conflicts_with = "seal")]
     pub skip: Vec<String>,
-    /// Also publish old events if it is not known whether they were published
+    /// Also publish old events that might already have been published, at the risk of duplicates
     #[arg(long, conflicts_with = "seal")]
     pub repeat_unproven: bool,
-    /// Say what would be done; changes nothing
+    /// Print the planned steps without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// Seconds to wait for the last events and for locks
+    /// Seconds to wait for locks and for the remaining events to be published
     #[arg(long, default_value_t = 60, value_name = "SECONDS")]
     pub wait: u64,
 }
 
 #[derive(Debug, Args)]
 pub struct DropArgs {
-    /// Keep the slot, for Debezium to go on with
+    /// Keep the replication slot, so that Debezium can resume from it
     #[arg(long, conflicts_with = "give_up_undelivered")]
     pub keep_slot: bool,
-    /// Also drop this slot if it holds events that are not published
+    /// Drop the slot even if it has unpublished events; give the slot's name to confirm
     #[arg(long, value_name = "SLOT")]
     pub give_up_undelivered: Option<String>,
-    /// Reason, for the audit record
+    /// Reason to store in the audit record
     #[arg(long, default_value = "")]
     pub reason: String,
     /// Seconds to wait for transactions that write to the outbox
     #[arg(long, default_value_t = 30, value_name = "SECONDS")]
     pub wait: u64,
-    /// Print the SQL statements; changes nothing
+    /// Print the SQL statements without running them
     #[arg(long)]
     pub dry_run: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct DemoArgs {
-    /// Stop after this many events [default: at Ctrl-C]
+    /// Stop after this many events [default: run until Ctrl-C]
     #[arg(long, value_name = "N")]
     pub events: Option<u64>,
-    /// Events a second; 0 is as fast as possible
+    /// Events per second; 0 means no limit
     #[arg(long, default_value_t = 200, value_name = "N")]
     pub rate: u32,
 }
 
 #[derive(Debug, Args)]
 pub struct ManualArgs {
-    /// Where shells and `man` look, such as ~/.local/share
+    /// Data directory that shells and `man` search, such as ~/.local/share
     #[arg(value_name = "DIRECTORY")]
     pub directory: PathBuf,
 }
