@@ -222,7 +222,7 @@ fn not_accepted(served: &Served, error: &KafkaError) -> DeliveryError {
         Some((code, reason)) => format!("{code}: {reason}"),
         None => error.to_string(),
     };
-    DeliveryError::Other(format!("Kafka's producer gave up: {cause}"))
+    DeliveryError::Other(format!("the Kafka producer failed: {cause}"))
 }
 
 /// Compares a record's timestamp with this machine's clock, give or take 5 s.

@@ -14,6 +14,7 @@ use super::lost::Lost;
 use super::offsets::Offsets;
 use crate::config::Kafka;
 use crate::config::token::Tokens;
+use crate::core::Diagnostic;
 use crate::error::{Error, Kind, Result};
 
 /// Ours, without the operator's properties.
@@ -33,10 +34,9 @@ pub(crate) fn client_config(kafka: &Kafka) -> Result<ClientConfig> {
     if let Some(password) = kafka.sasl_password()? {
         // librdkafka would refuse to create the client, without naming the file.
         if let Some(file) = kafka.empty_password_file().filter(|_| needs_password(kafka)) {
-            return Err(Error::mistake(format!(
-                "cannot log in to Kafka: kafka.sasl_password_file {} is empty: write the password into it",
-                file.display()
-            )));
+            let empty = format!("kafka.sasl_password_file {} is empty", file.display());
+            let diagnostic = Diagnostic::new("could not authenticate to Kafka").with_detail(empty);
+            return Err(Error::mistake(diagnostic.with_hint("write the password into that file")));
         }
         config.set("sasl.password", password.reveal());
     }
@@ -104,7 +104,7 @@ impl Ears {
     /// # Errors
     /// Why there is none.
     pub fn token(&self) -> std::result::Result<OAuthToken, Box<dyn std::error::Error>> {
-        let none = "no source of tokens: set kafka.oauth_token_file or kafka.oauth_token_command, or sasl.oauthbearer.method = \"oidc\"";
+        let none = "no OAuth token source is configured; set kafka.oauth_token_file, kafka.oauth_token_command or sasl.oauthbearer.method = \"oidc\"";
         Ok(self.tokens.as_ref().ok_or(none)?.token()?)
     }
 }

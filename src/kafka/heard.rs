@@ -168,8 +168,8 @@ impl Heard {
             let address = broker.rsplit_once('/').map_or(broker, |(address, _)| address);
             return Cause {
                 kind: Trouble::Protocol,
-                found: format!("{address} closes the connection"),
-                remedy: "see the broker's log, and whether a request exceeds its socket.request.max.bytes",
+                found: format!("broker {address} closed the connection"),
+                remedy: "check the broker's log, and whether a request exceeds its socket.request.max.bytes",
             };
         }
         cause
@@ -183,14 +183,14 @@ impl Heard {
         let first = |cause: &Cause| ((cause.kind == Trouble::Advertised) != told, cause.kind);
         let cause = causes.min_by_key(first).unwrap_or_else(|| Cause {
             kind: Trouble::Silence,
-            found: "it says nothing in time".to_owned(),
-            remedy: "see whether it is overloaded or frozen, and whether a firewall is between",
+            found: "the request timed out".to_owned(),
+            remedy: "check whether the broker is overloaded or frozen, or blocked by a firewall",
         });
         match self.held_back() {
             Some(pause) if cause.kind == Trouble::Silence => Cause {
                 kind: Trouble::Silence,
                 found: quota(pause),
-                remedy: "raise producer_byte_rate of its user or client id (kafka-configs.sh)",
+                remedy: "raise the producer_byte_rate quota of this user or client id (kafka-configs.sh)",
             },
             _ => cause,
         }
@@ -198,7 +198,7 @@ impl Heard {
 }
 
 pub(crate) fn quota(pause: Duration) -> String {
-    format!("a quota holds this client back, for up to {:.1} s at a time", pause.as_secs_f64())
+    format!("a Kafka quota is throttling this client for up to {:.1} s at a time", pause.as_secs_f64())
 }
 
 /// As librdkafka names them (`rdkafka_txnmgr.c`, `rdkafka_cgrp.c`).
@@ -239,58 +239,58 @@ fn judge(given: &str, broker: &str, said: &str) -> Cause {
     if !is_late && expects_another_protocol(reason, state) {
         return cause(
             Trouble::Protocol,
-            format!("what listens at {address} expects another protocol ({reason})"),
+            format!("the listener at {address} expects another protocol ({reason})"),
             "correct security.protocol in [kafka.properties], or the port in kafka.brokers",
         );
     }
     if broker.is_empty() {
         return cause(
             Trouble::Login,
-            format!("no login is possible ({reason})"),
-            "correct sasl.* in [kafka.properties], or the source of the tokens",
+            format!("could not authenticate ({reason})"),
+            "correct sasl.* in [kafka.properties], or the OAuth token source",
         );
     }
     if !is_late && says(&["SASL", "uthentication"]) {
         return cause(
             Trouble::Login,
-            format!("{address} refuses the login ({reason})"),
+            format!("broker {address} rejected the login ({reason})"),
             "correct sasl.* in [kafka.properties], and the password or token",
         );
     }
     if !is_late && says(&["SSL", "certificate"]) {
         return cause(
             Trouble::Tls,
-            format!("no TLS session with {address} ({reason})"),
-            "correct ssl.* in [kafka.properties]: ssl.ca.location names the authority that signed the broker's certificate",
+            format!("could not establish a TLS connection to {address} ({reason})"),
+            "correct ssl.* in [kafka.properties]; ssl.ca.location must name the CA that signed the broker's certificate",
         );
     }
     if is_advertised {
         return cause(
             Trouble::Advertised,
             format!(
-                "the cluster sends its clients to {address} (advertised.listeners), where nobody answers ({reason})"
+                "the cluster advertises broker address {address} (advertised.listeners), which is unreachable ({reason})"
             ),
-            "start that broker, or correct its advertised.listeners to an address that can be reached from here",
+            "start that broker, or set its advertised.listeners to an address that is reachable from this host",
         );
     }
     if says(&["resolve"]) {
         return cause(
             Trouble::Name,
-            format!("the name in {address} is not known ({reason})"),
+            format!("could not resolve the host name in {address} ({reason})"),
             "correct kafka.brokers",
         );
     }
     if says(&["refused", "No route", "unreachable"]) {
         return cause(
             Trouble::Port,
-            format!("nobody listens at {address} ({reason})"),
+            format!("could not connect to {address} ({reason})"),
             "start the brokers, or correct kafka.brokers",
         );
     }
     cause(
         Trouble::Silence,
-        format!("{address} does not answer in time ({reason})"),
-        "see whether it is overloaded or frozen, and whether a firewall is between",
+        format!("broker {address} did not respond in time ({reason})"),
+        "check whether the broker is overloaded or frozen, or blocked by a firewall",
     )
 }
 
@@ -299,22 +299,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_trouble_has_its_own_cause_and_remedy() {
+    fn connection_errors_are_classified_by_their_text() {
         let cases = [
             (
                 "[thrd:b:9/bootstrap]: b:9/bootstrap: Connect to ipv4#127.0.0.1:9 failed: Connection refused (after 0ms in state CONNECT)",
                 Trouble::Port,
-                "nobody listens at b:9",
+                "could not connect to b:9",
             ),
             (
                 "TxnCoordinator: Connect to ipv4#127.0.0.1:9 failed: Connection refused (after 0ms in state CONNECT)",
                 Trouble::Port,
-                "nobody listens at TxnCoordinator",
+                "could not connect to TxnCoordinator",
             ),
             (
                 "k:7/1: Connect to ipv4#127.0.0.1:7 failed: Connection refused (after 0ms in state CONNECT)",
                 Trouble::Advertised,
-                "sends its clients to k:7",
+                "advertises broker address k:7",
             ),
             (
                 "k:7/12: Failed to resolve 'k:7': Name or service not known (after 2ms in state CONNECT)",
@@ -324,17 +324,17 @@ mod tests {
             (
                 "b:9/bootstrap: Failed to resolve 'b:9': Name or service not known (after 2ms in state CONNECT)",
                 Trouble::Name,
-                "the name in b:9",
+                "resolve the host name in b:9",
             ),
             (
                 "sasl_plaintext://b:9/bootstrap: SASL authentication error: Authentication failed: Invalid username or password (after 1ms in state AUTH_REQ)",
                 Trouble::Login,
-                "b:9 refuses the login",
+                "b:9 rejected the login",
             ),
             (
                 "ssl://b:9/bootstrap: SSL handshake failed: error:0A000086:SSL routines::certificate verify failed: broker certificate could not be verified (after 5ms in state SSL_HANDSHAKE)",
                 Trouble::Tls,
-                "no TLS session with b:9",
+                "TLS connection to b:9",
             ),
             (
                 "ssl://b:9/bootstrap: SSL handshake failed: error:0A00010B:SSL routines::wrong version number (after 5ms in state SSL_HANDSHAKE)",
@@ -359,7 +359,7 @@ mod tests {
             (
                 "b:9/bootstrap: Connection setup timed out in state CONNECT (after 30000ms in state CONNECT)",
                 Trouble::Silence,
-                "does not answer in time",
+                "did not respond in time",
             ),
         ];
         for (said, kind, found) in cases {

@@ -28,7 +28,7 @@ impl Inquiry {
     /// # Errors
     /// As [`super::preflight`].
     pub(crate) async fn preflight(&self, topics: Vec<String>) -> Result<Preflight> {
-        let (served, admin) = self.clients.as_ref().ok_or_else(|| Error::bug("the clients are gone"))?;
+        let (served, admin) = self.clients.as_ref().ok_or_else(|| Error::bug("the Kafka metadata clients were used after being closed"))?;
         let asked = ask_brokers(
             Arc::clone(served),
             Some(admin),

@@ -57,7 +57,7 @@ impl Lost {
     pub fn check(&self) -> Result<()> {
         if self.has_no_brokers.load(Ordering::Relaxed) || self.is_given_up.load(Ordering::Relaxed) {
             return Err(Error::wait(
-                "the Kafka client has lost all brokers for good, as it can when the only one was fenced for a while: a new start brings a new client",
+                "the Kafka client has permanently lost all its brokers, which can happen after the controller fences a cluster's only broker; the next attempt uses a new client",
             ));
         }
         Ok(())

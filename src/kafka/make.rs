@@ -45,7 +45,7 @@ pub(crate) async fn become_known(kafka: &Kafka, name: &str) -> Result<()> {
     loop {
         match preflight(kafka, vec![name.to_owned()]).await {
             Err(e) if e.kind == Kind::Wait => {
-                let late = || format!("topic {name} was made, and cannot be used yet: {}", e.line());
+                let late = || format!("topic {name} was created but is not available yet: {}", e.cause());
                 waiting.pause(Duration::from_millis(100), late).await?;
             }
             known => return known.map(drop),
@@ -71,7 +71,7 @@ pub(crate) async fn make_topic(kafka: &Kafka, name: &str) -> Result<()> {
         // Another worker has met it, too.
         Ok(()) | Err(RDKafkaErrorCode::TopicAlreadyExists) => {
             let partitions = (topic.num_partitions > 0).then_some(topic.num_partitions);
-            tracing::info!(topic = name, partitions, "made a topic");
+            tracing::info!(topic = name, partitions, "created topic");
             Ok(())
         }
         Err(code) => Err(Error::wait(no_topic(name, code))),
@@ -107,7 +107,7 @@ pub(crate) async fn try_new_topics(kafka: &Kafka) -> Result<()> {
     let Some(topic) = by_new_topics(kafka, "outbox-tailer.trial") else { return Ok(()) };
     match create(kafka, &topic, Create::AsATrial).await? {
         Err(code @ (InvalidConfig | InvalidPartitions | InvalidReplicationFactor)) => {
-            let cause = format!("Kafka would make none of the topics that rows lead to: {code}");
+            let cause = format!("Kafka rejects the creation of any topic with the configured settings: {code}");
             Err(Error::mistake(Diagnostic::new(cause).with_hint("correct kafka.new_topics")))
         }
         _ => Ok(()), // anything else is about this name
@@ -127,17 +127,17 @@ fn by_new_topics<'a>(kafka: &'a Kafka, name: &'a str) -> Option<NewTopic<'a>> {
 }
 
 fn no_dead_letters(name: &str, code: RDKafkaErrorCode) -> Error {
-    let cause = format!("Kafka does not make topic {name}, for dead letters: {code}");
-    Error::mistake(Diagnostic::new(cause).with_hint("make it by hand, with retention.ms=-1"))
+    let cause = format!("Kafka rejects the creation of dead-letter topic {name}: {code}");
+    Error::mistake(Diagnostic::new(cause).with_hint("create the topic manually, with retention.ms=-1"))
 }
 
 fn no_topic(name: &str, code: RDKafkaErrorCode) -> Diagnostic {
-    let cause = format!("Kafka does not make topic {name}: {code}");
+    let cause = format!("Kafka rejects the creation of topic {name}: {code}");
     if code == RDKafkaErrorCode::InvalidTopic {
         return Diagnostic::new(cause)
-            .with_hint("its name may collide with a topic that differs only in '.' and '_'");
+            .with_hint("check whether an existing topic has a name that differs only in '.' and '_'");
     }
-    Diagnostic::new(cause).with_hint("make it by hand, or correct kafka.new_topics")
+    Diagnostic::new(cause).with_hint("create the topic manually, or correct kafka.new_topics")
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -154,9 +154,9 @@ async fn create(
     how: Create,
 ) -> Result<std::result::Result<(), RDKafkaErrorCode>> {
     if kafka.tokens.is_some() {
-        let why = "a token from a file or a command does not reach the client that makes topics";
-        let cause = format!("Kafka is not asked for topic {}: {why}", topic.name);
-        return Err(Error::wait(Diagnostic::new(cause).with_hint("make it by hand")));
+        let why = "the Kafka admin client cannot use an OAuth token from a file or a command";
+        let cause = format!("topic {} cannot be created automatically: {why}", topic.name);
+        return Err(Error::wait(Diagnostic::new(cause).with_hint("create the topic manually")));
     }
     let admin = admin(kafka)?;
     let options =
@@ -164,7 +164,7 @@ async fn create(
     let made = admin.create_topics([topic], &options).await;
     tokio::task::spawn_blocking(move || drop(admin)); // destroying a client blocks
     let made = made
-        .map_err(|e| Error::wait(format!("Kafka does not make topic {} in time", topic.name)).because(e))?;
-    let answer = made.into_iter().next().ok_or_else(|| Error::bug("no answer to CreateTopics"))?;
+        .map_err(|e| Error::wait(format!("no answer from Kafka to the request to create topic {}", topic.name)).because(e))?;
+    let answer = made.into_iter().next().ok_or_else(|| Error::bug("the CreateTopics response contains no result"))?;
     Ok(answer.map(drop).map_err(|(_, code)| code))
 }

@@ -212,7 +212,7 @@ impl Producer {
     }
 
     pub(super) fn shared(&self) -> Arc<Served> {
-        Arc::clone(self.inner.as_ref().expect("there until it is dropped"))
+        Arc::clone(self.inner.as_ref().expect("the client exists until the producer is dropped"))
     }
 
     pub(super) fn batcher(&self) -> MutexGuard<'_, Batcher> {
@@ -220,7 +220,7 @@ impl Producer {
     }
 
     fn served(&self) -> &Served {
-        self.inner.as_ref().expect("there until it is dropped")
+        self.inner.as_ref().expect("the client exists until the producer is dropped")
     }
 
     /// Queues a copy of a record for [`Producer::dispatch`]. Its outcome arrives as a report.
@@ -266,7 +266,7 @@ impl Producer {
                             tracing::warn!(
                                 ready = false,
                                 seconds = since.elapsed().as_secs(),
-                                "still: {fault}"
+                                "events still cannot be delivered: {fault}"
                             );
                         }
                     }
@@ -294,7 +294,7 @@ impl Producer {
     /// A wait, after which the topic is to be resolved or created again.
     pub(crate) fn check_topics(&self, answer: &Answer) -> Result<()> {
         match answer.gone.iter().chain(&answer.missing).find(|topic| self.batcher().has_unresolved(topic)) {
-            Some(topic) => Err(Error::wait(format!("Kafka does not know topic {topic}: was it deleted?"))),
+            Some(topic) => Err(Error::wait(format!("topic {topic} does not exist and might have been deleted"))),
             None => Ok(()),
         }
     }
@@ -420,10 +420,10 @@ impl Answer {
                 Some((_, Some(error), _))
                     if RDKafkaErrorCode::from(error) != RDKafkaErrorCode::UnknownTopicOrPartition =>
                 {
-                    answer.fault = Some(format!("topic {topic}: {}", RDKafkaErrorCode::from(error)));
+                    answer.fault = Some(format!("could not read the metadata of topic {topic}: {}", RDKafkaErrorCode::from(error)));
                 }
                 _ => {
-                    answer.fault = Some(format!("topic {topic} does not exist any more: make it again"));
+                    answer.fault = Some(format!("topic {topic} no longer exists; recreate it"));
                     answer.missing.push(topic.clone());
                 }
             }

@@ -117,7 +117,7 @@ impl Known {
     fn size_limits(&self, topic: &str) -> String {
         let named = |name: &str, limit: Option<usize>| match limit {
             Some(limit) => format!("the topic's {name} is {limit}"),
-            None => format!("the topic's {name} is not known"),
+            None => format!("the topic's {name} is unknown"),
         };
         let settings = self.topics.get(topic);
         format!(
@@ -137,7 +137,7 @@ impl Known {
             ("message.timestamp.after.max.ms", settings.and_then(|s| s.after_max_ms))
         };
         match limit {
-            Some(limit) => format!("{name} of topic {topic}, which is {limit}"),
+            Some(limit) => format!("{name} of topic {topic} (currently {limit})"),
             None => format!("{name} of topic {topic}"),
         }
     }
@@ -151,26 +151,26 @@ pub(crate) fn delivery_error(
 ) -> DeliveryError {
     let topic = message.topic();
     let Some(code) = error.rdkafka_error_code() else {
-        return DeliveryError::Other(format!("Kafka did not take an event: {error}"));
+        return DeliveryError::Other(format!("could not deliver an event to Kafka: {error}"));
     };
     let fault = fault(code);
     let reason = match fault {
         Fault::Size => format!("{code}: {}", known.size_limits(topic)),
         Fault::Record => code.to_string(),
         Fault::Time if age != Age::Fresh => format!(
-            "{} for the topic: raise {}, then restart the worker",
-            if age == Age::Old { "it is too old" } else { "its time is too far ahead" },
+            "{} for the topic; raise {}, then restart the worker",
+            if age == Age::Old { "its timestamp is too old" } else { "its timestamp is too far in the future" },
             known.time_limit(topic, age)
         ),
         // The clock of this machine, of the database or of the broker is wrong: that passes.
         Fault::Time => {
             return DeliveryError::Untaken(format!(
-                "Kafka takes the time of an event for wrong: look at the clocks, and at {}",
+                "Kafka rejected the timestamp of an event as invalid; check the clocks of the worker, the database and the broker, and {}",
                 known.time_limit(topic, age)
             ));
         }
         Fault::Rights => {
-            let message = format!("Kafka does not let this user write to topic {topic} (Write is needed)");
+            let message = format!("this Kafka user is not authorized to write to topic {topic} (the Write ACL is required)");
             let allow = known.allow.clone().option("--topic", topic);
             let denied =
                 known.denied.get_or_init(|| Diagnostic::new(message).with_detail(code).fixed_by(allow));
@@ -178,20 +178,20 @@ pub(crate) fn delivery_error(
         }
         Fault::Settings => {
             return DeliveryError::Untaken(format!(
-                "topic {topic} takes nothing as it is set up, or as [kafka.properties] are: {code}"
+                "Kafka rejects all events for topic {topic}: {code}; check the topic's configuration and [kafka.properties]"
             ));
         }
         Fault::Policy => {
             return DeliveryError::Untaken(format!(
-                "Kafka rejects events for topic {topic} with POLICY_VIOLATION: it is throttling this client, or enforces a rule of its operator"
+                "Kafka rejects events for topic {topic} with POLICY_VIOLATION: the broker is throttling this client or enforcing a policy"
             ));
         }
         Fault::Passing if GONE.contains(&code) => {
             return DeliveryError::Other(format!(
-                "Kafka does not know topic {topic}, or one of its partitions ({code}): was it deleted?"
+                "topic {topic} or one of its partitions does not exist and might have been deleted ({code})"
             ));
         }
-        Fault::Passing => return DeliveryError::Other(format!("Kafka did not take an event: {error}")),
+        Fault::Passing => return DeliveryError::Other(format!("could not deliver an event to Kafka: {error}")),
     };
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let id = message.headers().and_then(|headers| headers.iter().next()?.value.map(text));

@@ -93,7 +93,7 @@ impl Served {
             }
         };
         let server = std::thread::Builder::new().name("kafka events".to_owned()).spawn(serve);
-        let server = server.map_err(|e| Error::wait("cannot start a thread").because(e))?;
+        let server = server.map_err(|e| Error::wait("could not start the thread that polls the Kafka client").because(e))?;
         let _ = served.server.set(server.thread().clone());
         Ok(served)
     }

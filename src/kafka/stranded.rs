@@ -27,7 +27,7 @@ pub(super) fn watch(client: &Arc<Served>, kafka: &Kafka) {
         }
     };
     if let Err(e) = std::thread::Builder::new().name("kafka stranded".to_owned()).spawn(watch) {
-        tracing::warn!(error = %e, "cannot start the thread that detects a Kafka client without brokers");
+        tracing::warn!(error = %e, "could not start the thread that detects a Kafka client without brokers");
     }
 }
 

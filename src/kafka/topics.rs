@@ -17,6 +17,7 @@ use super::tools;
 use super::topic_settings::Settings;
 use crate::config::Kafka;
 use crate::core::Diagnostic;
+use crate::core::plural::counted;
 use crate::core::quote::{self, Command};
 use crate::error::{Error, Refusal, Result};
 
@@ -112,7 +113,7 @@ pub(super) async fn ask_brokers(
     let hangs = |_| Error::wait(format!("no answer from Kafka at {}", kafka.brokers));
     let asked = async {
         let asked = tokio::time::timeout(PREFLIGHT_TIMEOUT, asked).await.map_err(hangs)?;
-        asked.map_err(|e| Error::bug("the Kafka preflight").because(e))?
+        asked.map_err(|e| Error::bug("the task that reads Kafka metadata failed").because(e))?
     };
     let settings = async {
         if kafka.knows_limits { describe(kafka, admin, &topics).await } else { Ok(BTreeMap::new()) }
@@ -149,20 +150,21 @@ impl Remedies {
 
 /// Returns the refusal for a topic that has fewer partitions than its keys are placed over.
 pub(crate) fn fewer_partitions(topic: &str, found: i32, placed: i32) -> Error {
-    kafka_changed(format!(
-        "topic {topic} has {found} partitions, keys are placed over {placed} (was it made anew?)"
-    ))
+    let fewer = format!("topic {topic} has {} instead of the recorded {placed}", counted(found, "partition"));
+    kafka_changed(Diagnostic::new(fewer).with_detail("the topic might have been recreated"))
 }
 
-fn kafka_changed(message: String) -> Error {
+fn kafka_changed(change: Diagnostic) -> Error {
     let accept = Command::tailer("init --accept-kafka");
-    let hint = format!("run `{accept}` if this is meant");
-    Error::refusal(Refusal::Kafka, Diagnostic::new(message).with_hint_after(": ", hint).suggesting(accept))
+    let hint = format!("if this change is intended, run `{accept}`");
+    Error::refusal(Refusal::Kafka, change.with_hint(hint).suggesting(accept))
 }
 
 /// Why nobody answers, in one line.
 pub(crate) fn no_answer(heard: &Heard, told: bool) -> Error {
-    Error::wait(format!("no answer from Kafka at {}: {}", heard.brokers, heard.cause(told)))
+    let cause = heard.cause(told);
+    let message = format!("no answer from Kafka at {}", heard.brokers);
+    Error::wait(Diagnostic::new(message).with_detail(cause.found).with_hint(cause.remedy))
 }
 
 fn ask<C: ClientContext>(
@@ -188,10 +190,10 @@ fn ask<C: ClientContext>(
                 Diagnostic::new(format!("topic {topic} does not exist on Kafka at {}", heard.brokers));
             Error::wait(if remedies.init_creates {
                 missing
-                    .with_hint("`outbox-tailer init` makes it, by kafka.new_topics")
+                    .with_hint("run `outbox-tailer init` to create it with the settings in kafka.new_topics")
                     .suggesting(Command::tailer("init"))
             } else {
-                missing.with_hint("create it, it is not created here")
+                missing.with_hint("create the topic; it is created automatically only if kafka.new_topics is set")
             })
         };
         partitions.insert(topic.clone(), count.ok_or_else(missing)?);
@@ -228,13 +230,13 @@ fn partitions_of<C: ClientContext>(
         }
         (_, Some(RDKafkaErrorCode::TopicAuthorizationFailed)) => {
             let message =
-                format!("Kafka does not let this user see topic {topic} (Describe and Write are needed)");
+                format!("this Kafka user is not authorized to describe topic {topic} (the Describe and Write ACLs are required)");
             Err(Error::wait(
                 Diagnostic::new(message).fixed_by(remedies.denied.clone().option("--topic", topic)),
             ))
         }
         (_, Some(error)) if error != RDKafkaErrorCode::UnknownTopicOrPartition => {
-            Err(Error::wait(format!("topic {topic}: {error}")))
+            Err(Error::wait(format!("could not read the metadata of topic {topic}: {error}")))
         }
         _ => Ok(None),
     }
@@ -253,7 +255,7 @@ pub(crate) async fn exists(kafka: &Kafka, topic: &str) -> Result<bool> {
         tokio::task::spawn_blocking(move || drop(client)); // destroying a client blocks
         found
     });
-    Ok(asked.await.map_err(|e| Error::bug("asking for a topic").because(e))??.is_some())
+    Ok(asked.await.map_err(|e| Error::bug("the task that reads topic metadata failed").because(e))??.is_some())
 }
 
 /// Whether one of the brokers that lead the topic's partitions cannot be asked: the first address may answer, and
@@ -281,9 +283,9 @@ fn told(described: Described) -> BTreeMap<String, Settings> {
             Ok(Some(settings)) => drop(known.insert(topic, settings)),
             Ok(None) => tracing::warn!(
                 topic,
-                "Kafka does not tell this user the topic's size limit (DescribeConfigs is needed): it shows when an event is refused"
+                "this Kafka user is not authorized to read the topic's size limit (the DescribeConfigs ACL is required); an oversized event is detected only when the broker rejects it"
             ),
-            Err(e) => tracing::warn!(topic, error = %e, "cannot read the topic's size limit"),
+            Err(e) => tracing::warn!(topic, error = %e, "could not read the topic's size limit"),
         }
     }
     known
@@ -305,7 +307,7 @@ async fn describe(
     let resources: Vec<ResourceSpecifier<'_>> = topics.iter().map(|t| ResourceSpecifier::Topic(t)).collect();
     let options = AdminOptions::new().request_timeout(Some(ASK_TIMEOUT));
     let failed = |e| {
-        Error::wait(format!("no answer from Kafka at {}, asked for its topics' size limits", kafka.brokers))
+        Error::wait(format!("no answer from Kafka at {} to the request for the topics' size limits", kafka.brokers))
             .because(e)
     };
     // Without a topic there is nothing to ask; for tokens see `admin`.
@@ -341,7 +343,8 @@ pub(crate) fn check_placement(
         && is_other_cluster(cluster, &now.cluster)
     {
         let found = quote::text(&now.cluster);
-        return Err(kafka_changed(format!("this is Kafka cluster {found}, the events went to {cluster}")));
+        let changed = format!("the brokers belong to Kafka cluster {found}, but earlier events were published to cluster {cluster}");
+        return Err(kafka_changed(changed.into()));
     }
     let mut placement = BTreeMap::new();
     for (topic, facts) in &now.topics {
@@ -355,7 +358,7 @@ pub(crate) fn check_placement(
                         topic,
                         partitions = facts.partitions,
                         recorded,
-                        "the topic has grown; keys stay where they are, over the recorded count"
+                        "partitions were added to the topic; the partitioner keeps using the recorded partition count, so that no key changes partition"
                     );
                 }
                 recorded
@@ -377,7 +380,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_without_an_id_is_compared_with_nothing() {
+    fn a_cluster_without_an_id_is_not_compared() {
         let now = |cluster: &str| Preflight { cluster: cluster.to_owned(), topics: BTreeMap::new() };
         let judged = |recorded, cluster| check_placement(recorded, &BTreeMap::new(), &now(cluster)).is_ok();
         assert!(judged(Some("a"), "") && judged(Some(""), "a") && judged(None, "") && judged(Some("a"), "a"));

@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 
 use super::producer::Producer;
 use super::served::{NO_EVENT, Served};
+use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 
 /// While more is to come, a transaction lasts for so long: until the next one flows again, some 15 ms go by.
@@ -50,7 +51,7 @@ impl<T> Commit<T> {
     /// # Errors
     /// A wait; whether the transaction is committed is not known then.
     pub(crate) async fn done(&mut self) -> Result<T> {
-        (&mut self.done).await.unwrap_or_else(|_| Err(Error::bug("the commit ended without a word")))
+        (&mut self.done).await.unwrap_or_else(|_| Err(Error::bug("the Kafka transaction task ended without a result")))
     }
 }
 
@@ -69,10 +70,10 @@ impl Producer {
         self.in_thread(|served, wanted| {
             while let Err(e) = served.producer.init_transactions(STEP) {
                 if !may_pass(&e) {
-                    return Err(failed("cannot fence off the last worker's transactions", &e));
+                    return Err(failed("could not fence the previous transactional Kafka producer", &e));
                 }
                 if !wanted.load(Ordering::Relaxed) {
-                    return Err(Error::wait("nobody waits for the fence"));
+                    return Err(Error::wait("the initialization of Kafka transactions was cancelled"));
                 }
             }
             begin(served)
@@ -93,7 +94,7 @@ impl Producer {
                     .key(key.as_bytes())
                     .payload(value);
                 let sent = served.send(record);
-                sent.map_err(|(e, _)| failed(&format!("topic {topic}, the witness, takes nothing"), &e))?;
+                sent.map_err(|(e, _)| failed(&format!("could not write to witness topic {topic}"), &e))?;
             }
             wait_for(wanted, || (served.producer.in_flight_count() <= 0).then_some(()))?;
             if let Some(why) = served.queue().without_offset.get() {
@@ -102,10 +103,10 @@ impl Producer {
             let began = Instant::now();
             while let Err(e) = served.producer.commit_transaction(STEP) {
                 if !may_pass(&e) {
-                    return Err(failed("the Kafka transaction is not committed", &e));
+                    return Err(failed("could not commit the Kafka transaction", &e));
                 }
                 if !wanted.load(Ordering::Relaxed) {
-                    return Err(Error::wait("nobody waits for the commit"));
+                    return Err(Error::wait("the commit of the Kafka transaction was cancelled"));
                 }
             }
             let (ended, counter) = (Instant::now(), &served.queue().end_txn);
@@ -124,7 +125,7 @@ impl Producer {
     pub(crate) async fn abort(&self) {
         let abort = self.in_thread(|served, _| {
             let aborted = served.producer.abort_transaction(ABORT_TIMEOUT);
-            aborted.map_err(|e| failed("the Kafka transaction is not aborted", &e))
+            aborted.map_err(|e| failed("could not abort the Kafka transaction", &e))
         });
         if let Ok(Err(e)) = tokio::time::timeout(ABORT_TIMEOUT, {
             let mut abort = abort;
@@ -170,11 +171,11 @@ fn wait_for<T>(wanted: &AtomicBool, condition: impl Fn() -> Option<T>) -> Result
             (began.elapsed() / 8).clamp(Duration::from_micros(100), Duration::from_millis(20)),
         );
     }
-    Err(Error::wait("the commit was abandoned"))
+    Err(Error::wait("the commit of the Kafka transaction was cancelled"))
 }
 
 fn begin(served: &Served) -> Result<()> {
-    served.producer.begin_transaction().map_err(|e| failed("no Kafka transaction can begin", &e))
+    served.producer.begin_transaction().map_err(|e| failed("could not begin a Kafka transaction", &e))
 }
 
 /// Whether to ask again: the same call goes on with what it has begun (librdkafka, `rd_kafka_commit_transaction`).
@@ -192,15 +193,17 @@ fn failed(what: &str, e: &KafkaError) -> Error {
         other => other.rdkafka_error_code(),
     };
     match code {
-        Some(RDKafkaErrorCode::TransactionalIdAuthorizationFailed) => Error::wait(format!(
-            "{what}: Kafka does not let this user use the transactional.id (Write and Describe on TransactionalId outbox-tailer, prefixed, are needed)"
-        )),
+        Some(RDKafkaErrorCode::TransactionalIdAuthorizationFailed) => Error::wait(
+            Diagnostic::new(what)
+                .with_detail("this Kafka user is not authorized to use the transactional.id")
+                .with_hint("grant the Write and Describe ACLs on the TransactionalId prefix outbox-tailer"),
+        ),
         Some(
             RDKafkaErrorCode::ProducerFenced
             | RDKafkaErrorCode::InvalidProducerEpoch
             | RDKafkaErrorCode::Fenced,
         ) => Error::wait(format!(
-            "{what}: another producer has the transactional.id now, or the transaction has lasted longer than transaction.timeout.ms"
+            "{what}: another producer has taken over the transactional.id, or the transaction exceeded transaction.timeout.ms"
         )),
         _ => Error::wait(format!("{what}: {e}")),
     }

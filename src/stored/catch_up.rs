@@ -29,13 +29,13 @@ pub(crate) async fn wait_until_published(
             return Ok(());
         }
         if waiting.is_long(NUDGE_AFTER) {
-            waiting.say("", || format!("waiting for the stream to publish what was committed before {end}"));
+            waiting.say("", || format!("waiting for the worker to publish the events committed before LSN {end}"));
             nudge(client).await?;
         }
         let given_up = || {
-            let position = position.map_or("gone".to_owned(), |lsn| lsn.to_string());
+            let position = position.map_or("missing".to_owned(), |lsn| lsn.to_string());
             format!(
-                "the stream of slot {slot} has not published everything that was committed before {end}, its position is {position}: see `outbox-tailer status`"
+                "the worker of replication slot {slot} has not published all events committed before LSN {end}: its position is {position}; run `outbox-tailer status` to see why"
             )
         };
         waiting.pause(Duration::from_millis(50), given_up).await?;
@@ -45,5 +45,5 @@ pub(crate) async fn wait_until_published(
 /// An idle worker moves the position only once so much was written.
 pub(crate) async fn nudge(client: &Client) -> Result<()> {
     let sql = "SELECT pg_logical_emit_message(true, 'outbox-tailer', repeat(' ', 65536))";
-    client.query_one(sql, &[]).await.map(drop).map_err(|e| sql_error("cannot write to the log", e))
+    client.query_one(sql, &[]).await.map(drop).map_err(|e| sql_error("could not write a logical decoding message to the WAL", e))
 }

@@ -60,10 +60,10 @@ impl Gaps {
             key = table.key
         );
         let rows =
-            client.query(&sql, &[]).await.map_err(|e| sql_error("cannot look for missing events", e))?;
+            client.query(&sql, &[]).await.map_err(|e| sql_error("could not check for gaps in the event numbers", e))?;
         if rows.len() > GAPS_MAX {
             note(&format!(
-                "table {} has too many gaps in its numbers to tell which events are missing",
+                "table {} has too many gaps in its per-key event numbers to determine which events are missing",
                 table.name
             ));
             return Ok(Gaps::default());
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_neither_table_nor_topic_is_missing() {
+    fn numbers_in_neither_table_nor_topic_are_missing() {
         check(Some(3), 7, &[], false, &[(4, 6)]);
         check(Some(3), 7, &[1, 2, 3, 4, 7, 8], false, &[(5, 6)]);
         check(Some(3), 7, &[5, 4, 5, 6], false, &[]);
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn before_the_first_known_number_nothing_is_missing_unless_the_topic_is_whole() {
+    fn numbers_before_the_first_known_one_are_missing_only_if_the_topic_is_complete() {
         check(None, 7, &[], false, &[]);
         check(None, 7, &[4, 5], false, &[(6, 6)]);
         check(None, 7, &[4, 5], true, &[(1, 3), (6, 6)]);

@@ -31,7 +31,7 @@ pub(crate) async fn high_watermarks(
             if required.contains(topic) { Err(e) } else { Ok(()) }
         })
     });
-    read.await.map_err(|e| Error::bug("reading end offsets").because(e))?
+    read.await.map_err(|e| Error::bug("the task that reads end offsets failed").because(e))?
 }
 
 /// Waits until every record below `ends` is committed or aborted. If that takes longer than `limit`, returns a description of a
@@ -51,7 +51,7 @@ pub(crate) async fn wait_until_stable(
     let open = loop {
         let polled = spawn_blocking(move || (first_unstable(&reader, &mut ends), reader, ends)).await;
         let open;
-        (open, reader, ends) = polled.map_err(|e| Error::bug("reading stable offsets").because(e))?;
+        (open, reader, ends) = polled.map_err(|e| Error::bug("the task that reads last stable offsets failed").because(e))?;
         match open {
             Ok(Some(open)) if !waiting.is_over() => {
                 if waiting.is_long(Duration::from_secs(2)) {

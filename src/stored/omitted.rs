@@ -15,13 +15,13 @@ use crate::stored::rows::Stored;
 const REASONS: [(&str, &str); 6] = [
     (
         "dead_letter",
-        "dead letters, which backfill does not republish; if their topic has lost them, the rows are the last copy (`outbox-tailer parked` lists them)",
+        "dead letters, which backfill does not republish; if the dead-letter topic has lost them, the rows are the last copy (`outbox-tailer parked` lists them)",
     ),
     ("parked", "parked; `outbox-tailer parked --retry` publishes them"),
     ("skipped", "skipped by an operator; outbox_tailer.audit has their ids"),
     ("no_id_or_key", "the id or the key is NULL"),
     ("not_utf8", "the id cannot be converted to UTF-8"),
-    ("pollers", "left to the pollers, which have not published them yet"),
+    ("pollers", "poller-owned rows that the pollers have not published yet"),
 ];
 
 #[derive(Debug, Default)]
@@ -62,7 +62,7 @@ impl Counts {
         let groups = client.query(&sql, &[&slot, &table.name]).await.map_err(|e| {
             // Class 22, data exception.
             if e.code().is_some_and(|code| code.code().starts_with("22")) {
-                Error::mistake(sql_error("what is selected", e).line())
+                Error::mistake(sql_error("invalid row selection", e).line())
             } else {
                 unreadable(e)
             }

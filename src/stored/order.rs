@@ -47,31 +47,31 @@ impl fmt::Display for Order {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Order::Configured(column) => {
-                write!(f, "column {column} tells the order of a key's events, as configured")
+                write!(f, "the configured column {column} orders the events of each key")
             }
             Order::Doubtful(column, why) => {
-                write!(f, "column {column} is to tell the order of a key's events, and {why}: {SET}")
+                write!(f, "column {column} is configured to order the events of each key, but {why}; {SET}")
             }
             Order::Column(column) => {
-                write!(f, "column {column}, which is filled at the insert, tells the order of a key's events")
+                write!(f, "column {column}, which is assigned on insert, orders the events of each key")
             }
             Order::PrimaryKey(columns) => {
-                write!(f, "the primary key ({}) tells the order of a key's events", columns.join(", "))
+                write!(f, "the primary key ({}) orders the events of each key", columns.join(", "))
             }
             Order::CommitTimes => write!(
                 f,
-                "the times of the commits tell the order of a key's events, as long as none of them is updated, and no two are written in one transaction: {SET}"
+                "commit timestamps order the events of each key, but only if no row is updated and no two events of a key are written in one transaction; {SET}"
             ),
             Order::Unknown => {
-                write!(f, "nothing tells the order of a key's events if several of them are missing: {SET}")
+                write!(f, "no column orders the events of each key, so at most one missing event per key can be republished; {SET}")
             }
         }
     }
 }
 
-pub(crate) const SET: &str = "set order in its [[outbox]] to a column that grows, such as a revision, or one filled by clock_timestamp()";
+pub(crate) const SET: &str = "set order in the table's [[outbox]] section to an increasing column, such as a revision number or a clock_timestamp() default";
 
-const BEGAN: &str = "its default is the time at which the transaction began, so that events of transactions that overlap may come in another order";
+const BEGAN: &str = "its default is the transaction's start time, so events of overlapping transactions might be republished out of order";
 
 const RANDOM: &str = "its default is random";
 
@@ -99,7 +99,7 @@ pub(crate) async fn order_of(client: &impl GenericClient, table: &TableConfig, o
                LEFT JOIN LATERAL (SELECT array_position(i.indkey::int2[], a.attnum) AS place) k ON true
                WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped
                ORDER BY k.place, a.attnum";
-    let found = client.query(sql, &[&oid]).await.map_err(|e| sql_error("cannot read the columns", e))?;
+    let found = client.query(sql, &[&oid]).await.map_err(|e| sql_error("could not read the columns of the outbox table", e))?;
     let name_of = |row: &tokio_postgres::Row| row.get::<_, String>(0);
     let is = |row: &tokio_postgres::Row, what: usize| row.get::<_, bool>(what);
     if let Some(column) = &table.order {
@@ -128,6 +128,6 @@ pub(crate) async fn order_of(client: &impl GenericClient, table: &TableConfig, o
     let times = "SELECT current_setting('track_commit_timestamp')::boolean AND current_setting('is_superuser')::boolean
                    AND EXISTS (SELECT FROM pg_available_extensions WHERE name = 'pageinspect')";
     let times = client.query_one(times, &[]).await;
-    let times = times.map_err(|e| sql_error("cannot read the settings", e))?;
+    let times = times.map_err(|e| sql_error("could not read the server settings", e))?;
     Ok(if times.get(0) { Order::CommitTimes } else { Order::Unknown })
 }

@@ -5,7 +5,8 @@ use std::pin::pin;
 use tokio_postgres::{GenericClient, Transaction};
 
 use crate::config::Config;
-use crate::core::quote;
+use crate::core::plural::counted_as;
+use crate::core::{Diagnostic, quote};
 use crate::error::{Error, Result};
 use crate::postgres::{self, sql_error};
 use crate::stored::order::{Order, SET};
@@ -80,7 +81,7 @@ impl Stored {
              CREATE SCHEMA IF NOT EXISTS outbox_tailer; CREATE EXTENSION IF NOT EXISTS pageinspect SCHEMA outbox_tailer",
             snapshot.get::<_, String>(0)
         );
-        same.batch_execute(&enter).await.map_err(|e| sql_error("cannot look at the rows' headers", e))?;
+        same.batch_execute(&enter).await.map_err(|e| sql_error("could not inspect the row headers with pageinspect", e))?;
         crate::stored::reading::without_limits(&same).await?;
         let schema =
             "SELECT extnamespace::regnamespace::text FROM pg_extension WHERE extname = 'pageinspect'";
@@ -124,10 +125,9 @@ impl Stored {
         }
         let names: Vec<String> = named.into_iter().take(NAMED).map(|(_, name)| name).collect();
         let more = if keys > names.len() { ", ..." } else { "" };
-        Err(Error::mistake(format!(
-            "nothing tells the order in which the events of a key were written to table {}, and {keys} keys have several that are to be published ({}{more}): {SET}",
-            self.name,
-            names.join(", ")
-        )))
+        let message = format!("could not determine the order of each key's events in table {}", self.name);
+        let keys = counted_as(keys, "key has", "keys have");
+        let detail = format!("{keys} several events to publish ({}{more})", names.join(", "));
+        Err(Error::mistake(Diagnostic::new(message).with_detail(detail).with_hint(SET)))
     }
 }

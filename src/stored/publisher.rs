@@ -16,7 +16,7 @@ use crate::core::pgoutput::{Message, Relation, decode};
 use crate::core::routing::{Options, Router};
 use crate::core::row::{self, Event, Origin, RowFormat};
 use crate::core::window::WindowLimits;
-use crate::core::{Poison, Sources, quote};
+use crate::core::{Diagnostic, Poison, Sources, quote};
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::kafka::transactions::{Committed, TRANSACTION_MAX, WitnessRecord, transactional_id};
 use crate::kafka::{self, Preflight, Producer};
@@ -129,7 +129,7 @@ impl Publisher {
             .driver
             .router
             .bind(relation)
-            .ok_or_else(|| Error::bug(format!("{table} is no outbox table")))?;
+            .ok_or_else(|| Error::bug(format!("{table} is not a configured outbox table")))?;
         format.map_err(|why| {
             Error::refusal(
                 Refusal::Columns,
@@ -157,7 +157,7 @@ impl Publisher {
     async fn submit_parked(&mut self, parked: &[Parked]) -> Result<()> {
         for event in parked {
             let Ok(Message::Relation(relation)) = decode(&event.relation) else {
-                return Err(Error::bug("the columns of a parked copy cannot be decoded"));
+                return Err(Error::bug("could not decode the column definitions of a parked event"));
             };
             let format = self.bind(relation)?;
             self.submit(&format, &event.message, event.committed_at, Goal::RoomWithoutCommit).await?;
@@ -177,7 +177,7 @@ impl Publisher {
             let mut fence = std::pin::pin!(self.producer.fence());
             while timeout(SILENCE, &mut fence).await.ok().transpose()?.is_none() {
                 self.producer.check()?;
-                note("Kafka's transaction coordinator does not answer (see `outbox-tailer check`); waiting");
+                note("waiting for Kafka's transaction coordinator, which does not answer; run `outbox-tailer check` to see why");
             }
             self.fenced = Some(true);
         }
@@ -198,7 +198,7 @@ impl Publisher {
                     self.producer.dispatch(false);
                     if timeout(SILENCE, self.producer.reported()).await.is_err() {
                         self.producer.check()?;
-                        note("Kafka does not acknowledge; waiting");
+                        note("waiting for Kafka to acknowledge the events in flight");
                     }
                 }
             }
@@ -212,7 +212,7 @@ impl Publisher {
                 Ok(done) => break done,
                 Err(_) => {
                     self.producer.check()?;
-                    note("Kafka does not commit the transaction; waiting");
+                    note("waiting for Kafka to commit the transaction");
                 }
             }
         };
@@ -238,7 +238,7 @@ impl Publisher {
             Ok(Message::Insert { new, .. }) => Event::new(format, row::Row::Tuple(new), origin),
             _ => None,
         };
-        let event = event.ok_or_else(|| Error::bug("a stored row does not fit its columns"))?;
+        let event = event.ok_or_else(|| Error::bug("a stored row does not match its table's column definitions"))?;
         let aside = loop {
             self.wait(room, None).await?;
             self.fence().await?;
@@ -414,11 +414,13 @@ async fn ask(config: &Config, topics: Vec<String>) -> Result<Preflight> {
 fn failed(fault: Fault, producer: &Producer) -> Error {
     match fault {
         Fault::Event(poison) | Fault::ToSetAside(poison) => poisoned(&poison),
-        Fault::Batch(reason) => Error::wait(format!(
-            "the broker refused a batch, and which of its events it meant is not known: {reason} (with DescribeConfigs on the topic its size limit is known)"
-        )),
+        Fault::Batch(reason) => Error::wait(
+            Diagnostic::new("the broker rejected a batch without identifying the event at fault")
+                .with_detail(reason)
+                .with_hint("grant the DescribeConfigs ACL on the topic, so that its size limit can be read"),
+        ),
         Fault::Delivery(why) => Error::wait(producer.diagnose(why)),
-        Fault::Unknown(seq) => Error::bug(format!("a report for event {seq}, which is not in flight")),
+        Fault::Unknown(seq) => Error::bug(format!("received a delivery report for event {seq}, which is not in flight")),
     }
 }
 
@@ -426,7 +428,7 @@ fn failed(fault: Fault, producer: &Producer) -> Error {
 fn poisoned(poison: &Poison) -> Error {
     let Poison { event_id, table, key, why, .. } = poison;
     let (id, key) = (quote::value(event_id), quote::value(key.as_deref().unwrap_or("NULL")));
-    let text = format!("event {id} of {}, key {key}, cannot be published: {why}", quote::text(table));
+    let text = format!("event {id} of table {} (key {key}) cannot be published: {why}", quote::text(table));
     Error::refusal(Refusal::Poison, text)
         .with_detail(json!({ "event_id": event_id, "table": table, "why": why.to_string() }))
 }

@@ -18,7 +18,7 @@ pub(crate) async fn next(rows: &mut Pin<&mut RowStream>) -> Result<Option<Row>> 
 }
 
 pub(crate) fn unreadable(e: tokio_postgres::Error) -> Error {
-    sql_error("cannot read the outbox", e)
+    sql_error("could not read the outbox table", e)
 }
 
 /// Reading goes at the pace of Kafka: no limit of the server's may end it.

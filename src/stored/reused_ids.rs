@@ -95,7 +95,7 @@ pub(crate) async fn numbered_tables(client: &Client, config: &Config) -> Result<
     let mut numbered = Vec::new();
     for table in &config.tables {
         let row = client.query_opt(sql, &[&table.schema, &table.table, &table.id.0]).await;
-        let Some(row) = row.map_err(|e| sql_error("cannot find the sequence of the event ids", e))? else {
+        let Some(row) = row.map_err(|e| sql_error("could not look up the sequence that generates the event ids", e))? else {
             continue;
         };
         let sequence =
@@ -130,7 +130,7 @@ pub(crate) async fn routed_topics(config: &Config) -> Result<BTreeSet<String>> {
     let is_internal = |name: &String| {
         name.starts_with("__") || matches!(&config.witness, Witness::Kafka { topic } if topic == name)
     };
-    let all = all.map_err(|e| Error::bug("listing topics").because(e))??;
+    let all = all.map_err(|e| Error::bug("the task that lists topics failed").because(e))??;
     Ok(all
         .into_keys()
         .filter(|name| !is_internal(name) && patterns.iter().any(|pattern| pattern.may_be(name)))
@@ -187,7 +187,7 @@ pub(crate) async fn find_reused_ids(
     let (config, scanned, topics) = (config.clone(), Arc::clone(&tables), topics.clone());
     let scans =
         tokio::task::spawn_blocking(move || scan(&config, &scanned, &topics, since, &forks, &rows)).await;
-    let scans = scans.unwrap_or_else(|e| Err(Error::bug("reading topics").because(e)));
+    let scans = scans.unwrap_or_else(|e| Err(Error::bug("the task that reads topics failed").because(e)));
     let scans =
         scans.unwrap_or_else(|e| vec![Scan { error: Some(e.line()), ..Scan::default() }; tables.len()]);
     for ((found, table), scan) in all.iter_mut().zip(&*tables).zip(scans) {
@@ -333,7 +333,7 @@ impl Sequence {
 
     async fn is_behind(&self, client: &Client, id: i64) -> Result<bool> {
         let row = client.query_one("SELECT pg_sequence_last_value($1::oid::regclass)", &[&self.oid]).await;
-        let last: Option<i64> = row.map_err(|e| sql_error("cannot read the sequence", e))?.get(0);
+        let last: Option<i64> = row.map_err(|e| sql_error("could not read the sequence", e))?.get(0);
         Ok(last.is_none_or(|last| if self.ascends { last < id } else { last > id }))
     }
 }
@@ -348,7 +348,7 @@ impl ReusedIds {
     pub(crate) fn warning(&self) -> String {
         let lost = if self.is_certain || self.is_sequence_behind { "has lost" } else { "might have lost" };
         let mut text = format!(
-            "table {} has numbers for ids, and the database {lost} events that are in Kafka. A sequence then issues their ids again, and consumers that deduplicate by id will drop new events.",
+            "table {} has numeric ids, and the database {lost} events that are in Kafka. A sequence then issues their ids again, and consumers that deduplicate by id will drop new events.",
             quote::text(&self.table)
         );
         if !self.ids.is_empty() {
@@ -372,7 +372,7 @@ impl ReusedIds {
         match &self.setval {
             Some(setval) => text + " To stop further reuse, run: " + setval,
             None => {
-                text + " To stop further reuse, advance whatever generates the ids past those in Kafka, with setval if it is a sequence."
+                text + " To stop further reuse, advance the id generator past the ids in Kafka (with setval if it is a sequence)."
             }
         }
     }

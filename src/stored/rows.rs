@@ -92,7 +92,7 @@ impl Stored {
                                     AND i.indnkeyatts = 1 AND i.indkey[0] = a.attnum),
                           format_type(a.atttypid, a.atttypmod) -- without its length, char(36) would be char(1)
                    FROM pg_attribute a WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum";
-        let found = client.query(sql, &[&oid]).await.map_err(|e| sql_error("cannot read the columns", e))?;
+        let found = client.query(sql, &[&oid]).await.map_err(|e| sql_error("could not read the columns of the outbox table", e))?;
         let name = table.name();
         let find = |column: &ColumnName| {
             let place = |name: &String| found.iter().position(|row| row.get::<_, &str>(0) == name);
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn the_relation_is_what_the_server_would_send() {
+    fn the_relation_matches_what_pgoutput_would_send() {
         let relation = stored(Some("5")).relation();
         assert_eq!((relation.oid, &*relation.schema, &*relation.name), (7, "public", "o"));
         let columns: Vec<_> = relation.columns.iter().map(|c| (&*c.name, c.type_oid)).collect();
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_come_key_by_key_and_in_order() {
+    fn rows_are_sorted_by_key_then_order_column_then_id() {
         let sql = stored(None).select("true");
         assert!(sql.ends_with(r#"FROM "public"."o" r WHERE true ORDER BY r."k", r."n", r."id""#), "{sql}");
     }

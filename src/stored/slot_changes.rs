@@ -64,7 +64,7 @@ async fn decoded_events(
     mut take: impl AsyncFnMut(Vec<Coming>) -> Result<()>,
 ) -> Result<u64> {
     let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
-    let failed = |e| sql_error(&format!("cannot look into slot {slot}"), e);
+    let failed = |e| sql_error(&format!("could not peek at the changes in replication slot {slot}"), e);
     // A commit that waited for no disk is visible before it can be decoded; the next one that does takes
     // it along.
     schema::flush_log(client).await.map_err(failed)?;
@@ -102,7 +102,7 @@ struct Inserts<'a> {
 
 impl Inserts<'_> {
     fn message(&mut self, bytes: &[u8]) -> Result<Option<Coming>> {
-        let unreadable = |e| Error::wait("cannot decode what the slot brings").because(e);
+        let unreadable = |e| Error::wait("could not decode a pgoutput message from the replication slot").because(e);
         match pgoutput::decode(bytes).map_err(unreadable)? {
             Message::Begin(begin) => self.counts = begin.commit_lsn >= self.from,
             Message::Relation(relation) => {
@@ -134,7 +134,7 @@ pub(crate) async fn keep(
     now: &Descriptor,
     from: Lsn,
 ) -> Result<()> {
-    let failed = |e| sql_error("cannot keep what the slot brings", e);
+    let failed = |e| sql_error("could not store the ids of the replication slot's pending events in a temporary table", e);
     without_limits(transaction).await?;
     transaction.batch_execute(STORED_AND_COMING).await.map_err(failed)?;
     fill(transaction, reader, config, now, from).await
@@ -147,7 +147,7 @@ async fn fill(
     now: &Descriptor,
     from: Lsn,
 ) -> Result<()> {
-    let failed = |e| sql_error("cannot keep what the slot brings", e);
+    let failed = |e| sql_error("could not store the ids of the replication slot's pending events in a temporary table", e);
     let add = "INSERT INTO pg_temp.coming SELECT * FROM unnest($1::oid[], $2::text[])";
     let add = transaction.prepare(add).await.map_err(failed)?;
     decoded_events(reader, config, now, from, async |coming| {
@@ -172,7 +172,7 @@ pub(crate) async fn record_rest(
     proof: Option<&Proof>,
 ) -> Result<u64> {
     let slot = &config.postgres.slot;
-    let failed = |e| sql_error("cannot record the rows that are not streamed", e);
+    let failed = |e| sql_error("could not record which rows the replication slot will not stream", e);
     without_limits(transaction).await?;
     transaction.batch_execute(STORED_AND_COMING).await.map_err(failed)?;
     let mut stored = 0;

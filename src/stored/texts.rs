@@ -29,7 +29,7 @@ impl Odd {
     pub(crate) fn refusal(&self, table: &str) -> Error {
         let Odd { id, key, column, .. } = self;
         let text = format!(
-            "event {} of {}, key {}, cannot be published: column {column:?} holds bytes that have no form in UTF-8",
+            "event {} of table {} (key {}) cannot be published: column {column:?} contains bytes that cannot be converted to UTF-8",
             quote::value(id),
             quote::text(table),
             quote::value(key)

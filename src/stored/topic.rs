@@ -10,6 +10,7 @@ use rdkafka::message::{BorrowedMessage, Message as _};
 use rdkafka::{Offset, TopicPartitionList};
 
 use crate::config::Kafka;
+use crate::core::Diagnostic;
 use crate::core::fork::RecordOrigin;
 use crate::error::{Error, Result};
 use crate::kafka;
@@ -47,7 +48,7 @@ pub fn read_topic(
     take: impl FnMut(&BorrowedMessage<'_>),
 ) -> Result<bool> {
     let read = TopicReader::new(kafka)?.read(&[(topic.to_owned(), start)].into(), take, |_, e| Err(e))?;
-    let missing = || Error::wait(format!("topic {topic} cannot be read: there is none"));
+    let missing = || Error::wait(format!("could not read topic {topic}: it does not exist"));
     Ok(read.get(topic).ok_or_else(missing)?.is_whole(false))
 }
 
@@ -152,7 +153,7 @@ impl TopicReader {
             match (element.map(|element| element.offset()), time(topic)) {
                 (Some(Offset::Offset(offset)), _) => Ok(offset),
                 (Some(Offset::End), Offset::Offset(_)) => Ok(-1),
-                _ => Err(Error::wait(format!("topic {topic} cannot be read: the broker returned no offset"))),
+                _ => Err(Error::wait(format!("could not read topic {topic}: the broker returned no offset"))),
             }
         };
         batch.iter().map(|&(topic, partitions)| (0..partitions).map(|n| offset(topic, n)).collect()).collect()
@@ -161,7 +162,7 @@ impl TopicReader {
     /// Returns the number of partitions of all topics that this user may describe.
     pub(crate) fn topics(&self) -> Result<BTreeMap<String, i32>> {
         let metadata = self.0.fetch_metadata(None, ASK_TIMEOUT);
-        let metadata = metadata.map_err(|e| Error::wait("Kafka does not list its topics").because(e))?;
+        let metadata = metadata.map_err(|e| Error::wait("could not list the Kafka topics").because(e))?;
         let topics = metadata.topics().iter();
         Ok(topics
             .map(|topic| (topic.name().to_owned(), topic.partitions().len().try_into().unwrap_or(0)))
@@ -177,7 +178,7 @@ impl TopicReader {
             _ if error == Some(RDKafkaErrorCode::UnknownTopicOrPartition) => Ok(None),
             partitions if partitions > 0 && error.is_none() => Ok(i32::try_from(partitions).ok()),
             _ => {
-                Err(Error::wait(format!("topic {topic} cannot be read: Kafka does not tell its partitions")))
+                Err(Error::wait(format!("could not read topic {topic}: Kafka returned no partitions for it")))
             }
         }
     }
@@ -244,7 +245,7 @@ impl TopicReader {
             let positions = self.0.position().map_err(failed)?;
             let position = |topic, partition| positions.find_partition(topic, partition)?.offset().to_raw();
             if assigned.iter().any(|&(topic, partition, end)| position(topic, partition) < Some(end)) {
-                return Err(Error::wait("a partition was not read to its end"));
+                return Err(Error::wait("a topic partition was not read to its end offset"));
             }
         }
         // Retention deletes records at the beginning, also while they are being read; compaction deletes them anywhere.
@@ -259,13 +260,15 @@ impl TopicReader {
 
 fn failed(topic: &str, e: KafkaError) -> Error {
     match e.rdkafka_error_code() {
-        Some(RDKafkaErrorCode::TopicAuthorizationFailed) => Error::mistake(format!(
-            "Kafka does not let this user read topic {topic}, which tells what is delivered (Read is needed)"
-        )),
+        Some(RDKafkaErrorCode::TopicAuthorizationFailed) => Error::mistake(
+            Diagnostic::new(format!("this Kafka user is not authorized to read topic {topic}"))
+                .with_detail("the topic is read to find out which events were delivered")
+                .with_hint("grant the Read ACL on it"),
+        ),
         Some(RDKafkaErrorCode::OperationTimedOut) => {
-            Error::wait(format!("topic {topic} cannot be read: Kafka does not answer"))
+            Error::wait(format!("could not read topic {topic}: Kafka does not answer"))
         }
-        _ => Error::wait(format!("topic {topic} cannot be read")).because(e),
+        _ => Error::wait(format!("could not read topic {topic}")).because(e),
     }
 }
 

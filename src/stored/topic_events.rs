@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_may_be_another_rows_proves_nothing() {
+    fn a_record_that_matches_several_rows_proves_no_delivery() {
         let mut events = Events::default();
         events.add(event(1, "a"), Some(found_by("t", "a")), ROW);
         events.add(event(2, "a"), Some(found_by("t", "a")), ROW);

@@ -9,6 +9,7 @@ use tokio_postgres::GenericClient;
 use tokio_postgres::types::ToSql;
 
 use crate::config::{Config, TableConfig, qualified};
+use crate::core::plural::counted;
 use crate::core::topics::TopicPattern;
 use crate::error::{Error, Refusal, Result};
 use crate::stored::reading::{text, unreadable};
@@ -103,7 +104,8 @@ pub(crate) fn check_number(config: &Config, topics: &BTreeSet<String>) -> Result
 /// Why so many topics are most likely a mistake.
 pub(crate) fn too_many(config: &Config, topics: usize) -> String {
     format!(
-        "the stored rows lead to {topics} topics, and kafka.topics_max is {}: is `topic` in [[outbox]] made of the right column?",
+        "the stored rows are routed to {}, which exceeds kafka.topics_max ({}); check that `topic` in [[outbox]] uses the right column",
+        counted(topics, "topic"),
         config.kafka.topics_max
     )
 }

@@ -11,7 +11,7 @@ pub(crate) fn read_file(path: &Path) -> Result<Option<Vec<u8>>> {
     match read_limited(path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(unavailable(&format!("{} cannot be read", path.display()), e)),
+        Err(e) => Err(unavailable(&format!("could not read witness file {}", path.display()), e)),
     }
 }
 

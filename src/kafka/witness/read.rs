@@ -54,15 +54,13 @@ async fn read_when(config: &Config, system_identifier: &str, open: Open) -> Resu
     };
     let Some(bytes) = bytes else { return Ok(None) };
     let record: Record = serde_json::from_slice(&bytes).map_err(|e| {
-        let unreadable = Diagnostic::new(format!("the witness of slot {slot} cannot be read"));
+        let unreadable = Diagnostic::new(format!("could not parse the witness record of replication slot {slot}"));
         Error::refusal(Refusal::Identity, other_server(unreadable.with_detail(quote::text(&e.to_string()))))
     })?;
     // A file that another slot's worker writes.
     if record.slot != *slot {
-        return Err(Error::mistake(format!(
-            "the witness is that of slot {}, not of {slot}: each worker needs a file of its own",
-            record.slot
-        )));
+        let other = format!("the witness record belongs to replication slot {}, not to {slot}", record.slot);
+        return Err(Error::mistake(Diagnostic::new(other).with_hint("give each worker its own witness file")));
     }
     Ok((record.system_identifier == system_identifier).then_some(record))
 }
@@ -79,7 +77,7 @@ async fn read_key(config: &Config, key: String, open: Open) -> Result<Option<Vec
     let Settings::Kafka { topic } = &config.witness else { return Ok(None) };
     let (kafka, topic) = (config.kafka.clone(), topic.clone());
     let read = tokio::task::spawn_blocking(move || read_topic(&kafka, &topic, &key, open)).await;
-    read.map_err(|e| Error::bug("reading the witness").because(e))?
+    read.map_err(|e| Error::bug("the task that reads the witness record failed").because(e))?
 }
 
 /// The record of the key in the topic's only partition.
@@ -95,7 +93,7 @@ fn read_topic(kafka: &Kafka, topic: &str, key: &str, open: Open) -> Result<Optio
     let Newest { end, value, .. } = newest(&committed, topic, key)?;
     if end <= at && open == Open::IsWaitedFor {
         return Err(Error::wait(format!(
-            "a Kafka transaction is open in topic {topic}, the witness: the worker that has begun it ends it, or the broker after transaction.timeout.ms"
+            "a Kafka transaction is still open in witness topic {topic}; it stays open until its worker ends it or the broker aborts it after transaction.timeout.ms"
         )));
     }
     Ok(value)
@@ -113,12 +111,14 @@ struct Newest {
 fn newest(consumer: &Reader, topic: &str, key: &str) -> Result<Newest> {
     let failed = |e: KafkaError| match e.rdkafka_error_code() {
         Some(RDKafkaErrorCode::OperationTimedOut | RDKafkaErrorCode::BrokerTransportFailure) => {
-            Error::wait(format!("the witness topic {topic} cannot be read: {}", consumer.cause()))
+            let cause = consumer.cause();
+            let message = format!("could not read witness topic {topic}");
+            Error::wait(Diagnostic::new(message).with_detail(cause.found).with_hint(cause.remedy))
         }
         Some(RDKafkaErrorCode::TopicAuthorizationFailed) => Error::wait(format!(
-            "Kafka does not let this user read topic {topic}, the witness (Read and Describe are needed)"
+            "this Kafka user is not authorized to read witness topic {topic} (the Read and Describe ACLs are required)"
         )),
-        _ => unavailable(&format!("topic {topic} cannot be read"), e),
+        _ => unavailable(&format!("could not read witness topic {topic}"), e),
     };
     let (low, high) = match consumer.fetch_watermarks(topic, 0, ASK_TIMEOUT) {
         Ok(marks) => marks,
@@ -128,7 +128,7 @@ fn newest(consumer: &Reader, topic: &str, key: &str) -> Result<Newest> {
                 || e.rdkafka_error_code() == Some(RDKafkaErrorCode::UnknownTopic) =>
         {
             let message = format!(
-                "topic {topic}, the witness, does not exist, or this user may not see it (Describe is needed)"
+                "witness topic {topic} does not exist, or this Kafka user lacks the Describe ACL on it"
             );
             return Err(Error::wait(Diagnostic::new(message).run(Command::tailer("init"))));
         }

@@ -145,7 +145,7 @@ mod last {
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Published>, D::Error> {
         let Some(written) = Option::<Written>::deserialize(from)? else { return Ok(None) };
         let at = |(lsn, row): At| {
-            let commit_lsn = lsn.parse().map_err(|_| D::Error::custom("no LSN"))?;
+            let commit_lsn = lsn.parse().map_err(|_| D::Error::custom("invalid LSN"))?;
             Ok::<_, D::Error>(RowAt { commit_lsn, row })
         };
         let kept = written.kept.map(|lsn| lsn.parse());
@@ -161,9 +161,9 @@ mod last {
             xid: written.xid,
             commit_time_micros: written.commit_time_micros,
             event_id: written.event_id,
-            through: written.through.parse().map_err(|_| D::Error::custom("no LSN"))?,
+            through: written.through.parse().map_err(|_| D::Error::custom("invalid LSN"))?,
             set_aside,
-            kept: kept.transpose().map_err(|_| D::Error::custom("no LSN"))?,
+            kept: kept.transpose().map_err(|_| D::Error::custom("invalid LSN"))?,
         }))
     }
 }
@@ -176,7 +176,7 @@ mod text {
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<crate::core::Lsn, D::Error> {
-        String::deserialize(from)?.parse().map_err(|_| D::Error::custom("no LSN"))
+        String::deserialize(from)?.parse().map_err(|_| D::Error::custom("invalid LSN"))
     }
 }
 
@@ -191,7 +191,7 @@ mod maybe {
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Lsn>, D::Error> {
         let text = Option::<String>::deserialize(from)?;
-        text.map(|text| text.parse().map_err(|_| D::Error::custom("no LSN"))).transpose()
+        text.map(|text| text.parse().map_err(|_| D::Error::custom("invalid LSN"))).transpose()
     }
 }
 
@@ -215,12 +215,12 @@ mod switches {
     ) -> Result<Vec<(u32, crate::core::Lsn)>, D::Error> {
         let list = Vec::<(u32, String)>::deserialize(from)?;
         let parse = |(timeline, lsn): (u32, String)| Some((timeline, lsn.parse().ok()?));
-        list.into_iter().map(parse).collect::<Option<_>>().ok_or_else(|| D::Error::custom("no LSN"))
+        list.into_iter().map(parse).collect::<Option<_>>().ok_or_else(|| D::Error::custom("invalid LSN"))
     }
 }
 
-pub(crate) fn unavailable(what: &str, e: impl std::error::Error + Send + Sync + 'static) -> Error {
-    Error::wait(format!("the witness {what}")).because(e)
+pub(crate) fn unavailable(message: &str, e: impl std::error::Error + Send + Sync + 'static) -> Error {
+    Error::wait(message).because(e)
 }
 
 #[cfg(test)]
@@ -230,7 +230,7 @@ mod tests {
     use crate::core::place::RowAt;
 
     #[test]
-    fn a_record_is_read_as_it_was_written() {
+    fn a_record_round_trips_through_json() {
         let record = Record {
             slot: "s".into(),
             system_identifier: "7".into(),

@@ -6,6 +6,7 @@ use rdkafka::error::RDKafkaErrorCode;
 use super::file::beside;
 use super::record::unavailable;
 use crate::config::{Config, Witness as Settings};
+use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 use crate::kafka;
 use crate::kafka::topics::ASK_TIMEOUT;
@@ -23,7 +24,7 @@ pub(crate) async fn prepare(config: &Config) -> Result<Option<String>> {
             let tried = std::fs::File::create(&beside).and_then(|_| std::fs::remove_file(&beside));
             return tried
                 .map(|()| None)
-                .map_err(|e| unavailable(&format!("{} cannot be written", path.display()), e));
+                .map_err(|e| unavailable(&format!("could not write witness file {}", path.display()), e));
         }
     };
     if kafka::exists(&config.kafka, topic).await? {
@@ -33,7 +34,7 @@ pub(crate) async fn prepare(config: &Config) -> Result<Option<String>> {
     match create(config, topic, &options()).await? {
         Ok(()) => {
             kafka::become_known(&config.kafka, topic).await?;
-            Ok(Some(format!("made topic {topic}, the witness")))
+            Ok(Some(format!("created witness topic {topic}")))
         }
         Err(RDKafkaErrorCode::TopicAlreadyExists) => {
             kafka::become_known(&config.kafka, topic).await?; // another `init` has made it just now
@@ -62,14 +63,14 @@ pub(crate) async fn try_to_make(config: &Config, topic: &str) -> Result<()> {
 }
 
 fn needs_no_token(config: &Config, topic: &str) -> Result<()> {
-    let why = "a token from a file or a command does not reach the client that makes topics";
+    let why = "the Kafka admin client cannot use an OAuth token from a file or a command";
     if config.kafka.tokens.is_some() { Err(by_hand(topic, &why)) } else { Ok(()) }
 }
 
 fn by_hand(topic: &str, why: &dyn std::fmt::Display) -> Error {
-    Error::mistake(format!(
-        "Kafka does not make topic {topic}, the witness: {why}; make it by hand (one partition, cleanup.policy=compact), or set witness.kind"
-    ))
+    let hint = "create it manually (one partition, cleanup.policy=compact), or change witness.kind";
+    let message = format!("witness topic {topic} cannot be created");
+    Error::mistake(Diagnostic::new(message).with_detail(why).with_hint(hint))
 }
 
 fn options() -> AdminOptions {
@@ -92,14 +93,14 @@ async fn create(
     tokio::task::spawn_blocking(move || drop(admin)); // destroying a client blocks
     match results {
         Ok(results) => {
-            let result = results.into_iter().next().ok_or_else(|| Error::bug("no answer to CreateTopics"))?;
+            let result = results.into_iter().next().ok_or_else(|| Error::bug("the CreateTopics response contains no result"))?;
             Ok(result.map(drop).map_err(|(_, code)| code))
         }
         Err(e) => {
             // Those who lead the events' topics tell why, if they do not answer either.
             let topics = config.topics();
             kafka::preflight(&config.kafka, topics).await?;
-            let text = format!("Kafka does not make topic {topic}, the witness, in time");
+            let text = format!("no answer from Kafka to the request to create witness topic {topic}");
             Err(Error::wait(text).because(e))
         }
     }

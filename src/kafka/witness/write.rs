@@ -31,19 +31,19 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// # Errors
 /// A wait.
 pub(crate) async fn write(writer: &Writer, record: &Record) -> Result<()> {
-    let bytes = serde_json::to_vec(record).map_err(|e| Error::bug("the witness").because(e))?;
+    let bytes = serde_json::to_vec(record).map_err(|e| Error::bug("could not serialize the witness record").because(e))?;
     match writer {
         Writer::File(path) => {
             let there = read_file(path)?.and_then(|there| serde_json::from_slice::<Record>(&there).ok());
             let key = |record: &Record| Record::key(&record.slot, &record.system_identifier);
             if there.is_some_and(|there| key(&there) == key(record) && there.rank() > record.rank()) {
-                return Err(Error::wait("another worker has written the witness"));
+                return Err(Error::wait("another worker has written a newer witness record"));
             }
             let (path, shown) = (path.clone(), path.display().to_string());
             let beside = beside(&path, &record.slot);
             let written = tokio::task::spawn_blocking(move || write_file(&path, &beside, &bytes)).await;
-            let written = written.map_err(|e| Error::bug("writing the witness").because(e))?;
-            written.map_err(|e| unavailable(&format!("{shown} cannot be written"), e))
+            let written = written.map_err(|e| Error::bug("the task that writes the witness file failed").because(e))?;
+            written.map_err(|e| unavailable(&format!("could not write witness file {shown}"), e))
         }
         Writer::Kafka { producer, topic, allow, .. } => {
             let key = Record::key(&record.slot, &record.system_identifier);
@@ -56,10 +56,10 @@ pub(crate) async fn write(writer: &Writer, record: &Record) -> Result<()> {
             }
             sent.map(drop).map_err(|(e, _)| match e.rdkafka_error_code() {
                 Some(code @ RDKafkaErrorCode::TopicAuthorizationFailed) => {
-                    let message = format!("the witness topic {topic} cannot be written (Write is needed)");
+                    let message = format!("could not write to witness topic {topic} (the Write ACL is required)");
                     Error::wait(Diagnostic::new(message).with_detail(code).fixed_by(allow.clone()))
                 }
-                _ => unavailable(&format!("topic {topic} cannot be written"), e),
+                _ => unavailable(&format!("could not write to witness topic {topic}"), e),
             })
         }
     }
@@ -73,7 +73,7 @@ pub(crate) async fn write_once(config: &Config, record: &Record) -> Result<()> {
     let Some(writer) = Writer::new(config)? else { return Ok(()) };
     let written = tokio::time::timeout(WRITE_TIMEOUT, write(&writer, record)).await;
     tokio::task::spawn_blocking(move || drop(writer)); // destroying a client blocks
-    written.map_err(|_| Error::wait("the witness cannot be written: Kafka does not acknowledge it"))?
+    written.map_err(|_| Error::wait("could not write the witness record: Kafka did not acknowledge it in time"))?
 }
 
 /// Where records are written.
