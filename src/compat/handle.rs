@@ -122,7 +122,7 @@ impl Relay {
     fn is_repeated(&mut self, bytes: &[u8]) -> Result<bool, RelayError> {
         if matches!(self.waits(), Some(Wait::Topic(topic)) if self.driver.router.topics.find(topic).is_none())
         {
-            return Err(RelayError::Protocol("a topic that an event waits for was not told"));
+            return Err(RelayError::Protocol("the pending event needs a topic that has not been added with `Relay::meet`"));
         }
         if !matches!(crate::core::pgoutput::decode(bytes), Ok(crate::core::pgoutput::Message::Insert { .. }))
         {

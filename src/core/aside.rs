@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use thiserror::Error;
 
+use crate::core::plural::counted;
 use crate::core::place::{Lsn, Place, RowAt};
 
 /// An event that was set aside.
@@ -59,8 +60,8 @@ impl Limit {
 /// An event for which there is none.
 #[derive(Debug, Error)]
 #[error(
-    "{why}; and there is no room to set it aside: {events} events of {bytes} bytes are {}, worker.set_aside_max_events is {}, worker.set_aside_max_bytes is {}; {}",
-    way.name(), limit.events, limit.bytes, way.makes_room()
+    "{why}; the event cannot be quarantined because a limit is reached: {} ({}), worker.set_aside_max_events is {}, worker.set_aside_max_bytes is {}; {}",
+    way.describe_count(*events), counted(bytes, "byte"), limit.events, limit.bytes, way.makes_room()
 )]
 pub struct NoRoom {
     /// Why it is to be set aside.
@@ -193,7 +194,7 @@ impl Asides {
         if events < self.limit.events && bytes + aside.bytes <= self.limit.bytes {
             return Ok(());
         }
-        let why = aside.why.clone().unwrap_or_else(|| "an earlier event of its key waits".to_owned());
+        let why = aside.why.clone().unwrap_or_else(|| "an earlier event with the same key is parked".to_owned());
         Err(NoRoom { why, way: aside.way, events, bytes, limit: self.limit })
     }
 
@@ -298,10 +299,17 @@ impl Way {
         }
     }
 
+    fn describe_count(self, events: u64) -> String {
+        match self {
+            Way::Parked => counted(events, "parked event"),
+            Way::DeadLetter => format!("{} in the last 24 hours", counted(events, "dead letter")),
+        }
+    }
+
     fn makes_room(self) -> &'static str {
         match self {
-            Way::Parked => "deliver them with `outbox-tailer parked --retry`, or raise the limit and restart",
-            Way::DeadLetter => "raise the limit and restart",
+            Way::Parked => "publish the parked events with `outbox-tailer parked --retry`, or raise the limit and restart the worker",
+            Way::DeadLetter => "raise the limit and restart the worker",
         }
     }
 }

@@ -62,7 +62,7 @@ impl<'a> Given<'_, 'a> {
         unexpanded: &mut Option<Reason>,
     ) -> Result<Parts<'a>, Unpublishable> {
         let [Some(id), Some(key), Some(payload), ..] = self.columns else {
-            unreachable!("bound without them")
+            unreachable!("binding fails if the id, key or payload column is missing")
         };
         let Given { outbox, event, .. } = self;
         let failed = |name: &str| {

@@ -35,7 +35,7 @@ impl Step {
     }
 
     fn end(&mut self, lsn: Lsn) {
-        assert!(self.writing && lsn <= self.asked, "{lsn} was not asked for");
+        assert!(self.writing && lsn <= self.asked, "a write of position {lsn} completed without having been requested");
         self.writing = false;
         if lsn == self.done {
             self.asked = self.asked_before; // it was left alone

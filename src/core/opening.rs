@@ -217,7 +217,7 @@ impl<C> Opening<C> {
     pub fn slot(&mut self, mut now: Option<Slot>) -> Result<(), NoStart> {
         if let (Some(slot), Some(walsender)) = (&mut now, self.found.walsender) {
             if slot.active_pid != Some(walsender) {
-                return not_yet("the two sessions are on different servers");
+                return not_yet("the SQL connection and the replication connection reached different servers");
             }
             slot.active_pid = None;
         }
@@ -231,12 +231,12 @@ impl<C> Opening<C> {
         if let Some(before) = &self.found.row {
             let unmoved = |now: Persisted<'_>| (now.epoch, now.position) == (before.epoch, before.position);
             if self.found.walsender.is_some() && !now.is_some_and(unmoved) {
-                return not_yet("another worker moved the position while we were starting");
+                return not_yet("another worker advanced the position while this worker was starting");
             }
-            let Some(now) = now else { return not_yet("the position row is gone") };
+            let Some(now) = now else { return not_yet("the position row was deleted while this worker was starting") };
             if now.epoch != before.epoch {
                 // Also `init --accept-kafka`: what was placed by the counts of the first look must not start.
-                return not_yet("the position row was taken or changed while we were starting");
+                return not_yet("the position row was claimed by another worker or modified while this worker was starting");
             }
         }
         if let (Some(held), Some(now)) = (&self.memory, now)
@@ -394,7 +394,7 @@ mod tests {
         opening.decided(3, true);
         assert_eq!(opening.known_epoch(), 0);
         opening.begin();
-        assert_eq!(opening.known_epoch(), 0, "the next start remembers nothing of it, either");
+        assert_eq!(opening.known_epoch(), 0, "the next startup does not restore the discarded checkpoint");
     }
 
     #[test]
@@ -403,10 +403,10 @@ mod tests {
         let mut opening = opening();
         opening.row(row(5, 100)).unwrap();
         opening.row(row(5, 120)).unwrap(); // its worker is at work until the slot is ours
-        assert!(says(&mut opening, None).contains("gone"));
-        assert!(says(&mut opening, row(6, 120)).contains("taken or changed"));
+        assert!(says(&mut opening, None).contains("deleted"));
+        assert!(says(&mut opening, row(6, 120)).contains("claimed"));
         opening.streams(42);
         opening.row(row(5, 120)).unwrap();
-        assert!(says(&mut opening, row(5, 130)).contains("another worker moved"));
+        assert!(says(&mut opening, row(5, 130)).contains("another worker advanced"));
     }
 }

@@ -102,9 +102,9 @@ pub struct Binding {
 pub enum BindError {
     #[error("the table has no column {0}")]
     NoColumn(ColumnName),
-    #[error("column {0:?} is gone, in which each row said whether pollers deliver it")]
+    #[error("the ownership column {0:?}, which marks each row as poller-owned or stream-owned, does not exist")]
     NoOwner(String),
-    #[error("column {0:?} is bytea, which has no text")]
+    #[error("column {0:?} has type bytea, which cannot be published as text")]
     Bytea(String),
 }
 

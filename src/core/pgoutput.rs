@@ -8,6 +8,7 @@
 pub mod encode;
 pub mod texts;
 
+use crate::core::plural::counted;
 use crate::core::place::Lsn;
 
 /// One pgoutput message of protocol version 1.
@@ -95,23 +96,23 @@ impl<'a> Value<'a> {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    #[error("the message ends {missing} bytes too early")]
+    #[error("the pgoutput message is {} too short", counted(missing, "byte"))]
     Truncated { missing: usize },
-    #[error("the message has {0} bytes too many")]
+    #[error("the pgoutput message has {}", counted(.0, "trailing byte"))]
     Trailing(usize),
-    #[error("unknown message type {0:#04x}")]
+    #[error("unknown pgoutput message type {0:#04x}")]
     UnknownType(u8),
     #[error("unknown tuple marker {0:#04x}")]
     UnknownTuple(u8),
     #[error("unknown column kind {0:#04x}")]
     UnknownColumnKind(u8),
-    #[error("an insert carries an unchanged TOAST value")]
+    #[error("an Insert message contains an unchanged TOAST value")]
     UnchangedToast,
-    #[error("a binary value came although text format was asked for")]
+    #[error("received a column value in binary format, although text format was requested")]
     Binary,
-    #[error("a name is not UTF-8")]
+    #[error("an identifier is not valid UTF-8")]
     NotUtf8,
-    #[error("a string has no end")]
+    #[error("a string is not NUL-terminated")]
     UnterminatedString,
 }
 
@@ -278,7 +279,7 @@ impl<'a> Cursor<'a> {
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
-        Ok(self.take(N)?.try_into().expect("take gives N bytes"))
+        Ok(self.take(N)?.try_into().expect("take(N) returns N bytes"))
     }
 
     fn u8(&mut self) -> Result<u8, DecodeError> {

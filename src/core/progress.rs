@@ -97,7 +97,7 @@ impl Progress {
             Some(Entry::Event { .. }) => None,
             None => self.confirmable,
         };
-        assert!(last.is_none_or(|last| position.lsn >= last.lsn), "position {} after {last:?}", position.lsn);
+        assert!(last.is_none_or(|last| position.lsn >= last.lsn), "position {} was queued after the later position {last:?}", position.lsn);
         match self.queue.back_mut() {
             None => self.confirmable = Some(position),
             Some(Entry::Position(last)) => *last = position,

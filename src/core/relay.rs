@@ -217,7 +217,7 @@ impl Relay {
             Message::Insert { relation, new } => return self.insert(relation, new, bytes, now).map(Some),
             Message::Begin(begin) => {
                 if self.transaction.replace(Transaction { begin, events: 0, rows: 0 }).is_some() {
-                    return Err(protocol("Begin inside a transaction"));
+                    return Err(protocol("Begin message inside a transaction"));
                 }
                 self.replay.reach(begin.commit_lsn)?;
             }
@@ -263,7 +263,7 @@ impl Relay {
         if let Some(pending) = &self.pending {
             assert!(
                 pending.state == PendingState::Settled,
-                "a message is read past {}",
+                "a message was read while the event at {} is still pending",
                 pending.origin.place
             );
             self.pending = None;
@@ -279,8 +279,8 @@ impl Relay {
         now: Duration,
     ) -> Result<Outcome<'a>, RelayError> {
         let transaction =
-            self.transaction.as_mut().ok_or_else(|| protocol("Insert outside a transaction"))?;
-        let described = self.relations.get(relation).ok_or_else(|| protocol("Insert before its Relation"))?;
+            self.transaction.as_mut().ok_or_else(|| protocol("Insert message outside a transaction"))?;
+        let described = self.relations.get(relation).ok_or_else(|| protocol("Insert message before the Relation message of its table"))?;
         let begin = transaction.begin;
         let is_outbox = matches!(described, Described::Outbox(_) | Described::Unbound { .. });
         transaction.rows += 1;
@@ -308,7 +308,7 @@ impl Relay {
             return Ok(Outcome::Ignored(IgnoreReason::OtherTable));
         };
         let event = Event::new(format, Row::Tuple(row), origin)
-            .ok_or_else(|| protocol("Insert does not fit its Relation"))?;
+            .ok_or_else(|| protocol("Insert and Relation messages have different column counts"))?;
         let table = &self.driver.router.tables[usize::from(format.table)];
         if let Some(shared) = &table.mapping.shared {
             let owner = format.bound.binding.owner(&row);
@@ -336,9 +336,9 @@ impl Relay {
 
     fn commit(&mut self, commit: Commit) -> Result<(), RelayError> {
         let Transaction { begin, events, .. } =
-            self.transaction.take().ok_or_else(|| protocol("Commit without Begin"))?;
+            self.transaction.take().ok_or_else(|| protocol("Commit message without a Begin message"))?;
         if begin.commit_lsn != commit.commit_lsn || commit.end_lsn < commit.commit_lsn {
-            return Err(protocol("Commit does not fit its Begin"));
+            return Err(protocol("the LSNs of a Commit message do not match its Begin message"));
         }
         if events > 0 {
             self.position.events_end = commit.end_lsn;

@@ -3,6 +3,7 @@
 pub use crate::compat::route::{Route, Timestamp, Topic, route};
 use crate::core::convert::ConvertError;
 use crate::core::outbox::ColumnName;
+use crate::core::plural::counted;
 use crate::core::quote;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,7 +30,7 @@ impl std::fmt::Display for Limits {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.topic {
             Some(topic) => write!(f, "the topic's max.message.bytes is {topic}")?,
-            None => write!(f, "the topic's max.message.bytes is not known")?,
+            None => write!(f, "the topic's max.message.bytes is unknown")?,
         }
         write!(f, ", the client's message.max.bytes is {}", self.client)
     }
@@ -57,29 +58,46 @@ pub struct Record<'a> {
 /// Why an event can never be published as it is.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unpublishable {
-    #[error("its id is NULL")]
+    #[error("the event id is NULL")]
     NullId,
-    #[error("its key is NULL, and without a key there is no order to keep")]
+    #[error("the event key is NULL, and ordering cannot be guaranteed without a key")]
     NullKey,
-    #[error("column {column} holds bytes that have no form in UTF-8")]
+    #[error("column {column} contains bytes that cannot be converted to UTF-8")]
     NoText { column: ColumnName },
-    #[error("column {column:?} is NULL, which its topic is made of")]
+    #[error("column {column:?} is NULL, but the topic name is built from it")]
     NoTopic { column: String },
-    #[error("its topic {} {why}", quote::text(&format!("{topic:?}")))]
+    #[error("destination topic {} {why}", quote::text(&format!("{topic:?}")))]
     Topic { topic: String, why: &'static str },
-    #[error("its partition is {}, and topic {topic} has {partitions}", quote::value(partition))]
+    #[error(
+        "the partition column contains {}, but topic {topic} has {}",
+        quote::value(partition),
+        counted(partitions, "partition")
+    )]
     Partition { partition: String, topic: String, partitions: i32 },
-    #[error("its payload has no such form: {0}")]
+    #[error("the payload cannot be converted to the configured payload_format: {0}")]
     Payload(ConvertError),
-    #[error("its {header} has no such form: {source}")]
+    #[error("{} cannot be converted to the configured format: {source}", describe_header(header))]
     Header { header: String, source: ConvertError },
-    #[error("the record takes {bytes} bytes, {limits}")]
+    #[error("the record is too large ({bytes} bytes): {limits}")]
     TooLarge { bytes: usize, limits: Limits },
-    #[error("the broker refuses its {bytes} bytes of key and value: {}", quote::text(reason))]
+    #[error(
+        "the broker rejected the record ({} of key and value): {}",
+        counted(bytes, "byte"),
+        quote::text(reason)
+    )]
     Rejected { bytes: usize, reason: String },
     /// What the broker has said of it before.
     #[error("{0}")]
     Refused(String),
+}
+
+/// Names the part of a record that [`Unpublishable::Header`] refers to.
+fn describe_header(header: &str) -> String {
+    match header {
+        "key" => "the key".to_owned(),
+        "" => "the headers".to_owned(),
+        name => format!("header {name}"),
+    }
 }
 
 /// Name of the header that carries the event id.

@@ -136,7 +136,7 @@ impl Router {
 
         // `None` is the reason of an event that only waits behind its key.
         let reason = if event.origin.has_dead_letter {
-            Some("its dead letter was published by an earlier session".to_owned())
+            Some("the event's dead letter was published by an earlier streaming session".to_owned())
         } else if !skips.is_empty() && skips.contains(&(place, event.name())) {
             return Decision::Skip;
         } else if !asides.are_none() && asides.is_parked(plan.mapping.oid, fields.key) {
@@ -218,7 +218,7 @@ impl Router {
         let letter = letter(plan, &event.format.bound, self.topics.get(topic), &fields, &contents, buffer);
         let Some(Letter { record, bytes, is_whole }) = letter else {
             let why = aside.why.unwrap_or_default();
-            return Err(Unpublishable::Refused(format!("{why}; nor can its dead letter")));
+            return Err(Unpublishable::Refused(format!("{why}; the event's dead letter is too large as well, even without the payload")));
         };
         aside.way = Way::DeadLetter;
         aside.messages.take_if(|_| is_whole);

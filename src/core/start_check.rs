@@ -16,7 +16,7 @@ use crate::core::why::Why;
 /// `application_name` of the worker's sessions.
 pub const WORKER_NAME: &str = "outbox-tailer";
 
-const RECOVER: &str = ": run `outbox-tailer recover`";
+const RECOVER: &str = "; run `outbox-tailer recover`";
 
 /// Answer to `IDENTIFY_SYSTEM`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -228,12 +228,12 @@ fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, NoStart> {
         proven = proven.max(Some(survives));
     }
     let position = row.position;
-    let confirmed = slot.confirmed.ok_or_else(|| NoStart::NotYet(format!("slot {name} is not ready yet")))?;
+    let confirmed = slot.confirmed.ok_or_else(|| NoStart::NotYet(format!("replication slot {name} is not ready yet: it has no confirmed_flush_lsn")))?;
     // After a failover the slot may have been synchronised before the row: fine where we know that
     // we confirmed so much ourselves.
     if confirmed > position && proven.is_none_or(|proven| proven < confirmed) {
         let cause = format!(
-            "slot {name} is confirmed up to {confirmed}, the position is {position}: somebody advanced the slot or made it anew, and events in ({position}, {confirmed}] may never be streamed"
+            "replication slot {name} is confirmed up to {confirmed}, ahead of the stored position {position}: the slot was advanced or recreated externally, and events in ({position}, {confirmed}] might never be streamed"
         );
         return Err(NoStart::Ahead(Why::new(cause, RECOVER)));
     }
@@ -241,7 +241,7 @@ fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, NoStart> {
     let set_aside = facts.held.iter().filter_map(|held| held.set_aside).max();
     if let Some(last) = set_aside.filter(|last| confirmed > position && *last >= position) {
         let cause = format!(
-            "slot {name} was synchronised up to {confirmed}, the position is {position}: events that were set aside between them, the last one at {last}, may have gone with the old server"
+            "replication slot {name} was synchronized up to {confirmed}, ahead of the stored position {position}: events that were parked or dead-lettered in between, the last one at {last}, might have been lost with the old primary"
         );
         return Err(NoStart::Gap(Why::new(cause, RECOVER)));
     }
@@ -263,21 +263,21 @@ impl<'a> Facts<'a> {
             (Some(slot), Some(row)) => Ok((slot, row)),
             (None, None) => {
                 let cause =
-                    format!("neither slot {name} nor its position row exists in database {}", self.database);
-                Err(NoStart::NotSetUp(Why::new(cause, ": run `outbox-tailer init`")))
+                    format!("neither replication slot {name} nor its position row exists in database {}", self.database);
+                Err(NoStart::NotSetUp(Why::new(cause, "; run `outbox-tailer init`")))
             }
             (Some(_), None) => {
                 let cause = format!(
-                    "slot {name} exists but has no position row: it was not made by `outbox-tailer init`, or the row was deleted"
+                    "replication slot {name} exists but has no position row: the slot was not created by `outbox-tailer init`, or the row was deleted"
                 );
                 let remedy = format!(
-                    "; to take it over as it is, run `outbox-tailer init --adopt-slot {name}`, or, where it is Debezium's, `outbox-tailer adopt`"
+                    "; to use the slot as it is, run `outbox-tailer init --adopt-slot {name}`, or `outbox-tailer adopt` if it belongs to a Debezium connector"
                 );
                 Err(NoStart::Gap(Why::new(cause, &remedy)))
             }
             (None, Some(row)) => {
                 let cause = format!(
-                    "slot {name} is gone, events after {} that were not streamed yet can only come from the table",
+                    "replication slot {name} does not exist: unpublished events after position {} can only be recovered from the outbox table",
                     row.position
                 );
                 Err(NoStart::Gap(Why::new(cause, RECOVER)))
@@ -301,13 +301,13 @@ impl<'a> Facts<'a> {
             |held: &Held| held.requested.is_some() && (held.epoch, &*held.instance) == (row.epoch, last);
         Err(match slot.holder.as_deref() {
             _ if self.held.iter().any(held) => NoStart::NotYet(format!(
-                "slot {name} is in use by our own last connection, which the server has not given up yet (active for PID {pid})"
+                "replication slot {name} is in use by this worker's previous connection, which the server has not closed yet (active for PID {pid})"
             )),
             None | Some(WORKER_NAME) => NoStart::InUse(format!(
-                "slot {name} is in use by another worker (active for PID {pid}, last taken by {last})"
+                "replication slot {name} is in use by another worker (active for PID {pid}, last claimed by {last})"
             )),
             Some(other) => NoStart::NotYet(format!(
-                "slot {name} is in use by {other:?}, which is no worker (active for PID {pid}): nobody publishes"
+                "replication slot {name} is in use by {other:?}, which is not an outbox-tailer worker (active for PID {pid}): no events are being published"
             )),
         })
     }
@@ -316,19 +316,19 @@ impl<'a> Facts<'a> {
         let system = self.system;
         if row.system_identifier != system.identifier {
             return identity(format!(
-                "this server has system identifier {}, the position row was made on {}: another server, or a major upgrade",
+                "this server has system identifier {}, but the position row was created on system {}: this is a different server, or it had a major version upgrade",
                 system.identifier, row.system_identifier
             ));
         }
         // The row's own timeline only tells that the server is not older than it.
         if row.timeline > system.timeline {
             return identity(format!(
-                "this server is on timeline {}, the position row is from timeline {}",
+                "this server is on timeline {}, but the position row was written on the later timeline {}",
                 system.timeline, row.timeline
             ));
         }
         if row.position > system.wal_end {
-            let limit = format!("is beyond the end of the server's WAL, {}", system.wal_end);
+            let limit = format!("is beyond the end of the server's WAL ({})", system.wal_end);
             return Err(self.by_hand(row, &limit));
         }
         Ok(())
@@ -336,7 +336,7 @@ impl<'a> Facts<'a> {
 
     fn by_hand(&self, row: &Persisted<'_>, limit: &str) -> NoStart {
         let cause = format!(
-            "the position row of slot {} says {}, which {limit}: it was changed by another hand, and events before it may not be published",
+            "the position row of replication slot {} was modified externally: its position {} {limit}, so earlier events might not have been published",
             self.slot_name, row.position
         );
         NoStart::ByHand(Why::new(cause, RECOVER))
@@ -347,7 +347,7 @@ impl<'a> Facts<'a> {
             && (held.epoch, &*held.instance) == (row.epoch, row.instance)
             && row.position > requested
         {
-            return Err(self.by_hand(row, &format!("is more than we have asked for, {requested}")));
+            return Err(self.by_hand(row, &format!("is beyond the last position that this worker wrote ({requested})")));
         }
         Ok(())
     }
@@ -358,13 +358,13 @@ impl<'a> Facts<'a> {
         let (system, history) = (self.system, self.history);
         if held.system_identifier != system.identifier {
             return identity(format!(
-                "this server has system identifier {}, the one we published from has {}",
+                "this server has system identifier {}, but events were published from a server with system identifier {}",
                 system.identifier, held.system_identifier
             ));
         }
         if held.timeline > system.timeline {
             return identity(format!(
-                "this server is on timeline {}, we have published from timeline {}: an older copy",
+                "this server is on timeline {}, but events were already published from timeline {}: the database is an older copy",
                 system.timeline, held.timeline
             ));
         }
@@ -372,7 +372,7 @@ impl<'a> Facts<'a> {
         let left = |(timeline, _): &&(u32, Lsn)| history.iter().find(|(t, _)| t == timeline);
         if let Some((timeline, was)) = held.history.iter().find(|h| left(h).is_some_and(|now| now.1 != h.1)) {
             return identity(format!(
-                "this server left timeline {timeline} elsewhere than at {was}, where the one we published from left it: another standby was promoted"
+                "this server did not branch off timeline {timeline} at {was}, as did the server that events were published from: a different standby server was promoted"
             ));
         }
         if held.timeline == system.timeline {
@@ -380,7 +380,7 @@ impl<'a> Facts<'a> {
         }
         let Some((_, switch)) = history.iter().find(|(timeline, _)| *timeline == held.timeline) else {
             return identity(format!(
-                "this server's timeline {} does not come from timeline {}, on which we have published",
+                "this server's timeline {} does not descend from timeline {}, from which events were published",
                 system.timeline, held.timeline
             ));
         };
@@ -402,13 +402,13 @@ impl<'a> Facts<'a> {
         }
         if let Some(last) = published.kept.filter(|last| *last >= from) {
             let cause = format!(
-                "events that were set aside, the last one at {last}, have gone with the old server, and what was published around them comes again"
+                "parked or dead-lettered events, the last one at {last}, were lost with the old primary, and the already published events around them would be streamed again"
             );
             return Err(NoStart::Gap(Why::new(cause, RECOVER)));
         }
         if left.is_none() && at >= self.system.wal_end {
             return identity(format!(
-                "the server's WAL ends at {}, and we have published event {} of the transaction at {at}: the database is a restored or older copy",
+                "the server's WAL ends at {}, but event {} of the transaction at {at} was already published: the database is a restored or older copy",
                 self.system.wal_end, published.event_id
             ));
         }
@@ -419,13 +419,13 @@ impl<'a> Facts<'a> {
     fn is_the_original(&self, row: &Persisted<'_>, held: &Held) -> Result<(), NoStart> {
         if row.position < held.lsn {
             return identity(format!(
-                "the position row says {}, but we have published up to {}: the database is a restored or older copy",
+                "the stored position is {}, but events were already published up to {}: the database is a restored or older copy",
                 row.position, held.lsn
             ));
         }
         if row.epoch < held.epoch || (row.epoch == held.epoch && row.instance != held.instance) {
             return identity(format!(
-                "epoch {} was taken by {} on a copy of this database: this is the original or another clone, and one of them must not publish",
+                "epoch {} was claimed by worker {} on a copy of this database: this server is the original or another clone, and only one of them may publish",
                 held.epoch, held.instance
             ));
         }
@@ -457,26 +457,26 @@ impl Slot {
     /// Why this is no slot of ours; `None` when it is of the right kind.
     pub fn wrong_kind(&self, name: &str, database: &str) -> Option<String> {
         if self.slot_type != "logical" {
-            return Some(format!("slot {name} is a {} slot, a logical one is needed", self.slot_type));
+            return Some(format!("replication slot {name} is a {} slot, but a logical slot is required", self.slot_type));
         }
         if self.plugin.as_deref() != Some("pgoutput") {
             return Some(format!(
-                "slot {name} uses plugin {}, pgoutput is needed",
+                "replication slot {name} uses plugin {}, but pgoutput is required",
                 self.plugin.as_deref().unwrap_or("none")
             ));
         }
         if self.database.as_deref() != Some(database) {
             return Some(format!(
-                "slot {name} belongs to database {}, not {database}",
+                "replication slot {name} belongs to database {}, not {database}",
                 self.database.as_deref().unwrap_or("none")
             ));
         }
         if self.temporary {
-            return Some(format!("slot {name} is a temporary slot of another session"));
+            return Some(format!("replication slot {name} is a temporary slot of another session"));
         }
         if self.two_phase {
             return Some(format!(
-                "slot {name} decodes prepared transactions (two_phase), which is not supported"
+                "replication slot {name} decodes prepared transactions (two_phase), which is not supported"
             ));
         }
         None
@@ -487,8 +487,8 @@ impl Slot {
         (lost || self.invalidation_reason.is_some()).then(|| {
             let reason = self.invalidation_reason.as_deref();
             let cause = format!(
-                "slot {name} is lost ({}): the server has removed WAL that was not streamed yet",
-                reason.unwrap_or("it fell behind max_slot_wal_keep_size, or was invalidated on a standby")
+                "replication slot {name} is lost ({}): the server has removed WAL that was not streamed yet",
+                reason.unwrap_or("it exceeded max_slot_wal_keep_size, or was invalidated on a standby server")
             );
             NoStart::Gap(Why::new(cause, RECOVER))
         })
@@ -615,7 +615,7 @@ mod tests {
 
     #[test]
     fn a_position_that_another_hand_has_raised_is_refused() {
-        refuses(|w| w.row().position = lsn(111), BY_HAND, "more than we have asked for");
+        refuses(|w| w.row().position = lsn(111), BY_HAND, "beyond the last position that this worker wrote");
         refuses(
             |w| {
                 w.held.clear();
@@ -630,7 +630,7 @@ mod tests {
     fn a_slot_or_a_row_alone_is_refused_and_neither_is_a_mistake() {
         refuses(|w| (w.slot, w.row) = (None, None), NoStart::NotSetUp, "init");
         refuses(|w| w.row = None, GAP, "no position row");
-        refuses(|w| w.slot = None, GAP, "slot s is gone");
+        refuses(|w| w.slot = None, GAP, "slot s does not exist");
     }
 
     #[test]
@@ -645,7 +645,7 @@ mod tests {
         let slot = |edit: fn(&mut Slot)| move |w: &mut World| edit(w.slot.as_mut().unwrap());
         refuses(slot(|s| s.wal_status = Some("lost".into())), GAP, "is lost");
         refuses(slot(|s| s.invalidation_reason = Some("idle_timeout".into())), GAP, "idle_timeout");
-        refuses(slot(|s| s.active_pid = Some(42)), NoStart::NotYet, "our own last connection");
+        refuses(slot(|s| s.active_pid = Some(42)), NoStart::NotYet, "previous connection");
         let by = |holder: &'static str| {
             move |w: &mut World| {
                 w.held.clear();
@@ -653,8 +653,8 @@ mod tests {
                 (slot.active_pid, slot.holder) = (Some(42), Some(holder.to_owned()));
             }
         };
-        refuses(by(WORKER_NAME), NoStart::InUse, "PID 42, last taken by a");
-        refuses(by("psql"), NoStart::NotYet, "nobody publishes");
+        refuses(by(WORKER_NAME), NoStart::InUse, "PID 42, last claimed by a");
+        refuses(by("psql"), NoStart::NotYet, "not an outbox-tailer worker");
         refuses(slot(|s| s.plugin = Some("test_decoding".into())), GAP, "test_decoding");
         refuses(slot(|s| s.slot_type = "physical".into()), GAP, "physical");
         refuses(slot(|s| s.database = Some("other".into())), GAP, "database other");
@@ -668,7 +668,7 @@ mod tests {
         refuses(
             |w| (w.held[0].lsn, w.system.wal_end) = (lsn(100), lsn(99)),
             BY_HAND,
-            "beyond the end of the server's WAL, 0/63",
+            "beyond the end of the server's WAL (0/63)",
         );
         refuses(|w| w.held[0].timeline = 2, IDENTITY, "older copy");
         refuses(|w| (w.held[0].lsn, w.slot) = (lsn(120), None), IDENTITY, "restored or older copy");
@@ -706,13 +706,13 @@ mod tests {
             }
         };
         starts(synced(90), 90, Some((95, 100)));
-        refuses(synced(97), NoStart::Ahead, "may never be streamed");
+        refuses(synced(97), NoStart::Ahead, "might never be streamed");
     }
 
     #[test]
     fn a_clone_and_its_original_are_told_apart_by_the_epoch() {
-        refuses(|w| w.row().epoch = 4, IDENTITY, "epoch 5 was taken by a on a copy");
-        refuses(|w| w.row().instance = "b", IDENTITY, "epoch 5 was taken by a on a copy");
+        refuses(|w| w.row().epoch = 4, IDENTITY, "epoch 5 was claimed by worker a on a copy");
+        refuses(|w| w.row().instance = "b", IDENTITY, "epoch 5 was claimed by worker a on a copy");
     }
 
     #[test]
@@ -722,7 +722,7 @@ mod tests {
             w.held[0].timeline = 2;
             w.held[0].history = vec![(1, lsn(95))];
         };
-        refuses(other, IDENTITY, "left timeline 1 elsewhere than at 0/5F");
+        refuses(other, IDENTITY, "did not branch off timeline 1 at 0/5F");
     }
 
     #[test]
@@ -732,7 +732,7 @@ mod tests {
             w.history = vec![(1, lsn(50))];
             w.held[0].timeline = 2;
         };
-        refuses(fork, IDENTITY, "does not come from timeline 2");
+        refuses(fork, IDENTITY, "does not descend from timeline 2");
     }
 
     #[test]
@@ -745,11 +745,11 @@ mod tests {
             })
         };
         assert_eq!(start(None).unwrap().from, lsn(130));
-        assert_eq!(start(Some(99)).unwrap().from, lsn(130), "the row came with it");
+        assert_eq!(start(Some(99)).unwrap().from, lsn(130), "the position row was replicated together with the event");
         let gap = start(Some(120)).unwrap_err();
         assert!(
             matches!(&gap, NoStart::Gap(_))
-                && gap.to_string().contains("set aside between them, the last one at 0/78"),
+                && gap.to_string().contains("in between, the last one at 0/78"),
             "{gap}"
         );
     }

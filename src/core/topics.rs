@@ -113,9 +113,9 @@ impl TopicPattern {
         let mut parts = Vec::new();
         let mut rest = text;
         while let Some((before, after)) = rest.split_once('{') {
-            let (column, after) = after.split_once('}').ok_or("a { has no }")?;
+            let (column, after) = after.split_once('}').ok_or("the topic template has a { without a closing }")?;
             if column.is_empty() {
-                return Err("{} names no column".to_owned());
+                return Err("the topic template has a {} without a column name".to_owned());
             }
             if !before.is_empty() {
                 parts.push(Part::Text(before.to_owned()));
@@ -124,7 +124,7 @@ impl TopicPattern {
             rest = after;
         }
         if rest.contains('}') {
-            return Err("a } has no {".to_owned());
+            return Err("the topic template has a } without an opening {".to_owned());
         }
         if !rest.is_empty() || parts.is_empty() {
             parts.push(Part::Text(rest.to_owned()));
@@ -171,11 +171,11 @@ impl TopicPattern {
         };
         match constant.chars().find(|c| !is_legal_char(*c)) {
             Some(c) => Err(format!(
-                "it contains {c:?} (U+{:04X}), but a Kafka topic name has only a-z, A-Z, 0-9, '.', '_' and '-'",
+                "the name contains {c:?} (U+{:04X}), but a Kafka topic name may contain only a-z, A-Z, 0-9, '.', '_' and '-'",
                 u32::from(c)
             )),
             None if constant.len() > NAME_MAX => {
-                Err(format!("it is longer than the {NAME_MAX} characters of a Kafka topic name"))
+                Err(format!("the name is longer than the {NAME_MAX} characters that Kafka allows in a topic name"))
             }
             None => Ok(()),
         }
@@ -264,11 +264,11 @@ impl TopicPattern {
     pub(super) fn name(&self, text: &[u8]) -> Result<String, Unpublishable> {
         let illegal = |topic: &str, why| Unpublishable::Topic { topic: topic.to_owned(), why };
         let Ok(text) = std::str::from_utf8(text) else {
-            return Err(illegal(&String::from_utf8_lossy(text), "is not text"));
+            return Err(illegal(&String::from_utf8_lossy(text), "is not valid UTF-8"));
         };
         let topic = rewritten(self.rewrite.as_ref(), text);
         if !is_legal(&topic) {
-            return Err(illegal(&topic, "is not a Kafka topic name"));
+            return Err(illegal(&topic, "is not a valid Kafka topic name"));
         }
         match &self.allowed {
             Some(allowed) if !allowed.contains(&topic) => {
@@ -363,7 +363,7 @@ fn pieces(text: &str, regex: &Regex) -> Result<Vec<Piece>, String> {
                 chars.next();
                 let name: String = chars.by_ref().take_while(|c| *c != '}').collect();
                 let at = names.iter().position(|known| *known == Some(name.as_str()));
-                at.ok_or_else(|| format!("the expression has no group {name:?}"))?
+                at.ok_or_else(|| format!("the regular expression has no group {name:?}"))?
             }
             ('$', Some(digit)) if digit.is_ascii_digit() => {
                 let mut group = 0;
@@ -376,12 +376,12 @@ fn pieces(text: &str, regex: &Regex) -> Result<Vec<Piece>, String> {
                     chars.next();
                 }
                 if group >= names.len() {
-                    return Err(format!("the expression has no group {group}"));
+                    return Err(format!("the regular expression has no group {group}"));
                 }
                 group
             }
             ('$', _) => {
-                return Err("a $ in the replacement names no group (write \\$ for the sign)".to_owned());
+                return Err("a $ in the replacement is not followed by a group number or name (write \\$ for a literal dollar sign)".to_owned());
             }
             _ => {
                 literal(&mut pieces, c);
@@ -465,6 +465,6 @@ mod tests {
         let one = pattern.only(["orders".to_owned()]);
         assert_eq!(topic(&one, &["orders"]).unwrap(), "orders");
         let why = topic(&one, &["Orders"]).unwrap_err().to_string();
-        assert_eq!(why, "its topic \"Orders\" is not one of the configured topics");
+        assert_eq!(why, "destination topic \"Orders\" is not one of the configured topics");
     }
 }

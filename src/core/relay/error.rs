@@ -11,18 +11,18 @@ use crate::core::routing::Poison;
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RelayError {
     /// The server (or something between) broke the protocol.
-    #[error("cannot decode the WAL stream in the transaction at {at}: {source}")]
+    #[error("could not decode the replication stream in the transaction at {at}: {source}")]
     Decode { at: Lsn, source: DecodeError },
-    #[error("the WAL stream is out of order: {0}")]
+    #[error("protocol violation in the replication stream: {0}")]
     Protocol(&'static str),
-    #[error("{table}, transaction at {at}: {source}")]
+    #[error("could not read a row of table {table} in the transaction at {at}: {source}")]
     Columns { table: String, at: Lsn, source: BindError },
     #[error(
-        "{table} is now another table (OID {oid}, not {expected}): what was written to it before is not in the stream"
+        "table {table} was replaced by another table of the same name (OID {oid}, expected {expected}): earlier writes to the new table are not in the replication stream"
     )]
     Swapped { table: String, oid: u32, expected: u32 },
     #[error(
-        "{} was called {} when the transaction at {at} wrote to it",
+        "table {} was named {} when the transaction at {at} wrote to it",
         quote::text(table),
         quote::text(now)
     )]
@@ -34,13 +34,13 @@ pub enum RelayError {
     )]
     Poison(Box<Poison>),
     #[error(
-        "event {} of {}, transaction at {at}, does not say that it is ours, and since {fence} every event must: something has written past the trigger of the cutover",
+        "event {} of {}, transaction at {at}, is not marked as stream-owned, although every row committed since the cutover LSN {fence} must be: the insert bypassed the cutover trigger",
         quote::value(event_id),
         quote::text(table)
     )]
     Unfenced { table: String, event_id: String, at: Lsn, fence: Lsn },
     #[error(
-        "the stream does not show event {} of transaction {} at {}, which was published last: the database is a restored copy, or has another history",
+        "the last published event, {} of transaction {} at {}, is missing from the replication stream: the database is a restored copy or its history has diverged",
         quote::value(&.0.event_id), .0.xid, .0.at.commit_lsn
     )]
     Unmet(Box<Published>),

@@ -90,22 +90,22 @@ impl ConsistencyCheck {
 impl Gap {
     /// Describes the gap after position `from`, and how to repair it.
     pub fn why(self, slot: &str, from: Lsn) -> Why {
-        const COPIED: &str = "This happens when a slot is copied to a standby, as by Patroni";
+        const COPIED: &str = "this happens when a slot is copied to a standby server, for example by Patroni";
         let cause = match self {
             Gap::Skipped(Some(at)) => format!(
-                "slot {slot} reaches its consistent point at {at}, after the position {from}, and PostgreSQL skips the events that were committed in between. {COPIED}"
+                "replication slot {slot} reaches its consistent point at {at}, after the stored position {from}: PostgreSQL skips the events that were committed in between ({COPIED})"
             ),
             Gap::Skipped(None) => format!(
-                "slot {slot} has no consistent point at or before the position {from}, and PostgreSQL skips the events that are committed until it finds one. {COPIED}"
+                "replication slot {slot} has no consistent point at or before the stored position {from}: PostgreSQL skips the events that are committed until it finds one ({COPIED})"
             ),
             Gap::Partial(at) => format!(
-                "slot {slot} takes its consistent point at {at} from another slot, so events after the position {from} might be missing from transactions that were open then. {COPIED}"
+                "replication slot {slot} takes its consistent point at {at} from another slot's snapshot: events after the stored position {from} might be missing from transactions that were open at that point ({COPIED})"
             ),
             Gap::Unannounced => format!(
-                "PostgreSQL did not report the consistent point of slot {slot}, so it might skip events that were committed after the position {from}"
+                "PostgreSQL did not report the consistent point of replication slot {slot}, so it might skip events that were committed after the stored position {from}"
             ),
         };
-        Why::new(cause, ": run `outbox-tailer recover`")
+        Why::new(cause, "; run `outbox-tailer recover`")
     }
 }
 
