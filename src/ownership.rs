@@ -21,6 +21,7 @@ use std::collections::BTreeMap;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio_postgres::{Client, GenericClient};
 
+use crate::core::plural::counted;
 use crate::catalog::descriptor::table_parameters;
 use crate::config::TableConfig;
 use crate::core::outbox::{HELD, OURS, Shared};
@@ -59,7 +60,7 @@ impl Phase {
 
 /// Said wherever somebody looks: a handback that was interrupted leaves the outbox so.
 pub(crate) const HELD_BACK: &str =
-    "new events are held until `outbox-tailer handback` has come to its end: run it again, unless it runs";
+    "new events are held back until the handback finishes; run `outbox-tailer handback` again unless it is still running";
 
 /// What is on record for the tables of a slot, which change hands together.
 #[derive(Debug, Clone)]
@@ -82,7 +83,7 @@ impl Ownership {
         let phase = Phase::ALL.into_iter().find(|phase| phase.name() == first.get::<_, &str>(0));
         Ok(Some(Ownership {
             slot: slot.to_owned(),
-            phase: phase.ok_or_else(|| Error::bug("an unknown phase in outbox_tailer.ownership"))?,
+            phase: phase.ok_or_else(|| Error::bug("outbox_tailer.ownership contains an unknown phase"))?,
             fence: first.get(1),
             columns: rows.iter().map(|row| (row.get(2), OwnerColumn(row.get(3)))).collect(),
         }))
@@ -108,19 +109,20 @@ impl Ownership {
         match (self.phase, self.fence) {
             (Phase::Ours | Phase::Returning, _) => Ok(()),
             (Phase::Returned, _) => {
-                standby("pollers deliver the outbox, since `outbox-tailer handback`".to_owned())
+                standby("the outbox was returned to the pollers by `outbox-tailer handback`".to_owned())
             }
             (Phase::Draining, None) => {
-                standby("pollers deliver the outbox until `outbox-tailer cutover` has come to its end".to_owned())
+                standby("pollers deliver the outbox until `outbox-tailer cutover` has finished".to_owned())
             }
             (Phase::Draining, Some(_)) if !self.may_count(client).await? => standby(
-                "pollers finish what is theirs; `outbox-tailer cutover` tells when (this role may not read the column)"
+                "streaming starts once `outbox-tailer cutover` has seen the pollers deliver their remaining rows (this role lacks the privilege to read the ownership column)"
                     .to_owned(),
             ),
             (Phase::Draining, Some(_)) => match self.pending(client).await? {
                 0 => Ok(()),
                 n => standby(format!(
-                    "pollers still have {n} events to deliver; then the stream begins (if they find none, see what `outbox-tailer cutover` says)"
+                    "streaming starts once the pollers have delivered {}; if they find none, check the output of `outbox-tailer cutover`",
+                    counted(n, "pending event")
                 )),
             },
         }
@@ -149,7 +151,7 @@ impl Ownership {
             let Some(name) = name(client, *table).await? else { continue };
             let sql = format!("SELECT count(*) FROM {name} r WHERE {}", which(column));
             let row = client.query_one(&sql, &[]).await;
-            all += row.map_err(|e| sql_error("cannot count the events of the outbox", e))?.get::<_, i64>(0);
+            all += row.map_err(|e| sql_error("could not count the events in the outbox", e))?.get::<_, i64>(0);
         }
         Ok(all.unsigned_abs())
     }
@@ -163,10 +165,10 @@ impl Ownership {
         let sql = "UPDATE outbox_tailer.ownership SET phase = 'ours'
                    WHERE slot = $1 AND phase = 'draining' AND fence_lsn IS NOT NULL";
         let taken = client.execute(sql, &[&self.slot]).await;
-        taken.map_err(|e| sql_error("cannot take the outbox over", e))?;
+        taken.map_err(|e| sql_error("could not record that the worker has taken over the outbox", e))?;
         match Self::read(client, &self.slot).await? {
             Some(now) if now.phase == Phase::Ours => *self = now,
-            _ => return Err(Error::wait("the outbox has changed hands meanwhile")),
+            _ => return Err(Error::wait("a concurrent cutover or handback has changed the ownership of the outbox")),
         }
         Ok(())
     }
@@ -179,7 +181,7 @@ pub(crate) async fn begin(
     tables: &[u32],
     column: &str,
 ) -> Result<()> {
-    let failed = |e| sql_error("cannot write down who delivers the outbox", e);
+    let failed = |e| sql_error("could not record the cutover in outbox_tailer.ownership", e);
     let forget = "DELETE FROM outbox_tailer.ownership WHERE slot = $1 OR table_oid = ANY ($2)";
     client.execute(forget, &[&slot, &tables]).await.map_err(failed)?;
     let insert = "INSERT INTO outbox_tailer.ownership (slot, table_oid, column_name, phase)
@@ -205,7 +207,7 @@ pub(crate) async fn raise_fence(
 pub(crate) async fn move_fence(client: &impl GenericClient, slot: &str, to: Lsn) -> Result<()> {
     let fence = "UPDATE outbox_tailer.ownership SET fence_lsn = $2 WHERE slot = $1 AND fence_lsn IS NOT NULL";
     let moved = client.execute(fence, &[&slot, &to]).await;
-    moved.map(drop).map_err(|e| sql_error("cannot move the cutover's fence", e))
+    moved.map(drop).map_err(|e| sql_error("could not update the cutover LSN", e))
 }
 
 /// The statement that ends a phase and begins another one.
@@ -224,7 +226,7 @@ pub(crate) async fn give_up_cutover(client: &Client, slot: &str) -> Result<bool>
     let give_up = "UPDATE outbox_tailer.ownership SET phase = 'returned', fence_lsn = NULL
                    WHERE slot = $1 AND phase = 'draining'";
     let given_up = client.execute(give_up, &[&slot]).await;
-    Ok(given_up.map_err(|e| sql_error("cannot change who delivers the outbox", e))? > 0)
+    Ok(given_up.map_err(|e| sql_error("could not cancel the cutover in outbox_tailer.ownership", e))? > 0)
 }
 
 /// Another slot that has taken one of the tables over from its pollers.
@@ -272,7 +274,7 @@ pub(crate) async fn forget_returned(client: &impl GenericClient, slot: &str) -> 
     let forget =
         "DELETE FROM outbox_tailer.ownership WHERE slot = $1 AND (phase = 'returned' OR fence_lsn IS NULL)";
     let forgotten = client.execute(forget, &[&slot]).await;
-    forgotten.map(drop).map_err(|e| sql_error("cannot forget the pollers", e))
+    forgotten.map(drop).map_err(|e| sql_error("could not delete the earlier cutover from outbox_tailer.ownership", e))
 }
 
 /// A table's name, for a statement; `None` when it is gone.
@@ -282,7 +284,7 @@ async fn name(client: &impl GenericClient, table: u32) -> Result<Option<String>>
 }
 
 fn unreadable(e: tokio_postgres::Error) -> Error {
-    sql_error("cannot read who delivers the outbox", e)
+    sql_error("could not read the cutover state from outbox_tailer.ownership", e)
 }
 
 /// The column in which the rows of a table say who delivers them. Its conditions are for statements in which

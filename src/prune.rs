@@ -79,20 +79,20 @@ pub(crate) async fn keep_pruning(config: Config, retention: Duration) -> Result<
         match passed.await {
             Ok(report) => {
                 if report.rows > 0 || !report.partitions.is_empty() {
-                    tracing::info!(rows = report.rows, partitions = ?report.partitions, "pruned");
+                    tracing::info!(rows = report.rows, partitions = ?report.partitions, "pruned delivered events from the outbox");
                 }
                 if report.before.is_some() {
                     // An operator may accept a lost topic before the next watermark.
                     done = (!report.has_lost_topics).then_some(report.xid);
                     for text in report.kept.difference(&kept) {
-                        tracing::warn!("delivered events stay in the outbox: {text}");
+                        tracing::warn!("could not prune some delivered events: {text}");
                     }
                     kept = report.kept;
                 }
                 failures.reset();
             }
             Err(e) if e.kind == Kind::Standby => {}
-            Err(e) if failures.allows(&e.line()) => tracing::warn!("nothing is pruned: {}", e.line()),
+            Err(e) if failures.allows(&e.line()) => tracing::warn!("could not prune the outbox: {}", e.line()),
             Err(_) => {}
         }
     }
@@ -102,7 +102,7 @@ pub(crate) async fn keep_pruning(config: Config, retention: Duration) -> Result<
 pub(crate) async fn connect(config: &Config) -> Result<postgres::Sql> {
     let sql = postgres::connect(&config.postgres).await?;
     let set = format!("SET statement_timeout = 0; SET lock_timeout = '{ROW_LOCK}'");
-    sql.client.batch_execute(&set).await.map_err(|e| sql_error("cannot set the time limits", e))?;
+    sql.client.batch_execute(&set).await.map_err(|e| sql_error("could not set statement_timeout and lock_timeout", e))?;
     Ok(sql)
 }
 
@@ -120,9 +120,9 @@ pub(crate) async fn pass(
         client.execute(lock, &[]).await.map_err(|e| match e.code() {
             Some(&SqlState::LOCK_NOT_AVAILABLE) => Error::new(
                 Kind::Standby,
-                "another `outbox-tailer prune`, or a backfill, is at work in this database",
+                "another prune or a backfill is running in this database",
             ),
-            _ => sql_error("cannot lock out others", e),
+            _ => sql_error("could not acquire the advisory lock for pruning", e),
         })?;
     }
     let carriers = Carrier::all(client, &config.postgres.slot).await?;
@@ -156,7 +156,7 @@ pub(crate) async fn pass(
                     continue; // an empty partition that the worker has not seen yet
                 }
                 report.left.push(format!(
-                    "{}: it held rows when it was first seen, or was never seen by the worker; which of them were delivered is not known",
+                    "{}: cannot determine which rows were delivered, because it already held rows when the worker first saw it, or the worker has never seen it",
                     heap.name
                 ));
                 continue;
@@ -169,7 +169,7 @@ pub(crate) async fn pass(
                         continue;
                     }
                     Whole::Locked => {
-                        report.left.push(format!("{}: it is in use and could not be dropped", heap.name));
+                        report.left.push(format!("{}: the partition is locked by another session and could not be dropped", heap.name));
                         continue;
                     }
                     Whole::Kept => {}
@@ -194,7 +194,7 @@ async fn lost_topics(config: &Config, client: &Client, carriers: &[Carrier]) -> 
         let compared = notes.compare(config, KAFKA_LIMIT).await;
         if let Some(topic) = compared.unknown.first() {
             let text = format!(
-                "Kafka did not confirm that topic {topic} still has its events; no loss is recorded, so its rows are pruned"
+                "could not verify with Kafka that topic {topic} still has its events; no loss is recorded, so its rows are pruned"
             );
             note(&text);
         }
@@ -226,7 +226,7 @@ async fn is_over(client: &Client, heap: &Heap, retention: Duration) -> Result<bo
                JOIN pg_attribute a ON a.attrelid = p.partrelid AND a.attnum = p.partattrs[0]
                WHERE c.oid = $1";
     let row = client.query_opt(sql, &[&heap.oid, &retention.as_secs_f64()]).await;
-    Ok(row.map_err(|e| sql_error("cannot read the partition's bounds", e))?.is_some_and(|row| row.get(0)))
+    Ok(row.map_err(|e| sql_error("could not read the partition's bounds", e))?.is_some_and(|row| row.get(0)))
 }
 
 /// What became of a partition.
@@ -244,7 +244,7 @@ async fn drop_partition(client: &mut Client, proof: &Proof, heap: &Heap, bounds:
             Ok(whole) => return Ok(whole),
             Err(e) if is(&e, LOCKED) => sleep(bounds.pause).await,
             Err(e) if is(&e, NOT_FOR_US) => return Ok(Whole::Kept),
-            Err(e) => return Err(sql_error(&format!("cannot drop partition {}", heap.name), e)),
+            Err(e) => return Err(sql_error(&format!("could not drop partition {}", heap.name), e)),
         }
     }
     Ok(Whole::Locked)

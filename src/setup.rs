@@ -1,5 +1,6 @@
 //! Publication, slot, position row and a cutover's fence: made, changed and removed.
 
+pub(crate) mod errors;
 mod exclusion;
 mod existing;
 pub(crate) mod fence;

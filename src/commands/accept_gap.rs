@@ -11,6 +11,9 @@ use serde_json::json;
 use tokio_postgres::IsolationLevel;
 use tokio_postgres::error::SqlState;
 
+use crate::core::Diagnostic;
+use crate::core::quote::Command;
+use crate::core::plural::counted;
 use crate::catalog::descriptor::{Descriptor, Difference, is_made_anew};
 use crate::cli::AcceptGapArgs;
 use crate::config::Config;
@@ -60,14 +63,16 @@ async fn accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
     let mut sql = postgres::connect(&config.postgres).await?;
     let mut reader = postgres::connect(&config.postgres).await?;
     let known = Known::read(config, &sql, Duration::from_secs(args.wait)).await?;
-    let failed = |e| sql_error("cannot accept the gap", e);
+    let failed = |e| sql_error("could not accept the gap", e);
     if let Some(ownership) = Ownership::read(&sql.client, name).await?
         && ownership.phase == Phase::Ours
         && let pending @ 1.. = ownership.pending(&sql.client).await?
     {
-        return Err(Error::mistake(format!(
-            "{pending} events were written past the trigger of the cutover, and nobody would publish them any more: `outbox-tailer recover` does, with what lies in the gap"
-        )));
+        return Err(Error::mistake(
+            Diagnostic::new(format!("{} bypassed the cutover trigger and would never be published if the gap were accepted", counted(pending, "event")))
+                .with_hint("run `outbox-tailer recover` instead, which publishes such events together with those in the gap")
+                .suggesting(Command::tailer("recover")),
+        ));
     }
 
     // One snapshot for all that follows, taken while no writer is in flight: whoever wrote before the
@@ -98,7 +103,7 @@ async fn accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
         return Ok(false);
     }
     if !moved.map_err(failed)? {
-        return Err(Error::wait(format!("a worker has taken slot {name} meanwhile")));
+        return Err(Error::wait(format!("could not accept the gap: a worker has acquired replication slot {name} in the meantime")));
     }
     let detail = json!({
         "gap": gap.what,
@@ -118,15 +123,16 @@ async fn accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
 }
 
 fn text(gap: &Gap, resume: Lsn, left_out: u64, dry_run: bool) -> String {
-    let (accepted, goes, are) =
-        if dry_run { ("would accept", "would go", "would be") } else { ("accepted", "goes", "are") };
+    let (accepted, resumes, are) =
+        if dry_run { ("would accept", "would resume", "would be") } else { ("accepted", "resumes", "are") };
     let rows = match left_out {
-        0 => "every stored event is delivered or still in it".to_owned(),
+        0 => "every event in the outbox is already published or will still be streamed".to_owned(),
         n => format!(
-            "{n} stored events may not have been published and {are} not in it; their ids {are} in outbox_tailer.not_streamed"
+            "{} in the outbox might not have been published and will not be streamed; the ids {are} recorded in outbox_tailer.not_streamed",
+            counted(n, "event")
         ),
     };
-    format!("{accepted}: {}\nthe stream {goes} on at {resume}: {rows}\n", gap.what)
+    format!("{accepted} the gap: {}\nstreaming {resumes} at {resume}: {rows}\n", gap.what)
 }
 
 /// What slot, position and witness say.
@@ -148,7 +154,7 @@ impl Known {
         drop(replication);
         if let Some(pid) = snapshot.slot.as_ref().and_then(|slot| slot.active_pid) {
             return Err(Error::mistake(format!(
-                "slot {name} is in use (PID {pid}): there is no gap to accept"
+                "there is no gap to accept: replication slot {name} is in use (PID {pid})"
             )));
         }
         let snapshot = snapshot.complete()?;
@@ -160,7 +166,7 @@ impl Known {
         };
         let Snapshot { server, slot, row, witness, has_lasting_refusal, .. } = snapshot;
         let (Some(row), Some(confirmed)) = (row, slot.and_then(|slot| slot.confirmed)) else {
-            return Err(Error::bug("the start check passed without a slot or its position row"));
+            return Err(Error::bug("the start check passed although the replication slot or its position row is missing"));
         };
         let witness = witness.flatten().filter(|witness| witness.timeline == server.system.timeline);
         let witnessed = witness.map_or(Lsn::from(0), |witness| witness.position);
@@ -185,7 +191,9 @@ impl Known {
         let accepted = &self.row.descriptor;
         if !accepted.tables.keys().eq(now.tables.keys()) {
             return Err(Error::mistake(
-                "the outbox tables of this configuration are not those of the slot: run `outbox-tailer init`",
+                Diagnostic::new(format!("the configured outbox tables differ from those recorded for replication slot {name}"))
+                    .with_hint("run `outbox-tailer init` to apply the change")
+                    .suggesting(Command::tailer("init")),
             ));
         }
         let changed = match accepted.difference(now, publication) {
@@ -193,7 +201,7 @@ impl Known {
             Difference::None | Difference::NewLeaves(_) => None,
         };
         if let Some(problem) = now.unsuitable(publication) {
-            return Err(Error::mistake(format!("{problem}; put that right first")));
+            return Err(Error::mistake(Diagnostic::new(problem.to_string()).with_hint("fix that before accepting the gap")));
         }
         let delivered = torn.as_ref().map_or(position, |(_, delivered)| *delivered);
         let (from, timeline) = (delivered.max(self.confirmed), self.row.timeline);
@@ -226,7 +234,7 @@ impl Known {
             }
         }
         let Some(what) = torn.as_ref().map(|(what, _)| what).or(changed.as_ref()) else {
-            return Err(Error::mistake(format!("slot {name} has no gap: a worker can go on at {position}")));
+            return Err(Error::mistake(format!("replication slot {name} has no gap: a worker can resume streaming at {position}")));
         };
         Ok(Gap { what: what.clone(), delivered, resume, timeline })
     }

@@ -14,6 +14,9 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 use tokio_postgres::{Client, IsolationLevel, Portal, Transaction};
 
+use crate::core::Diagnostic;
+use crate::core::plural::counted;
+use crate::setup::errors::no_position_row;
 use crate::catalog::columns::check_columns;
 use crate::catalog::descriptor::Descriptor;
 use crate::catalog::row_filters::RowFilters;
@@ -58,7 +61,7 @@ pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()>
     let sql = postgres::connect(&config.postgres).await?;
     let (client, slot) = (&sql.client, &config.postgres.slot);
     let Some(row) = position::read(client, slot).await? else {
-        return Err(Error::mistake(format!("slot {slot} has no position row: run `outbox-tailer init`")));
+        return Err(no_position_row(slot));
     };
     check_columns(client, &config.tables).await?;
     let now = position::describe(client, &config).await?;
@@ -79,7 +82,7 @@ pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()>
         let text = if args.json {
             format!("{}\n", json!({ "events": counts.events, "omitted": counts.omitted_json() }))
         } else {
-            format!("{} events\n{}", counts.events, counts.omitted_lines())
+            format!("would publish {}\n{}", counted(counts.events, "event"), counts.omitted_lines())
         };
         return print(&text).map(drop);
     }
@@ -113,7 +116,7 @@ pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()>
         keys: VecDeque::new(),
         on_record: VecDeque::new(),
         saved: Instant::now(),
-        progress: Progress::new("published", Some(total)),
+        progress: Progress::new("events published", Some(total)),
         run,
     };
     interruptible(backfill.publish(&mut reader.client, &mut selected)).await?;
@@ -162,14 +165,14 @@ async fn select(
 fn go_on(run: &Run, selected: &mut Vec<Part>) -> bool {
     if run.goes_on {
         let from = match &run.place {
-            None => "its beginning".to_owned(),
+            None => "the beginning".to_owned(),
             Some(Place { at: None, .. }) => "the events without a key".to_owned(),
             Some(Place { at: Some(id), keyless: true, .. }) => {
-                format!("event {}, of those without a key", quote::value(id))
+                format!("event {} (among the events without a key)", quote::value(id))
             }
             Some(Place { at: Some(key), .. }) => format!("key {}", quote::value(key)),
         };
-        note(&format!("backfill {} was not finished: going on from {from} (--again begins anew)", run.id));
+        note(&format!("backfill {} did not finish; resuming from {from} (use --again to start over)", run.id));
     }
     let Some(place) = &run.place else { return false };
     let is_there = |part: &Part| part.stored.name == place.table && part.keyless == place.keyless;
@@ -188,7 +191,7 @@ async fn check_texts(config: &Config, selected: &mut [Part]) -> Result<()> {
                 let refusal = odd.refusal(&part.stored.name);
                 return Err(Error::new(
                     refusal.kind,
-                    format!("{}; correct it, or select others", refusal.line()),
+                    refusal.diagnostic().with_hint("correct the row, or exclude it from the backfill's selection"),
                 ));
             }
             part.stored.leave_out(odd);
@@ -202,7 +205,7 @@ async fn keep_rows(client: &Client, wait: u64) -> Result<()> {
     let waiting = Waiting::new(Duration::from_secs(wait));
     let lock = "SELECT pg_try_advisory_lock_shared(hashtextextended('outbox-tailer prune', 0))";
     while !client.query_one(lock, &[]).await.map_err(unreadable)?.get::<_, bool>(0) {
-        let given_up = || "`outbox-tailer prune` is at work, and may delete what is selected".to_owned();
+        let given_up = || "`outbox-tailer prune` is running and might delete the rows selected for this backfill".to_owned();
         waiting.pause(Duration::from_millis(100), given_up).await?;
     }
     Ok(())
@@ -223,10 +226,10 @@ fn narrowed(config: &Config, args: &BackfillArgs) -> Result<Config> {
         };
         config.tables.retain(is_meant);
         if config.tables.is_empty() {
-            return Err(Error::mistake(format!(
-                "--table {wanted}: no such outbox table is configured (there is {})",
-                known.join(", ")
-            )));
+            return Err(Error::mistake(
+                Diagnostic::new(format!("--table {wanted} is not a configured outbox table"))
+                    .with_hint(format!("use one of: {}", known.join(", "))),
+            ));
         }
     }
     if let Some(topic) = &args.topic {
@@ -264,10 +267,10 @@ async fn condition(client: &Client, args: &BackfillArgs, table: &Stored) -> Resu
     all.extend(compare(key, "<=", &args.to_key));
     if args.from_revision.is_some() || args.to_revision.is_some() {
         let [order] = &*table.order else {
-            return Err(Error::mistake(format!(
-                "table {} is not ordered by one column: set order in its [[outbox]] for --from-revision and --to-revision",
-                table.name
-            )));
+            return Err(Error::mistake(
+                Diagnostic::new(format!("--from-revision and --to-revision need a single ordering column, and table {} has none", table.name))
+                    .with_hint("set order in the table's [[outbox]] section"),
+            ));
         };
         all.extend(compare(order, ">=", &args.from_revision));
         all.extend(compare(order, "<=", &args.to_revision));
@@ -288,7 +291,9 @@ async fn commit_time(client: &Client) -> Result<String> {
     let tracked = client.query_one("SELECT current_setting('track_commit_timestamp')::boolean", &[]).await;
     if !tracked.map_err(unreadable)?.get::<_, bool>(0) {
         return Err(Error::mistake(
-            "--since, --until: the server does not keep the times of commits (track_commit_timestamp is off); name the column that tells when an event was written with --time-column",
+            Diagnostic::new("cannot apply --since or --until")
+                .with_detail("the server does not record commit timestamps (track_commit_timestamp is off)")
+                .with_hint("use --time-column to name the column that holds each event's creation time"),
         ));
     }
     Ok("coalesce(pg_xact_commit_timestamp(r.xmin), '-infinity')".to_owned())
@@ -472,7 +477,7 @@ impl Backfill<'_> {
         }
         let ids: Vec<String> = self.on_record.drain(..there).map(|(_, id)| id).collect();
         let taken = not_streamed::take_off_ids(self.client, self.slot, table.oid, &ids).await;
-        taken.map(drop).map_err(|e| sql_error("cannot take events off the record", e))
+        taken.map(drop).map_err(|e| sql_error("could not remove the published events from outbox_tailer.not_streamed", e))
     }
 
     fn report(&self, counts: &Counts) -> Result<()> {
@@ -486,7 +491,8 @@ impl Backfill<'_> {
             let omitted = counts.omitted_lines();
             let except = if omitted.is_empty() { "" } else { " except for the omitted rows" };
             format!(
-                "published {published} stored events once more, with header {HEADER}: {}; all that was selected and committed before {boundary} is among them{except}, what came later is in the stream\n{omitted}",
+                "published {} from the outbox with header {HEADER}: {}; this covers every selected event committed before {boundary}{except}, and the worker streams later ones\n{omitted}",
+                counted(published, "event"),
                 run.id
             )
         };

@@ -25,11 +25,14 @@ use tokio::time::{Instant, sleep};
 use tokio_postgres::Client;
 
 use self::flag_values::FlagValues;
+use crate::core::Diagnostic;
+use crate::core::plural::{counted, counted_as};
+use crate::setup::errors::handback_unfinished;
 use crate::catalog::descriptor::check_table_kinds;
 use crate::catalog::slot::read_slot;
 use crate::cli::CutoverArgs;
 use crate::config::{Config, qualified};
-use crate::core::quote;
+use crate::core::quote::{self, Command};
 use crate::error::{Error, Refusal, Result};
 use crate::inspect::postgres::require_replication;
 use crate::output::{Progress, Waiting, note, tell, tell_sql, visible};
@@ -68,7 +71,7 @@ pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
     }
     require_replication(config).await?;
     let unlimited = init.sql.client.batch_execute("SET statement_timeout = 0").await;
-    unlimited.map_err(|e| sql_error("cannot set the time limits", e))?;
+    unlimited.map_err(|e| sql_error("could not disable statement_timeout", e))?;
     if let Some(id) = &args.after_id {
         return after::cutover(&mut init, args, id).await;
     }
@@ -82,7 +85,9 @@ pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
     }
     if config.postgres.row_filter {
         return Err(Error::mistake(
-            "postgres.row_filter: one slot takes the whole outbox over. Run `outbox-tailer cutover`, and later `outbox-tailer cutover --for-good`, with a slot and a publication without row filters; then share the work",
+            Diagnostic::new("cutover does not support postgres.row_filter")
+                .with_detail("a single replication slot must take over the whole outbox")
+                .with_hint("run the cutover, and later `outbox-tailer cutover --for-good`, with a slot and a publication that have no row filter, and only then split the outbox with row filters"),
         ));
     }
     let fenced_before = begun.filter(|ownership| ownership.fence.is_some());
@@ -122,7 +127,7 @@ pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
     interruptible(finish_pollers(&mut init, args, &ownership, &tables)).await?;
     ownership.take_over(&init.sql.client).await?;
     tell!("{}", boundary(&init, &ownership).await?);
-    tell!("`outbox-tailer run` delivers from here on; pollers find nothing any more and can be stopped");
+    tell!("cutover complete: `outbox-tailer run` publishes all events from now on; the pollers will find no pending rows and can be stopped");
     Ok(())
 }
 
@@ -193,7 +198,7 @@ async fn begun(init: &Init<'_>, tables: &[Fenced]) -> Result<Option<Ownership>> 
         let oids: Vec<u32> = tables.iter().map(|table| table.oid).collect();
         if let Some(other) = ownership::other_owner(client, name, &oids).await? {
             return Err(Error::mistake(format!(
-                "the outbox was taken over from its pollers by slot {other} already"
+                "replication slot {other} has already taken over this outbox from its pollers"
             )));
         }
     }
@@ -203,36 +208,37 @@ async fn begun(init: &Init<'_>, tables: &[Fenced]) -> Result<Option<Ownership>> 
                 |table: &&Fenced| ownership.columns.get(&table.oid).is_some_and(|c| *c != table.column);
             if let Some(table) = tables.iter().find(differs) {
                 let column = ownership.columns[&table.oid].name();
-                return Err(Error::mistake(format!(
-                    "this cutover was begun with {}",
-                    quote::option("--column", column)
-                )));
+                return Err(Error::mistake(
+                    Diagnostic::new("--column differs from the ownership column with which this cutover was started")
+                        .with_hint(format!("use {}", quote::option("--column", column))),
+                ));
             }
             let streamed = |oid| {
                 let mut tables = row.iter().flat_map(|row| row.descriptor.tables.values().flatten());
                 tables.any(|table| table.oid == oid)
             };
             if let Some(table) = tables.iter().find(|table| !streamed(table.oid)) {
-                return Err(Error::mistake(format!(
-                    "slot {name} was made without table {}: cut that one over with a slot, a publication and a configuration of its own",
-                    table.table
-                )));
+                return Err(Error::mistake(
+                    Diagnostic::new(format!("replication slot {name} was created without table {}", table.table))
+                        .with_hint("cut that table over with its own slot, publication and configuration"),
+                ));
             }
             Ok(Some(ownership))
         }
-        Some(ownership) if ownership.phase == Phase::Returning || row.is_some() => Err(Error::mistake(
-            "the outbox is on its way back to the pollers: run `outbox-tailer handback` to its end first",
+        Some(ownership) if ownership.phase == Phase::Returning || row.is_some() => Err(handback_unfinished()),
+        _ if row.is_some() && slot.is_some() => Err(Error::mistake(
+            Diagnostic::new("there is nothing to take over from pollers")
+                .with_detail(format!("replication slot {name} was created by init and has streamed every new event since"))
+                .with_hint("to migrate from pollers instead, run `outbox-tailer drop` first")
+                .suggesting(Command::tailer("drop")),
         )),
-        _ if row.is_some() && slot.is_some() => Err(Error::mistake(format!(
-            "slot {name} has streamed every new event since `outbox-tailer init`: there is nothing to take over; to begin with the pollers instead, run `outbox-tailer drop` first"
-        ))),
         _ => Ok(None),
     }
 }
 
 async fn on_record(init: &Init<'_>) -> Result<Ownership> {
     let ownership = Ownership::read(&init.sql.client, &init.config.postgres.slot).await?;
-    ownership.ok_or_else(|| Error::bug("nothing is on record of the pollers"))
+    ownership.ok_or_else(|| Error::bug("outbox_tailer.ownership has no row for this cutover"))
 }
 
 /// Whether every new row is stamped, and has been since the fence.
@@ -259,13 +265,14 @@ async fn is_done(init: &Init<'_>, ownership: &Ownership) -> Result<bool> {
     let slot = read_slot(&init.sql.client, &init.config.postgres.slot).await?;
     match (pending, slot.and_then(|slot| slot.active_pid)) {
         (0, worker) => {
-            let rest = if worker.is_some() { "" } else { " but to start the worker" };
+            let rest = if worker.is_some() { "" } else { " except start the worker" };
             tell!("nothing to do{rest}: {}", boundary(init, ownership).await?);
             Ok(true)
         }
-        (pending, Some(pid)) => Err(Error::mistake(format!(
-            "{pending} events are pending that were written past the trigger: stop the worker (PID {pid} on the server) and run this again"
-        ))),
+        (pending, Some(pid)) => Err(Error::mistake(
+            Diagnostic::new(format!("{} pending after bypassing the cutover trigger", counted_as(pending, "event is", "events are")))
+                .with_hint(format!("stop the worker (backend PID {pid}) and run this command again")),
+        )),
         (_, None) => Ok(false),
     }
 }
@@ -279,9 +286,10 @@ async fn stream_comes_first(init: &Init<'_>) -> Result<()> {
         return Ok(());
     }
     if let Some(pid) = read_slot(client, &carrier.slot).await?.and_then(|slot| slot.active_pid) {
-        return Err(Error::mistake(format!(
-            "the trigger that stamps new events is gone or disabled: stop the worker (PID {pid} on the server) and run this again"
-        )));
+        return Err(Error::mistake(
+            Diagnostic::new("the cutover trigger on the outbox table was dropped or disabled")
+                .with_hint(format!("stop the worker (backend PID {pid}) and run this command again")),
+        ));
     }
     let mut reader = postgres::connect(&config.postgres).await?;
     let now = init.describe().await?;
@@ -289,9 +297,10 @@ async fn stream_comes_first(init: &Init<'_>) -> Result<()> {
         .await?
     {
         0 => Ok(()),
-        events => Err(Error::mistake(format!(
-            "{events} events of the stream come first: start the worker, stop it once it has delivered them or refuses one, and run this again"
-        ))),
+        events => Err(Error::mistake(
+            Diagnostic::new(format!("the replication slot still holds {} that must be published before the cutover is repeated", counted(events, "event")))
+                .with_hint("start the worker, stop it once it has caught up or halted, and run this command again"),
+        )),
     }
 }
 
@@ -323,10 +332,12 @@ async fn check_order(init: &Init<'_>, tables: &[Fenced]) -> Result<()> {
             fenced.oid
         );
         if transaction.query_one(&sql, &[]).await.map_err(unreadable)?.get(0) {
-            return Err(Error::mistake(format!(
-                "events of the stream lie between those that were written past the trigger of table {}: `outbox-tailer recover` publishes all of them in order",
-                table.name()
-            )));
+            return Err(Error::mistake(
+                Diagnostic::new(format!("--drain would publish the events of table {} out of order", table.name()))
+                    .with_detail("events that bypassed the cutover trigger are interleaved with stream-owned events of the same key")
+                    .with_hint("run `outbox-tailer recover`, which publishes all of them in order")
+                    .suggesting(Command::tailer("recover")),
+            ));
         }
     }
     Ok(())
@@ -335,12 +346,12 @@ async fn check_order(init: &Init<'_>, tables: &[Fenced]) -> Result<()> {
 /// Puts the fence up, or up again.
 async fn raise(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced], keys_move: bool) -> Result<()> {
     let (client, slot) = (&init.sql.client, &init.config.postgres.slot);
-    let failed = |e| sql_error("cannot make the trigger that stamps the rows", e);
+    let failed = |e| sql_error("could not create the cutover trigger", e);
     lock_out_writers(client, &init.config.tables, Duration::from_secs(args.wait)).await?;
     // The table may have changed since the rehearsal.
     trial::create_triggers(client, tables).await?;
     let fence = ownership::raise_fence(client, slot).await.map_err(failed)?;
-    let fence = fence.ok_or_else(|| Error::bug("nothing is on record of the pollers"))?;
+    let fence = fence.ok_or_else(|| Error::bug("outbox_tailer.ownership has no row for this cutover"))?;
     // A worker that goes by an older fence has to look again; what it refused for is behind the new one.
     position::clear_fence_refusal(client, slot).await.map_err(failed)?;
     let detail = Cutover {
@@ -351,7 +362,7 @@ async fn raise(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced], keys_move
     };
     Action::Cutover.record(client, slot, &json!(detail)).await?;
     client.batch_execute("COMMIT").await.map_err(failed)?;
-    tell!("made the trigger that stamps every new event; what was committed before {fence} is the pollers'");
+    tell!("created the cutover trigger, which marks every new row as stream-owned; rows committed before {fence} remain poller-owned");
     Ok(())
 }
 
@@ -363,10 +374,10 @@ async fn finish_pollers(
     tables: &[Fenced],
 ) -> Result<()> {
     let all = ownership.pending(&init.sql.client).await?;
-    tell!("{all} events are left to the pollers");
+    tell!("{} still to be delivered by the pollers", counted_as(all, "event is", "events are"));
     if args.drain && all > 0 {
         let delivered = drain::deliver(init.config, &mut init.sql.client, tables, ownership, all).await?;
-        tell!("delivered {delivered} events in their place");
+        tell!("delivered {} on behalf of the pollers", counted(delivered, "event"));
     }
     let mut progress = Progress::new("events delivered by the pollers", Some(all));
     let (mut before, mut idle) = (all, Waiting::for_ever());
@@ -381,8 +392,9 @@ async fn finish_pollers(
             (before, idle) = (left, Waiting::for_ever());
         } else if idle.is_long(IDLE_POLLERS) {
             note(&format!(
-                "no poller has delivered anything for {} s, {left} events are left: start the pollers again, or stop them all and run this with --drain; an event that they have given up is left out once you give it a time",
-                IDLE_POLLERS.as_secs()
+                "no poller has delivered an event for {} s, and {} still pending; restart the pollers, or stop them all and run this command with --drain; to skip an event that the pollers have abandoned, set its ownership column to the current time",
+                IDLE_POLLERS.as_secs(),
+                counted_as(left, "event is", "events are")
             ));
             for values in FlagValues::of(&init.sql.client, tables) {
                 if let Some(text) = values.given_up().await? {
@@ -400,25 +412,27 @@ async fn boundary(init: &Init<'_>, ownership: &Ownership) -> Result<String> {
     let ours = ownership.ours(&init.sql.client).await?;
     let fence = ownership.fence.map_or_else(String::new, |fence| fence.to_string());
     Ok(format!(
-        "the pollers have delivered everything committed before {fence}; {ours} events since then are the stream's"
+        "the pollers have delivered every event committed before {fence}; {} committed since then {} stream-owned",
+        counted(ours, "event"),
+        if ours == 1 { "is" } else { "are" }
     ))
 }
 
 async fn tell_plan(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
     for timing in tables.iter().filter_map(flagged::timing) {
-        tell_sql!("-- before the slot and after the trigger, a few pages at a time:\n{timing};");
+        tell_sql!("-- in batches of pages, once before the slot is created and once after the trigger:\n{timing};");
     }
     tell_sql!("BEGIN;\n{};", crate::setup::locks::lock_command(&init.config.tables));
     tell_sql!(
-        "{};\n-- the place in the log from which every event is this worker's\nCOMMIT;",
+        "{};\n-- record the cutover LSN, after which every new row is stream-owned\nCOMMIT;",
         trial::statements(tables)
     );
     let mut pending = 0;
     for table in tables {
         pending += table.count(&init.sql.client, &table.is_pending()).await?;
     }
-    let who = if args.drain { "this command delivers" } else { "the pollers finish" };
-    tell!("-- then {who} what is pending, now {pending} events, and the stream begins");
+    let who = if args.drain { "this command delivers" } else { "the pollers deliver" };
+    tell!("-- then {who} the pending rows (currently {}), and streaming starts", counted(pending, "event"));
     Ok(())
 }
 
@@ -428,16 +442,20 @@ async fn for_good(init: &Init<'_>, args: &CutoverArgs) -> Result<()> {
     let row = position::read(client, name).await?;
     let ownership = Ownership::read(client, name).await?.filter(|ownership| ownership.phase == Phase::Ours);
     let Some((ownership, row)) = ownership.zip(row) else {
-        return Err(Error::mistake("--for-good: the outbox was not taken over from its pollers yet"));
+        return Err(Error::mistake("--for-good requires a completed cutover: the outbox has not been taken over from its pollers yet"));
     };
     if let Some(pid) = read_slot(client, name).await?.and_then(|slot| slot.active_pid) {
-        return Err(Error::mistake(format!(
-            "--for-good: slot {name} is in use (PID {pid}): stop the worker for a moment, it goes by the stamps"
-        )));
+        return Err(Error::mistake(
+            Diagnostic::new(format!("cannot apply --for-good while replication slot {name} is in use (PID {pid})"))
+                .with_detail("the running worker relies on the values that the cutover trigger writes")
+                .with_hint("stop the worker while this command runs"),
+        ));
     }
     if ownership.fence.is_none_or(|fence| row.confirmed < fence) {
         return Err(Error::mistake(
-            "--for-good: the stream has not passed the last events of the pollers yet: start the worker, and stop it once it has caught up",
+            Diagnostic::new("cannot apply --for-good yet")
+                .with_detail("the worker has not streamed past the last poller-owned event")
+                .with_hint("start the worker, and stop it once it has caught up"),
         ));
     }
     let now = init.describe().await?;
@@ -459,6 +477,6 @@ async fn for_good(init: &Init<'_>, args: &CutoverArgs) -> Result<()> {
     }
     let wait = Duration::from_secs(args.wait);
     change(client, &init.config.tables, wait, BESIDE_ALTER, &statements).await?;
-    tell!("removed the trigger: every event is the stream's now, and the pollers' column can be dropped");
+    tell!("removed the cutover trigger; every new event is now streamed, and the pollers' column can be dropped");
     Ok(())
 }

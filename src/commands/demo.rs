@@ -33,7 +33,7 @@ pub(crate) async fn demo(common: &Common, args: &DemoArgs, mut stop: watch::Rece
     let mut mock: Option<MockCluster<'static, DefaultProducerContext>> = None;
     if file.is_err() && overrides.brokers.is_none() {
         let cluster =
-            MockCluster::new(1).map_err(|e| Error::bug("cannot start the mock broker").because(e))?;
+            MockCluster::new(1).map_err(|e| Error::bug("could not start the mock broker").because(e))?;
         overrides.brokers = Some(cluster.bootstrap_servers());
         file = config::load(common.config.as_deref(), config::environment(), &overrides);
         mock = Some(cluster);
@@ -43,8 +43,8 @@ pub(crate) async fn demo(common: &Common, args: &DemoArgs, mut stop: watch::Rece
         Some(cluster) => {
             // It has no admin protocol.
             let made = cluster.create_topic(TOPIC, PARTITIONS, 1);
-            made.map_err(|e| Error::bug("cannot make the mock broker's topic").because(e))?;
-            tell!("broker: librdkafka's mock broker, inside this process (no Kafka was given)");
+            made.map_err(|e| Error::bug("could not create the topic on the mock broker").because(e))?;
+            tell!("broker: librdkafka's mock broker, inside this process (no Kafka brokers are configured)");
         }
         None => tell!("broker: Kafka at {}", config.kafka.brokers),
     }
@@ -53,7 +53,7 @@ pub(crate) async fn demo(common: &Common, args: &DemoArgs, mut stop: watch::Rece
     config.kafka.exactly_once = false; // which needs one
     let server = postgres::connect(&config.postgres).await?;
     tell!(
-        "database: {NAME}, made for the demo, on PostgreSQL {} at {}",
+        "database: {NAME}, created for the demo, on PostgreSQL {} at {}",
         server.version / 10_000,
         server.endpoint
     );
@@ -80,7 +80,7 @@ pub(crate) async fn demo(common: &Common, args: &DemoArgs, mut stop: watch::Rece
         // The session may have ended meanwhile.
         Err(_) => match postgres::connect(&elsewhere).await {
             Ok(server) => remove(&server.client).await,
-            Err(e) => Err(Error::new(e.kind, format!("database {NAME} stays: {}", e.line()))),
+            Err(e) => Err(Error::new(e.kind, format!("could not drop the demo's database {NAME}: {}", e.line()))),
         },
     };
     if mock.is_none() {
@@ -97,7 +97,7 @@ async fn in_database(
 ) -> Result<()> {
     remove(server).await?; // of a demo that was killed
     let make = format!("CREATE DATABASE {NAME}");
-    server.batch_execute(&make).await.map_err(|e| sql_error("cannot make the demo's database", e))?;
+    server.batch_execute(&make).await.map_err(|e| sql_error("could not create the demo's database", e))?;
     show(config, args, stop).await
 }
 
@@ -127,8 +127,8 @@ async fn show(config: &Config, args: &DemoArgs, stop: &mut watch::Receiver<bool>
     let _ = stop_worker.send(true);
     // Both have to end before anything is removed.
     let (produced, worked) = (producer.await, worker.await);
-    let produced = produced.map_err(|e| Error::bug("the demo's producer").because(e))?;
-    let worked = worked.map_err(|e| Error::bug("the demo's worker").because(e))?;
+    let produced = produced.map_err(|e| Error::bug("the demo's producer task failed").because(e))?;
+    let worked = worked.map_err(|e| Error::bug("the demo's worker task failed").because(e))?;
     watched.and(produced).and(worked)?;
     audience.summary()
 }

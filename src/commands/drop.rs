@@ -9,6 +9,10 @@ use postgres_protocol::escape::escape_literal;
 use serde_json::json;
 use tokio_postgres::Client;
 
+use crate::core::Diagnostic;
+use crate::core::quote::Command;
+use crate::core::plural::{counted, counted_as};
+use crate::setup::errors::{handback_unfinished, slot_in_use};
 use crate::catalog::descriptor::Descriptor;
 use crate::catalog::slot::{database, read_slot};
 use crate::cli::DropArgs;
@@ -44,7 +48,7 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     }
     let now = position::describe(&sql.client, config).await?;
     if slot.is_none() && row.is_none() {
-        return Err(Error::mistake(format!("there is neither slot {name} nor a position row of it")));
+        return Err(Error::mistake(format!("nothing to drop: neither replication slot {name} nor its position row exists")));
     }
     refuse_beside_pollers(&sql.client, name, row.is_some()).await?;
     let given_up = is_given_up(args, name)?;
@@ -84,18 +88,18 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
         });
         Action::Drop.record(&reader.client, name, &detail).await?;
         let dropped = reader.client.execute("SELECT pg_drop_replication_slot($1::text::name)", &[name]).await;
-        dropped.map_err(|e| sql_error(&format!("cannot drop slot {name}"), e))?;
-        tell!("dropped slot {name}");
+        dropped.map_err(|e| sql_error(&format!("could not drop replication slot {name}"), e))?;
+        tell!("dropped replication slot {name}");
         if !given_up {
             let unlocked = sql.client.batch_execute("ROLLBACK").await;
-            unlocked.map_err(|e| sql_error("cannot unlock the outbox table", e))?;
+            unlocked.map_err(|e| sql_error("could not unlock the outbox table", e))?;
         }
     }
     let forgotten = reader.client.batch_execute(&format!("BEGIN; {forget}; COMMIT")).await;
-    forgotten.map_err(|e| sql_error("cannot forget the position", e))?;
+    forgotten.map_err(|e| sql_error("could not delete the position row", e))?;
     match publication {
-        Some(publication) => tell!("dropped publication {publication} and the position"),
-        None => tell!("dropped the position"),
+        Some(publication) => tell!("dropped publication {publication} and deleted the position row"),
+        None => tell!("deleted the position row"),
     }
     Ok(())
 }
@@ -103,7 +107,7 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
 fn is_given_up(args: &DropArgs, name: &str) -> Result<bool> {
     match &args.give_up_undelivered {
         Some(named) if named != name => {
-            Err(Error::mistake(format!("--give-up-undelivered {named}: the configured slot is {name}")))
+            Err(Error::mistake(format!("--give-up-undelivered {named} does not match the configured replication slot {name}")))
         }
         named => Ok(named.is_some()),
     }
@@ -114,21 +118,19 @@ async fn refuse_parked(client: &Client, name: &str) -> Result<()> {
         0 => Ok(()),
         parked => Err(Error::refusal(
             Refusal::Poison,
-            format!(
-                "{parked} events are parked: deliver them with `outbox-tailer parked --retry`, or give them up with --give-up-undelivered {name}"
-            ),
+            Diagnostic::new(format!("{} parked and would never be published", counted_as(parked, "event is", "events are")))
+                .with_hint(format!("publish parked events with `outbox-tailer parked --retry`, or abandon them with --give-up-undelivered {name}"))
+                .suggesting(Command::tailer("parked --retry")),
         )),
     }
 }
 
 async fn refuse_others_slot(client: &Client, name: &str, slot: &Slot) -> Result<()> {
     if let Some(what) = slot.wrong_kind(name, &database(client).await?) {
-        return Err(Error::mistake(format!("{what}; it is left alone")));
+        return Err(Error::mistake(format!("{what}; the slot was not dropped")));
     }
     match slot.active_pid {
-        Some(pid) => {
-            Err(Error::mistake(format!("slot {name} is in use (PID {pid}): stop what uses it first")))
-        }
+        Some(pid) => Err(slot_in_use(name, pid)),
         None => Ok(()),
     }
 }
@@ -137,13 +139,15 @@ async fn refuse_beside_pollers(client: &Client, name: &str, has_row: bool) -> Re
     let ownership = Ownership::read(client, name).await?;
     // While the position is there, new events may still be held.
     if ownership.as_ref().is_some_and(|ownership| ownership.phase == Phase::Returned && has_row) {
-        return Err(Error::mistake(
-            "the outbox is on its way back to the pollers: run `outbox-tailer handback` to its end, which also removes the slot",
-        ));
+        return Err(handback_unfinished());
     }
     if ownership.is_some_and(|ownership| ownership.phase != Phase::Returned) {
         return Err(Error::mistake(
-            "pollers find none of the events that come, because they are stamped for this worker: `outbox-tailer handback` gives the outbox back to them, `outbox-tailer cutover --for-good` ends the stamping",
+            Diagnostic::new("cannot drop the replication slot while the cutover trigger is installed")
+                .with_detail("the trigger hides new rows from the pollers, so they would never be published")
+                .with_hint("run `outbox-tailer handback` to return the outbox to the pollers, or `outbox-tailer cutover --for-good` to remove the trigger")
+                .suggesting(Command::tailer("handback"))
+                .suggesting(Command::tailer("cutover --for-good")),
         ));
     }
     Ok(())
@@ -158,7 +162,7 @@ async fn leave_slot(
     now: &Descriptor,
     publication: Option<&str>,
 ) -> Result<()> {
-    let slot = slot.ok_or_else(|| Error::mistake(format!("--keep-slot: there is no slot {name}")))?;
+    let slot = slot.ok_or_else(|| Error::mistake(format!("cannot apply --keep-slot: replication slot {name} does not exist")))?;
     let to_debezium = check_way_back(client, name, now).await?;
     let forget = forget_statements(client, name, publication).await?;
     if args.dry_run {
@@ -169,8 +173,8 @@ async fn leave_slot(
     let detail = json!({ "slot_kept_at": confirmed, "reason": args.reason });
     Action::Drop.record(client, name, &detail).await?;
     let forgotten = client.batch_execute(&format!("BEGIN; {forget}; COMMIT")).await;
-    forgotten.map_err(|e| sql_error("cannot forget the position", e))?;
-    tell!("dropped the position; slot {name} stays, confirmed up to {confirmed}");
+    forgotten.map_err(|e| sql_error("could not delete the position row", e))?;
+    tell!("deleted the position row; kept replication slot {name}, whose confirmed_flush_lsn is {confirmed}");
     if to_debezium {
         tell_debezium(slot.confirmed.unwrap_or(Lsn::from(0)));
     }
@@ -180,7 +184,7 @@ async fn leave_slot(
 /// It would go on from its own offset, for which the server may have no log any more.
 fn tell_debezium(confirmed: Lsn) {
     tell!(
-        "before its connector starts, set offset.mismatch.strategy = trust_slot there; or lsn, lsn_proc and lsn_commit of its offset to {} (PATCH /connectors/NAME/offsets)",
+        "before you start the Debezium connector, set offset.mismatch.strategy = trust_slot in its configuration, or set lsn, lsn_proc and lsn_commit in its offset to {} (PATCH /connectors/NAME/offsets)",
         u64::from(confirmed)
     );
 }
@@ -197,8 +201,10 @@ async fn undelivered(config: &Config, client: &mut Client, now: &Descriptor) -> 
 fn refuse_undelivered(slot: &str, left: &Result<u64>) -> Result<()> {
     let what = match left {
         Ok(0) => return Ok(()),
-        Ok(n) => format!("{n} events of slot {slot} are not delivered: start a worker and let it catch up"),
-        Err(e) => format!("nobody can tell whether everything was delivered: {}", e.line()),
+        Ok(n) => Diagnostic::new(format!("replication slot {slot} still holds {}", counted(n, "undelivered event")))
+            .with_hint("start a worker and let it catch up"),
+        Err(e) => Diagnostic::new("could not verify that every event was delivered").with_detail(e.line()),
     };
-    Err(Error::refusal(Refusal::Gap, format!("{what}; or give them up with --give-up-undelivered {slot}")))
+    let hint = format!("to abandon undelivered events instead, add --give-up-undelivered {slot}");
+    Err(Error::refusal(Refusal::Gap, what.with_hint(hint)))
 }

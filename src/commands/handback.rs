@@ -16,6 +16,9 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::Client;
 
+use crate::core::Diagnostic;
+use crate::core::quote::Command;
+use crate::core::plural::{counted, counted_as};
 use crate::catalog::slot::read_slot;
 use crate::cli::HandbackArgs;
 use crate::config::{Config, TableConfig};
@@ -57,19 +60,19 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
         init.wait_for_others().await?;
     }
     let unlimited = init.sql.client.batch_execute("SET statement_timeout = 0").await;
-    unlimited.map_err(|e| sql_error("cannot set the time limits", e))?;
+    unlimited.map_err(|e| sql_error("could not disable statement_timeout", e))?;
     let row = position::read(&init.sql.client, &config.postgres.slot).await?;
     let Some(ownership) = Ownership::read(&init.sql.client, &config.postgres.slot).await? else {
         return Err(Error::mistake(
-            "no poller's column is on record: the outbox was not taken over with `outbox-tailer cutover`, or for good",
+            "there are no pollers to hand the outbox back to: it was never taken over with `outbox-tailer cutover`, or the cutover was made permanent with --for-good",
         ));
     };
     let Some(row) = row else {
-        tell!("nothing to do: the pollers deliver");
+        tell!("nothing to do: the pollers already deliver the outbox");
         return Ok(());
     };
     let Some(column) = ownership.columns.values().next() else {
-        return Err(Error::bug("no column is on record"));
+        return Err(Error::bug("outbox_tailer.ownership records no ownership column"));
     };
     let now = init.describe().await?;
     // Its events would be nobody's.
@@ -77,18 +80,18 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
         now.table(&table.name()).is_some_and(|table| !ownership.columns.contains_key(&table.oid))
     };
     if let Some(table) = config.tables.iter().find(never) {
-        return Err(Error::mistake(format!(
-            "table {} never had pollers, and slot {} goes with the handback: give it a slot, a publication and a configuration of its own first",
-            table.name(),
-            config.postgres.slot
-        )));
+        return Err(Error::mistake(
+            Diagnostic::new(format!("table {} never had pollers", table.name()))
+                .with_detail(format!("handback drops replication slot {}, so the table's events would no longer be published", config.postgres.slot))
+                .with_hint("give the table its own slot, publication and configuration first"),
+        ));
     }
     let tables = Fenced::all(&init.sql.client, &config.tables, &now, column.name(), None).await?;
     if ownership.phase == Phase::Ours
         && audit::last_cutover(&init.sql.client, init.slot_name()).await?.keys_move
     {
         note(
-            "warning: keys will move back: at the cutover the pollers chose other partitions than the worker. Start them only after this command, once consumers have caught up; or give them its partitioner (librdkafka: partitioner=murmur2_random)",
+            "warning: keys will move back to other partitions, because at the cutover the pollers used a different partitioner than the worker; start the pollers only after this command has finished and consumers have caught up, or switch them to the worker's partitioner (librdkafka: partitioner=murmur2_random)",
         );
     }
     if args.dry_run {
@@ -96,14 +99,16 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
     }
     if ownership.phase == Phase::Draining && row.instance.is_some() {
         return Err(Error::mistake(
-            "the pollers finish what was written past the trigger: run `outbox-tailer cutover` to its end first",
+            Diagnostic::new("a repeated cutover is still waiting for the pollers to deliver the events that bypassed the cutover trigger")
+                .with_hint("run `outbox-tailer cutover` to finish it first")
+                .suggesting(Command::tailer("cutover")),
         ));
     }
     let handback = Handback { init, args, tables, holds: Cell::new(false) };
     interruptible(handback.go_on(ownership)).await.map_err(|e| match handback.holds.get() {
         true => Error::new(
             e.kind,
-            format!("{}; new events are held until `outbox-tailer handback` has come to its end", e.line()),
+            e.diagnostic().with_hint("new events are held back until the handback finishes, so run `outbox-tailer handback` again"),
         ),
         false => e,
     })
@@ -152,7 +157,7 @@ impl Handback<'_> {
             Error::new(
                 e.kind,
                 format!(
-                    "the pollers deliver, and the slot is gone; trigger, publication and position are left: {}",
+                    "the pollers deliver the outbox again and the replication slot was dropped, but the cutover trigger, publication and position row could not be removed: {}",
                     e.line()
                 ),
             )
@@ -179,19 +184,21 @@ impl Handback<'_> {
         let (client, slot) = (&self.init.sql.client, self.slot());
         // A worker may have begun this moment: it changes the same row.
         if ownership::give_up_cutover(client, slot).await? {
-            tell!("gave up the cutover of slot {slot}");
+            tell!("cancelled the unfinished cutover of replication slot {slot}");
         }
         let ownership = Ownership::read(client, slot).await?;
-        ownership.ok_or_else(|| Error::bug("nothing is on record of the pollers"))
+        ownership.ok_or_else(|| Error::bug("outbox_tailer.ownership has no row for this handback"))
     }
 
     /// Pollers would deliver the later events of a key first, and never those that wait.
     async fn check_parked(&self) -> Result<()> {
         match aside::waiting(&self.init.sql.client, self.slot()).await? {
             0 => Ok(()),
-            waiting => Err(Error::mistake(format!(
-                "{waiting} events are parked, and nobody would deliver them: first `outbox-tailer parked --retry`, or `outbox-tailer parked --give-up EVENT_ID`"
-            ))),
+            waiting => Err(Error::mistake(
+                Diagnostic::new(format!("{} parked and would never be delivered after a handback", counted_as(waiting, "event is", "events are")))
+                    .with_hint("first run `outbox-tailer parked --retry` or `outbox-tailer parked --give-up EVENT_ID`")
+                    .suggesting(Command::tailer("parked --retry")),
+            )),
         }
     }
 
@@ -208,13 +215,16 @@ impl Handback<'_> {
                     audit::is_skipped("$1", &format!("r.{id}"))
                 );
                 let found = client.query_one(&count, &[&slot, &fenced.oid]).await;
-                let left_out: i64 = found.map_err(|e| sql_error("cannot read what is on record", e))?.get(0);
+                let left_out: i64 = found.map_err(|e| sql_error("could not read outbox_tailer.not_streamed", e))?.get(0);
                 if left_out > 0 {
-                    return Err(Error::mistake(format!(
-                        "{left_out} events of table {} were never published, and the pollers would take them for delivered: publish them first with `outbox-tailer backfill --not-streamed`; one that it cannot publish is given up with: DELETE FROM outbox_tailer.not_streamed WHERE slot = {} AND event_id = '...'",
-                        table.name(),
-                        escape_literal(slot)
-                    )));
+                    return Err(Error::mistake(
+                        Diagnostic::new(format!("table {} has {} that the pollers would treat as delivered", table.name(), counted(left_out, "unpublished event")))
+                            .with_hint(format!(
+                                "run `outbox-tailer backfill --not-streamed` first; to abandon an event that it cannot publish, run: DELETE FROM outbox_tailer.not_streamed WHERE slot = {} AND event_id = '...'",
+                                escape_literal(slot)
+                            ))
+                            .suggesting(Command::tailer("backfill --not-streamed")),
+                    ));
                 }
             }
         }
@@ -229,15 +239,15 @@ impl Handback<'_> {
             let row = position::read(client, slot).await?;
             let refusal = row.as_ref().and_then(|row| row.refusal.as_ref()).map(LastRefusal::message);
             let why = match refusal {
-                Some(refusal) => format!("the worker of slot {slot} refuses: {refusal}"),
-                None => format!("no worker has slot {slot}: start one"),
+                Some(refusal) => format!("the worker of replication slot {slot} has halted: {refusal}"),
+                None => format!("no worker is streaming from replication slot {slot}; start one"),
             };
             if began.elapsed() >= self.wait() {
                 return Err(Error::wait(format!(
-                    "{why}; without it nothing can be handed back, and nothing was changed"
+                    "handback needs a running worker and has changed nothing: {why}"
                 )));
             }
-            waiting.say(&why, || format!("waiting: {why}"));
+            waiting.say(&why, || format!("waiting for a worker: {why}"));
             sleep(LOOK_INTERVAL).await;
         }
         Ok(())
@@ -247,21 +257,21 @@ impl Handback<'_> {
         let mut statements = self.each(|table| table.stamping(Stamp::Held));
         statements.push(ownership::entering(self.slot(), Phase::Ours, Phase::Returning));
         self.between_writers(self.wait(), &statements).await?;
-        tell!("new events are held from now on");
+        tell!("new events are now held back until the pollers take over");
         Ok(())
     }
 
     /// Waits until everything that was committed before the first held row is delivered.
     async fn stream_finishes(&self) -> Result<()> {
         let (client, slot) = (&self.init.sql.client, self.slot());
-        let failed = |e| sql_error("cannot read the position", e);
+        let failed = |e| sql_error("could not read the current WAL position", e);
         let end: Lsn =
             client.query_one("SELECT pg_current_wal_insert_lsn()", &[]).await.map_err(failed)?.get(0);
         let mut nudged: Option<Instant> = None;
         let mut waiting = Waiting::for_ever();
         loop {
             let row = position::read(client, slot).await?;
-            let row = row.ok_or_else(|| Error::wait(format!("the position row of slot {slot} is gone")))?;
+            let row = row.ok_or_else(|| Error::wait(format!("the position row of replication slot {slot} was deleted during the handback")))?;
             if row.confirmed >= end {
                 break;
             }
@@ -270,12 +280,12 @@ impl Handback<'_> {
                     let active = has_worker(client, slot).await?;
                     let refusal = row.refusal.as_ref().map(LastRefusal::message);
                     let doing = match (active, refusal) {
-                        (true, _) => "its worker is at it".to_owned(),
-                        (false, Some(refusal)) => format!("its worker refuses: {refusal}"),
-                        (false, None) => "no worker has the slot: start one".to_owned(),
+                        (true, _) => "the worker is still publishing".to_owned(),
+                        (false, Some(refusal)) => format!("the worker has halted: {refusal}"),
+                        (false, None) => "no worker is streaming from the slot; start one".to_owned(),
                     };
                     waiting.say(&doing, || {
-                        format!("waiting for slot {slot} to deliver what was committed before {end}: {doing}")
+                        format!("waiting until the events committed before {end} are published from replication slot {slot}: {doing}")
                     });
                 }
                 nudge(client).await?;
@@ -288,8 +298,8 @@ impl Handback<'_> {
             ownership::entering(self.slot(), Phase::Returning, Phase::Returned),
             position::taking_away(self.slot())
         );
-        client.batch_execute(&leave).await.map_err(|e| sql_error("cannot tell the worker to leave", e))?;
-        tell!("the stream has delivered everything that was committed before {end}");
+        client.batch_execute(&leave).await.map_err(|e| sql_error("could not signal the worker to release the replication slot", e))?;
+        tell!("the worker has published every event committed before {end}");
         Ok(())
     }
 
@@ -300,7 +310,7 @@ impl Handback<'_> {
             let found = read_slot(&self.init.sql.client, slot).await?;
             let Some(pid) = found.and_then(|slot| slot.active_pid) else { return Ok(()) };
             if waiting.is_long(NUDGE_INTERVAL) {
-                note(&format!("waiting for PID {pid} to leave slot {slot}"));
+                note(&format!("waiting for PID {pid} to release replication slot {slot}"));
                 waiting = Waiting::for_ever();
             }
             sleep(LOOK_INTERVAL).await;
@@ -317,7 +327,7 @@ impl Handback<'_> {
         let mut statements = self.each(|table| table.stamping(stamp));
         statements.extend(self.each(|table| make_pending(table, undelivered)));
         self.between_writers(Duration::MAX, &statements).await?;
-        tell!("the pollers deliver from now on");
+        tell!("the pollers deliver the outbox from now on");
         Ok(())
     }
 
@@ -325,8 +335,8 @@ impl Handback<'_> {
         let drop =
             "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1";
         let dropped = self.init.sql.client.execute(drop, &[&self.slot()]).await;
-        if dropped.map_err(|e| sql_error("cannot drop the slot", e))? > 0 {
-            tell!("dropped slot {}", self.slot());
+        if dropped.map_err(|e| sql_error("could not drop the replication slot", e))? > 0 {
+            tell!("dropped replication slot {}", self.slot());
         }
         Ok(())
     }
@@ -338,7 +348,7 @@ impl Handback<'_> {
         let mut marked = 0;
         for (table, fenced) in config.tables.iter().zip(&self.tables) {
             for heap in Heap::of(client, table, &now).await? {
-                let what = format!("pages of {} looked through", heap.name);
+                let what = format!("pages of {} scanned", heap.name);
                 let mut progress = Progress::new(what, Some(heap.pages.into()));
                 for page in (0..heap.pages).step_by(PAGES as usize) {
                     let pages = page..heap.pages.min(page.saturating_add(PAGES));
@@ -358,7 +368,7 @@ impl Handback<'_> {
                 }
             }
         }
-        tell!("marked {marked} events that the stream has delivered");
+        tell!("marked {} as delivered", counted(marked, "streamed event"));
         Ok(())
     }
 
@@ -371,10 +381,10 @@ impl Handback<'_> {
         Action::Handback.record(client, self.slot(), &json!({})).await?;
         let forget = forget_statements(&self.init.sql.client, self.slot(), publication.as_deref()).await?;
         let forget = format!("BEGIN; {forget}; COMMIT");
-        client.batch_execute(&forget).await.map_err(|e| sql_error("cannot forget the position", e))?;
+        client.batch_execute(&forget).await.map_err(|e| sql_error("could not delete the position row", e))?;
         tell!(
-            "removed the trigger, the position{}",
-            publication.map_or(String::new(), |name| { format!(" and publication {name}") })
+            "removed the cutover trigger and the position row{}",
+            publication.map_or(String::new(), |name| { format!(", and dropped publication {name}") })
         );
         Ok(())
     }
@@ -390,15 +400,15 @@ fn make_pending(table: &Fenced, which: fn(&OwnerColumn) -> String) -> String {
 
 async fn tell_plan(init: &Init<'_>, ownership: &Ownership, tables: &[Fenced]) -> Result<()> {
     if ownership.phase == Phase::Ours && !has_worker(&init.sql.client, &ownership.slot).await? {
-        tell!("-- no worker has slot {}: start one first", ownership.slot);
+        tell!("-- no worker is streaming from replication slot {}; start one first", ownership.slot);
     }
-    tell_sql!("-- 1. new events are held\nBEGIN;\n{};", lock_command(&init.config.tables));
+    tell_sql!("-- 1. hold back new events\nBEGIN;\n{};", lock_command(&init.config.tables));
     tables.iter().for_each(|table| tell_sql!("{};", table.stamping(Stamp::Held)));
-    tell_sql!("COMMIT;\n-- 2. the worker of slot {} finishes and leaves", ownership.slot);
-    tell_sql!("-- 3. what is held becomes the pollers'\nBEGIN;\n{};", lock_command(&init.config.tables));
+    tell_sql!("COMMIT;\n-- 2. wait for the worker to publish the remaining events and release replication slot {}", ownership.slot);
+    tell_sql!("-- 3. release the held events to the pollers\nBEGIN;\n{};", lock_command(&init.config.tables));
     tables.iter().for_each(|table| tell_sql!("{};", make_pending(table, OwnerColumn::is_held)));
     let ours = ownership.ours(&init.sql.client).await?;
-    tell_sql!("COMMIT;\n-- 4. {ours} events that the stream delivers get an ordinary time");
-    tell!("-- 5. trigger, slot, position and, where nobody else needs it, publication are removed");
+    tell_sql!("COMMIT;\n-- 4. mark {} as delivered with the current time", counted(ours, "stream-owned event"));
+    tell!("-- 5. remove the cutover trigger, the replication slot, the position row and, unless it is still needed, the publication");
     Ok(())
 }

@@ -19,6 +19,10 @@ use serde_json::json;
 use tokio_postgres::{Client, Transaction};
 
 use super::recover::recover;
+use crate::core::Diagnostic;
+use crate::core::quote::Command;
+use crate::core::plural::counted_as;
+use crate::setup::errors::slot_in_use;
 use crate::catalog::columns::check_columns;
 use crate::catalog::descriptor::Descriptor;
 use crate::catalog::row_filters::RowFilters;
@@ -72,12 +76,13 @@ async fn seal(config: &Config, args: &HandoverArgs) -> Result<()> {
     let ownership = Ownership::read(&sql.client, slot).await?;
     if ownership.is_some_and(|ownership| ownership.phase != Phase::Ours) {
         return Err(Error::mistake(
-            "the outbox is changing hands: bring `outbox-tailer cutover` or `outbox-tailer handback` to its end first, then seal",
+            Diagnostic::new("cannot seal the stream during a cutover or handback")
+                .with_hint("finish `outbox-tailer cutover` or `outbox-tailer handback` first"),
         ));
     }
     let now = position::describe(&sql.client, config).await?;
     if args.dry_run {
-        return print(&format!("would end the stream of slot {slot}, once everything is delivered\n"))
+        return print(&format!("would seal replication slot {slot}, which stops streaming on this server, once every event is published\n"))
             .map(drop);
     }
     if row.seal.is_none() {
@@ -88,18 +93,19 @@ async fn seal(config: &Config, args: &HandoverArgs) -> Result<()> {
     }
     match finish(&sql.client, &mut reader.client, config, &now, wait).await {
         Ok(Finished::At(end)) => print(&format!(
-            "sealed slot {slot} at {end}: everything is delivered, and the worker stays away\n\
-             now stop the server and upgrade it, or move its data; then, on the new one: outbox-tailer handover --accept\n"
+            "sealed replication slot {slot} at {end}: every event is published, and no worker will stream from it\n\
+             next, stop the server and upgrade it, or move its data; then run `outbox-tailer handover --accept` against the new server\n"
         ))
         .map(drop),
-        Ok(Finished::Late(events)) => Err(Error::mistake(format!(
-            "{events} events came after the last ones that were delivered: stop what writes to the outbox, then seal again; the worker goes on until then"
-        ))),
+        Ok(Finished::Late(events)) => Err(Error::mistake(
+            Diagnostic::new(format!("could not seal replication slot {slot}"))
+                .with_detail(format!("{} written to the outbox during the handover, so the worker resumes streaming", counted_as(events, "event was", "events were")))
+                .with_hint("stop the applications that write to the outbox, then run this command again"),
+        )),
         Err(e) => Err(Error::new(
             e.kind,
-            format!(
-                "{}; the stream has ended here: run `outbox-tailer handover --seal` again to complete the seal, or `outbox-tailer handover --accept` to go on here",
-                e.line()
+            e.diagnostic().with_hint(
+                "streaming has stopped on this server, so run `outbox-tailer handover --seal` again to complete the seal, or `outbox-tailer handover --accept` to resume streaming here",
             ),
         )),
     }
@@ -135,11 +141,11 @@ async fn finish(
     let advance =
         "SELECT end_lsn FROM pg_replication_slot_advance($1::text::name, pg_current_wal_flush_lsn())";
     let end = locker.query_one(advance, &[slot]).await;
-    Ok(Finished::At(end.map_err(|e| sql_error(&format!("cannot confirm slot {slot} to the end"), e))?.get(0)))
+    Ok(Finished::At(end.map_err(|e| sql_error(&format!("could not advance replication slot {slot} to the end of the WAL"), e))?.get(0)))
 }
 
 async fn position_row(client: &Client, slot: &str) -> Result<PositionRow> {
-    let missing = || Error::mistake(format!("slot {slot} has no position row in this database"));
+    let missing = || Error::mistake(format!("replication slot {slot} has no position row in this database"));
     position::read(client, slot).await?.ok_or_else(missing)
 }
 
@@ -148,9 +154,9 @@ async fn position_row(client: &Client, slot: &str) -> Result<PositionRow> {
 async fn take_watermark(client: &Client, locker: &Client, config: &Config, wait: Duration) -> Result<Lsn> {
     lock_out_writers(locker, &config.tables, wait).await?;
     let end = watermark::take(client, &config.postgres.slot).await;
-    let end = end.map_err(|e| sql_error("cannot take a watermark", e))?;
+    let end = end.map_err(|e| sql_error("could not record a watermark", e))?;
     let unlocked = locker.batch_execute("ROLLBACK").await;
-    unlocked.map_err(|e| sql_error("cannot unlock the outbox table", e))?;
+    unlocked.map_err(|e| sql_error("could not unlock the outbox table", e))?;
     Ok(end)
 }
 
@@ -158,7 +164,7 @@ async fn take_watermark(client: &Client, locker: &Client, config: &Config, wait:
 /// `delivered`: the tables, of which everything is delivered; without them the seal is not complete.
 async fn write_seal(client: &mut Client, config: &Config, delivered: Option<&Descriptor>) -> Result<()> {
     let slot = &config.postgres.slot;
-    let failed = |e| sql_error("cannot seal the position", e);
+    let failed = |e| sql_error("could not seal the position row", e);
     let transaction = client.transaction().await.map_err(failed)?;
     without_limits(&transaction).await?;
     let held = match delivered {
@@ -187,7 +193,7 @@ async fn record_untraced(transaction: &Transaction<'_>, config: &Config, now: &D
             let rows =
                 format!("SELECT {root}::oid, r.{id}::text FROM ONLY {name} r WHERE r.{id} IS NOT NULL");
             let recorded = not_streamed::record(transaction, slot, &rows).await;
-            recorded.map_err(|e| sql_error("cannot record the rows that may not be streamed", e))?;
+            recorded.map_err(|e| sql_error("could not record the rows that might not have been streamed", e))?;
         }
     }
     Ok(())
@@ -221,7 +227,7 @@ async fn send_away(client: &Client, slot: &str, wait: Duration) -> Result<()> {
             // Not every role may; then somebody has to stop the worker.
             let _ = client.execute("SELECT pg_terminate_backend($1)", &[&pid]).await;
         }
-        let given_up = || format!("slot {slot} is still in use (PID {pid}): stop what uses it");
+        let given_up = || format!("replication slot {slot} is still in use (PID {pid}); stop the worker or other client that is using it");
         waiting.pause(Duration::from_millis(200), given_up).await?;
     }
     Ok(())
@@ -229,7 +235,7 @@ async fn send_away(client: &Client, slot: &str, wait: Duration) -> Result<()> {
 
 /// The worker goes on.
 async fn break_seal(client: &Client, slot: &str) -> Result<()> {
-    position::break_seal(client, slot).await.map_err(|e| sql_error("cannot break the seal", e))?;
+    position::break_seal(client, slot).await.map_err(|e| sql_error("could not remove the seal from the position row", e))?;
     Action::Unseal.record(client, slot, &json!({})).await
 }
 
@@ -264,13 +270,14 @@ async fn go_on_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> {
     let Some(seal) = &row.seal else {
         if row.system_identifier == system.identifier {
             print(&format!(
-                "nothing to accept: slot {name} is not sealed, and its position is one of this server\n"
+                "nothing to accept: replication slot {name} is not sealed, and its position already belongs to this server\n"
             ))?;
             return Ok(true);
         }
-        return Err(Error::mistake(format!(
-            "slot {name} is not sealed: `outbox-tailer handover --seal` on the old server comes first; if that is gone, `outbox-tailer recover --accept-identity`"
-        )));
+        return Err(Error::mistake(
+            Diagnostic::new(format!("replication slot {name} is not sealed"))
+                .with_hint("run `outbox-tailer handover --seal` against the old server first; if that server is gone, run `outbox-tailer recover --accept-identity`"),
+        ));
     };
     let now = init.describe().await?;
     refuse_amid_move(&init, &now, &row, seal, &system.identifier).await?;
@@ -280,7 +287,7 @@ async fn go_on_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> {
     audit::count_on(&init.sql.client).await?;
     let Some(slot) = read_slot(&init.sql.client, name).await? else { return Ok(false) };
     if let Some(pid) = slot.active_pid {
-        return Err(Error::mistake(format!("slot {name} is in use (PID {pid}): stop what uses it first")));
+        return Err(slot_in_use(name, pid));
     }
     let fits =
         slot.wrong_kind(name, &database(&init.sql.client).await?).is_none() && slot.lost(name).is_none();
@@ -297,7 +304,7 @@ async fn go_on_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> {
     let sealed = Carrier { slot: name.clone(), row: row.clone(), confirmed: row.confirmed };
     let delivered = Proof::new(&reader.client, &[sealed], Duration::ZERO).await?;
 
-    let failed = |e| sql_error("cannot write the position row", e);
+    let failed = |e| sql_error("could not write the position row", e);
     let transaction = init.sql.client.transaction().await.map_err(failed)?;
     let from = Some(confirmed);
     let missing =
@@ -314,7 +321,7 @@ async fn go_on_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> {
     }
     Action::Handover.record(&transaction, name, &json!({ "position": confirmed.to_string() })).await?;
     transaction.commit().await.map_err(failed)?;
-    print(&format!("slot {name} brings everything since the seal: the worker goes on at {confirmed}\n"))?;
+    print(&format!("replication slot {name} holds every event written since the seal; the worker resumes at {confirmed}\n"))?;
     Ok(true)
 }
 
@@ -329,19 +336,24 @@ async fn refuse_amid_move(
     let name = init.slot_name();
     // What is still replicated into the outbox would be published here once more.
     if let Some(name) = subscription(&init.sql.client, now).await? {
-        return Err(Error::mistake(format!(
-            "subscription {name} still brings rows into the outbox: once it has all of them, disable or drop it"
-        )));
+        return Err(Error::mistake(
+            Diagnostic::new(format!("subscription {name} is still replicating rows into the outbox"))
+                .with_hint("disable or drop it once it has caught up"),
+        ));
     }
     if seal.held.is_none() && row.system_identifier != here {
-        return Err(Error::mistake(format!(
-            "the seal of slot {name} is not complete, and events may not be delivered: run `outbox-tailer handover --seal` on the old server again, then move the data again; if that server is gone, `outbox-tailer recover --accept-identity`"
-        )));
+        return Err(Error::mistake(
+            Diagnostic::new(format!("the seal of replication slot {name} is incomplete"))
+                .with_detail("some events might not have been published")
+                .with_hint("run `outbox-tailer handover --seal` against the old server again, then move the data again; if that server is gone, run `outbox-tailer recover --accept-identity`"),
+        ));
     }
     if let Some(server) = elsewhere(init.config, row, here).await? {
-        return Err(Error::mistake(format!(
-            "the stream of slot {name} goes on already, on the server with system identifier {server}; if it is to go on here instead, stop the worker there and run `outbox-tailer recover --accept-identity`"
-        )));
+        return Err(Error::mistake(
+            Diagnostic::new(format!("replication slot {name} was already handed over to the server with system identifier {server}"))
+                .with_hint("to stream from this server instead, stop the worker there and run `outbox-tailer recover --accept-identity`")
+                .suggesting(Command::tailer("recover --accept-identity")),
+        ));
     }
     Ok(())
 }

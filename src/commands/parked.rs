@@ -6,6 +6,9 @@ use std::time::Duration;
 use serde_json::json;
 use tokio_postgres::Client;
 
+use crate::core::Diagnostic;
+use crate::core::plural::counted_as;
+use crate::setup::errors::no_position_row;
 use crate::cli::ParkedArgs;
 use crate::config::Config;
 use crate::core::quote;
@@ -24,7 +27,7 @@ pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
     let mut sql = postgres::connect(&config.postgres).await?;
     let slot = &config.postgres.slot;
     if position::read(&sql.client, slot).await?.is_none() {
-        return Err(Error::mistake(format!("slot {slot} has no position row: run `outbox-tailer init`")));
+        return Err(no_position_row(slot));
     }
     let can_be = aside::is_there(&sql.client).await?;
     let (mut retry, mut to_give_up) = (args.retry.clone(), args.give_up.clone());
@@ -33,7 +36,7 @@ pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
     }
     match (&retry, &to_give_up) {
         (None, None) if can_be => list(&parked::list(&sql.client, slot).await?, args.json),
-        (None, None) => print_line("nothing is set aside", args.json),
+        (None, None) => print_line("no events are parked or dead-lettered", args.json),
         (_, Some(event_id)) if can_be => {
             give_up(&mut sql.client, slot, event_id, &args.reason).await?;
             outcome(&sql.client, slot, args.wait, Some(event_id)).await
@@ -42,9 +45,9 @@ pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
             outcome(&sql.client, slot, args.wait, key.as_deref()).await
         }
         (Some(Some(key)), _) => {
-            Err(Error::mistake(format!("no event of key {} is parked", quote::value(key))))
+            Err(Error::mistake(format!("no event with key {} is parked", quote::value(key))))
         }
-        (Some(None), _) => print_line("nothing is parked", false),
+        (Some(None), _) => print_line("no events are parked", false),
         (None, Some(event_id)) => Err(not_parked(event_id)),
     }
 }
@@ -67,7 +70,10 @@ async fn unescape(client: &Client, slot: &str, argument: &mut String) -> Result<
 
 fn not_parked(event_id: &str) -> Error {
     let event_id = quote::value(event_id);
-    Error::mistake(format!("event {event_id} is not parked: `outbox-tailer parked` lists those that are"))
+    Error::mistake(
+        Diagnostic::new(format!("event {event_id} is not parked"))
+            .with_hint("run `outbox-tailer parked` without options to list the parked events"),
+    )
 }
 
 fn print_line(text: &str, json: bool) -> Result<()> {
@@ -78,7 +84,7 @@ fn print_line(text: &str, json: bool) -> Result<()> {
 }
 
 async fn give_up(client: &mut Client, slot: &str, event_id: &str, reason: &str) -> Result<()> {
-    let failed = |e| sql_error("cannot give the event up", e);
+    let failed = |e| sql_error("could not give up the parked event", e);
     let transaction = client.transaction().await.map_err(failed)?;
     let Some(mut detail) = parked::give_up(&transaction, slot, event_id).await? else {
         return Err(not_parked(event_id));
@@ -92,7 +98,7 @@ async fn give_up(client: &mut Client, slot: &str, event_id: &str, reason: &str) 
 async fn outcome(client: &Client, slot: &str, wait: u64, key: Option<&str>) -> Result<()> {
     let waiting = Waiting::new(Duration::from_secs(wait));
     while parked::is_wanted(client, slot).await? {
-        let late = || "no worker has taken it up yet: the next one that streams does".to_owned();
+        let late = || "no worker has processed the request yet; it stays queued for the next worker that streams".to_owned();
         waiting.pause(LOOK_INTERVAL, late).await?;
     }
     let events = parked::list(client, slot).await?;
@@ -104,9 +110,8 @@ async fn outcome(client: &Client, slot: &str, wait: u64, key: Option<&str>) -> R
         0 => Ok(()),
         left => Err(Error::refusal(
             Refusal::Poison,
-            format!(
-                "{left} events are still parked: mend what keeps the first one of each key, or --give-up EVENT_ID"
-            ),
+            Diagnostic::new(format!("{} still parked", counted_as(left, "event is", "events are")))
+                .with_hint("fix the error listed for the first event of each key, or abandon that event with --give-up EVENT_ID"),
         )),
     }
 }
@@ -118,9 +123,9 @@ fn list(events: &[Listed], json: bool) -> Result<()> {
     let waiting = events.iter().filter(|event| event.is_parked).count();
     let letters = events.len() - waiting;
     let mut text = match (waiting, letters) {
-        (0, 0) => "nothing is set aside\n".to_owned(),
+        (0, 0) => "no events are parked or dead-lettered\n".to_owned(),
         (waiting, 0) => format!("{waiting} parked\n"),
-        (waiting, letters) => format!("{waiting} parked, {letters} among the dead letters\n"),
+        (waiting, letters) => format!("{waiting} parked, {letters} dead-lettered\n"),
     };
     let names: HashSet<&String> =
         events.iter().flat_map(|event| event.key.iter().chain([&event.event_id])).collect();
@@ -138,17 +143,17 @@ fn list(events: &[Listed], json: bool) -> Result<()> {
         let followers = event.is_parked.then(|| followers.remove(&(&event.table, &event.key))).flatten();
         let (why, behind) = match (&event.why, followers) {
             (Some(why), followers) => (why.as_str(), followers.unwrap_or(0)),
-            (None, Some(followers)) => ("it waits for a retry", followers - 1),
+            (None, Some(followers)) => ("waiting for a retry", followers - 1),
             (None, None) => continue,
         };
         let behind = match behind {
             0 => String::new(),
-            behind => format!("; {behind} of its key wait behind it"),
+            behind => format!("; {} parked behind it", counted_as(behind, "later event of its key is", "later events of its key are")),
         };
         let way = match (event.is_parked, event.is_kept) {
             (true, _) => "parked",
             (false, false) => "dead letter",
-            (false, true) => "dead letter, its value is kept here",
+            (false, true) => "dead letter (value kept in the database)",
         };
         text += &format!(
             "{way:<11}  {} of {}, key {}, {} ago: {}{behind}\n",

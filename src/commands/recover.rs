@@ -33,7 +33,7 @@ pub(crate) async fn recover(config: &Config, args: &RecoverOptions) -> Result<()
         ownership.allows_stream(&init.sql.client).await?;
     }
     if ground.why.is_none() {
-        print(&format!("nothing to recover: slot {} streams on from the position\n", config.postgres.slot))?;
+        print(&format!("nothing to recover: replication slot {} can resume streaming from the stored position\n", config.postgres.slot))?;
         return Ok(());
     }
     let astray = ownership.is_some_and(|ownership| ownership.phase == Phase::Ours);

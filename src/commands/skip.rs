@@ -1,5 +1,6 @@
 //! `skip`: an operator decides to go past one event that cannot be published.
 
+use crate::setup::errors::no_position_row;
 use crate::cli::SkipArgs;
 use crate::config::Config;
 use crate::core::quote;
@@ -18,21 +19,19 @@ pub(crate) async fn skip(config: &Config, args: &SkipArgs) -> Result<()> {
     let sql = postgres::connect(&config.postgres).await?;
     let slot = &config.postgres.slot;
     let row = position::read(&sql.client, slot).await?;
-    let row = row.ok_or_else(|| {
-        Error::mistake(format!("slot {slot} has no position row: run `outbox-tailer init`"))
-    })?;
+    let row = row.ok_or_else(|| no_position_row(slot))?;
     let not_refused = |doing: &str| {
         let id = quote::value(&args.event_id);
-        Error::mistake(format!("the worker of slot {slot} does not refuse event {id}: {doing}"))
+        Error::mistake(format!("cannot skip event {id}, because it has not stopped the worker of replication slot {slot}: {doing}"))
     };
     let (refusal, verb) = match row.refusal {
-        Some(refusal) if refusal.is(Refusal::Poison) => (refusal, "refuses"),
-        Some(other) => return Err(not_refused(&format!("it refuses: {}", other.error().line()))),
+        Some(refusal) if refusal.is(Refusal::Poison) => (refusal, "has halted at"),
+        Some(other) => return Err(not_refused(&format!("the worker has halted for another reason: {}", other.error().line()))),
         None => match BlockedEvent::read(&sql.client, slot, row.confirmed).await {
             Ok(Some(blocked)) => (blocked.as_refusal(), "is blocked by"),
-            Ok(None) => return Err(not_refused("it refuses nothing, and reports no blocked event")),
+            Ok(None) => return Err(not_refused("the worker has not halted and reports no blocked event")),
             Err(e) if e.kind == Kind::Mistake => {
-                return Err(not_refused(&format!("it refuses nothing; {}", e.line())));
+                return Err(not_refused(&format!("the worker has not halted; {}", e.line())));
             }
             Err(e) => return Err(e),
         },
@@ -41,7 +40,7 @@ pub(crate) async fn skip(config: &Config, args: &SkipArgs) -> Result<()> {
     let id = event.id.as_deref().map_or("?".to_owned(), quote::value);
     if !event.is_named(&args.event_id) {
         return Err(Error::mistake(format!(
-            "the worker of slot {slot} {verb} event {id}, not {}",
+            "the worker of replication slot {slot} {verb} event {id}, not {}",
             quote::value(&args.event_id)
         )));
     }

@@ -8,6 +8,7 @@ use serde::Serialize;
 use tokio_postgres::Transaction;
 use tokio_postgres::error::SqlState;
 
+use crate::core::plural::counted;
 use crate::output::seconds;
 use crate::state::heap::Heap;
 
@@ -52,17 +53,18 @@ impl Report {
         let age = seconds(bounds.retention.as_secs_f64());
         let Some(before) = &self.before else {
             return format!(
-                "nothing to delete: no watermark is {age} old and confirmed (a worker takes one a minute while events flow); the age of a row counts from the first watermark after it, whatever its columns say\n"
+                "nothing to delete: no confirmed watermark is {age} old yet; a row's age counts from the first watermark after its commit, not from any of its columns, and a worker records one watermark a minute while events flow\n"
             );
         };
         let would = if self.dry_run { "would delete" } else { "deleted" };
-        let mut text = format!("{would} {} events delivered and older than {before}\n", self.rows);
+        let mut text = format!("{would} {} committed before {before}\n", counted(self.rows, "delivered event"));
         if !self.partitions.is_empty() {
-            let would = if self.dry_run { "would be dropped" } else { "dropped" };
-            text.push_str(&format!("{would} as a whole: {}\n", self.partitions.join(", ")));
+            let would = if self.dry_run { "would drop" } else { "dropped" };
+            let partitions = counted(self.partitions.len(), "partition");
+            text.push_str(&format!("{would} {partitions}: {}\n", self.partitions.join(", ")));
         }
         for left in &self.left {
-            text.push_str(&format!("left {left}\n"));
+            text.push_str(&format!("not pruned in {left}\n"));
         }
         text
     }

@@ -49,13 +49,13 @@ impl References {
                      AND NOT EXISTS (SELECT FROM pg_constraint p WHERE p.oid = c.conparentid AND p.confrelid = c.confrelid)
                    ORDER BY c.confdeltype IN ('a', 'r'), 1";
         let rows = client.query(sql, &[&heap.oid, &heap.root]).await;
-        let rows = rows.map_err(|e| sql_error("cannot read the foreign keys", e))?;
+        let rows = rows.map_err(|e| sql_error("could not read the foreign keys that reference the outbox table", e))?;
         let reference = |row: &tokio_postgres::Row| {
             let (table, action, is_own): (String, String, bool) = (row.get(0), row.get(1), row.get(2));
             let effect = match &*action {
-                "c" => ", and would lose those rows with them (ON DELETE CASCADE)",
-                "n" => ", and would forget them (ON DELETE SET NULL)",
-                "d" => ", and would forget them (ON DELETE SET DEFAULT)",
+                "c" => ", whose rows would be deleted too (ON DELETE CASCADE)",
+                "n" => ", whose rows would be updated (ON DELETE SET NULL)",
+                "d" => ", whose rows would be updated (ON DELETE SET DEFAULT)",
                 _ => "",
             };
             // Events that refer to each other can go together.
@@ -136,5 +136,5 @@ impl References {
 
 /// Why events stay.
 pub(crate) fn refers(table: &str) -> String {
-    format!("table {table} refers to them")
+    format!("referenced by table {table}")
 }

@@ -11,6 +11,7 @@ use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 
+use crate::core::plural::counted;
 use crate::error::Result;
 use crate::output::Progress;
 use crate::postgres::sql_error;
@@ -32,13 +33,13 @@ pub(crate) async fn delete_rows(
     let references = References::to(client, heap).await?;
     if let Some(text) = references.unknowable() {
         report.left.push(format!(
-            "{}: {text}, which this role may not read: GRANT SELECT on that table tells which events may go",
+            "{}: events might be {text}, and this role cannot read that table; GRANT SELECT on it so that prune can find the unreferenced events",
             heap.name
         ));
         return Ok(());
     }
     let mut progress =
-        Progress::new(format!("pages of {} looked through", heap.name), Some(heap.pages.into()));
+        Progress::new(format!("pages of {} scanned", heap.name), Some(heap.pages.into()));
     let mut starts: Vec<u32> = (0..heap.pages).step_by(PAGES as usize).collect();
     if references.are_own() {
         starts.reverse();
@@ -63,7 +64,7 @@ pub(crate) async fn delete_rows(
     if bounds.dry_run {
         let hidden = references.hidden();
         report.left.extend(
-            hidden.map(|text| format!("{}: those of which {text}; this role may not read it", heap.name)),
+            hidden.map(|text| format!("{}: any events {text}; this role cannot read that table, so the dry run counts them as deletable", heap.name)),
         );
     }
     sweep.tell(report);
@@ -112,7 +113,7 @@ impl<'a> Sweep<'a> {
             self.proof.proven(self.heap)
         );
         let found = client.query(&look, &self.proof.parameters(self.heap)).await;
-        let found = found.map_err(|e| sql_error(&format!("cannot look through {}", self.heap.name), e))?;
+        let found = found.map_err(|e| sql_error(&format!("could not scan {}", self.heap.name), e))?;
         let mut rows = Vec::new();
         for group in found {
             match group.get::<_, Option<i32>>(0) {
@@ -153,16 +154,16 @@ impl<'a> Sweep<'a> {
                     self.keep(why, 1);
                     (rest, refusals) = (next, refusals + 1);
                     if refusals == REFUSALS && !rest.is_empty() {
-                        self.leave("too many were refused one after the other, the others were not tried");
+                        self.leave("some rows were not tried, because the server rejected too many consecutive deletes");
                         break;
                     }
                 }
                 Batch::Locked => {
-                    self.leave("some rows were locked by others");
+                    self.leave("some rows were locked by other sessions");
                     break;
                 }
                 Batch::Changed => {
-                    self.leave("it was changed meanwhile");
+                    self.leave("the table was renamed, replaced, attached or detached while it was being pruned");
                     self.is_over = true;
                     break;
                 }
@@ -177,7 +178,7 @@ impl<'a> Sweep<'a> {
             Err(e) if is(&e, LOCKED) => Ok(Batch::Locked),
             Err(e) => match refusal(&e) {
                 Some(why) => Ok(Batch::Refused(why)),
-                None => Err(sql_error(&format!("cannot delete from {}", self.heap.name), e)),
+                None => Err(sql_error(&format!("could not delete from {}", self.heap.name), e)),
             },
         }
     }
@@ -214,8 +215,8 @@ impl<'a> Sweep<'a> {
     async fn look_again(&mut self, client: &Client, rows: &[String]) -> Result<()> {
         let count = format!("SELECT count(*) FROM ONLY {} r WHERE {}", self.heap.name, self.these());
         let kept = client.query_one(&count, &self.parameters(&rows)).await;
-        let kept = kept.map_err(|e| sql_error(&format!("cannot count the rows of {}", self.heap.name), e))?;
-        self.keep("a trigger or a rule keeps them".to_owned(), kept.get::<_, i64>(0).unsigned_abs());
+        let kept = kept.map_err(|e| sql_error(&format!("could not count the rows of {}", self.heap.name), e))?;
+        self.keep("a trigger or rule suppresses the DELETE".to_owned(), kept.get::<_, i64>(0).unsigned_abs());
         Ok(())
     }
 
@@ -234,7 +235,7 @@ impl<'a> Sweep<'a> {
     fn tell(self, report: &mut Report) {
         let name = &self.heap.name;
         for (why, rows) in self.kept {
-            report.left.push(format!("{name}: {rows} delivered events: {why}"));
+            report.left.push(format!("{name}: {}: {why}", counted(rows, "delivered event")));
             report.kept.insert(format!("{name}: {why}"));
         }
         report.left.extend(self.left.iter().map(|why| format!("{name}: {why}")));

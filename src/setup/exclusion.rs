@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
+use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 use crate::output::Waiting;
 use crate::postgres::sql_error;
@@ -17,16 +18,16 @@ impl Init<'_> {
         loop {
             let sql = "SELECT pg_try_advisory_lock(hashtextextended('outbox-tailer init', 0))";
             let row = self.sql.client.query_one(sql, &[]).await;
-            if row.map_err(|e| sql_error("cannot lock out another init", e))?.get(0) {
+            if row.map_err(|e| sql_error("could not acquire the advisory lock that serializes setup commands", e))?.get(0) {
                 return Ok(());
             }
             // One that has just ended may still be listed for a moment.
             if waiting.is_over() || waiting.is_long(Duration::from_secs(1)) {
                 let what = self.other_command().await?;
                 if waiting.is_over() {
-                    return Err(Error::wait(format!(
-                        "{what}; `cutover` and `handback` can be interrupted while they wait, and run again"
-                    )));
+                    return Err(Error::wait(
+                        Diagnostic::new(what).with_hint("wait for it to finish; a waiting cutover or handback can safely be interrupted and run again later"),
+                    ));
                 }
                 waiting.say(&what, || format!("waiting: {what}"));
             }
@@ -35,13 +36,13 @@ impl Init<'_> {
     }
 
     pub(crate) async fn other_command(&self) -> Result<String> {
-        let sql = "SELECT ' (PID ' || min(pid) || ' on the server)' FROM pg_locks
+        let sql = "SELECT ' (backend PID ' || min(pid) || ')' FROM pg_locks
                    WHERE locktype = 'advisory' AND granted AND objsubid = 1
                      AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
                      AND (classid::bigint << 32) | objid::bigint = hashtextextended('outbox-tailer init', 0)";
         let row = self.sql.client.query_one(sql, &[]).await;
-        let pid: Option<String> = row.map_err(|e| sql_error("cannot read pg_locks", e))?.get(0);
+        let pid: Option<String> = row.map_err(|e| sql_error("could not read pg_locks", e))?.get(0);
         let pid = pid.unwrap_or_default();
-        Ok(format!("another command of outbox-tailer is at work in this database{pid}"))
+        Ok(format!("another outbox-tailer command is running in this database{pid}"))
     }
 }

@@ -3,6 +3,7 @@
 use postgres_protocol::escape::escape_literal;
 use serde_json::json;
 
+use crate::core::plural::counted;
 use crate::core::start_check::Slot;
 use crate::error::{Error, Result};
 use crate::output::tell;
@@ -22,16 +23,16 @@ impl Init<'_> {
         let name = self.slot_name().to_owned();
         let confirmed = slot
             .confirmed
-            .ok_or_else(|| Error::mistake(format!("slot {name} has no confirmed position yet")))?;
+            .ok_or_else(|| Error::mistake(format!("replication slot {name} has no confirmed_flush_lsn yet")))?;
         let mut replication =
             replication::Session::connect(&self.config.postgres, &self.sql.endpoint).await?;
         let system = replication.identify_system().await?;
         let history = replication.timeline_history(system.timeline).await?;
         if self.args.dry_run {
-            tell!("-- position row for slot {name} at {confirmed}");
+            tell!("-- create the position row for replication slot {name} at {confirmed}");
             return Ok(());
         }
-        let failed = |e| sql_error("cannot write the position row", e);
+        let failed = |e| sql_error("could not write the position row", e);
         let transaction = self.sql.client.transaction().await.map_err(failed)?;
         let descriptor = position::describe(&transaction, self.config).await?;
         if let Some(problem) = descriptor.unsuitable(&self.config.postgres.publication) {
@@ -47,10 +48,11 @@ impl Init<'_> {
         let detail = json!({ "confirmed_lsn": confirmed.to_string(), "rows_not_streamed": others });
         Action::AdoptSlot.record(&transaction, &name, &detail).await?;
         transaction.commit().await.map_err(failed)?;
-        tell!("adopted slot {name} at {confirmed}, publication {}", self.publication());
+        tell!("adopted replication slot {name} at {confirmed}, publication {}", self.publication());
         if others > 0 {
             tell!(
-                "{others} rows in the outbox are not in the slot any more, or never were (recorded in outbox_tailer.not_streamed)"
+                "the replication slot will not stream {} already in the outbox; the ids are recorded in outbox_tailer.not_streamed",
+                counted(others, "row")
             );
         }
         Ok(())
@@ -60,7 +62,7 @@ impl Init<'_> {
         let (publication, slot) = (self.publication(), self.slot_name());
         if !self.args.dry_run && publication_may_be_younger(&self.sql.client, publication, slot).await? {
             tell!(
-                "note: publication {publication} may have been made or changed after the position of slot {slot}; rows committed between are not in the stream"
+                "note: publication {publication} might have been created or altered after the position of replication slot {slot}; rows committed in between will not be streamed"
             );
         }
         Ok(())
@@ -74,7 +76,7 @@ impl Init<'_> {
             position::forgetting(self.slot_name()),
             not_streamed::forgetting(self.slot_name())
         );
-        self.execute(&self.sql.client, "cannot remove the unfinished position row", &delete).await
+        self.execute(&self.sql.client, "could not delete the position row of the unfinished init", &delete).await
     }
 
     /// Slot first, row last: a kill between leaves what only a start-over accepts.
@@ -84,15 +86,15 @@ impl Init<'_> {
         let confirmed = slot.and_then(|slot| slot.confirmed).map(|lsn| lsn.to_string());
         let detail = json!({ "position": was, "slot_confirmed": confirmed });
         let record = Action::StartOver.recording(self.slot_name(), Some(&detail));
-        self.execute(&self.sql.client, "cannot write the audit record", &record).await?;
+        self.execute(&self.sql.client, "could not write the audit record", &record).await?;
         if slot.is_some() {
             let drop = format!("SELECT pg_drop_replication_slot({name})");
-            self.execute(&self.sql.client, "cannot drop the slot", &drop).await?;
+            self.execute(&self.sql.client, "could not drop the replication slot", &drop).await?;
         }
         let forget = position::forgetting(self.slot_name());
-        self.execute(&self.sql.client, "cannot forget the position", &forget).await?;
+        self.execute(&self.sql.client, "could not delete the position row", &forget).await?;
         tell!(
-            "starting over: events after {} that were not streamed yet never will be",
+            "starting over: events after {} that have not been streamed yet will never be streamed",
             was.as_deref().unwrap_or("the slot's start")
         );
         Ok(())

@@ -9,6 +9,7 @@ use tokio_postgres::GenericClient;
 use tokio_postgres::error::SqlState;
 
 use self::dependents::{Dependency, Dependent, dependents};
+use crate::core::Diagnostic;
 use crate::catalog::descriptor::Descriptor;
 use crate::config::{TableConfig, qualified};
 use crate::core::outbox::{HELD, OURS};
@@ -52,7 +53,7 @@ impl Flag {
     async fn of(client: &impl GenericClient, table: u32) -> Result<Option<Self>> {
         let sql = "SELECT obj_description(tgfoid, 'pg_proc') FROM pg_trigger WHERE tgrelid = $1 AND tgname = $2::text::name";
         let found = client.query_opt(sql, &[&table, &TRIGGER]).await;
-        let found = found.map_err(|e| sql_error("cannot read the triggers", e))?;
+        let found = found.map_err(|e| sql_error("could not read the triggers of the outbox table", e))?;
         Ok(found.and_then(|row| serde_json::from_str(row.get::<_, Option<&str>>(0)?).ok()))
     }
 
@@ -60,9 +61,9 @@ impl Flag {
     async fn obstacle(&self, client: &impl GenericClient, table: u32) -> Result<Option<String>> {
         match Flag::of(client, table).await? {
             Some(known) if known == *self => return Ok(None),
-            Some(other) => return Ok(Some(format!("this cutover was begun with {}", other.options()))),
+            Some(other) => return Ok(Some(format!("this cutover was started with {}", other.options()))),
             None if is_stamped(client, table).await? => return Ok(Some(
-                "this cutover was begun without it, so pollers that go by it publish each event, too: run `outbox-tailer handback`, then this again".to_owned(),
+                "this cutover was started without that option, so pollers that select rows by the flag also publish every event; run `outbox-tailer handback`, then repeat the cutover".to_owned(),
             )),
             None => {}
         }
@@ -70,8 +71,8 @@ impl Flag {
         let sql = "SELECT format_type(a.atttypid, a.atttypmod), a.attgenerated <> ''
                    FROM pg_attribute a WHERE a.attrelid = $1 AND a.attname = $2::text::name AND a.attnum > 0 AND NOT a.attisdropped";
         let row = client.query_opt(sql, &[&table, name]).await;
-        let Some(row) = row.map_err(|e| sql_error("cannot read the columns", e))? else {
-            return Ok(Some(format!("it has no column {name:?}")));
+        let Some(row) = row.map_err(|e| sql_error("could not read the columns of the outbox table", e))? else {
+            return Ok(Some(format!("the table has no column {name:?}")));
         };
         if row.get(1) {
             return Ok(Some(format!("column {name:?} is generated")));
@@ -83,10 +84,10 @@ impl Flag {
         );
         Ok(match client.query_one(&differ, &[&json!(self)]).await {
             Ok(row) if row.get(0) => None,
-            Ok(_) => Some(format!("--pending and --delivered are the same to column {name:?}")),
+            Ok(_) => Some(format!("--pending and --delivered are the same value in column {name:?}")),
             Err(e) => {
                 let why = e.as_db_error().map_or_else(|| e.to_string(), |e| e.message().to_owned());
-                Some(format!("--pending and --delivered name values of column {name:?}: {why}"))
+                Some(format!("--pending and --delivered must be valid values of column {name:?}: {why}"))
             }
         })
     }
@@ -123,7 +124,7 @@ impl Fenced {
             let missing = || Error::mistake(format!("table {name} does not exist"));
             let oid = now.table(&name).ok_or_else(missing)?.oid;
             let type_name = look(client, oid, column, given).await?.map_err(|obstacle| {
-                Error::mistake(format!("the pollers' part of table {name} cannot be fenced: {obstacle}"))
+                Error::mistake(Diagnostic::new(format!("cannot use the cutover trigger on table {name}")).with_detail(obstacle))
             })?;
             let function = function(client, oid).await?;
             let flag = Flag::of(client, oid).await?.or_else(|| given.cloned());
@@ -144,7 +145,7 @@ impl Fenced {
     pub(crate) async fn count(&self, client: &impl GenericClient, which: &str) -> Result<i64> {
         let row =
             client.query_one(&format!("SELECT count(*) FROM {} r WHERE {which}", self.table), &[]).await;
-        Ok(row.map_err(|e| sql_error("cannot count the events of the outbox", e))?.get(0))
+        Ok(row.map_err(|e| sql_error("could not count the events in the outbox", e))?.get(0))
     }
 
     /// Rows that the pollers have still to deliver, also before their flag is told by the stamped column.
@@ -249,7 +250,7 @@ pub(crate) fn removal(table: &str, function: &str) -> String {
 pub(crate) async fn function(client: &impl GenericClient, table: u32) -> Result<String> {
     let sql = "SELECT tgfoid::regproc::text FROM pg_trigger WHERE tgrelid = $1 AND tgname = $2::text::name";
     let found = client.query_opt(sql, &[&table, &TRIGGER]).await;
-    let found = found.map_err(|e| sql_error("cannot read the triggers", e))?;
+    let found = found.map_err(|e| sql_error("could not read the triggers of the outbox table", e))?;
     Ok(found.map_or_else(|| format!("outbox_tailer.stamp_{:016x}", fastrand::u64(..)), |row| row.get(0)))
 }
 
@@ -259,7 +260,7 @@ pub(crate) async fn is_stamped(client: &impl GenericClient, table: u32) -> Resul
                                        AND g.tgname = $2::text::name AND g.tgenabled = 'A'))
                FROM (SELECT $1::oid AS relid UNION SELECT relid::oid FROM pg_partition_tree($1::oid)) tree";
     let row = client.query_one(sql, &[&table, &TRIGGER]).await;
-    Ok(row.map_err(|e| sql_error("cannot read the triggers", e))?.get(0))
+    Ok(row.map_err(|e| sql_error("could not read the triggers of the outbox table", e))?.get(0))
 }
 
 /// The column's type, or why the trigger could not stamp every row.
@@ -277,29 +278,29 @@ pub(crate) async fn look(
                       row_security_active($1::oid)
                FROM pg_attribute a WHERE a.attrelid = $1 AND a.attname = $2::text::name AND a.attnum > 0 AND NOT a.attisdropped";
     let row = client.query_opt(sql, &[&table, &column, &TRIGGER]).await;
-    let Some(row) = row.map_err(|e| sql_error("cannot read the columns", e))? else {
+    let Some(row) = row.map_err(|e| sql_error("could not read the columns of the outbox table", e))? else {
         return Ok(Err(format!(
-            "it has no column {column:?} in which pollers mark what they have delivered (--column names another one; \
-             --after-id is for pollers that keep the highest id instead; for pollers that set a flag or a status add the column, \
-             of type timestamptz, and name theirs with --flag)"
+            "the table has no column {column:?} in which pollers mark delivered rows; use --column to name another column, or \
+             --after-id if the pollers track the highest published id; if they set a flag or a status, add the column \
+             with type timestamptz and name their column with --flag"
         )));
     };
     let (type_name, later): (String, Option<String>) = (row.get(0), row.get(4));
     let obstacle = if row.get(2) {
-        format!("column {column:?} is generated: no trigger can write it")
+        format!("column {column:?} is generated, so a trigger cannot write it")
     } else if !row.get::<_, bool>(3) {
         format!(
-            "column {column:?} is of type {type_name}; timestamptz, timestamp and date can hold the stamp (a flag or a status is named \
-             with --flag, and gets such a column beside it)"
+            "column {column:?} has type {type_name}, but the ownership column must be timestamptz, timestamp or date; if it is a flag \
+             or a status, name it with --flag and add a separate timestamptz column"
         )
     } else if row.get(1) {
-        format!("column {column:?} is NOT NULL: nothing tells which rows are pending")
+        format!("column {column:?} is NOT NULL, but pending rows are identified by NULL")
     } else if let Some(later) = later {
         format!(
-            "trigger {later:?} fires after ours and may overwrite the stamp: ALTER TRIGGER ... RENAME TO a name that does not begin with '~'"
+            "trigger {later:?} fires after the cutover trigger and could overwrite the ownership column; use ALTER TRIGGER ... RENAME TO to give it a name that does not begin with '~'"
         )
     } else if row.get(5) {
-        "row level security hides some of its rows from this role: ALTER ROLE ... BYPASSRLS".to_owned()
+        "row-level security hides some of the table's rows from this role; run ALTER ROLE ... BYPASSRLS".to_owned()
     } else if let Some(flag) = given
         && let Some(obstacle) = flag.obstacle(client, table).await?
     {
@@ -346,7 +347,7 @@ async fn constraint_against(
 ) -> Result<Option<String>> {
     let known = Flag::of(client, table).await?;
     let flag = known.as_ref().or(given);
-    let failed = |e| sql_error("cannot read the constraints", e);
+    let failed = |e| sql_error("could not read the constraints of the outbox table", e);
     let sql = "SELECT c.conname::text, pg_get_expr(c.conbin, c.conrelid), c.conrelid::regclass::text, $1::oid::regclass::text,
                       has_table_privilege($1::oid, 'SELECT'), cardinality(c.conkey) > 1
                FROM pg_constraint c JOIN pg_attribute a ON a.attrelid = c.conrelid AND a.attnum = ANY (c.conkey)
@@ -389,16 +390,16 @@ async fn constraint_against(
         let stamp = match flag {
             Some(Flag { column, delivered, .. }) => format!("{} with {column} = {delivered}", midnight(OURS)),
             None if row.get(5) => {
-                format!("{} alone (--flag names a status that goes with it)", midnight(OURS))
+                format!("{} on its own (use --flag to name a status column that must change with it)", midnight(OURS))
             }
             None => midnight(OURS),
         };
         match holds {
             Some(true) => {}
-            Some(false) => return Ok(Some(format!("constraint {name:?} does not allow the stamp {stamp}"))),
+            Some(false) => return Ok(Some(format!("constraint {name:?} rejects the value that the cutover trigger writes, {stamp}"))),
             None => {
                 return Ok(Some(format!(
-                    "no stored event tells whether constraint {name:?} allows the stamp {stamp}: try again while one is pending"
+                    "no existing row can be used to test whether constraint {name:?} allows the value that the cutover trigger writes, {stamp}; try again while an event is pending"
                 )));
             }
         }

@@ -37,18 +37,18 @@ pub(crate) async fn unneeded_publication(
         return Ok(None);
     }
     let sql = "SELECT CASE
-                 WHEN NOT pg_has_role(p.pubowner, 'USAGE') THEN 'it belongs to ' || pg_get_userbyid(p.pubowner)
-                 WHEN $2 THEN 'another slot needs it'
+                 WHEN NOT pg_has_role(p.pubowner, 'USAGE') THEN 'it is owned by ' || pg_get_userbyid(p.pubowner)
+                 WHEN $2 THEN 'another replication slot uses it'
                  WHEN EXISTS (SELECT FROM pg_publication_tables t WHERE t.pubname = p.pubname
                      AND (t.schemaname::text, t.tablename::text) NOT IN (SELECT * FROM unnest($3::text[], $4::text[])))
-                   THEN 'it has other tables' END
+                   THEN 'it contains other tables' END
                FROM pg_publication p WHERE p.pubname = $1::text";
     let (schemas, tables) = table_parameters(&config.tables);
     let is_shared = position::is_shared(client, &config.postgres.slot, name).await?;
     let row = client.query_one(sql, &[name, &is_shared, &schemas, &tables]).await;
-    let why: Option<String> = row.map_err(|e| sql_error("cannot read the publication", e))?.get(0);
+    let why: Option<String> = row.map_err(|e| sql_error("could not read the publication", e))?.get(0);
     if let Some(why) = &why {
-        tell!("publication {name} stays: {why}");
+        tell!("kept publication {name}: {why}");
     }
     Ok(why.is_none().then(|| name.clone()))
 }

@@ -6,6 +6,8 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde_json::json;
 use tokio_postgres::IsolationLevel;
 
+use crate::core::Diagnostic;
+use crate::core::plural::counted_as;
 use crate::catalog::descriptor::Descriptor;
 use crate::catalog::slot::read_slot;
 use crate::config::qualified;
@@ -30,15 +32,15 @@ impl Init<'_> {
             let open = open_transactions(&self.sql.client, Duration::ZERO).await?;
             if !open.is_empty() {
                 let open: Vec<String> = open.into_iter().map(|open| open.what).collect();
-                tell!("-- waits until these transactions have ended: {}", open.join(", "));
+                tell!("-- wait for these transactions to end: {}", open.join(", "));
             }
             tell!("-- on a replication connection:");
             tell_sql!("{};", self.create_slot_command("<temporary>"));
             tell!(
-                "-- in its snapshot: {}, and the position row",
+                "-- in the temporary slot's snapshot: record {}, and create the position row",
                 match self.shared {
-                    Some(_) => "that the pollers deliver until the stream begins",
-                    None => "the ids of the rows that are never streamed",
+                    Some(_) => "that the pollers deliver until streaming starts",
+                    None => "the ids of the existing rows, which will not be streamed",
                 }
             );
             tell_sql!(
@@ -55,7 +57,7 @@ impl Init<'_> {
         if made.is_err() && made_publication && !slot_is_there().await? {
             // Leave nothing half made behind.
             let drop = format!("DROP PUBLICATION IF EXISTS {}", escape_identifier(self.publication()));
-            self.execute(&self.sql.client, "cannot drop the publication again", &drop).await?;
+            self.execute(&self.sql.client, "could not drop the new publication after slot creation failed", &drop).await?;
         }
         made
     }
@@ -69,7 +71,7 @@ impl Init<'_> {
             }
             tell!("kept publication {}", self.publication());
             if let Some(excess) = now.excess() {
-                tell!("note: {excess}; what is not needed is ignored and counted");
+                tell!("note: {excess}; the worker ignores and counts the changes that it does not need");
             }
             return Ok(false);
         }
@@ -86,17 +88,17 @@ impl Init<'_> {
         let mut patience = Patience::new(Duration::from_secs(self.args.wait));
         loop {
             let transaction =
-                self.sql.client.transaction().await.map_err(|e| sql_error("cannot begin", e))?;
+                self.sql.client.transaction().await.map_err(|e| sql_error("could not start a transaction", e))?;
             match lock_tables(&transaction, &self.config.tables, &patience).await {
                 Ok(()) => {
-                    let what = format!("cannot make publication {}", self.config.postgres.publication);
+                    let what = format!("could not create publication {}", self.config.postgres.publication);
                     transaction.batch_execute(&create).await.map_err(|e| sql_error(&what, e))?;
                     transaction.commit().await.map_err(|e| sql_error(&what, e))?;
-                    tell!("made publication {} for {}", self.publication(), tables.join(", "));
+                    tell!("created publication {} for {}", self.publication(), tables.join(", "));
                     return Ok(true);
                 }
                 Err(e) => {
-                    transaction.rollback().await.map_err(|e| sql_error("cannot roll back", e))?;
+                    transaction.rollback().await.map_err(|e| sql_error("could not roll back the transaction", e))?;
                     patience.blocked(&self.sql.client, &self.config.tables, BESIDE_LOCK, e).await?;
                 }
             }
@@ -113,7 +115,7 @@ impl Init<'_> {
 
         let slot = self.slot_name().to_owned();
         let wait = Duration::from_secs(self.args.wait);
-        let failed = |e| sql_error("cannot write the position row", e);
+        let failed = |e| sql_error("could not write the position row", e);
         let transaction = self.sql.client.build_transaction().isolation_level(IsolationLevel::RepeatableRead);
         let transaction = transaction.start().await.map_err(failed)?;
         temporary.enter(&transaction, wait).await?;
@@ -132,9 +134,10 @@ impl Init<'_> {
             }
         }
         if existing > 0 && !self.args.from_now {
-            return Err(Error::mistake(format!(
-                "{existing} rows were committed to the outbox just before the slot's start and would never be streamed; --from-now accepts that and records their ids"
-            )));
+            return Err(Error::mistake(
+                Diagnostic::new(format!("{} committed to the outbox just before the replication slot was created and would never be streamed", counted_as(existing, "row was", "rows were")))
+                    .with_hint("add --from-now to leave existing rows unpublished and record their ids"),
+            ));
         }
         make_row(self.config, &transaction, &system, history, &descriptor, point, self.epoch).await?;
         let detail = json!({ "lsn": point.to_string(), "rows_not_streamed": existing });
@@ -143,7 +146,7 @@ impl Init<'_> {
 
         self.name_slot(&mut replication, &temporary).await?;
         Action::InitDone.record(&self.sql.client, &slot, &json!({ "lsn": point.to_string() })).await?;
-        tell!("made slot {slot}, position {point}");
+        tell!("created replication slot {slot}, position {point}");
         if self.shared.is_none() {
             self.tell_of_pollers(&descriptor).await?;
         }
@@ -160,7 +163,7 @@ impl Init<'_> {
             let Some(oid) = now.table(&table.name()).map(|found| found.oid) else { continue };
             let order = order_of(&self.sql.client, table, oid).await?;
             if matches!(order, Order::Unknown | Order::Doubtful(..) | Order::CommitTimes) {
-                tell!("note: for `outbox-tailer recover`, table {}: {order}", table.name());
+                tell!("note: `outbox-tailer recover` needs the order of the events in table {}: {order}", table.name());
             }
         }
         Ok(())
@@ -172,9 +175,9 @@ impl Init<'_> {
                    WHERE attrelid = ANY ($1) AND attname::text = $2 AND NOT attisdropped ORDER BY 1";
         let tables: Vec<u32> = now.tables.values().flatten().map(|table| table.oid).collect();
         let marked = self.sql.client.query(sql, &[&tables, &POLLERS_COLUMN]).await;
-        for table in marked.map_err(|e| sql_error("cannot read the columns", e))? {
+        for table in marked.map_err(|e| sql_error("could not read the columns of the outbox table", e))? {
             tell!(
-                "note: {} has a column {POLLERS_COLUMN}: if pollers deliver its events, they would come twice; `outbox-tailer drop`, then `outbox-tailer cutover`, takes over from them",
+                "note: {} has a column {POLLERS_COLUMN}; if pollers deliver its events, every event will be published twice; to take over from pollers, run `outbox-tailer drop`, then `outbox-tailer cutover`",
                 table.get::<_, String>(0)
             );
         }

@@ -110,8 +110,8 @@ impl Init<'_> {
             self.start_over(row.as_ref(), slot.as_ref()).await?;
             let again = if self.args.from_now { "init --from-now" } else { "init" };
             return self.fresh().await.map_err(|e| {
-                let gone = format!("the old slot and its position are gone: run `outbox-tailer {again}`");
-                Error::new(e.kind, format!("{}; {gone}", e.line()))
+                let gone = format!("the old replication slot and its position row are already dropped, so continue with `outbox-tailer {again}`, without --start-over");
+                Error::new(e.kind, e.diagnostic().with_hint(gone))
             });
         }
         match (row, slot) {
@@ -203,7 +203,7 @@ impl Init<'_> {
         }
         if added.is_empty() && removed.is_empty() {
             tell!(
-                "kept publication {}, slot {}, position {}",
+                "kept publication {}, replication slot {}, position {}",
                 self.publication(),
                 self.slot_name(),
                 row.confirmed
@@ -214,7 +214,7 @@ impl Init<'_> {
             if self.wants_failover() {
                 let mut replication =
                     replication::Session::connect(&self.config.postgres, &self.sql.endpoint).await?;
-                replication.query("does not mark the slot for failover", &self.failover_command()).await?;
+                replication.query("could not enable failover for the replication slot", &self.failover_command()).await?;
             }
             Action::InitDone.record(&self.sql.client, self.slot_name(), &json!({})).await?;
         }
@@ -230,10 +230,10 @@ impl Init<'_> {
             migrations::WORKER.print(version);
             return Ok(());
         }
-        let what = "cannot make schema outbox_tailer";
+        let what = "could not create schema outbox_tailer";
         self.execute(&self.sql.client, what, "CREATE SCHEMA IF NOT EXISTS outbox_tailer").await?;
         migrations::WORKER.apply(&mut self.sql.client, version, what).await?;
-        tell!("made schema outbox_tailer, version {version}");
+        tell!("created schema outbox_tailer, version {version}");
         Ok(())
     }
 
@@ -242,11 +242,11 @@ impl Init<'_> {
             migrations::SAMPLE.print(1);
             return Ok(());
         }
-        let what = "cannot make the sample tables";
+        let what = "could not create the sample tables";
         self.execute(&self.sql.client, what, "SET search_path = public").await?;
         migrations::SAMPLE.apply(&mut self.sql.client, 1, what).await?;
         self.execute(&self.sql.client, what, "SET search_path = pg_catalog").await?;
-        tell!("made the sample tables sales_order and outbox_event");
+        tell!("created the sample tables sales_order and outbox_event");
         Ok(())
     }
 }

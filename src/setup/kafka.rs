@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use crate::core::Diagnostic;
 use crate::catalog::slot::read_slot;
 use crate::config;
 use crate::error::{Error, Kind, Result};
@@ -35,7 +36,7 @@ impl Init<'_> {
         if self.args.dry_run
             && let Err(e) = kafka::found(kafka, Vec::new()).await
         {
-            note(&format!("whether Kafka makes the topics that are missing is not known: {}", e.line()));
+            note(&format!("could not check whether Kafka would create the missing topics: {}", e.line()));
             return Ok(());
         }
         let wanted = letters.iter().copied().chain(witness).map(str::to_owned).chain(named.iter().cloned());
@@ -61,7 +62,7 @@ impl Init<'_> {
     pub(crate) async fn prepare_witness(&mut self) -> Result<()> {
         if self.args.dry_run {
             if let config::Witness::Kafka { topic } = &self.config.witness {
-                tell!("-- Kafka topic {topic}, the witness, where it is missing");
+                tell!("-- create the witness topic {topic} in Kafka if it does not exist");
             }
             return Ok(());
         }
@@ -75,7 +76,7 @@ impl Init<'_> {
         let earlier = loop {
             match witness::read(self.config, &system.identifier).await {
                 Err(e) if self.args.start_over && matches!(e.kind, Kind::Refusal(_)) => {
-                    tell!("{}; it is written anew", e.line());
+                    tell!("{}; --start-over overwrites the witness record", e.line());
                     break None;
                 }
                 // A topic is made before every broker knows it, and each client asks another one.
@@ -93,9 +94,9 @@ impl Init<'_> {
     pub(crate) async fn prepare_dead_letters(&self) -> Result<()> {
         for topic in self.config.dead_letters().collect::<BTreeSet<_>>() {
             if self.args.dry_run {
-                tell!("-- Kafka topic {topic}, for dead letters, where it is missing");
+                tell!("-- create the dead-letter topic {topic} in Kafka if it does not exist");
             } else if kafka::make_dead_letters(&self.config.kafka, topic).await? {
-                tell!("made topic {topic}, for dead letters");
+                tell!("created dead-letter topic {topic}");
             }
         }
         Ok(())
@@ -109,11 +110,11 @@ impl Init<'_> {
         let is_wanted = |topic: &&String| kafka.new_topics.is_some() && !letters.contains(topic.as_str());
         for topic in named.iter().filter(is_wanted) {
             if self.args.dry_run {
-                tell!("-- Kafka topic {topic}, by kafka.new_topics, where it is missing");
+                tell!("-- create topic {topic} in Kafka, as specified by kafka.new_topics, if it does not exist");
             } else if !kafka::exists(kafka, topic).await? {
                 kafka::make_topic(kafka, topic).await?;
                 kafka::become_known(kafka, topic).await?;
-                tell!("made topic {topic}, by kafka.new_topics");
+                tell!("created topic {topic}, as specified by kafka.new_topics");
             }
         }
         Ok(())
@@ -133,7 +134,7 @@ impl Init<'_> {
             Ok(found) => found.topics,
             Err(e) => {
                 note(&format!(
-                    "whether the topics are there that stored rows lead to is not known: {}",
+                    "could not check whether the topics of the existing outbox rows exist: {}",
                     e.line()
                 ));
                 return Ok(());
@@ -141,10 +142,10 @@ impl Init<'_> {
         };
         for missing in topics.iter().filter(|topic| !found.contains_key(*topic)) {
             let then = match config.kafka.new_topics {
-                Some(_) => "the worker makes it at its next event",
-                None => "make it, or the stream stops at its next event",
+                Some(_) => "the worker will create it when the next event is routed to it",
+                None => "create it, or streaming will stall when the next event is routed to it",
             };
-            tell!("stored rows lead to topic {missing}, which does not exist: {then}");
+            tell!("existing outbox rows are routed to topic {missing}, which does not exist; {then}");
         }
         Ok(())
     }
@@ -156,15 +157,16 @@ impl Init<'_> {
         }
         let partitions = now.topics.iter().map(|(name, facts)| (name.clone(), facts.partitions)).collect();
         if self.args.dry_run {
-            tell!("-- record Kafka cluster {} and partitions {partitions:?}", now.cluster);
+            tell!("-- record Kafka cluster {} and partition counts {partitions:?}", now.cluster);
             return Ok(());
         }
         if read_slot(&self.sql.client, self.slot_name()).await?.is_some_and(|slot| slot.active_pid.is_some())
         {
-            return Err(Error::mistake(format!(
-                "--accept-kafka: slot {} is in use: stop the worker first, it places keys by the recorded counts",
-                self.slot_name()
-            )));
+            return Err(Error::mistake(
+                Diagnostic::new(format!("cannot apply --accept-kafka while replication slot {} is in use", self.slot_name()))
+                    .with_detail("the running worker partitions keys by the recorded partition counts")
+                    .with_hint("stop the worker first"),
+            ));
         }
         let recorded = self.row().await?.and_then(|row| row.kafka_cluster);
         if recorded.is_some_and(|recorded| is_other_cluster(&recorded, &now.cluster)) {
@@ -172,11 +174,11 @@ impl Init<'_> {
         }
         position::accept_kafka(&self.sql.client, self.slot_name(), &now.cluster, &partitions).await?;
         // A worker that has read the old counts and not started yet must read them again.
-        let failed = |e| sql_error("cannot raise the epoch", e);
+        let failed = |e| sql_error("could not increment the epoch in the position row", e);
         position::take_away(&self.sql.client, self.slot_name()).await.map_err(failed)?;
         let detail = json!({ "cluster": now.cluster, "partitions": partitions });
         Action::AcceptKafka.record(&self.sql.client, self.slot_name(), &detail).await?;
-        tell!("recorded Kafka cluster {} with {partitions:?}", now.cluster);
+        tell!("recorded Kafka cluster {} with partition counts {partitions:?}", now.cluster);
         Ok(())
     }
 }

@@ -30,7 +30,7 @@ pub(crate) async fn lock_tables(
 /// # Errors
 /// A wait when a writer does not come to its end in time.
 pub(crate) async fn lock_out_writers(client: &Client, tables: &[TableConfig], wait: Duration) -> Result<()> {
-    let failed = |e| sql_error("cannot lock the outbox table", e);
+    let failed = |e| sql_error("could not lock the outbox table", e);
     let mut patience = Patience::new(wait);
     loop {
         let begin = "BEGIN; SET LOCAL idle_in_transaction_session_timeout = 0";
@@ -61,7 +61,7 @@ pub(crate) async fn change(
             Err(e) => e,
         };
         let rolled_back = client.batch_execute("ROLLBACK").await;
-        rolled_back.map_err(|e| sql_error("cannot roll back", e))?;
+        rolled_back.map_err(|e| sql_error("could not roll back the transaction", e))?;
         patience.blocked(client, tables, harmless, e).await?;
     }
 }
@@ -106,7 +106,7 @@ impl Patience {
         e: tokio_postgres::Error,
     ) -> Result<()> {
         if e.code() != Some(&SqlState::LOCK_NOT_AVAILABLE) {
-            return Err(sql_error("cannot change the outbox table", e));
+            return Err(sql_error("could not lock or modify the outbox table", e));
         }
         let (schemas, names) = table_parameters(tables);
         // Whoever was in the way for 800 ms is older than that; who came later has waited behind us.
@@ -125,11 +125,11 @@ impl Patience {
                    WHERE l.pid IS DISTINCT FROM pg_backend_pid() AND coalesce(now() - a.xact_start > '800ms', true)
                      AND l.mode <> ALL ($3::text[]) ORDER BY 1";
         let rows = client.query(sql, &[&schemas, &names, &harmless]).await;
-        let rows = rows.map_err(|e| sql_error("cannot read pg_locks", e))?;
+        let rows = rows.map_err(|e| sql_error("could not read pg_locks", e))?;
         let holders: Vec<String> = rows.iter().map(|row| row.get(1)).collect();
-        let holders = if holders.is_empty() { "somebody".to_owned() } else { holders.join(", ") };
+        let holders = if holders.is_empty() { "another session".to_owned() } else { holders.join(", ") };
         let given_up =
-            || format!("the outbox table is held by {holders}: run this again once that has ended");
+            || format!("the outbox table is locked by {holders}; run this command again once the lock is released");
         if self.waiting.is_over() {
             return Err(Error::wait(given_up()));
         }
@@ -138,7 +138,7 @@ impl Patience {
         self.lock_timeout_ms =
             if cleans_up { deadlock_timeout_ms(client).await? + 1000 } else { LOCK_TIMEOUT_MS };
         let pids: Vec<Option<i32>> = rows.iter().map(|row| row.get(0)).collect();
-        self.waiting.say(&format!("{pids:?}"), || format!("waiting for the outbox table, held by {holders}"));
+        self.waiting.say(&format!("{pids:?}"), || format!("waiting for a lock on the outbox table, held by {holders}"));
         self.waiting.pause(Duration::from_millis(500), given_up).await
     }
 }
@@ -146,5 +146,5 @@ impl Patience {
 async fn deadlock_timeout_ms(client: &Client) -> Result<i32> {
     let sql = "SELECT setting::integer FROM pg_settings WHERE name = 'deadlock_timeout'"; // milliseconds
     let row = client.query_one(sql, &[]).await;
-    Ok(row.map_err(|e| sql_error("cannot read the settings", e))?.get(0))
+    Ok(row.map_err(|e| sql_error("could not read deadlock_timeout", e))?.get(0))
 }

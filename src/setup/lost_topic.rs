@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::core::quote;
+use crate::core::Diagnostic;
+use crate::core::quote::{self, Command};
 use crate::error::{Error, Result};
 use crate::output::{Waiting, note, tell};
 use crate::postgres::sql_error;
@@ -28,12 +29,15 @@ impl Init<'_> {
     pub(crate) async fn accept_lost_topic(&mut self, topic: &str) -> Result<()> {
         let (config, slot) = (self.config, &self.config.postgres.slot);
         if self.row().await?.is_none() {
-            return Err(Error::mistake(format!("slot {slot} has no position row: run `outbox-tailer init`")));
+            return Err(Error::mistake(
+                Diagnostic::new(format!("replication slot {slot} has no position row in this database"))
+                    .with_hint("run this command without --accept-lost-topic to set it up"),
+            ));
         }
         let given_up = if lost_topics::has_dead_letters(&config.tables, topic) {
-            "the rows of its dead letters, which are their last copy: backfill does not republish dead letters"
+            "the outbox rows of its dead letters, which are the last copy because backfill does not republish dead letters"
         } else {
-            "their rows, which are the last copy of any event that was not republished"
+            "their outbox rows, which are the last copy of any event that was not republished"
         };
         let mut loss = self.find_loss(topic).await?;
         if self.args.dry_run {
@@ -43,11 +47,11 @@ impl Init<'_> {
         let (waiting, mut is_announced) = (Waiting::new(Duration::from_secs(self.args.wait)), false);
         while !self.try_accept(topic, loss).await? {
             if !std::mem::replace(&mut is_announced, true) {
-                note("waiting for the running worker to record the loss");
+                note("waiting for the running worker to record that the topic has lost events");
             }
             let timed_out = || {
                 format!(
-                    "the running worker has not recorded the loss of topic {topic}, so nothing was accepted; run this again, if necessary with the worker stopped"
+                    "the running worker has not recorded the loss of topic {topic}, so nothing was accepted; run this command again, if necessary with the worker stopped"
                 )
             };
             waiting.pause(RETRY_INTERVAL, timed_out).await?;
@@ -74,21 +78,22 @@ impl Init<'_> {
         }
         if compared.unknown.contains(topic) {
             return Err(Error::wait(format!(
-                "no answer from Kafka at {} about the offsets of topic {topic}",
+                "could not read the offsets of topic {topic}: no response from Kafka at {}",
                 config.kafka.brokers
             )));
         }
-        Err(Error::mistake(format!(
-            "--accept-lost-topic: topic {} is not known to have lost events; `outbox-tailer status` lists those that have",
-            quote::text(topic)
-        )))
+        Err(Error::mistake(
+            Diagnostic::new(format!("cannot apply --accept-lost-topic: topic {} is not known to have lost events", quote::text(topic)))
+                .with_hint("run `outbox-tailer status` to list the topics that have")
+                .suggesting(Command::tailer("status")),
+        ))
     }
 
     /// Returns `false`, and changes nothing, if a running worker has yet to notice the loss. That worker has the old offsets in
     /// memory, and would record the loss after it was accepted.
     async fn try_accept(&mut self, topic: &str, loss: Loss) -> Result<bool> {
         let slot = &self.config.postgres.slot;
-        let failed = |e| sql_error("cannot accept the lost topic", e);
+        let failed = |e| sql_error("could not accept the lost topic", e);
         let transaction = self.sql.client.transaction().await.map_err(failed)?;
         if loss == Loss::Unrecorded && lost_topics::has_worker(&transaction, slot).await.map_err(failed)? {
             transaction.rollback().await.map_err(failed)?;

@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep};
 use tokio_postgres::Transaction;
 use tokio_postgres::types::PgLsn;
 
+use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 use crate::output::Waiting;
 use crate::postgres::{replication, sql_error};
@@ -30,7 +31,7 @@ impl Temporary {
     /// The slot goes by the log, where a transaction has ended a moment before all processes of the server know it.
     /// A reader that comes in between takes its rows for rolled back, and marks them so for good.
     pub(crate) async fn enter(&self, transaction: &Transaction<'_>, wait: Duration) -> Result<()> {
-        let failed = |e| sql_error("cannot take the slot's snapshot", e);
+        let failed = |e| sql_error("could not import the replication slot's snapshot", e);
         let enter = format!("SET TRANSACTION SNAPSHOT {}", escape_literal(&self.snapshot));
         transaction.batch_execute(&enter).await.map_err(failed)?;
         without_limits(transaction).await?;
@@ -42,9 +43,11 @@ impl Temporary {
             transaction.query_one(ending, &[]).await.map_err(failed)?.get::<_, Option<i64>>(0)
         {
             if Instant::now() >= deadline {
-                return Err(Error::wait(format!(
-                    "the slot was not made: transaction {xid} is committed and does not end; does it wait for a standby?"
-                )));
+                return Err(Error::wait(
+                    Diagnostic::new("could not create the replication slot")
+                        .with_detail(format!("transaction {xid} has written its commit record but is still in progress"))
+                        .with_hint("check whether it is waiting for a synchronous standby server"),
+                ));
             }
             sleep(Duration::from_millis(10)).await;
         }
@@ -56,7 +59,7 @@ impl Init<'_> {
     /// The server starts no slot before they have ended. Here nothing is made yet, and nothing stays when this is
     /// given up.
     pub(crate) async fn outlast_open_transactions(&self) -> Result<()> {
-        let failed = |e| sql_error("cannot read the open transactions", e);
+        let failed = |e| sql_error("could not read the open transactions", e);
         let client = &self.sql.client;
         // Of a snapshot's own bounds none is above a transaction that is still open and the newest.
         let next = client.query_one("SELECT pg_current_xact_id()::text", &[]).await;
@@ -84,9 +87,11 @@ impl Init<'_> {
         if waiting.is_over() {
             let (slot, wait) = (self.slot_name(), self.args.wait);
             let what = if open.is_empty() { "a transaction" } else { &what };
-            return Err(Error::wait(format!(
-                "slot {slot} was not made: given up after {wait} s, waiting for {what}: end it, or run this again once it has ended"
-            )));
+            return Err(Error::wait(
+                Diagnostic::new(format!("could not create replication slot {slot}"))
+                    .with_detail(format!("timed out after {wait} s waiting for {what}"))
+                    .with_hint("end that transaction, or run this command again once it has ended"),
+            ));
         }
         if !open.is_empty() {
             waiting.say(&ends, || format!("waiting for older transactions to end: {what}"));
@@ -111,7 +116,7 @@ impl Init<'_> {
         let created = self.create_slot(replication, &name).await?;
         let field = |i: usize| created.get(i).cloned().flatten();
         let made = || Some(Temporary { name, point: field(1)?.parse().ok()?, snapshot: field(2)? });
-        made().ok_or_else(|| Error::bug("an unexpected answer to CREATE_REPLICATION_SLOT"))
+        made().ok_or_else(|| Error::bug("unexpected response to CREATE_REPLICATION_SLOT"))
     }
 
     /// `CREATE_REPLICATION_SLOT` waits for every transaction that was open when it began.
@@ -123,22 +128,22 @@ impl Init<'_> {
         let command = self.create_slot_command(name);
         let walsender = replication.backend_pid;
         let mut waiting = self.waiting();
-        let what = format!("does not make slot {}", self.slot_name());
+        let what = format!("could not create replication slot {}", self.slot_name());
         let mut creating = std::pin::pin!(replication.query(&what, &command));
         let mut interrupted = std::pin::pin!(interrupted()); // also while the server is asked
         loop {
             let goes_on = tokio::select! {
                 rows = &mut creating => {
-                    return rows?.into_iter().next().ok_or_else(|| Error::bug("no answer to CREATE_REPLICATION_SLOT"));
+                    return rows?.into_iter().next().ok_or_else(|| Error::bug("CREATE_REPLICATION_SLOT returned no row"));
                 }
-                () = &mut interrupted => Err(Error::wait(format!("slot {} was not made: interrupted", self.slot_name()))),
+                () = &mut interrupted => Err(Error::wait(format!("could not create replication slot {}: interrupted", self.slot_name()))),
                 () = sleep(Duration::from_secs(1)) => self.tell_who_is_open(&mut waiting).await,
             };
             if let Err(given_up) = goes_on {
                 // It waits for a transaction and would not notice that we are gone; its slot goes with it.
                 let end = "SELECT pg_terminate_backend($1, 5000)";
                 let ended = self.sql.client.execute(end, &[&walsender]).await;
-                ended.map_err(|e| sql_error("cannot end the walsender", e))?;
+                ended.map_err(|e| sql_error("could not terminate the walsender that is creating the replication slot", e))?;
                 return Err(given_up);
             }
         }
@@ -156,14 +161,14 @@ impl Init<'_> {
             .client
             .execute(copy, &[&temporary.name, &slot])
             .await
-            .map_err(|e| sql_error(&format!("cannot make slot {slot}"), e))?;
+            .map_err(|e| sql_error(&format!("could not create replication slot {slot}"), e))?;
         if self.wants_failover() {
             let command = self.failover_command();
-            replication.query("does not mark the slot for failover", &command).await?;
+            replication.query("could not enable failover for the replication slot", &command).await?;
         }
         // By itself it would go a moment after our end only.
         let drop = format!("DROP_REPLICATION_SLOT {}", escape_identifier(&temporary.name));
-        replication.query("does not drop the temporary slot", &drop).await?;
+        replication.query("could not drop the temporary replication slot", &drop).await?;
         Ok(())
     }
 

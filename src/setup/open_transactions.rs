@@ -29,11 +29,11 @@ pub(crate) async fn open_transactions(client: &Client, open_for: Duration) -> Re
                WHERE backend_xid IS NOT NULL AND pid <> pg_backend_pid()
                  AND coalesce(clock_timestamp() - xact_start >= make_interval(secs => $1), true)
                UNION ALL
-               SELECT 'prepared transaction ' || quote_literal(gid) || ' (in database ' || database || ', of ' || prepared || ')',
+               SELECT 'prepared transaction ' || quote_literal(gid) || ' (in database ' || database || ', prepared at ' || prepared || ')',
                       true, 'ROLLBACK PREPARED ' || quote_literal(gid) || ';', false
                FROM pg_prepared_xacts WHERE clock_timestamp() - prepared >= make_interval(secs => $1)";
     let rows = client.query(sql, &[&open_for.as_secs_f64()]).await;
-    let rows = rows.map_err(|e| sql_error("cannot read pg_stat_activity", e))?;
+    let rows = rows.map_err(|e| sql_error("could not read pg_stat_activity", e))?;
     let open = |row: &Row| OpenTransaction {
         what: quote::text(row.get(0)).into_owned(),
         prepared: row.get(1),

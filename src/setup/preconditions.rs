@@ -1,5 +1,8 @@
 //! Everything that would make a later step fail is found before anything is changed.
 
+use crate::core::Diagnostic;
+use crate::core::quote::Command;
+use crate::setup::errors::{handback_unfinished, slot_in_use};
 use crate::catalog::row_filters::RowFilters;
 use crate::catalog::slot::database;
 use crate::config::{TableConfig, qualified};
@@ -22,18 +25,18 @@ impl Init<'_> {
         }
         let Some(left) = ownership::returned(client, name, &self.config.tables).await? else { return Ok(()) };
         if left.has_row {
-            return Err(Error::mistake(
-                "the outbox is on its way back to the pollers: run `outbox-tailer handback` to its end first",
-            ));
+            return Err(handback_unfinished());
         }
         let first = if left.has_slot {
-            format!("; slot {name} has to go first: `outbox-tailer drop --give-up-undelivered {name}`")
+            format!(", after dropping replication slot {name} with `outbox-tailer drop --give-up-undelivered {name}`")
         } else {
             String::new()
         };
-        Err(Error::mistake(format!(
-            "pollers deliver the outbox, since `outbox-tailer handback`, and a stream beside them would publish each event twice: `outbox-tailer cutover` takes over from them{first}"
-        )))
+        Err(Error::mistake(
+            Diagnostic::new("the outbox was handed back to the pollers")
+                .with_detail("streaming alongside them would publish every event twice")
+                .with_hint(format!("to take over from them, run `outbox-tailer cutover`{first}")),
+        ))
     }
 
     /// Everything that is wrong is found before anything is changed.
@@ -51,13 +54,15 @@ impl Init<'_> {
         if self.args.start_over {
             if row.is_none() && slot.is_none() {
                 return Err(Error::mistake(format!(
-                    "--start-over: there is neither slot {name} nor a position row to start over from"
+                    "cannot apply --start-over: neither replication slot {name} nor its position row exists"
                 )));
             }
         } else if slot.is_none() && row.is_some() && complete {
-            return Err(Error::mistake(format!(
-                "slot {name} is gone, its position row is there: `outbox-tailer recover` publishes what was not streamed yet; to give that up, add --start-over --from-now"
-            )));
+            return Err(Error::mistake(
+                Diagnostic::new(format!("replication slot {name} does not exist, but its position row does"))
+                    .with_hint("run `outbox-tailer recover` to publish the events that were not streamed yet; to abandon them instead, add --start-over --from-now")
+                    .suggesting(Command::tailer("recover")),
+            ));
         }
         let now = self.describe().await?;
         if now.filtered
@@ -71,15 +76,16 @@ impl Init<'_> {
             (Some(_), row) if row.is_none() || self.args.start_over => {
                 if let Some(problem) = now.unsuitable(self.publication()) {
                     return Err(Error::mistake(format!(
-                        "{problem}; this publication was not made here and is left alone"
+                        "{problem}; outbox-tailer does not alter a publication that already exists"
                     )));
                 }
             }
             (None, None) if slot.is_some() => {
-                return Err(Error::mistake(format!(
-                    "slot {name} exists but publication {} does not, and decoding would miss it for everything before it is made: choose another name for postgres.slot",
-                    self.publication()
-                )));
+                return Err(Error::mistake(
+                    Diagnostic::new(format!("replication slot {name} exists but publication {} does not", self.publication()))
+                        .with_detail("the slot could not decode WAL that was written before the publication is created")
+                        .with_hint("choose another name for postgres.slot"),
+                ));
             }
             _ => {}
         }
@@ -94,12 +100,13 @@ impl Init<'_> {
         let name = self.slot_name();
         if let Some(adopted) = &self.args.adopt_slot {
             if adopted != name {
-                return Err(Error::mistake(format!(
-                    "--adopt-slot {adopted}: the configured slot is {name}; set postgres.slot or --slot to {adopted}"
-                )));
+                return Err(Error::mistake(
+                    Diagnostic::new(format!("--adopt-slot {adopted} does not match the configured replication slot {name}"))
+                        .with_hint(format!("set postgres.slot or --slot to {adopted}")),
+                ));
             }
             if slot.is_none() {
-                return Err(Error::mistake(format!("--adopt-slot {adopted}: there is no such slot")));
+                return Err(Error::mistake(format!("cannot apply --adopt-slot: replication slot {adopted} does not exist")));
             }
         }
         Ok(())
@@ -116,17 +123,16 @@ impl Init<'_> {
         if !self.args.start_over {
             let has_publication = self.describe().await?.publication.is_some();
             if row.is_none() && self.args.adopt_slot.is_none() && has_publication {
-                return Err(Error::mistake(format!(
-                    "slot {name} exists and was not made by `outbox-tailer init`; to take it over at the position it has confirmed, add --adopt-slot {name}; Debezium's is for `outbox-tailer adopt`"
-                )));
+                return Err(Error::mistake(
+                    Diagnostic::new(format!("replication slot {name} already exists and was not created by outbox-tailer"))
+                        .with_hint(format!("to take it over at its confirmed_flush_lsn, add --adopt-slot {name}; if it belongs to a Debezium connector, use `outbox-tailer adopt`")),
+                ));
             }
         }
         if let Some(pid) = slot.active_pid
             && (self.args.start_over || row.is_none())
         {
-            return Err(Error::mistake(format!(
-                "slot {name} is in use (PID {pid}): stop what uses it first"
-            )));
+            return Err(slot_in_use(name, pid));
         }
         Ok(())
     }
@@ -134,7 +140,7 @@ impl Init<'_> {
     pub(crate) async fn refuse_existing_rows(&self, tables: &[TableConfig]) -> Result<()> {
         let (client, now) = (&self.sql.client, self.describe().await?);
         let filters = RowFilters::read(client, &[self.publication()]).await?;
-        let failed = |e| sql_error("cannot look into the outbox", e);
+        let failed = |e| sql_error("could not query the outbox table", e);
         // A filter may be met by none of millions.
         client.batch_execute("SET statement_timeout = 0").await.map_err(failed)?;
         for table in tables {
@@ -143,10 +149,10 @@ impl Init<'_> {
                 format!("SELECT EXISTS (SELECT FROM {} WHERE {})", qualified(table), filters.condition(oid));
             let row = client.query_one(&sql, &[]).await.map_err(failed)?;
             if row.get(0) {
-                return Err(Error::mistake(format!(
-                    "table {} holds rows that the slot will never stream; --from-now leaves them unpublished and records their ids; otherwise have them delivered by what has delivered them so far, delete them, and run init again; where pollers mark what they have delivered, `outbox-tailer cutover` takes over from them",
-                    table.name()
-                )));
+                return Err(Error::mistake(
+                    Diagnostic::new(format!("table {} already contains rows that the replication slot will never stream", table.name()))
+                        .with_hint("add --from-now to leave them unpublished and record their ids, or let your current publisher deliver them, delete them, and run this command again; to migrate from pollers that mark delivered rows, run `outbox-tailer cutover` instead"),
+                ));
             }
         }
         client.batch_execute("RESET statement_timeout").await.map_err(failed)

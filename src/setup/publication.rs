@@ -3,6 +3,7 @@
 use serde_json::json;
 use tokio_postgres::Client;
 
+use crate::core::Diagnostic;
 use crate::catalog::descriptor::Descriptor;
 use crate::core::quote;
 use crate::error::{Error, Result};
@@ -43,9 +44,11 @@ pub(crate) async fn record(client: &Client, name: &str) -> Result<serde_json::Va
 pub(crate) async fn check_way_back(client: &Client, slot: &str, now: &Descriptor) -> Result<bool> {
     let adopted = match Origin::of(client, slot).await? {
         Origin::Init => {
-            return Err(Error::mistake(format!(
-                "--keep-slot: slot {slot} was made here, and nobody would go on with it: run drop without that"
-            )));
+            return Err(Error::mistake(
+                Diagnostic::new("--keep-slot applies only to an adopted replication slot")
+                    .with_detail(format!("slot {slot} was created by outbox-tailer, so no other client would resume from it"))
+                    .with_hint("run this command without --keep-slot"),
+            ));
         }
         Origin::Debezium(adopted) => adopted,
         Origin::Other => return Ok(false),
@@ -54,16 +57,20 @@ pub(crate) async fn check_way_back(client: &Client, slot: &str, now: &Descriptor
     let Some(name) = publication["name"].as_str() else { return Ok(true) };
     if let Some((table, statement)) = missing(client, name, now).await? {
         let (table, name, statement) = (quote::sql(&table), quote::text(name), quote::sql(&statement));
-        return Err(Error::mistake(format!(
-            "Debezium would lose events, because {table} is not in its publication {name}: run `{statement}`, let the worker go on for a minute, stop it, and run this again"
-        )));
+        return Err(Error::mistake(
+            Diagnostic::new("the Debezium connector would lose events")
+                .with_detail(format!("{table} is not in its publication {name}"))
+                .with_hint(format!("run `{statement}`, let the worker run for a minute, stop it, and run this command again")),
+        ));
     }
     if version(client, name).await?.as_deref() != publication["version"].as_str()
         && publication_may_be_younger(client, name, slot).await?
     {
-        return Err(Error::wait(format!(
-            "Debezium would lose events, because its publication {name} was made or changed after the position of slot {slot}: let the worker go on for a minute, stop it, and run this again"
-        )));
+        return Err(Error::wait(
+            Diagnostic::new("the Debezium connector would lose events")
+                .with_detail(format!("its publication {name} was created or altered after the position of replication slot {slot}"))
+                .with_hint("let the worker run for a minute, stop it, and run this command again"),
+        ));
     }
     Ok(true)
 }
@@ -78,7 +85,7 @@ async fn version(client: &Client, name: &str) -> Result<Option<String>> {
 }
 
 fn unreadable(e: tokio_postgres::Error) -> Error {
-    sql_error("cannot read Debezium's publication", e)
+    sql_error("could not read the Debezium connector's publication", e)
 }
 
 /// Whether the publication may have been made or changed after the slot: what was written before that
@@ -92,5 +99,5 @@ pub(crate) async fn publication_may_be_younger(
                WHERE p.pubname = $1 AND s.slot_name = $2
                  AND least(age(p.xmin), age(r.xmin)) <= age(s.catalog_xmin))";
     let row = client.query_one(sql, &[&publication, &slot]).await;
-    Ok(row.map_err(|e| sql_error("cannot compare publication and slot", e))?.get(0))
+    Ok(row.map_err(|e| sql_error("could not check whether the publication is newer than the replication slot", e))?.get(0))
 }

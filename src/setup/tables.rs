@@ -7,6 +7,8 @@ use serde_json::json;
 use tokio_postgres::GenericClient;
 use tokio_postgres::error::SqlState;
 
+use crate::core::Diagnostic;
+use crate::core::plural::counted;
 use crate::catalog::descriptor::Descriptor;
 use crate::config::{TableConfig, qualified};
 use crate::error::{Error, Result};
@@ -31,21 +33,21 @@ impl Init<'_> {
         );
         if self.args.dry_run {
             tell_sql!(
-                "BEGIN;\n{};\n{alter};\n-- the ids of their rows, and the new description\nCOMMIT;",
+                "BEGIN;\n{};\n{alter};\n-- record the ids of the existing rows and the new publication definition\nCOMMIT;",
                 lock_command(added)
             );
             if self.args.from_now {
-                tell!("-- the rows that are in the new tables already will not be published");
+                tell!("-- existing rows of the added tables will not be published");
             }
             return Ok(());
         }
         let slot = self.slot_name().to_owned();
         let row = position::read(&self.sql.client, &slot)
             .await?
-            .ok_or_else(|| Error::bug("the position row went away"))?;
+            .ok_or_else(|| Error::bug("the position row was deleted while tables were being added"))?;
         let mut patience = Patience::new(Duration::from_secs(self.args.wait));
         loop {
-            let failed = |e| sql_error("cannot add the table to the publication", e);
+            let failed = |e| sql_error("could not add the table to the publication", e);
             let transaction = self.sql.client.transaction().await.map_err(failed)?;
             if let Err(e) = lock_tables(&transaction, added, &patience).await {
                 transaction.rollback().await.map_err(failed)?;
@@ -76,9 +78,10 @@ impl Init<'_> {
                 existing += record_not_streamed(&transaction, self.config, table, &descriptor).await?;
             }
             if existing > 0 && !self.args.from_now {
-                return Err(Error::mistake(format!(
-                    "{existing} rows are in the new tables and would never be streamed; --from-now accepts that and records their ids"
-                )));
+                return Err(Error::mistake(
+                    Diagnostic::new(format!("the added tables already contain {} that would never be streamed", counted(existing, "row")))
+                        .with_hint("add --from-now to leave existing rows unpublished and record their ids"),
+                ));
             }
             // New partitions of other tables are for the worker to look at.
             let is_added = |leaf: &String| {
@@ -112,19 +115,19 @@ impl Init<'_> {
         let publication = self.publication().to_owned();
         let row = position::read(&self.sql.client, &slot)
             .await?
-            .ok_or_else(|| Error::bug("the position row went away"))?;
+            .ok_or_else(|| Error::bug("the position row was deleted while a table was being removed"))?;
         let oid = row
             .descriptor
             .table(name)
             .map(|t| t.oid)
-            .ok_or_else(|| Error::bug("the table is not described"))?;
+            .ok_or_else(|| Error::bug("the table to remove is missing from the recorded publication definition"))?;
         let sql = "SELECT n.nspname::text, c.relname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = $1";
         let found = self
             .sql
             .client
             .query_opt(sql, &[&oid])
             .await
-            .map_err(|e| sql_error("cannot read the catalogs", e))?;
+            .map_err(|e| sql_error("could not read the system catalogs", e))?;
         // A table that was dropped has left the publication, and nobody writes to it.
         let table = found
             .map(|found| format!("{}.{}", escape_identifier(found.get(0)), escape_identifier(found.get(1))));
@@ -135,7 +138,7 @@ impl Init<'_> {
             format!("ALTER PUBLICATION {} DROP TABLE {table}", escape_identifier(&publication))
         });
         if self.args.dry_run {
-            tell_sql!("BEGIN;\n{lock};\n{alter};\n-- the new description\nCOMMIT;");
+            tell_sql!("BEGIN;\n{lock};\n{alter};\n-- record the new publication definition\nCOMMIT;");
             return Ok(());
         }
         // The count below would miss events that the slot skips. It reports a slot that is in use itself.
@@ -144,7 +147,7 @@ impl Init<'_> {
             Err(e) if e.sqlstate() != Some(SqlState::OBJECT_IN_USE.code()) => return Err(e),
             _ => {}
         }
-        let failed = |e| sql_error(&format!("cannot remove table {name}"), e);
+        let failed = |e| sql_error(&format!("could not remove table {name} from the publication"), e);
         let transaction = self.sql.client.transaction().await.map_err(failed)?;
         transaction.batch_execute(&lock).await.map_err(failed)?;
         // 'I', then the relation's OID (PostgreSQL manual, "Logical Replication Message Formats").
@@ -152,21 +155,25 @@ impl Init<'_> {
                       'proto_version', '1', 'publication_names', quote_ident($2))
                     WHERE get_byte(data, 0) = 73 AND substring(data FROM 2 FOR 4) = int4send($3::oid::bigint::int)";
         let left = transaction.query_one(peek, &[&slot, &publication, &oid]).await.map_err(|e| match e.code() {
-            Some(&SqlState::OBJECT_IN_USE) => Error::mistake(format!(
-                "table {name} is to be removed, and slot {slot} is in use: let the worker catch up, stop it, and run init again"
-            )),
+            Some(&SqlState::OBJECT_IN_USE) => Error::mistake(
+                Diagnostic::new(format!("cannot remove table {name} from the publication while replication slot {slot} is in use"))
+                    .with_hint("let the worker catch up, stop it, and run this command again"),
+            ),
             _ => failed(e),
         })?;
         let left: i64 = left.get(0);
         if left > 0 && table.is_none() {
-            return Err(Error::mistake(format!(
-                "table {name} was dropped, and {left} of its events are not published yet, nor can they be: once they are taken care of, and what else is not streamed yet, run `outbox-tailer init --start-over --from-now`"
-            )));
+            return Err(Error::mistake(
+                Diagnostic::new(format!("table {name} was dropped with {} that can no longer be published", counted(left, "event")))
+                    .with_hint("deal with these and any other events that have not been streamed yet, then run `outbox-tailer init --start-over --from-now`"),
+            ));
         }
         if left > 0 {
-            return Err(Error::mistake(format!(
-                "table {name} is to be removed, and {left} of its events are not published yet: start the worker with the old configuration until it has caught up"
-            )));
+            return Err(Error::mistake(
+                Diagnostic::new(format!("cannot remove table {name} from the publication"))
+                    .with_detail(format!("the replication slot still holds {} of that table", counted(left, "unpublished event")))
+                    .with_hint("run the worker with the old configuration until it has caught up"),
+            ));
         }
         transaction.batch_execute(&alter).await.map_err(failed)?;
         let mut descriptor = row.descriptor;
@@ -188,6 +195,6 @@ async fn store_descriptor(
     detail: &serde_json::Value,
 ) -> Result<()> {
     let accepted = position::accept_tables(client, slot, descriptor).await;
-    accepted.map_err(|e| sql_error("cannot record the new description", e))?;
+    accepted.map_err(|e| sql_error("could not record the new publication definition", e))?;
     action.record(client, slot, detail).await
 }

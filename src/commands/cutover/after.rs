@@ -7,6 +7,8 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde_json::json;
 
 use super::preflight;
+use crate::core::Diagnostic;
+use crate::core::plural::counted;
 use crate::catalog::slot::read_slot;
 use crate::cli::CutoverArgs;
 use crate::config::qualified;
@@ -24,7 +26,8 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
     let (config, slot) = (init.config, &init.config.postgres.slot);
     let [table] = &*config.tables else {
         return Err(Error::mistake(
-            "--after-id is for one outbox table: configure the others after it, `outbox-tailer init` adds them",
+            Diagnostic::new("--after-id supports only one outbox table")
+                .with_hint("cut over with one table configured, then configure the others and run `outbox-tailer init` to add them"),
         ));
     };
     let row = init.row().await?;
@@ -35,14 +38,14 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
     };
     match (row, read_slot(&init.sql.client, slot).await?) {
         (Some(row), _) if begun.is_some() => {
-            tell!("nothing to do: the stream delivers, its position is {}", row.confirmed);
+            tell!("nothing to do: the cutover is complete, and the stream's position is {}", row.confirmed);
             return Ok(());
         }
         (None, Some(_)) if begun.is_some() => {} // killed before its last step
         (None, None) => {}
         _ => {
             return Err(Error::mistake(format!(
-                "slot {slot} or its position is there already, and was not made for this cutover"
+                "replication slot {slot} or its position row already exists and was not created by this cutover"
             )));
         }
     }
@@ -57,14 +60,16 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
     );
     let (left, before): (i64, i64) = match init.sql.client.query_one(&count, &[]).await {
         Ok(row) if row.get::<_, i64>(2) > 0 => {
-            return Err(Error::mistake(format!(
-                "--after-id: column {column:?} holds random uuids, of which none is the highest: --id-column names one that grows"
-            )));
+            return Err(Error::mistake(
+                Diagnostic::new(format!("cannot apply --after-id to column {column:?}"))
+                    .with_detail("it holds random UUIDs, which do not increase over time")
+                    .with_hint("use --id-column to name a column whose values increase"),
+            ));
         }
         Ok(row) => (row.get(0), row.get(1)),
         Err(e) => {
             let is_given_wrong = e.code().is_some();
-            let error = sql_error(&format!("column {column:?} cannot be compared with {id:?}"), e);
+            let error = sql_error(&format!("could not compare column {column:?} with --after-id {id:?}"), e);
             return Err(if is_given_wrong { Error::mistake(error.line()) } else { error });
         }
     };
@@ -76,7 +81,7 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
     }
     if args.dry_run {
         preflight::witness(init).await?;
-        tell!("would publish {left} events after {id}, then make slot {slot} and let the stream begin");
+        tell!("would publish {} after id {id}, then create replication slot {slot} and stream from there", counted(left, "event"));
         return Ok(());
     }
     init.prepare_witness().await?;
@@ -85,9 +90,13 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
         let detail = json!({ "after_id": id, "column": column });
         Action::Cutover.record(&init.sql.client, slot, &detail).await?;
     }
-    tell!("{left} events after {id} are left");
+    tell!("{} after id {id} to publish", counted(left, "event"));
     if before > 0 {
-        note(&format!("the {before} others count as delivered by the poller, and `prune` deletes them"));
+        note(&format!(
+            "{} up to id {id} {} assumed to be delivered by the poller and can be deleted by `outbox-tailer prune`",
+            counted(before, "event"),
+            if before == 1 { "is" } else { "are" }
+        ));
     }
     let since = begun.unwrap_or_else(SystemTime::now) - CLOCKS;
     // Whatever is not in the topic since then is to be published.

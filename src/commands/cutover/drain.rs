@@ -9,6 +9,8 @@ use tokio::time::{Instant, sleep_until};
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
+use crate::core::Diagnostic;
+use crate::core::plural::counted;
 use crate::catalog::tables::tables;
 use crate::config::{Config, qualified};
 use crate::error::{Error, Result};
@@ -44,7 +46,7 @@ pub(crate) async fn deliver(
     let mut others = Others { pending: total, looked: Instant::now(), took: Duration::ZERO };
     let slot = &config.postgres.slot;
     let row = position::read(client, slot).await?;
-    let row = row.ok_or_else(|| Error::wait(format!("slot {slot} has no position row any more")))?;
+    let row = row.ok_or_else(|| Error::wait(format!("the position row of replication slot {slot} was deleted during the cutover")))?;
     let now = position::describe(client, config).await?;
     let (producer, facts) = producer(config, client, "").await?;
     let placement = kafka::check_placement(row.kafka_cluster.as_deref(), &row.partitions, &facts)?;
@@ -53,7 +55,7 @@ pub(crate) async fn deliver(
     let mut tables = Vec::new();
     for fenced in fenced {
         let configured = config.tables.iter().find(|table| qualified(table) == fenced.table);
-        let table = configured.ok_or_else(|| Error::bug("a table is stamped and not configured"))?;
+        let table = configured.ok_or_else(|| Error::bug("a table with a cutover trigger is missing from the configuration"))?;
         let stored = Stored::read(client, slot, table, fenced.oid).await?;
         let look = client.transaction().await.map_err(unreadable)?;
         without_limits(&look).await?;
@@ -103,10 +105,11 @@ impl Others {
         let began = Instant::now();
         let pending = ownership.pending(client).await?;
         if pending < self.pending {
-            return Err(Error::mistake(format!(
-                "{} events were marked by somebody else meanwhile: a poller is still at work, and what it publishes at the same time comes twice; nothing is lost: stop all pollers, and run this again",
-                self.pending - pending
-            )));
+            return Err(Error::mistake(
+                Diagnostic::new("a poller is still running during --drain")
+                    .with_detail(format!("another session marked {} as delivered, so events might be duplicated, but none is lost", counted(self.pending - pending, "event")))
+                    .with_hint("stop all pollers and run this command again"),
+            ));
         }
         *self = Others { pending, looked: Instant::now(), took: began.elapsed() };
         Ok(())
@@ -161,11 +164,11 @@ async fn deliver_batch(
         }
     }
     publisher.settle().await?;
-    let failed = |e| sql_error("cannot mark the events that were delivered", e);
+    let failed = |e| sql_error("could not mark the published events as delivered", e);
     let marked = transaction.execute(&mark, &[&ids]).await.map_err(failed)?;
     transaction.commit().await.map_err(failed)?;
     if marked == 0 && !ids.is_empty() {
-        return Err(Error::bug("events were delivered and cannot be found again by their ids"));
+        return Err(Error::bug("could not mark the published events as delivered: no row matches their ids"));
     }
     Ok(if ids.is_empty() { Batch::Empty } else { Batch::Delivered(marked) })
 }

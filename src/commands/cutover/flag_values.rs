@@ -7,6 +7,8 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio::time::sleep;
 use tokio_postgres::Client;
 
+use crate::core::Diagnostic;
+use crate::core::plural::counted_as;
 use crate::cli::CutoverArgs;
 use crate::error::{Error, Result};
 use crate::output::{Waiting, note, visible};
@@ -37,9 +39,10 @@ async fn refuse_forgotten_flag(init: &Init<'_>) -> Result<()> {
         return Ok(());
     }
     match audit::last_cutover(&init.sql.client, init.slot_name()).await?.flag {
-        Some(options) => Err(Error::mistake(format!(
-            "the last cutover had {options}: give that again, or --no-flag if the pollers go by the time now"
-        ))),
+        Some(options) => Err(Error::mistake(
+            Diagnostic::new(format!("the previous cutover used {options}"))
+                .with_hint("pass these options again, or --no-flag if the pollers now select rows by the timestamp column"),
+        )),
         None => Ok(()),
     }
 }
@@ -50,9 +53,9 @@ async fn warn_of_a_likely_flag(client: &Client, tables: &[Fenced]) -> Result<()>
                AND attname ~* '(^|_|^is)(status|state|processed|published|sent|delivered|dispatched)$' ORDER BY attnum LIMIT 1";
     for table in tables {
         let found = client.query_opt(sql, &[&table.oid, &table.column.name()]).await;
-        if let Some(row) = found.map_err(|e| sql_error("cannot read the columns", e))? {
+        if let Some(row) = found.map_err(|e| sql_error("could not read the columns of the outbox table", e))? {
             note(&format!(
-                "warning: if the pollers find their rows by column {}, name it with --flag: otherwise each event is published twice",
+                "warning: if the pollers select pending rows by column {}, name it with --flag; otherwise every event will be published twice",
                 visible(row.get(0))
             ));
         }
@@ -99,10 +102,11 @@ impl<'a> FlagValues<'a> {
         if self.values(&format!("r.{flag} IN ({pending}, {delivered})")).await?.is_none()
             && let Some(found) = self.values("true").await?
         {
-            return Err(Error::mistake(format!(
-                "no row of {} has {pending} or {delivered} in {flag}, they have {found}: name the pollers' values with --pending and --delivered",
-                self.fenced.table
-            )));
+            return Err(Error::mistake(
+                Diagnostic::new(format!("no row of {} has {pending} or {delivered} in column {flag}", self.fenced.table))
+                    .with_detail(format!("the values found are {found}"))
+                    .with_hint("specify the pollers' values with --pending and --delivered"),
+            ));
         }
         Ok(())
     }
@@ -116,10 +120,13 @@ impl<'a> FlagValues<'a> {
         let which = format!("r.{time} IS NOT NULL AND r.{flag} = {pending}");
         match self.fenced.count(self.client, &which).await? {
             0 => Ok(()),
-            rows => Err(Error::mistake(format!(
-                "{rows} events are pending by their flag, and delivered by their time in {time}. Are --pending and --delivered swapped? If not, drop any default of that column and run UPDATE {} r SET {time} = NULL WHERE {which}",
-                self.fenced.table
-            ))),
+            rows => Err(Error::mistake(
+                Diagnostic::new(format!("{} pending according to column {flag}, but delivered according to column {time}", counted_as(rows, "event is", "events are")))
+                    .with_hint(format!(
+                        "check whether --pending and --delivered are swapped; if not, drop any default of column {time} and run UPDATE {} r SET {time} = NULL WHERE {which}",
+                        self.fenced.table
+                    )),
+            )),
         }
     }
 
@@ -139,7 +146,7 @@ impl<'a> FlagValues<'a> {
                 return Err(Error::mistake(self.in_the_way(&found)));
             }
             waiting.say("", || {
-                format!("waiting for the pollers to finish events whose {flag} is {}", visible(&found))
+                format!("waiting for the pollers to finish the events whose {flag} is {}", visible(&found))
             });
             sleep(Duration::from_secs(1)).await;
         }
@@ -148,7 +155,7 @@ impl<'a> FlagValues<'a> {
 
     /// What is said of rows with a third value, where there are some.
     pub(crate) async fn given_up(&self) -> Result<Option<String>> {
-        Ok(self.values(&self.is_other()).await?.map(|found| self.in_the_way(&found)))
+        Ok(self.values(&self.is_other()).await?.map(|found| self.in_the_way(&found).to_string()))
     }
 
     fn is_other(&self) -> String {
@@ -156,12 +163,14 @@ impl<'a> FlagValues<'a> {
         format!("r.{time} IS NULL AND (r.{flag} IN ({pending}, {delivered})) IS NOT TRUE")
     }
 
-    fn in_the_way(&self, found: &str) -> String {
+    fn in_the_way(&self, found: &str) -> Diagnostic {
         let FlagValues { flag, time, pending, delivered, .. } = self;
         let (table, other) = (&self.fenced.table, self.is_other());
-        format!(
-            "events stay at {found} in {flag}, which is neither --pending nor --delivered, and the stream cannot begin before them: set {flag} = {pending} in those that are to be published, and {time} = now() in the others (with {flag} = {delivered}, if a constraint asks for it). They are: SELECT * FROM {table} r WHERE {other}"
-        )
+        Diagnostic::new(format!("events are stuck with {found} in column {flag}"))
+            .with_detail("that is neither the --pending nor the --delivered value, and streaming cannot start until they are resolved")
+            .with_hint(format!(
+                "set {flag} = {pending} in the rows that should be published, and {time} = now() in the others (with {flag} = {delivered} if a constraint requires it); list them with: SELECT * FROM {table} r WHERE {other}"
+            ))
     }
 
     /// Pollers that keep up leave no row that would show it.
@@ -171,10 +180,10 @@ impl<'a> FlagValues<'a> {
                    FROM pg_attribute a LEFT JOIN pg_attrdef d ON (d.adrelid, d.adnum) = (a.attrelid, a.attnum)
                    WHERE a.attrelid = $1 AND a.attname::text = $2";
         let row = self.client.query_one(sql, &[&self.fenced.oid, &self.name, pending]).await;
-        let is_plain: bool = row.map_err(|e| sql_error("cannot read the columns", e))?.get(0);
+        let is_plain: bool = row.map_err(|e| sql_error("could not read the columns of the outbox table", e))?.get(0);
         if !is_plain && self.values(&format!("r.{flag} = {pending}")).await?.is_none() {
             note(&format!(
-                "warning: no row has {flag} = {pending}, and it is not the default: see that this is what the pollers look for, because `outbox-tailer handback` writes it"
+                "warning: no row has {flag} = {pending}, and that is not the column's default; check that the pollers select this value, because `outbox-tailer handback` writes it into pending rows"
             ));
         }
         Ok(())
@@ -192,6 +201,6 @@ impl<'a> FlagValues<'a> {
 
     async fn text(&self, sql: &str) -> Result<Option<String>> {
         let row = self.client.query_one(sql, &[]).await;
-        Ok(row.map_err(|e| sql_error("cannot look into the outbox", e))?.get(0))
+        Ok(row.map_err(|e| sql_error("could not query the outbox table", e))?.get(0))
     }
 }

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
+use crate::core::Diagnostic;
+use crate::core::plural::counted;
 use crate::cli::CutoverArgs;
 use crate::config::qualified;
 use crate::error::{Error, Result};
@@ -39,10 +41,10 @@ pub(crate) async fn time_the_rest(init: &Init<'_>, args: &CutoverArgs, tables: &
         let mut passes = 0;
         while let rows @ 1.. = fenced.count(&init.sql.client, &which).await? {
             if passes == PASSES {
-                return Err(Error::wait(format!(
-                    "{rows} delivered events of {} get no time: run this again when nothing rewrites the table or holds updates back",
-                    fenced.table
-                )));
+                return Err(Error::wait(
+                    Diagnostic::new(format!("could not set the delivery timestamp of {} in {}", counted(rows, "delivered event"), fenced.table))
+                        .with_hint("run this command again when nothing is rewriting the table or suppressing updates"),
+                ));
             }
             time(init, args, std::slice::from_ref(fenced)).await?;
             passes += 1;
@@ -62,7 +64,7 @@ pub(crate) async fn time(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced])
         let Some(fenced) = tables.iter().find(|fenced| fenced.table == qualified(table)) else { continue };
         let Some(which) = fenced.only_flagged() else { continue };
         for heap in Heap::of(client, table, &now).await? {
-            let what = format!("pages of {} looked through", heap.name);
+            let what = format!("pages of {} scanned", heap.name);
             let mut progress = Progress::new(what, Some(heap.pages.into()));
             for page in (0..heap.pages).step_by(PAGES as usize) {
                 let pages = on_pages(&(page..heap.pages.min(page.saturating_add(PAGES))));

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use rdkafka::message::{BorrowedMessage, Message as _};
 use tokio_postgres::Client;
 
+use crate::core::plural::counted;
 use crate::config::{Config, Kafka, qualified};
 use crate::core::router::partition;
 use crate::error::{Error, Result};
@@ -38,7 +39,7 @@ pub(crate) async fn compare(config: &Config, client: &Client) -> Result<bool> {
     topics.retain(|topic| !has_partitions(topic));
     let settings = config.kafka.clone();
     let comparing = tokio::task::spawn_blocking(move || compare_topics(&settings, &topics));
-    comparing.await.map_err(|e| Error::bug("reading topics").because(e))?
+    comparing.await.map_err(|e| Error::bug("the task that samples the topics failed").because(e))?
 }
 
 fn compare_topics(settings: &Kafka, topics: &BTreeSet<String>) -> Result<bool> {
@@ -47,8 +48,8 @@ fn compare_topics(settings: &Kafka, topics: &BTreeSet<String>) -> Result<bool> {
     for (done, topic) in topics.iter().enumerate() {
         if Instant::now() > until {
             note(&format!(
-                "whether keys will move is known of {done} topics, not of {} others",
-                topics.len() - done
+                "checked {done} of {} for keys that would move to another partition before the time limit was reached",
+                counted(topics.len(), "topic")
             ));
             break;
         }
@@ -57,9 +58,9 @@ fn compare_topics(settings: &Kafka, topics: &BTreeSet<String>) -> Result<bool> {
         match found {
             Ok((_, 0)) => {}
             Ok((all, moved)) => note(&format!(
-                "warning: keys will move: of the newest {all} messages of topic {topic}, {moved} are in another partition than this worker chooses (murmur2 of the key, Java's default). An event that still waits in its old partition may be consumed after a newer one: let consumers catch up once the pollers have finished, before you start the worker (one that runs would begin by itself); or give the pollers that partitioner first (librdkafka: partitioner=murmur2_random)"
+                "warning: keys will move to other partitions: in topic {topic}, the worker's partitioner (murmur2 of the key, the Java default) disagrees with the pollers' for {moved} of {all} sampled recent messages, so an unconsumed event in the old partition might be consumed after a newer one; once the pollers have finished, let consumers catch up before you start the worker (a running worker starts publishing automatically), or switch the pollers to that partitioner first (librdkafka: partitioner=murmur2_random)"
             )),
-            Err(e) => note(&format!("whether keys will move is not known: {}", e.line())),
+            Err(e) => note(&format!("could not check whether keys will move to other partitions: {}", e.line())),
         }
     }
     Ok(keys_move)
@@ -68,7 +69,7 @@ fn compare_topics(settings: &Kafka, topics: &BTreeSet<String>) -> Result<bool> {
 /// How many of the newest messages have a key, and how many of these the worker would place elsewhere.
 fn moved(reader: &TopicReader, topic: &str) -> Result<(u64, u64)> {
     let Some(partitions) = reader.partitions(topic)? else {
-        note(&format!("topic {topic}, to which stored events lead, does not exist"));
+        note(&format!("topic {topic} does not exist, although rows in the outbox are routed to it"));
         return Ok((0, 0));
     };
     let (mut all, mut moved) = (0, 0);

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::publishable;
+use crate::core::Diagnostic;
+use crate::core::quote::Command;
 use crate::catalog::descriptor::table_parameters;
 use crate::catalog::tables::{tables, topic};
 use crate::config::{TableConfig, Witness};
@@ -37,15 +39,17 @@ pub(crate) async fn privileges(init: &Init<'_>, changes_triggers: bool) -> Resul
     let client = &init.sql.client;
     let rows =
         client.query(MISSING_PRIVILEGES, &[&schemas, &tables, &init.publication(), &changes_triggers]).await;
-    let rows = rows.map_err(|e| sql_error("cannot read the role's privileges", e))?;
+    let rows = rows.map_err(|e| sql_error("could not read the role's privileges", e))?;
     let missing: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();
     if missing.is_empty() {
         return Ok(());
     }
-    Err(Error::mistake(format!(
-        "permission denied: the role lacks {}; `outbox-tailer check --for cutover` lists every missing privilege, and OUTBOX_TAILER_DATABASE_URL can name the table's owner",
-        missing.join(", ")
-    )))
+    Err(Error::mistake(
+        Diagnostic::new("permission denied")
+            .with_detail(format!("the role lacks {}", missing.join(", ")))
+            .with_hint("run `outbox-tailer check --for cutover` to list every missing privilege, or set OUTBOX_TAILER_DATABASE_URL to connect as the table's owner")
+            .suggesting(Command::tailer("check --for cutover")),
+    ))
 }
 
 /// Refuses a witness that cannot be read, or whose file cannot be written. A real run finds both in its first step.

@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use tokio_postgres::Transaction;
 
+use crate::core::Diagnostic;
 use crate::core::driver::Driver;
 use crate::core::router::TopicName;
 use crate::core::routing::{Decision, Options, Router};
@@ -25,7 +26,7 @@ pub(crate) async fn check(
     new_topic: impl Fn(&str) -> TopicName,
 ) -> Result<()> {
     let mut driver = Driver::new(Router::new(sources, Options::default()), None);
-    let format = driver.router.bind(table.relation()).expect("a stored table is configured");
+    let format = driver.router.bind(table.relation()).expect("the scanned table is a configured outbox table");
     let format = format.map_err(|e| Error::refusal(Refusal::Columns, format!("{}: {e}", table.name)))?;
     let commit_time_micros = postgres_micros(SystemTime::now());
     let mut rows = pin!(reading::rows(transaction, &table.select(condition)).await?);
@@ -34,7 +35,7 @@ pub(crate) async fn check(
         count += 1;
         let values = table.values(&row);
         let event = Event::new(&format, Row::Values(&values), Origin::stored(count, commit_time_micros));
-        let event = event.expect("a stored row has the columns of its table");
+        let event = event.expect("a scanned row has the columns of its table");
         if let Decision::NeedsTopic(name) = driver.preview(&event) {
             driver.router.add_topic(new_topic(&name));
         }
@@ -50,8 +51,8 @@ fn unpublishable(poison: &Poison) -> Error {
     let why = &poison.why;
     Error::refusal(
         Refusal::Poison,
-        format!(
-            "event {id} of {table} cannot be published: {why}; correct or delete its row, or let a poller publish it"
-        ),
+        Diagnostic::new(format!("event {id} of {table} cannot be published"))
+            .with_detail(why)
+            .with_hint("correct or delete its row, or let a poller publish it"),
     )
 }

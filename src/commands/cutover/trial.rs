@@ -9,6 +9,7 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, SimpleQueryMessage};
 
+use crate::core::Diagnostic;
 use crate::cli::CutoverArgs;
 use crate::error::{Error, Kind, Result};
 use crate::output::{note, visible};
@@ -40,12 +41,12 @@ pub(crate) async fn rehearse(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenc
     let wait = Duration::from_secs(if args.dry_run { 0 } else { args.wait });
     match lock_out_writers(client, &init.config.tables, wait).await {
         Err(e) if args.dry_run && e.kind == Kind::Wait => {
-            note(&format!("warning: INSERT was not tested with the trigger: {}", e.line()));
+            note(&format!("warning: could not test an INSERT with the cutover trigger: {}", e.line()));
             return Ok(());
         }
         locked => locked?,
     }
-    let failed = |e| sql_error("cannot test the cutover trigger", e);
+    let failed = |e| sql_error("could not test the cutover trigger", e);
     // IF NOT EXISTS would need the CREATE privilege on the database even if the schema exists.
     let is_missing = client.query_one("SELECT to_regnamespace('outbox_tailer') IS NULL", &[]).await;
     if is_missing.map_err(failed)?.get(0) {
@@ -69,7 +70,7 @@ pub(crate) async fn create_triggers<'a>(client: &Client, tables: &'a [Fenced]) -
         }
     }
     let created = client.batch_execute(&statements(tables)).await;
-    created.map_err(|e| sql_error("cannot create the cutover trigger", e))?;
+    created.map_err(|e| sql_error("could not create the cutover trigger", e))?;
     let mut untested = Vec::new();
     for (table, insert) in trials {
         let Some(insert) = insert else {
@@ -98,7 +99,7 @@ async fn try_update(client: &Client, fenced: &Fenced) -> Result<()> {
         "WITH one AS (SELECT tableoid, ctid FROM {table} r WHERE {delivered} LIMIT 1 FOR UPDATE SKIP LOCKED)
          UPDATE {table} r SET {time} = now() WHERE r.ctid = (SELECT ctid FROM one) AND r.tableoid = (SELECT tableoid FROM one)"
     );
-    let failed = |e| sql_error("cannot test an UPDATE of the outbox table", e);
+    let failed = |e| sql_error("could not test an UPDATE of the outbox table", e);
     client.batch_execute("BEGIN").await.map_err(failed)?;
     let updated = attempt(client, STATEMENT_TIMEOUT_MS, &update).await?;
     client.batch_execute("ROLLBACK").await.map_err(failed)?;
@@ -128,7 +129,7 @@ async fn working_insert(client: &Client, fenced: &Fenced) -> Result<Option<Strin
         let lock = format!(
             "SELECT FROM {table} WHERE ctid = {ctid} AND tableoid = {partition} FOR UPDATE SKIP LOCKED"
         );
-        if client.execute(&lock, &[]).await.map_err(|e| sql_error("cannot lock an event", e))? == 0 {
+        if client.execute(&lock, &[]).await.map_err(|e| sql_error("could not lock an outbox row for the test INSERT", e))? == 0 {
             continue;
         }
         // The application's own triggers expect the default path, so these statements qualify every name.
@@ -155,7 +156,7 @@ async fn pending_columns(client: &Client, fenced: &Fenced) -> Result<(String, St
     let sql = "SELECT attname::text FROM pg_attribute
                WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum";
     let rows =
-        client.query(sql, &[&fenced.oid]).await.map_err(|e| sql_error("cannot read the columns", e))?;
+        client.query(sql, &[&fenced.oid]).await.map_err(|e| sql_error("could not read the columns of the outbox table", e))?;
     let pair = |name: &str| {
         let value = match &fenced.flag {
             _ if name == fenced.column.name() => "NULL".to_owned(),
@@ -175,7 +176,7 @@ async fn attempt(
     timeout_ms: u32,
     statements: &str,
 ) -> Result<Result<Vec<String>, tokio_postgres::Error>> {
-    let failed = |e| sql_error("cannot test the cutover trigger", e);
+    let failed = |e| sql_error("could not test the cutover trigger", e);
     let begin = format!(
         "SAVEPOINT trial; SET LOCAL statement_timeout = {timeout_ms}; SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}"
     );
@@ -199,7 +200,7 @@ fn is_transient(e: &tokio_postgres::Error) -> bool {
 /// Omits the server's DETAIL, which would quote the event's payload.
 fn rejected(what: &str, e: &tokio_postgres::Error) -> Error {
     let why = e.as_db_error().map_or_else(|| e.to_string(), |e| server_text(e.message()));
-    Error::mistake(format!("{what}: {why}; change the table, or correct --column and --flag"))
+    Error::mistake(Diagnostic::new(what).with_detail(why).with_hint("change the table, or correct --column and --flag"))
 }
 
 /// Refuses a table without a trial INSERT, unless the catalogs show that nothing else depends on the trigger's columns.
@@ -208,19 +209,21 @@ async fn check_untested(client: &Client, fenced: &Fenced) -> Result<()> {
     let flag = fenced.flag.as_ref().map(|flag| &*flag.column);
     let columns: Vec<&str> = [fenced.column.name()].into_iter().chain(flag).collect();
     if let Some(dependent) = dependents(client, fenced.oid, &columns).await?.first() {
-        return Err(Error::mistake(format!(
-            "{dependent}, and {table} has no event with which an INSERT could be tested: try again while one is pending"
-        )));
+        return Err(Error::mistake(
+            Diagnostic::new(format!("could not test the cutover trigger on {table}"))
+                .with_detail(format!("{dependent}, and the table has no event with which an INSERT could be tested"))
+                .with_hint("try again while an event is pending"),
+        ));
     }
     // `tgtype` (pg_trigger.h): 2 is BEFORE, 4 is INSERT.
     let sql = "SELECT min(tgname::text) FROM pg_trigger WHERE NOT tgisinternal AND tgenabled <> 'D' AND tgtype & 6 = 4
                  AND tgrelid IN (SELECT $1::oid UNION SELECT relid::oid FROM pg_partition_tree($1::oid))";
     let row = client.query_one(sql, &[&fenced.oid]).await;
     if let Some(trigger) =
-        row.map_err(|e| sql_error("cannot read the triggers", e))?.get::<_, Option<&str>>(0)
+        row.map_err(|e| sql_error("could not read the triggers of the outbox table", e))?.get::<_, Option<&str>>(0)
     {
         note(&visible(&format!(
-            "warning: {table} has no event with which an INSERT could be tested: check that trigger {trigger:?} accepts a new row that is marked as delivered"
+            "warning: {table} has no event with which an INSERT could be tested; check that trigger {trigger:?} accepts a new row that is already marked as delivered"
         )));
     }
     Ok(())

@@ -67,7 +67,7 @@ impl Audience {
                 }
                 _ = stop.changed(), if !stopping => {
                     stopping = true;
-                    tell!("stopping: the producer ends, the rest arrives");
+                    tell!("stopping the producer and waiting for the remaining events");
                     let _ = stop_producer.send(true);
                     last_progress = Instant::now();
                 }
@@ -105,14 +105,14 @@ impl Audience {
         let sql = "SELECT pg_wal_lsn_diff(pg_current_wal_lsn(), confirmed_flush_lsn)::bigint,
                           pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::bigint
                    FROM pg_replication_slots WHERE slot_name = $1";
-        let lag = client.query_opt(sql, &[&NAME]).await.map_err(|e| sql_error("cannot read the slot", e))?;
+        let lag = client.query_opt(sql, &[&NAME]).await.map_err(|e| sql_error("could not read the replication slot", e))?;
         let kib = |i: usize| {
             lag.as_ref()
                 .and_then(|row| row.get::<_, Option<i64>>(i))
                 .map_or_else(|| "?".to_owned(), |bytes| format!("{:.1}", bytes.max(0) as f64 / 1024.0))
         };
         tell!(
-            "{per_second:>6} events/s   {:>8} published   slot lag {:>8} KiB unconfirmed, {:>8} KiB retained   {} repeats",
+            "{per_second:>6} events/s   {:>8} published   slot lag {:>8} KiB unconfirmed, {:>8} KiB retained   duplicates: {}",
             self.seen.len(),
             kib(0),
             kib(1),
@@ -139,7 +139,7 @@ impl Audience {
         let short = self.expected.is_some_and(|n| (self.committed.len() as u64) < n);
         if lost + invented > 0 || self.inverted > 0 || short {
             return Err(Error::bug(format!(
-                "{lost} events were lost, {invented} invented, {} out of order",
+                "the demo's consumer did not receive exactly the committed events: {lost} lost, {invented} unexpected, {} out of order",
                 self.inverted
             )));
         }

@@ -13,7 +13,7 @@ pub(crate) const NAME: &str = "outbox_tailer_demo";
 
 /// Removes database and slot of this or of an earlier demo.
 pub(crate) async fn remove(client: &Client) -> Result<()> {
-    let failed = |e| sql_error("cannot remove the demo's database", e);
+    let failed = |e| sql_error("could not drop the demo's database", e);
     let slot =
         "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = $1 AND active";
     client.execute(slot, &[&NAME]).await.map_err(failed)?;

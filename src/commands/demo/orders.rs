@@ -39,7 +39,7 @@ pub(crate) async fn produce(
     committed: &mpsc::UnboundedSender<Uuid>,
     stop: &watch::Receiver<bool>,
 ) -> Result<()> {
-    let failed = |e| sql_error("the demo's producer", e);
+    let failed = |e| sql_error("could not write the demo's orders", e);
     client.batch_execute("SET search_path = public").await.map_err(failed)?;
     let orders = format!(
         "INSERT INTO sales_order (order_id, state) SELECT n, 'pending' FROM generate_series(1, {ORDERS}) n"

@@ -28,7 +28,7 @@ pub(crate) struct Seen {
 
 /// Reads the topic in a thread of its own, from where it ends now.
 pub(crate) fn consume(config: &Config) -> Result<mpsc::Receiver<Seen>> {
-    let failed = |e| Error::wait("the demo's consumer").because(e);
+    let failed = |e| Error::wait("could not start the demo's consumer").because(e);
     let consumer = kafka::consumer(&config.kafka, &[("group.id", NAME)])?;
     let mut from = TopicPartitionList::new();
     for partition in 0..PARTITIONS {
@@ -68,16 +68,16 @@ pub(crate) fn consume(config: &Config) -> Result<mpsc::Receiver<Seen>> {
 
 pub(crate) async fn make_topic(config: &Config) -> Result<()> {
     // This client tells why nobody answers.
-    let silent = |e: Error| Error::new(e.kind, format!("cannot make the demo's topic: {}", e.line()));
+    let silent = |e: Error| Error::new(e.kind, format!("could not create the demo's topic: {}", e.line()));
     kafka::found(&config.kafka, Vec::new()).await.map_err(silent)?;
     let admin = kafka::admin(&config.kafka)?;
     let topic = NewTopic::new(TOPIC, PARTITIONS, TopicReplication::Fixed(-1));
     for again in [false, true] {
         let made = admin.create_topics([&topic], &options()).await;
-        match made.map_err(|e| Error::wait("cannot make the demo's topic").because(e))?.into_iter().next() {
+        match made.map_err(|e| Error::wait("could not create the demo's topic").because(e))?.into_iter().next() {
             // Of a demo that was killed.
             Some(Err((_, RDKafkaErrorCode::TopicAlreadyExists))) if !again => delete_topic(config).await,
-            Some(Err((name, code))) => return Err(Error::wait(format!("cannot make topic {name}: {code}"))),
+            Some(Err((name, code))) => return Err(Error::wait(format!("could not create topic {name}: {code}"))),
             _ => break,
         }
     }

@@ -95,7 +95,7 @@ pub(crate) async fn dependents(
     columns: &[&str],
 ) -> Result<Vec<Dependent>> {
     let rows = client.query(DEPENDENTS, &[&table, &columns]).await;
-    let rows = rows.map_err(|e| sql_error("cannot read the objects that depend on the outbox table", e))?;
+    let rows = rows.map_err(|e| sql_error("could not read the objects that depend on the outbox table", e))?;
     let dependent = |row: &tokio_postgres::Row| {
         let dependency = *KINDS.get(usize::try_from(row.get::<_, i32>(0)).ok()?)?;
         Some(Dependent { dependency, name: row.get(1), column: row.get(2) })
