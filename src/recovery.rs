@@ -74,6 +74,7 @@ pub(crate) struct Behind {
 /// # Errors
 /// As [`bring_back`].
 pub(crate) async fn begin_behind(init: &mut Init<'_>, args: &RecoverOptions, behind: Behind) -> Result<()> {
+    // This text is stored in the audit record and is not printed.
     let why = Error::wait("what the poller has not published yet comes first");
     let ground = Ground { row: None, witness: None, why: Some(why), position: None, is_whole: false };
     bring_back(init, args, &ground, Some(behind), false).await
@@ -122,8 +123,11 @@ pub(crate) async fn bring_back(
         recovery.check_publishable()?;
         return recovery.report.print(args);
     }
-    if let Some(why) = &ground.why {
-        note(&format!("recovering: {}", why.line()));
+    if recovery.behind.is_some() {
+        note("publishing the events that the poller has not published, before streaming starts");
+    } else if let Some(why) = &ground.why {
+        // The hint of this error would advise running `recover`.
+        note(&format!("recovering: {}", why.cause()));
     }
     interruptible(recovery.store_forks(&init.sql.client)).await?;
     interruptible(recovery.publish(&transaction)).await?;
@@ -150,7 +154,7 @@ pub(crate) async fn bring_back(
 
     let drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1";
     let dropped = init.sql.client.execute(drop, &[&config.postgres.slot]).await;
-    dropped.map_err(|e| sql_error("cannot drop the old slot", e))?;
+    dropped.map_err(|e| sql_error("could not drop the old replication slot", e))?;
     init.name_slot(&mut replication, &temporary).await?;
     recovery.report.position = Some(temporary.point.to_string());
     let start = Start { system, history, descriptor, point: temporary.point };
@@ -264,7 +268,7 @@ impl<'a> Recovery<'a> {
                    (SELECT {id} FROM {from} WHERE {pending} AND NOT {on_record})"
             );
             let marked = transaction.execute(&mark, &[]).await;
-            marked.map_err(|e| sql_error("cannot mark what was written past the trigger", e))?;
+            marked.map_err(|e| sql_error("could not update the ownership column of the rows that bypassed the cutover trigger", e))?;
         }
         Ok(())
     }
@@ -272,7 +276,7 @@ impl<'a> Recovery<'a> {
     /// Writes down where the stream goes on; from then on the worker does.
     async fn go_on_from(&self, client: &mut Client, ground: &Ground, start: Start) -> Result<()> {
         let slot = &self.config.postgres.slot;
-        let failed = |e| sql_error("cannot write the position row", e);
+        let failed = |e| sql_error("could not write the position row", e);
         let Start { system, history, descriptor, point } = start;
         let transaction = client.transaction().await.map_err(failed)?;
         // A worker may have tried again meanwhile.

@@ -7,8 +7,10 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Transaction};
 
 use crate::catalog::descriptor::{Descriptor, is_made_anew};
-use crate::core::Lsn;
 use crate::core::event::OnPoison;
+use crate::core::plural::counted_as;
+use crate::core::quote::Command;
+use crate::core::{Diagnostic, Lsn};
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::output::note;
 use crate::postgres;
@@ -38,7 +40,7 @@ impl Recovery<'_> {
         match slot_changes::keep(&transaction, client, self.config, now, position).await {
             // After a publication was made anew, versions before 18 cannot decode what came before it.
             Err(e) if e.sqlstate() == Some(SqlState::UNDEFINED_OBJECT.code()) => {
-                note(&format!("what only slot {slot} has cannot be had: {}", e.line()));
+                note(&format!("could not decode replication slot {slot}, so unpublished events that were deleted from the outbox table cannot be recovered: {}", e.line()));
                 return Ok(());
             }
             kept => kept?, // the slot is not given up for an error that passes
@@ -62,15 +64,20 @@ impl Recovery<'_> {
             .is_some_and(|why| matches!(why.kind, Kind::Refusal(Refusal::Publication | Refusal::Gap)));
         // That would go on behind what was written before it.
         let is_anew = ground.row.as_ref().is_some_and(|row| is_made_anew(&row.descriptor, now));
-        let go_on = if is_gap && !is_anew && !self.astray {
-            "`outbox-tailer accept-gap` lets the worker go on with this slot; "
-        } else {
-            ""
-        };
-        Err(Error::mistake(format!(
-            "{gone} events are in slot {slot} and not in the table any more: {go_on}to give them up, drop it first: SELECT pg_drop_replication_slot({})",
+        let mut diagnostic = Diagnostic::new(format!(
+            "{} in replication slot {slot} but no longer in the outbox table",
+            counted_as(gone, "event is", "events are")
+        ))
+        .with_detail("recovery publishes only from the table and replaces the slot");
+        if is_gap && !is_anew && !self.astray {
+            let accept = Command::tailer("accept-gap");
+            let hint = format!("to keep the slot and resume streaming from it, run `{accept}`");
+            diagnostic = diagnostic.with_hint(hint).suggesting(accept);
+        }
+        Err(Error::mistake(diagnostic.with_hint(format!(
+            "to discard the deleted events, drop the slot first: SELECT pg_drop_replication_slot({})",
             escape_literal(slot)
-        )))
+        ))))
     }
 
     /// Before anything is published: of each key that has several events to come, their order must be known.

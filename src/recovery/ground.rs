@@ -4,7 +4,8 @@ use tokio_postgres::Client;
 
 use crate::catalog::descriptor::Descriptor;
 use crate::config::Config;
-use crate::core::Lsn;
+use crate::core::quote::Command;
+use crate::core::{Diagnostic, Lsn};
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::kafka::witness;
 use crate::postgres::replication::Session;
@@ -31,8 +32,9 @@ pub(crate) struct Ground {
 }
 
 fn not_accepted(what: &str) -> Error {
-    let then = "nothing was published; if this server is the right one from now on, add --accept-identity";
-    Error::refusal(Refusal::Identity, format!("{what}; {then}"))
+    let hint = "to publish from this server from now on, add --accept-identity";
+    let diagnostic = Diagnostic::new(what).with_detail_after("; ", "nothing was published");
+    Error::refusal(Refusal::Identity, diagnostic.with_hint(hint))
 }
 
 impl Ground {
@@ -47,9 +49,8 @@ impl Ground {
         if let Some(what) =
             snapshot.slot.as_ref().and_then(|slot| slot.wrong_kind(name, &snapshot.server.database))
         {
-            return Err(Error::mistake(format!(
-                "{what}; it is left alone: choose another name for postgres.slot"
-            )));
+            let diagnostic = Diagnostic::new(what).with_detail_after("; ", "the slot was not changed");
+            return Err(Error::mistake(diagnostic.with_hint("choose another name for postgres.slot")));
         }
         let seal = snapshot.row.as_ref().and_then(|row| diagnosis::seal(name, row));
         if let Some(sealed) = seal.clone().filter(|_| !args.accept_identity) {
@@ -65,7 +66,7 @@ impl Ground {
         let unmet = refusal.filter(|refusal| refusal.is_unmet());
         let why = match start {
             Err(Problem::InUse(what)) => {
-                return Err(Error::mistake(format!("{what}: it streams, and there is nothing to recover")));
+                return Err(Error::mistake(format!("{what}: a worker is streaming, so there is nothing to recover")));
             }
             Err(problem @ (Problem::NotSetUp(_) | Problem::Pollers(_) | Problem::NotReady(_))) => {
                 return Err(problem.error());
@@ -75,7 +76,7 @@ impl Ground {
             _ if seal.is_some() => Some(Error::wait("the stream was sealed")),
             Err(problem) => Some(problem.error()),
             Ok(_) if unmet.is_some() && !args.accept_identity => {
-                return Err(not_accepted("the stream does not show what was published last"));
+                return Err(not_accepted("the replication stream does not contain the last published event"));
             }
             Ok(_) if unmet.is_some() => unmet.map(LastRefusal::error),
             Ok(start) => match Self::refused(&snapshot, refusal) {
@@ -123,11 +124,16 @@ impl Ground {
             let is_configured =
                 now.tables.contains_key(name) || now.tables.values().flatten().any(|t| t.oid == table.oid);
             let there = "SELECT EXISTS (SELECT FROM pg_class WHERE oid = $1)";
-            let failed = |e| sql_error("cannot read the catalogs", e);
+            let failed = |e| sql_error("could not read the system catalogs", e);
             if !is_configured && client.query_one(there, &[&table.oid]).await.map_err(failed)?.get(0) {
-                return Err(Error::mistake(format!(
-                    "table {name} is the slot's, and not configured any more: put its [[outbox]] back, recover, and remove it with `outbox-tailer init` then"
-                )));
+                let init = Command::tailer("init");
+                let message = format!(
+                    "table {name} is published through this replication slot but is no longer configured"
+                );
+                let hint = format!(
+                    "restore its [[outbox]] section and run this command again; afterwards, remove the section and run `{init}`"
+                );
+                return Err(Error::mistake(Diagnostic::new(message).with_hint(hint).suggesting(init)));
             }
         }
         Ok(())
@@ -139,11 +145,12 @@ impl Ground {
         let Some(row) = self.row.as_ref().filter(|row| row.publication != *configured) else { return Ok(()) };
         let there = "SELECT EXISTS (SELECT FROM pg_publication WHERE pubname::text = $1)";
         let found = client.query_one(there, &[&row.publication]).await;
-        if found.map_err(|e| sql_error("cannot read the publications", e))?.get(0) {
-            return Err(Error::mistake(format!(
-                "postgres.publication is {configured}, slot {} was set up with {}: correct it",
+        if found.map_err(|e| sql_error("could not read the publications", e))?.get(0) {
+            let message = format!(
+                "postgres.publication is {configured}, but replication slot {} was set up with publication {}",
                 config.postgres.slot, row.publication
-            )));
+            );
+            return Err(Error::mistake(Diagnostic::new(message).with_hint("correct postgres.publication")));
         }
         Ok(())
     }

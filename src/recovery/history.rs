@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio_postgres::Client;
 
 use crate::catalog::slot::database;
+use crate::core::Diagnostic;
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::kafka::witness::{self, Record};
 use crate::output::note;
@@ -54,9 +55,10 @@ impl Recovery<'_> {
             Some(open) if is_dry_run => note(&format!("{open}; hidden events are counted as missing")),
             Some(open) if !kafka.exactly_once => note(&format!("{open}; hidden events are published again")),
             Some(open) => {
-                return Err(Error::wait(format!(
-                    "{open}, so it is unknown which events are missing. Nothing was published. The broker aborts the transaction after its producer's transaction.timeout.ms; run the command again then, or raise --wait"
-                )));
+                let diagnostic = Diagnostic::new("could not determine which events are missing from Kafka")
+                    .with_detail(format!("{open}; nothing was published"))
+                    .with_hint("run this command again after the broker has aborted the transaction (after its producer's transaction.timeout.ms), or raise --wait");
+                return Err(Error::wait(diagnostic));
             }
         }
         Ok(())

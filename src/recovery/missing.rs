@@ -6,7 +6,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio_postgres::Transaction;
 
+use crate::core::Diagnostic;
 use crate::core::fork::{RowOrigin, is_random_id};
+use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, Result};
 use crate::output::{Progress, note};
 use crate::recovery::{Behind, Recovery};
@@ -118,7 +120,8 @@ impl Recovery<'_> {
         }
         if nameless > 0 && is_judged {
             found.nameless.push(format!(
-                "{nameless} events of table {} cannot be found in their topic: of their ids only the length is written there",
+                "{} of table {} cannot be looked up in Kafka, because the records contain only the length of the event id",
+                counted(nameless, "event"),
                 stored.name
             ));
         }
@@ -186,20 +189,22 @@ impl Recovery<'_> {
     fn judge(&self, nameless: &[String], is_known: bool) -> Result<()> {
         if self.events.ambiguous() > 0 {
             note(&format!(
-                "of {} events the topic does not tell whether they are delivered, because another table has events with the same key and id there: they are published again",
-                self.events.ambiguous()
+                "republishing {} that might already be in Kafka: another outbox table writes the same key and id to the same topic",
+                counted(self.events.ambiguous(), "event")
             ));
         }
         let missing = self.events.count(false);
         let is_proven = self.passed.as_ref().is_some_and(|passed| passed.doubtful.is_empty());
         let old = (missing > 0 && !is_known && !is_proven).then(|| {
             format!(
-                "{missing} events are not in the topic, which does not hold all that was ever published, and no watermark tells which of them were delivered long ago"
+                "{} not in the topic but might have been published earlier: the topic no longer has all of its records, and no watermark shows which rows Kafka has acknowledged",
+                counted_as(missing, "event is", "events are")
             )
         });
         for what in nameless.iter().chain(&old) {
             if !self.args.dry_run && !self.args.repeat_unproven {
-                return Err(Error::mistake(format!("{what}: --repeat-unproven publishes all of them")));
+                let hint = "to publish all such events at the risk of duplicates, add --repeat-unproven";
+                return Err(Error::mistake(Diagnostic::new(what).with_hint(hint)));
             }
             note(what);
         }

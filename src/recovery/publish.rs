@@ -116,7 +116,7 @@ impl Recovery<'_> {
             Vec::from_iter(self.unpublishable.keys().map(|name| quote::option("--skip", name))).join(" ");
         let count = self.unpublishable.len();
         if count == 1 {
-            let hint = format!("to leave it out for good, add {skips}");
+            let hint = format!("to skip this event permanently, add {skips}");
             return Err(Error::new(first.kind, first.diagnostic().with_hint_after("; ", hint)));
         }
         self.unpublishable.values().for_each(|error| note(&error.line()));
@@ -124,7 +124,7 @@ impl Recovery<'_> {
         let diagnostic = Diagnostic::new(format!("{at_least}{count} events cannot be published"));
         Err(Error::new(
             first.kind,
-            diagnostic.with_hint_after("; ", format!("to leave them out for good, add {skips}")),
+            diagnostic.with_hint_after("; ", format!("to skip them permanently, add {skips}")),
         ))
     }
 

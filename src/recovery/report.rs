@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 
+use crate::core::plural::{counted, counted_as};
 use crate::core::quote;
 use crate::error::{Error, Result};
 use crate::output::{print, visible};
@@ -44,7 +45,7 @@ pub(crate) struct Report {
 impl Report {
     pub(super) fn print(&self, args: &RecoverOptions) -> Result<()> {
         let text = if args.json {
-            serde_json::to_string(self).map_err(|e| Error::bug("a report as JSON").because(e))? + "\n"
+            serde_json::to_string(self).map_err(|e| Error::bug("could not serialize the recovery report as JSON").because(e))? + "\n"
         } else {
             self.text()
         };
@@ -64,40 +65,48 @@ impl Report {
             ..
         } = self;
         let verb = if self.dry_run { "would publish" } else { "published" };
-        let mut text =
-            format!("{verb} {published} events that were missing in the topic; {delivered} were there\n");
+        let mut text = format!(
+            "{verb} {} missing from Kafka; {} already there\n",
+            counted(published, "event"),
+            counted_as(delivered, "was", "were")
+        );
         if self.unproven > 0 {
             text.push_str(&format!(
-                "{} of the missing events had the key and id of a record that might belong to an event which the database has lost\n",
-                self.unproven
+                "{} counted as missing although Kafka has a record with the same key and id: that record might belong to an event that the database lost in a failover or restore\n",
+                counted_as(self.unproven, "event was", "events were")
             ));
         }
         if *unpublishable > 0 {
             text.push_str(&format!(
-                "parked {unpublishable} events that cannot be published: see `outbox-tailer parked`\n"
+                "parked {} that cannot be published; see `outbox-tailer parked`\n",
+                counted(unpublishable, "event")
             ));
         }
         if self.dead_letters > 0 {
             text.push_str(&format!(
-                "published {} dead letters: see `outbox-tailer parked`\n",
-                self.dead_letters
+                "published {}; see `outbox-tailer parked`\n",
+                counted(self.dead_letters, "dead letter")
             ));
         }
         if *parked > 0 {
-            text.push_str(&format!("parked {parked} events behind earlier ones of their keys\n"));
+            text.push_str(&format!(
+                "parked {} behind an earlier parked event with the same key\n",
+                counted(parked, "event")
+            ));
         }
         if *keys_out_of_order > 0 {
             text.push_str(&format!(
-                "of {keys_out_of_order} keys later events had been published before: these came after them\n"
+                "{} now out of order: a later event with the same key was already in Kafka\n",
+                counted_as(keys_out_of_order, "key is", "keys are")
             ));
         }
         for (table, id) in left_out {
-            text.push_str(&format!("left out for good: event {} of {}\n", quote::value(id), visible(table)));
+            text.push_str(&format!("skipped permanently: event {} of {}\n", quote::value(id), visible(table)));
         }
         for Missing { table, key, from, to } in missing.iter().take(SHOWN_GAPS) {
-            let numbers = if from == to { from.to_string() } else { format!("{from} to {to}") };
+            let numbers = if from == to { format!("number {from}") } else { format!("numbers {from} to {to}") };
             text.push_str(&format!(
-                "missing: {}, key {}, {numbers}: neither in the table nor in the topic\n",
+                "missing: {}, key {}, sequence {numbers}: neither in the table nor in the topic\n",
                 visible(table),
                 quote::value(key)
             ));
@@ -106,7 +115,7 @@ impl Report {
             text.push_str(&format!("missing: {} more (--json lists them all)\n", missing.len() - SHOWN_GAPS));
         }
         if let Some(position) = &self.position {
-            text.push_str(&format!("made slot {slot}, position {position}; the worker goes on from there\n"));
+            text.push_str(&format!("created replication slot {slot} at position {position}; the worker resumes from there\n"));
         }
         text
     }

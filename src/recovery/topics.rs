@@ -51,7 +51,7 @@ impl Recovery<'_> {
         let reading =
             move || read(&kafka, &wanted, &mut events, &mut gaps).map(|is_whole| (is_whole, events, gaps));
         let read = tokio::task::spawn_blocking(reading).await;
-        let (is_whole, events, gaps) = read.map_err(|e| Error::bug("reading topics").because(e))??;
+        let (is_whole, events, gaps) = read.map_err(|e| Error::bug("the task that reads the Kafka topics failed").because(e))??;
         (self.events, rows.gaps) = (events, gaps);
         Ok(is_whole)
     }

@@ -114,7 +114,7 @@ impl Heap {
             Error::refusal(
                 Refusal::Columns,
                 format!(
-                    "column {} of {} is of type {} now, in which ids of outbox_tailer.not_streamed are written otherwise{id}: rows that were never streamed cannot be told from others",
+                    "column {} of {} now has type {}, which does not preserve the text of the ids in outbox_tailer.not_streamed{id}: rows that were never streamed cannot be identified",
                     self.id, self.name, self.id_type
                 ),
             )
@@ -124,7 +124,7 @@ impl Heap {
             Ok(Some(row)) => Err(another(&format!(", such as {}", row.get::<_, String>(0)))),
             // Class 22, data exception: it is no value of that type.
             Err(e) if e.code().is_some_and(|code| code.code().starts_with("22")) => Err(another("")),
-            Err(e) => Err(sql_error("cannot read the ids on record", e)),
+            Err(e) => Err(sql_error("could not read outbox_tailer.not_streamed", e)),
         }
     }
 }

@@ -34,7 +34,7 @@ pub(crate) fn ids_with_way(table_oid: u32) -> String {
 }
 
 fn unreadable(e: tokio_postgres::Error) -> Error {
-    sql_error("cannot read outbox_tailer.set_aside", e)
+    sql_error("could not read outbox_tailer.set_aside", e)
 }
 
 /// Whether this database can hold any.
@@ -47,7 +47,7 @@ pub(crate) async fn is_there(client: &impl GenericClient) -> Result<bool> {
 /// A mistake when the configuration asks for what this database cannot hold.
 pub(crate) async fn check(client: &Client, config: &Config) -> Result<()> {
     if config.sets_aside() && !is_there(client).await? {
-        let missing = Diagnostic::new("on_poison needs table outbox_tailer.set_aside, which is not there");
+        let missing = Diagnostic::new("on_poison requires table outbox_tailer.set_aside, which does not exist");
         return Err(Error::mistake(missing.run(Command::tailer("init"))));
     }
     Ok(())
@@ -128,7 +128,7 @@ pub(crate) fn batch_len(sizes: impl Iterator<Item = u64>) -> usize {
 pub(crate) async fn keep(client: &impl GenericClient, slot: &str, mut asides: &[Arc<Aside>]) -> Result<()> {
     while !asides.is_empty() {
         let inserted = insert_batch(client, slot, asides).await;
-        asides = &asides[inserted.map_err(|e| sql_error("cannot write outbox_tailer.set_aside", e))?..];
+        asides = &asides[inserted.map_err(|e| sql_error("could not write to outbox_tailer.set_aside", e))?..];
     }
     Ok(())
 }
@@ -201,5 +201,5 @@ pub(crate) async fn refuse(client: &Client, slot: &str, poison: &Poison) -> Resu
     let parameters: [&(dyn ToSql + Sync); 6] =
         [&slot, &poison.table, &poison.event_id, &commit_lsn, &(ordinal as i64), &poison.why.to_string()];
     let noted = client.execute(sql, &parameters).await;
-    noted.map(drop).map_err(|e| sql_error("cannot note that an event is refused", e))
+    noted.map(drop).map_err(|e| sql_error("could not record that the broker rejected an event", e))
 }

@@ -98,7 +98,7 @@ impl Action {
     pub(crate) async fn record(self, client: &impl GenericClient, slot: &str, detail: &Value) -> Result<()> {
         let sql = "INSERT INTO outbox_tailer.audit (slot, action, detail) VALUES ($1, $2, $3)";
         let written = client.execute(sql, &[&slot, &self.name(), detail]).await;
-        written.map(drop).map_err(|e| sql_error("cannot write the audit record", e))
+        written.map(drop).map_err(|e| sql_error("could not write the audit record", e))
     }
 
     /// The same as a statement.
@@ -123,7 +123,7 @@ fn any_of(actions: &[Action]) -> String {
 }
 
 fn unreadable(e: tokio_postgres::Error) -> Error {
-    sql_error("cannot read outbox_tailer.audit", e)
+    sql_error("could not read outbox_tailer.audit", e)
 }
 
 /// Rows that an operator has decided to go past: place and event id.
@@ -131,7 +131,7 @@ pub(crate) async fn skips(client: &Client, slot: &str) -> Result<BTreeSet<(Place
     let sql = "SELECT (detail->>'commit_lsn')::pg_lsn, (detail->>'ordinal')::bigint, detail->>'event_id'
                FROM outbox_tailer.audit WHERE slot = $1 AND action = 'skip'";
     let rows =
-        client.query(sql, &[&slot]).await.map_err(|e| sql_error("cannot read the skipped events", e))?;
+        client.query(sql, &[&slot]).await.map_err(|e| sql_error("could not read the skipped events", e))?;
     let skip = |row: &tokio_postgres::Row| {
         let place = Place { commit_lsn: row.get(0), ordinal: row.get::<_, i64>(1).unsigned_abs() };
         (place, row.get(2))
@@ -148,7 +148,7 @@ pub(crate) async fn skipped_of(
     let sql = "SELECT detail->>'event_id' FROM outbox_tailer.audit
                WHERE slot = $1 AND action = 'skip' AND detail->>'table' = $2";
     let skipped = client.query(sql, &[&slot, &table]).await;
-    let skipped = skipped.map_err(|e| sql_error("cannot read the skipped events", e))?;
+    let skipped = skipped.map_err(|e| sql_error("could not read the skipped events", e))?;
     Ok(skipped.iter().filter_map(|row| row.get(0)).collect())
 }
 
@@ -275,7 +275,7 @@ pub(crate) async fn record_seal(
 ) -> Result<()> {
     let here = "SELECT pg_current_xact_id()::text, 'outbox_tailer.audit'::regclass::oid";
     let here =
-        transaction.query_one(here, &[]).await.map_err(|e| sql_error("cannot seal the position", e))?;
+        transaction.query_one(here, &[]).await.map_err(|e| sql_error("could not record the handover seal in outbox_tailer.audit", e))?;
     let (xid, table): (String, u32) = (here.get(0), here.get(1));
     let detail = json!({ "xid": xid, "table": table, "held": held });
     Action::Seal.record(transaction, slot, &detail).await
@@ -286,5 +286,5 @@ pub(crate) async fn count_on(client: &Client) -> Result<()> {
     let sql = "SELECT setval('outbox_tailer.audit_id_seq', greatest(max(a.id), (SELECT last_value FROM outbox_tailer.audit_id_seq)))
                FROM outbox_tailer.audit a";
     let set = client.query_one(sql, &[]).await;
-    set.map(drop).map_err(|e| sql_error("cannot number the next audit record", e))
+    set.map(drop).map_err(|e| sql_error("could not advance sequence outbox_tailer.audit_id_seq", e))
 }

@@ -63,7 +63,7 @@ impl BlockedEvent {
     fn suggest_skip(&self, reason: Diagnostic) -> Diagnostic {
         let skip = skip_command(&self.event_id, self.place());
         reason
-            .with_hint(format!("only if that event is the cause, leave it out with `{skip}`"))
+            .with_hint(format!("only if that event is the cause, skip it with `{skip}`"))
             .suggesting(skip)
     }
 
@@ -91,19 +91,19 @@ impl BlockedEvent {
     pub(crate) async fn store(&self, client: &Client, slot: &str) -> Result<()> {
         let note = [(NAME, serde_json::json!(self).to_string())];
         let stored = NoteKind::Blocked.write(client, slot, note).await;
-        stored.map_err(|e| sql_error("cannot record the blocked event", e))
+        stored.map_err(|e| sql_error("could not record the blocked event", e))
     }
 
     /// Deletes the slot's stored event.
     pub(crate) async fn clear(client: &Client, slot: &str) -> Result<()> {
         let deleted = NoteKind::Blocked.delete(client, slot, &[NAME]).await;
-        deleted.map_err(|e| sql_error("cannot delete the record of the blocked event", e))
+        deleted.map_err(|e| sql_error("could not delete the record of the blocked event", e))
     }
 
     /// Returns the stored event, unless `position` has passed it.
     pub(crate) async fn read(client: &Client, slot: &str, position: Lsn) -> Result<Option<Self>> {
         let notes = NoteKind::Blocked.read(client, slot).await;
-        let notes = notes.map_err(|e| sql_error("cannot read the blocked event", e))?;
+        let notes = notes.map_err(|e| sql_error("could not read the blocked event", e))?;
         let event = notes.get(NAME).and_then(|note| serde_json::from_str::<Self>(note).ok());
         Ok(event.filter(|event| event.place().is_some_and(|place| place.commit_lsn >= position)))
     }

@@ -47,7 +47,7 @@ impl Carrier {
         }
         let (Some(row), Some(confirmed)) = (snapshot.row, snapshot.slot.and_then(|slot| slot.confirmed))
         else {
-            return Err(Error::bug("the start check passed without a slot or its position row"));
+            return Err(Error::bug("the start check passed although the replication slot or its position row is missing"));
         };
         if let Some(refusal) = standing_refusal(name, &row) {
             return Err(refusal);
@@ -64,5 +64,5 @@ fn standing_refusal(slot: &str, row: &PositionRow) -> Option<Error> {
     if matches!(kind, Refusal::Poison | Refusal::Columns | Refusal::Fence) {
         return None;
     }
-    Some(Error::refusal(kind, format!("the worker of slot {slot} refuses to go on: {}", refusal.message())))
+    Some(Error::refusal(kind, format!("the worker of replication slot {slot} has halted: {}", refusal.message())))
 }

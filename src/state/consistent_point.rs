@@ -7,7 +7,7 @@ use tokio_postgres::Client;
 
 use crate::catalog::slot::read_slot;
 use crate::config::Config;
-use crate::core::Lsn;
+use crate::core::{Diagnostic, Lsn};
 use crate::core::start_check::consistent_point::{ConsistencyCheck, Gap, Signal, Verdict};
 use crate::error::{Error, Refusal, Result};
 use crate::output::{Waiting, note};
@@ -71,7 +71,7 @@ impl Search<'_> {
                     } else if heard.elapsed() >= self.config.postgres.silence_timeout.max(PING_INTERVAL * 2) {
                         let silent = heard.elapsed().as_secs();
                         return Err(Error::wait(format!(
-                            "PostgreSQL has said nothing for {silent} s, although asked"
+                            "PostgreSQL has not answered keepalive requests on the replication connection for {silent} s"
                         )));
                     } else {
                         self.stream.status(nothing, nothing, true).await?;
@@ -84,8 +84,8 @@ impl Search<'_> {
     async fn is_blocked(&self) -> Result<bool> {
         let (limit, walsender) = (self.config.postgres.connect_timeout, self.stream.walsender());
         let row = timeout(limit, self.client.query_one(BLOCKED_SQL, &[&walsender])).await;
-        let row = row.map_err(|_| Error::wait("reading pg_locks: PostgreSQL does not answer"))?;
-        Ok(row.map_err(|e| sql_error("cannot read pg_locks", e))?.get(0))
+        let row = row.map_err(|_| Error::wait("could not read pg_locks: PostgreSQL did not answer in time"))?;
+        Ok(row.map_err(|e| sql_error("could not read pg_locks", e))?.get(0))
     }
 
     /// Reads until the search has ended, and returns the signal that says how.
@@ -94,11 +94,15 @@ impl Search<'_> {
         loop {
             match self.next_signal(&mut print_warning).await? {
                 Signal::Searching(_) | Signal::ReadUpTo(_) | Signal::Blocked if waiting.is_over() => {
-                    return Err(Error::wait(format!(
-                        "slot {} has not reached a consistent point in {} s. PostgreSQL waits for older transactions to end, including prepared ones: end them, or raise --wait",
+                    let message = format!(
+                        "replication slot {} did not reach a consistent point within {} s",
                         self.config.postgres.slot,
                         limit.as_secs()
-                    )));
+                    );
+                    let diagnostic = Diagnostic::new(message)
+                        .with_detail("PostgreSQL waits for older transactions to end, including prepared ones")
+                        .with_hint("end those transactions, or raise --wait");
+                    return Err(Error::wait(diagnostic));
                 }
                 Signal::Searching(_) | Signal::ReadUpTo(_) | Signal::Blocked => {}
                 signal => return Ok(signal),

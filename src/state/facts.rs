@@ -27,8 +27,8 @@ pub(crate) async fn identify_by_sql(client: &Client) -> Result<Server> {
     let sql = "SELECT system_identifier::text, ('x' || left(pg_walfile_name(pg_current_wal_insert_lsn()), 8))::bit(32)::bigint,
                       pg_current_wal_insert_lsn(), current_database()::text FROM pg_control_system()";
     let row = client.query_one(sql, &[]).await;
-    let row = row.map_err(|e| sql_error("cannot read the server's identity", e))?;
-    let timeline = u32::try_from(row.get::<_, i64>(1)).map_err(|_| Error::bug("the name of a WAL file"))?;
+    let row = row.map_err(|e| sql_error("could not read the server's system identifier and timeline", e))?;
+    let timeline = u32::try_from(row.get::<_, i64>(1)).map_err(|_| Error::bug("the timeline in the current WAL file name is out of range"))?;
     let system = System { identifier: row.get(0), timeline, wal_end: row.get(2) };
     Ok(Server { database: row.get(3), system, history: Vec::new() })
 }

@@ -76,7 +76,7 @@ fn milliseconds(time: &str) -> String {
 }
 
 fn unreadable(e: tokio_postgres::Error) -> Error {
-    sql_error("cannot determine whether the database has lost published events", e)
+    sql_error("could not determine whether the database has lost published events", e)
 }
 
 /// What the database itself shows.

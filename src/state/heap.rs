@@ -65,7 +65,7 @@ impl Heap {
                    WHERE c.oid = ANY ($1::oid[]) ORDER BY 2";
         let oids: Vec<u32> = leaves.keys().copied().collect();
         let rows = client.query(sql, &[&oids, &table.id.0]).await;
-        let rows = rows.map_err(|e| sql_error("cannot read the outbox's partitions", e))?;
+        let rows = rows.map_err(|e| sql_error("could not read the partitions of the outbox table", e))?;
         let shared = OwnerColumn::of(client, described.oid).await?;
         let heap = |row: &tokio_postgres::Row| {
             let oid = row.get(0);

@@ -36,7 +36,7 @@ impl TopicNotes {
         let notes: Result<_, tokio_postgres::Error> = notes.await;
         let (marks, lost) = match notes {
             Err(e) if e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => return Ok(Self::default()),
-            notes => notes.map_err(|e| sql_error("cannot read the stored offsets of the topics", e))?,
+            notes => notes.map_err(|e| sql_error("could not read the stored offsets of the topics", e))?,
         };
         let is_used = |topic: &String| config.tables.iter().any(|table| publishes_to(table, topic));
         let mark = |(topic, value): (String, String)| {
@@ -75,13 +75,13 @@ pub(crate) fn describe(tables: &[TableConfig], topic: &str) -> Diagnostic {
     let accept = Command::tailer("init").option("--accept-lost-topic", topic);
     let hint = if has_dead_letters(tables, topic) {
         format!(
-            "backfill does not republish dead letters, so their rows are the last copy: list them with `outbox-tailer parked` and save those that are needed, then let prune delete them with `{accept}`"
+            "backfill does not republish dead letters, so their outbox rows are the last copy: list them with `outbox-tailer parked`, save those that you need, then run `{accept}` to let prune delete them"
         )
     } else {
-        format!("republish them with `outbox-tailer backfill` if they are needed, then run `{accept}`")
+        format!("republish the events with `outbox-tailer backfill` if you need them, then run `{accept}`")
     };
     let message = format!(
-        "topic {topic} has lost events that Kafka had acknowledged (it was deleted, recreated or truncated), so prune keeps their rows"
+        "topic {topic} has lost events that Kafka had acknowledged (it was deleted, recreated or truncated), so prune keeps their outbox rows"
     );
     Diagnostic::new(message).with_hint(hint).suggesting(accept)
 }
@@ -116,7 +116,7 @@ pub(crate) async fn accept(
 
 /// Deletes all marks, because offsets of another Kafka cluster cannot be compared with them.
 pub(crate) async fn forget_marks(client: &Client, slot: &str) -> Result<()> {
-    let failed = |e| sql_error("cannot delete the stored offsets of the topics", e);
+    let failed = |e| sql_error("could not delete the stored offsets of the topics", e);
     let marks = NoteKind::Offset.read(client, slot).await.map_err(failed)?;
     let topics: Vec<&str> = marks.keys().map(String::as_str).collect();
     NoteKind::Offset.delete(client, slot, &topics).await.map_err(failed)

@@ -8,7 +8,7 @@ use tokio_postgres::{Error, GenericClient};
 
 /// What an operator can do about these events.
 pub(crate) const HINT: &str =
-    "`outbox-tailer backfill --not-streamed` publishes those that are still in the outbox";
+    "run `outbox-tailer backfill --not-streamed` to publish those that are still in the outbox table";
 
 /// Counting stops here, so that `status` answers in time.
 const COUNT_MAX: i64 = 1_000_000;
@@ -29,7 +29,7 @@ impl fmt::Display for Count {
         let source = if self.is_exact { "" } else { "; estimated from outbox_tailer.audit" };
         write!(
             f,
-            "{} {events} not streamed by this slot (ids in outbox_tailer.not_streamed{source})",
+            "{} {events} not streamed by this replication slot (ids in outbox_tailer.not_streamed{source})",
             self.events
         )
     }
@@ -67,7 +67,7 @@ pub(crate) async fn count(client: &impl GenericClient, slot: &str) -> Result<Cou
 pub(crate) fn announcement(rows: u64) -> String {
     let rows = if rows == 1 { "1 row that is".to_owned() } else { format!("{rows} rows that are") };
     format!(
-        "{rows} in the outbox already will not be published (recorded in outbox_tailer.not_streamed); {HINT}"
+        "{rows} already in the outbox table will not be published (recorded in outbox_tailer.not_streamed); {HINT}"
     )
 }
 

@@ -10,7 +10,7 @@ use tokio_postgres::{Client, GenericClient, Row};
 use crate::core::event::Outbox;
 use crate::core::outbox::ColumnName;
 use crate::core::pgoutput::texts;
-use crate::core::{Lsn, quote};
+use crate::core::{Diagnostic, Lsn, quote};
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 
@@ -43,7 +43,7 @@ pub(crate) struct Key {
 }
 
 fn failed(e: tokio_postgres::Error) -> Error {
-    sql_error("cannot read what is parked", e)
+    sql_error("could not read the parked events", e)
 }
 
 /// Returns whether an operator's request is pending.
@@ -144,8 +144,8 @@ impl Store<'_> {
         );
         let parameters = [&[&self.slot as _, &self.epoch as _], parameters].concat();
         let row = self.client.query_opt(&sql, &parameters).await;
-        let taken = || Error::wait(format!("the position of slot {} was taken from this worker", self.slot));
-        Ok(row.map_err(|e| sql_error("cannot update what is parked", e))?.ok_or_else(taken)?.get(0))
+        let taken = || Error::wait(format!("another worker or a command has taken over the position of replication slot {}", self.slot));
+        Ok(row.map_err(|e| sql_error("could not update the parked events", e))?.ok_or_else(taken)?.get(0))
     }
 }
 
@@ -228,10 +228,8 @@ pub(crate) async fn give_up(
         several => {
             let name = |row: &Row| quote::value(row.get::<_, Option<&str>>(1).unwrap_or_default());
             let names = several.iter().map(name).collect::<Vec<_>>().join(" or ");
-            return Err(Error::mistake(format!(
-                "several events have the id {}: say {names}",
-                quote::value(event_id)
-            )));
+            let message = format!("several quarantined events have the id {}", quote::value(event_id));
+            return Err(Error::mistake(Diagnostic::new(message).with_hint(format!("specify {names}"))));
         }
     };
     let sql = "WITH given_up AS (
@@ -251,5 +249,5 @@ pub(crate) async fn give_up(
 }
 
 fn not_asked(e: tokio_postgres::Error) -> Error {
-    sql_error("cannot ask for what is parked", e)
+    sql_error("could not record the request to retry or skip parked events", e)
 }

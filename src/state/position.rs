@@ -49,7 +49,7 @@ pub(crate) async fn insert(
     let (settings, timeline) = (&config.postgres, i64::from(system.timeline));
     let identifier = &system.identifier;
     let forgotten = client.execute(&watermark::forgetting(&settings.slot), &[]).await;
-    forgotten.map_err(|e| sql_error("cannot delete old watermarks", e))?;
+    forgotten.map_err(|e| sql_error("could not delete old watermarks", e))?;
     ownership::move_fence(client, &settings.slot, confirmed).await?;
     client
         .execute(
@@ -65,7 +65,7 @@ pub(crate) async fn insert(
             ],
         )
         .await
-        .map_err(|e| sql_error("cannot write the position row", e))?;
+        .map_err(|e| sql_error("could not write the position row", e))?;
     Ok(())
 }
 
@@ -111,8 +111,8 @@ pub(crate) async fn take(
     let taken = client
         .query_opt(sql, &[&slot, &row.epoch, &instance, &timeline, &known, &confirmed, &row.confirmed])
         .await
-        .map_err(|e| sql_error("cannot take the position", e))?;
-    let faster = || Error::wait("another worker took or moved the position at the same time");
+        .map_err(|e| sql_error("could not take over the position row", e))?;
+    let faster = || Error::wait("another worker or a command changed the position row while this worker was starting");
     Ok(taken.ok_or_else(faster)?.get(0))
 }
 
@@ -225,7 +225,7 @@ pub(crate) async fn record_refusal(
            AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $1 AND active)"
     );
     let written = client.execute(&sql, &[&slot, &Json(refusal), &again]).await;
-    Ok(written.map_err(|e| sql_error("cannot record the refusal", e))? > 0)
+    Ok(written.map_err(|e| sql_error("could not record the refusal in the position row", e))? > 0)
 }
 
 /// Records the Kafka cluster and the number of partitions over which keys are placed.
@@ -249,7 +249,7 @@ async fn write_kafka(
         "UPDATE outbox_tailer.position SET kafka_cluster = coalesce(nullif($2, ''), kafka_cluster), partitions = {becomes} WHERE slot = $1"
     );
     let written = client.execute(&sql, &[&slot, &cluster, &Json(partitions)]).await;
-    written.map(drop).map_err(|e| sql_error("cannot record the Kafka cluster", e))
+    written.map(drop).map_err(|e| sql_error("could not record the Kafka cluster id in the position row", e))
 }
 
 /// Records another Kafka cluster, or topics that were made anew: what was known of the old ones goes.
@@ -274,7 +274,7 @@ pub(crate) async fn place(
     topic: &str,
     partitions: i32,
 ) -> Result<i32> {
-    let failed = |e| sql_error("cannot record the topic's partitions", e);
+    let failed = |e| sql_error("could not record the topic's partition count in the position row", e);
     let transaction = client.transaction().await.map_err(failed)?;
     // Workers of other slots may meet it at the same moment.
     let lock = "SELECT pg_advisory_xact_lock(hashtextextended('outbox-tailer topic ' || $1::text, 0))";
@@ -287,7 +287,7 @@ pub(crate) async fn place(
                WHERE p.slot = $1 AND p.epoch = $2 RETURNING (p.partitions->>$3::text)::int";
     let placed = transaction.query_opt(sql, &[&slot, &epoch, &topic, &partitions]).await.map_err(failed)?;
     transaction.commit().await.map_err(failed)?;
-    placed.map(|row| row.get(0)).ok_or_else(|| Error::wait("another worker has taken the position"))
+    placed.map(|row| row.get(0)).ok_or_else(|| Error::wait("another worker or a command has taken over the position row"))
 }
 
 /// Adds newly seen partitions to what is accepted. One that holds rows may have been filled before it was
@@ -303,21 +303,21 @@ pub(crate) async fn accept_leaves(
                           coalesce(pg_relation_size(substring(name FROM '[0-9]+$')::oid) = 0, false)))
                  FROM jsonb_each($2) AS new(name, leaf)) || (descriptor->'leaves')) WHERE slot = $1";
     client.execute(sql, &[&slot, &Json(leaves)]).await?;
-    tracing::info!(partitions = ?leaves.keys().collect::<Vec<_>>(), "new partitions, whose rows are in the stream from now on");
+    tracing::info!(partitions = ?leaves.keys().collect::<Vec<_>>(), "found new partitions of an outbox table; their rows are streamed from now on");
     Ok(())
 }
 
 /// Everything before it is published; `None` without a row.
 pub(crate) async fn confirmed(client: &Client, slot: &str) -> Result<Option<Lsn>> {
     let sql = "SELECT confirmed_lsn FROM outbox_tailer.position WHERE slot = $1";
-    let row = client.query_opt(sql, &[&slot]).await.map_err(|e| sql_error("cannot read the position", e))?;
+    let row = client.query_opt(sql, &[&slot]).await.map_err(|e| sql_error("could not read the position row", e))?;
     Ok(row.map(|row| row.get(0)))
 }
 
 /// The other slots that have a position in this database.
 pub(crate) async fn others(client: &Client, slot: &str) -> Result<Vec<String>> {
     let sql = "SELECT slot FROM outbox_tailer.position WHERE slot <> $1 ORDER BY slot";
-    let others = client.query(sql, &[&slot]).await.map_err(|e| sql_error("cannot read the positions", e))?;
+    let others = client.query(sql, &[&slot]).await.map_err(|e| sql_error("could not read the position rows", e))?;
     Ok(others.iter().map(|row| row.get(0)).collect())
 }
 
@@ -325,5 +325,5 @@ pub(crate) async fn others(client: &Client, slot: &str) -> Result<Vec<String>> {
 pub(crate) async fn is_shared(client: &Client, slot: &str, publication: &str) -> Result<bool> {
     let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.position WHERE publication = $1 AND slot <> $2)";
     let row = client.query_one(sql, &[&publication, &slot]).await;
-    Ok(row.map_err(|e| sql_error("cannot read the positions", e))?.get(0))
+    Ok(row.map_err(|e| sql_error("could not read the position rows", e))?.get(0))
 }

@@ -69,93 +69,93 @@ impl Problem {
     }
 
     pub(crate) fn explain(self) -> Explanation {
-        const UNMOVED: &str = "a slot and a position that nobody else has moved";
+        const UNMOVED: &str = "a replication slot and a position row that only the worker has advanced";
         const RECORDED: &str =
-            "what `init` has recorded: rows written since the change may be missing from the stream";
+            "the publication definition that `init` recorded; rows written since the change might be missing from the stream";
         let recover =
             |what| Error::refusal(Refusal::Gap, Diagnostic::new(what).run(Command::tailer("recover")));
         let (name, needed, error) = match self {
             Problem::NotSetUp(what) => (
                 NOT_SET_UP,
-                "publication, slot and position",
+                "a publication, a replication slot and a position row",
                 Error::mistake(Diagnostic::new(what).run(Command::tailer("init"))),
             ),
-            Problem::Pollers(what) => (NOT_SET_UP, "publication, slot and position", Error::mistake(what)),
-            Problem::NotReady(what) => ("slot_not_ready", "a slot that is ready", Error::wait(what)),
+            Problem::Pollers(what) => (NOT_SET_UP, "a publication, a replication slot and a position row", Error::mistake(what)),
+            Problem::NotReady(what) => ("slot_not_ready", "a replication slot that is ready for streaming", Error::wait(what)),
             Problem::InUse(what) => {
-                ("slot_not_ready", "a slot that is ready", Error::new(Kind::Standby, what))
+                ("slot_not_ready", "a replication slot that is ready for streaming", Error::new(Kind::Standby, what))
             }
             Problem::SlotKind { what, hint } => (
                 "slot_kind",
-                "a permanent logical slot of this database with pgoutput",
+                "a permanent logical replication slot in this database that uses pgoutput",
                 Error::refusal(Refusal::Gap, Diagnostic::new(what).with_hint(hint)),
             ),
             Problem::SlotLost(what) => {
-                ("slot_lost", "a slot that has all that was not streamed yet", recover(what))
+                ("slot_lost", "a replication slot that retains all WAL that has not been streamed", recover(what))
             }
-            Problem::SlotMissing(what) => ("slot_missing", "the slot of the position row", recover(what)),
+            Problem::SlotMissing(what) => ("slot_missing", "the replication slot that the position row belongs to", recover(what)),
             Problem::PositionMissing { what, slot } => {
                 let adopt = Command::tailer("init").option("--adopt-slot", slot);
                 let hint = format!(
-                    "to take it over as it is, run `{adopt}`, or, where it is Debezium's, `outbox-tailer adopt`"
+                    "to take over the slot at its confirmed_flush_lsn, run `{adopt}`; if it belongs to a Debezium connector, run `outbox-tailer adopt` instead"
                 );
                 let diagnostic = Diagnostic::new(what).with_hint(hint).suggesting(adopt);
-                ("position_missing", "the position row of the slot", Error::refusal(Refusal::Gap, diagnostic))
+                ("position_missing", "a position row for the replication slot", Error::refusal(Refusal::Gap, diagnostic))
             }
             Problem::Gap(what) | Problem::Ahead(what) => ("gap", UNMOVED, recover(what)),
             Problem::ByHand(what) => ("gap", UNMOVED, recover(what).lasts()),
             Problem::Identity(what) => (
                 "identity",
-                "the server that was published from",
+                "the PostgreSQL server from which events were published so far",
                 Error::refusal(Refusal::Identity, other_server(what)),
             ),
             Problem::Sealed { slot, is_complete } => {
                 let accept = Command::tailer("handover --accept");
                 let (is, hint) = if is_complete {
-                    ("is", format!("run `{accept}` on the one where it goes on"))
+                    ("is", format!("run `{accept}` on the server where streaming should continue"))
                 } else {
                     (
                         "is being",
                         format!(
-                            "if `outbox-tailer handover --seal` has ended too early, run it again, or `{accept}` to go on here"
+                            "if `outbox-tailer handover --seal` was interrupted, run it again; to resume streaming on this server, run `{accept}`"
                         ),
                     )
                 };
-                let what = Diagnostic::new(format!("slot {slot} {is} sealed for the move to another server"));
+                let what = Diagnostic::new(format!("replication slot {slot} {is} sealed for a move to another server"));
                 let error =
-                    Error::refusal(Refusal::Sealed, what.with_hint_after(": ", hint).suggesting(accept));
-                ("sealed", "a stream that has not ended here", error)
+                    Error::refusal(Refusal::Sealed, what.with_hint(hint).suggesting(accept));
+                ("sealed", "a replication slot that `handover` has not sealed", error)
             }
             Problem::PublicationName { slot, configured, recorded } => {
                 let what =
-                    format!("postgres.publication is {configured}, slot {slot} was set up with {recorded}");
+                    format!("postgres.publication is {configured}, but replication slot {slot} was set up with publication {recorded}");
                 let value = quote::lines(&serde_json::json!(recorded).to_string()).replace('`', r"\u0060");
                 let diagnostic = Diagnostic::new(what)
                     .with_hint_after("; set ", format!("postgres.publication = {value}"));
-                ("publication_name", "the publication of the slot", Error::mistake(diagnostic))
+                ("publication_name", "the publication that the replication slot was set up with", Error::mistake(diagnostic))
             }
             Problem::TableMissing(table) => {
-                let what = Diagnostic::new(format!("table {table}, which [[outbox]] names, does not exist"));
+                let what = Diagnostic::new(format!("table {table} is configured in [[outbox]] but does not exist"));
                 (
                     "table_missing",
-                    "each configured table",
-                    Error::mistake(what.with_hint_after(": ", "correct its name")),
+                    "an existing table for each [[outbox]] section",
+                    Error::mistake(what.with_hint("correct the table name")),
                 )
             }
             Problem::OtherTables { table, is_configured } => {
                 let what = Diagnostic::new(if is_configured {
-                    format!("table {table} is configured but not part of what `init` set up")
+                    format!("table {table} is configured in [[outbox]] but has not been set up for this replication slot")
                 } else {
-                    format!("table {table} is published but not in this worker's configuration")
+                    format!("table {table} is set up for this replication slot but is not configured in [[outbox]]")
                 });
                 let init = Command::tailer("init");
                 let hint =
-                    format!("`{init}` adds and removes tables; or correct [[outbox]] and restart the worker");
+                    format!("run `{init}` to add or remove tables, or correct [[outbox]] and restart the worker");
                 let error = Error::refusal(Refusal::Publication, what.with_hint(hint).suggesting(init));
-                ("outbox_tables", "the same tables", error)
+                ("outbox_tables", "the same tables in [[outbox]] as were set up for the replication slot", error)
             }
             Problem::PublicationAltered(what) => {
-                let hint = "let the worker run: it checks in the WAL whether a row was left out, and continues if none was";
+                let hint = "let the worker run: it checks the WAL for rows that the change excluded from the stream, and resumes if there are none";
                 let error = Error::refusal(Refusal::Publication, what.with_hint(hint));
                 ("publication_changed", RECORDED, error)
             }
@@ -165,9 +165,9 @@ impl Problem {
             Problem::Recorded(record) => {
                 let (name, needed) = match record.kind() {
                     Some(Refusal::Poison) => ("poison", "events that can be published"),
-                    Some(Refusal::Fence) => ("fence", "events that say who delivers them"),
+                    Some(Refusal::Fence) => ("fence", "an ownership column value in every row written since the cutover"),
                     Some(Refusal::Publication) => ("publication_changed", RECORDED),
-                    Some(Refusal::Identity) => ("identity", "the server that was published from"),
+                    Some(Refusal::Identity) => ("identity", "the PostgreSQL server from which events were published so far"),
                     _ => ("gap", UNMOVED),
                 };
                 (name, needed, record.error())

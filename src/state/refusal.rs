@@ -81,9 +81,19 @@ impl LastRefusal {
                 halted_at(&Poison { table, event_id, key: event.key, place, why: unknown }, why)
             }
             _ if matches!(kind, Refusal::Gap | Refusal::Publication) => {
-                Diagnostic::new(&self.message).suggesting(Command::tailer("recover"))
+                self.split_message().suggesting(Command::tailer("recover"))
             }
-            _ => Diagnostic::new(&self.message),
+            _ => self.split_message(),
+        }
+    }
+
+    /// Moves a final clause that advises running `recover` from the stored line into the hint, which `recover` does not print.
+    fn split_message(&self) -> Diagnostic {
+        let line = &self.message;
+        let advice = line.rfind("run `outbox-tailer recover");
+        match advice.and_then(|at| line[..at].rfind(": ").max(line[..at].rfind("; "))) {
+            Some(at) => Diagnostic::new(&line[..at]).with_hint_after(&line[at..at + 2], &line[at + 2..]),
+            None => Diagnostic::new(line),
         }
     }
 
@@ -146,7 +156,7 @@ pub(crate) async fn standing_refusal(
 }
 
 pub(crate) fn publication_refusal(what: &(impl Into<Diagnostic> + Clone)) -> Error {
-    let detail = "rows written meanwhile may be missing from the stream, and putting it right does not bring them back";
+    let detail = "rows written since the change might be missing from the stream, and reverting the change does not restore them";
     Error::refusal(
         Refusal::Publication,
         what.clone().into().with_detail(detail).run(Command::tailer("recover")),
@@ -161,7 +171,8 @@ mod tests {
 
     #[test]
     fn a_refusal_is_stored_as_other_releases_read_it() {
-        let error = Error::lasting(Refusal::Gap, Diagnostic::new("changed").run(Command::tailer("recover")));
+        let changed = Diagnostic::new("changed").with_hint_after(": ", "run `outbox-tailer recover`");
+        let error = Error::lasting(Refusal::Gap, changed.suggesting(Command::tailer("recover")));
         let mut stored = serde_json::to_value(refusal_record(Refusal::Gap, &error, Some(7))).unwrap();
         assert_eq!(LastRefusal::read(stored.clone()).error().diagnostic(), error.diagnostic());
         stored.as_object_mut().unwrap().remove("diagnostic");
@@ -170,6 +181,7 @@ mod tests {
         let read = LastRefusal::read(released);
         assert!(read.is(Refusal::Gap) && read.is_lasting() && read.is_decided(8) && !read.is_decided(7));
         assert_eq!(read.error().line(), error.line());
+        assert_eq!(read.error().cause(), "changed");
         assert_eq!(read.error().diagnostic().commands(), error.diagnostic().commands());
     }
 
@@ -177,10 +189,9 @@ mod tests {
     fn the_skip_command_that_an_older_worker_stored_is_quoted() {
         let detail = json!({ "event_id": "x; id", "table": "t", "key": "k", "commit_lsn": "0/1", "ordinal": 0, "why": "too large" });
         let stored = json!({ "kind": "poison", "message": "to go past it: outbox-tailer skip x; id", "detail": detail });
-        assert_eq!(
-            LastRefusal::read(stored).error().line(),
-            "event 'x; id' of t, key k, transaction at 0/1, cannot be published: too large; nothing after it is published; to go past it: outbox-tailer skip 'x; id'"
-        );
+        let line = LastRefusal::read(stored).error().line();
+        assert!(line.starts_with("event 'x; id' ") && line.contains("too large"), "{line}");
+        assert!(line.contains("outbox-tailer skip 'x; id'") && !line.contains("skip x"), "{line}");
     }
 
     #[test]

@@ -16,7 +16,7 @@ pub(crate) async fn is_there(client: &Client) -> Result<bool> {
     // `to_regclass` would need USAGE on the schema.
     let sql = "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
                WHERE n.nspname = 'outbox_tailer' AND c.relname = 'schema_version')";
-    Ok(client.query_one(sql, &[]).await.map_err(|e| sql_error("cannot read the catalogs", e))?.get(0))
+    Ok(client.query_one(sql, &[]).await.map_err(|e| sql_error("could not read the system catalogs", e))?.get(0))
 }
 
 /// Whether nothing is left to migrate, also when a DBA applied the files by hand.
@@ -25,7 +25,7 @@ pub(crate) async fn is_current(client: &Client, needed: i32) -> Result<bool> {
         return Ok(false);
     }
     let sql = "SELECT coalesce(max(version), 0) FROM outbox_tailer.schema_version";
-    let row = client.query_one(sql, &[]).await.map_err(|e| sql_error("cannot read the schema version", e))?;
+    let row = client.query_one(sql, &[]).await.map_err(|e| sql_error("could not read the schema version", e))?;
     Ok(row.get::<_, i32>(0) >= needed)
 }
 
@@ -36,18 +36,19 @@ pub(crate) async fn check(client: &impl GenericClient) -> Result<()> {
     let row = client
         .query_one(sql, &[])
         .await
-        .map_err(|e| sql_error("cannot read outbox_tailer.schema_version", e))?;
+        .map_err(|e| sql_error("could not read outbox_tailer.schema_version", e))?;
     match row.get::<_, Option<i32>>(0) {
         Some(VERSION..=SETS_ASIDE) => Ok(()),
         Some(newer) if newer > SETS_ASIDE => Err(Error::refusal(
             Refusal::Schema,
-            format!(
-                "schema outbox_tailer has version {newer}, this program knows {SETS_ASIDE}: install the newer outbox-tailer"
-            ),
+            Diagnostic::new(format!(
+                "schema outbox_tailer has version {newer}, but this program supports only up to version {SETS_ASIDE}"
+            ))
+            .with_hint("upgrade outbox-tailer"),
         )),
         older => {
             let message =
-                format!("schema outbox_tailer has version {}, {VERSION} is needed", older.unwrap_or(0));
+                format!("schema outbox_tailer has version {}, but version {VERSION} is required", older.unwrap_or(0));
             Err(Error::mistake(Diagnostic::new(message).run(Command::tailer("init"))))
         }
     }

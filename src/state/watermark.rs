@@ -61,7 +61,7 @@ impl Watermark {
                    FROM mine WHERE lsn <= $2 AND lsn < ALL (SELECT lsn FROM mine WHERE young)
                    ORDER BY lsn DESC LIMIT 1";
         let found = client.query_opt(sql, &[&slot, &confirmed, &retention.as_secs_f64()]).await;
-        let found = found.map_err(|e| sql_error("cannot read the watermarks", e))?;
+        let found = found.map_err(|e| sql_error("could not read the watermarks", e))?;
         Ok(found.map(|row| Watermark { lsn: row.get(0), xid: row.get(1), taken_at: row.get(2) }))
     }
 
@@ -88,6 +88,6 @@ impl Watermark {
         let sql = "SELECT max(taken_at) FROM outbox_tailer.watermark
                    WHERE slot = $1 AND pg_snapshot_xmax(snapshot)::text::bigint <= $2";
         let row = client.query_one(sql, &[&slot, &self.xid]).await;
-        Ok(row.map_err(|e| sql_error("cannot read the watermarks", e))?.get(0))
+        Ok(row.map_err(|e| sql_error("could not read the watermarks", e))?.get(0))
     }
 }

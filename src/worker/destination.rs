@@ -62,7 +62,7 @@ impl Destination {
                 tracing::warn!(
                     topic,
                     so_far,
-                    "this slot has not published to this topic before: if that is not meant, stop, correct `topic` in [[outbox]], and send what went wrong with `outbox-tailer backfill`"
+                    "this replication slot has not published to this topic before; if that is unintended, stop the worker, correct `topic` in [[outbox]], and republish the misrouted events with `outbox-tailer backfill`"
                 );
             }
             position::record_kafka(client, slot, &kafka.cluster, &placement).await?;

@@ -108,7 +108,7 @@ impl Keeper {
                     },
                     Some(asides) = to_stage.recv() => match store.stage(&asides).await {
                         Ok(()) => Ok(Moved::Staged(asides[asides.len() - 1].place)),
-                        Err(e) => Err(e.during("cannot write outbox_tailer.set_aside")),
+                        Err(e) => Err(e.during("could not write to outbox_tailer.set_aside")),
                     },
                     _ = noting.tick() => match store.in_time(notes.refresh(&store.sql.client, &store.slot)).await {
                         Ok(false) => continue,
@@ -226,10 +226,10 @@ impl Store {
         };
         let may_be_asked = aside::is_there(&sql.client).await?;
         let keep = if may_be_asked { Some(sql.client.prepare(&advance(ADOPT_SQL)).await) } else { None };
-        let prepared = |e| sql_error("cannot prepare the position statements", e);
+        let prepared = |e| sql_error("could not prepare the statements that update the position row", e);
         if may_be_asked {
             let discarded = sql.client.execute(DISCARD_STAGED_SQL, &[&config.postgres.slot, &epoch]).await;
-            discarded.map_err(|e| sql_error("cannot write outbox_tailer.set_aside", e))?;
+            discarded.map_err(|e| sql_error("could not write to outbox_tailer.set_aside", e))?;
         }
         let (schemas, tables) = table_parameters(&config.tables);
         let wal_end = sql.client.query_one("SELECT pg_current_wal_flush_lsn()", &[]).await;
@@ -276,7 +276,7 @@ impl Store {
     async fn in_time<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         let silent = |_| {
             let limit = self.answer_timeout.as_secs();
-            Error::wait(format!("PostgreSQL has not answered for {limit} s, asked to move the position"))
+            Error::wait(format!("PostgreSQL did not answer within {limit} s on the connection that updates the position row"))
         };
         tokio::time::timeout(self.answer_timeout, work).await.map_err(silent)
     }

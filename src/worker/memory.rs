@@ -55,7 +55,7 @@ impl Memory {
         let mut line = outcome.line;
         if let Some((topic, bytes)) = &outcome.batch_limit {
             // Halving ends at batches that fit, or at one event that does not. That is much faster than one by one.
-            tracing::info!(topic, bytes, "limiting the size of this topic's batches");
+            tracing::info!(topic, bytes, "reducing the batch size for this topic, because the broker rejected a larger batch");
             self.batch_limits.insert(topic.clone(), *bytes);
             line.batch_refused = false;
         }

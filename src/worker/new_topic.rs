@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::catalog::slot::unconfirmed_bytes;
 use crate::catalog::tables::topic;
 use crate::config::{Config, Kafka};
+use crate::core::Diagnostic;
 use crate::core::router::TopicName;
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::kafka::{self, Inquiry, Preflight, TopicFacts, Watched};
@@ -94,7 +95,8 @@ impl Meeting {
             let most = self.ask.config.kafka.topics_max;
             Error::refusal(
                 Refusal::Kafka,
-                format!("an event leads to topic {name}, and {most} others were met already: is `topic` in [[outbox]] made of the right column? If it is, raise kafka.topics_max"),
+                Diagnostic::new(format!("topic {name} would exceed kafka.topics_max ({most})"))
+                    .with_hint("check that `topic` in [[outbox]] uses the right column; if it does, raise kafka.topics_max"),
             )
         })?;
         let (ask, why) = (self.ask.clone(), self.why.clone());
@@ -111,7 +113,7 @@ impl Meeting {
                 None => postgres::connect(&ask.config.postgres).await?,
             };
             let mut met = vec![ask.place(&mut sql, &name, &facts).await?];
-            tracing::info!(topic = name, partitions = met[0].0.partitions, "the first event for this topic");
+            tracing::info!(topic = name, partitions = met[0].0.partitions, "publishing the first event to this topic");
             for (name, facts) in ask.others(&sql, &name, others).await {
                 met.push(ask.place(&mut sql, &name, &facts).await?);
             }
@@ -222,12 +224,12 @@ async fn wait_for(
                         tracing::info!(
                             ready = true,
                             topic = name,
-                            "the topic that an event waited for is there"
+                            "the topic that an event was waiting for is now available"
                         );
                     }
                     return Ok(Ok(facts));
                 }
-                None => Error::wait(format!("Kafka says nothing of topic {name}")),
+                None => Error::wait(format!("Kafka returned no metadata for topic {name}")),
             },
             Err(e) if e.kind != Kind::Wait => return Err(e),
             Err(e) => e,
@@ -245,8 +247,8 @@ async fn wait_for(
         let waited = seconds(began.elapsed().as_secs_f64());
         let behind = waiting_bytes(config, &mut open.sql).await;
         let behind =
-            behind.map_or(String::new(), |count| format!(", {} of WAL are not confirmed", bytes(count)));
-        let text = format!("{line}; an event has waited for it for {waited}{behind}");
+            behind.map_or(String::new(), |count| format!(", and the replication slot has {} of unconfirmed WAL", bytes(count)));
+        let text = format!("{line}; an event has been waiting for this topic for {waited}{behind}");
         if log.allows(&line) {
             if let Some(why) = kafka::collision(&config.kafka, name).await {
                 return Ok(Err(why));

@@ -21,7 +21,7 @@ use crate::worker::retried::Delivered;
 const BATCH_EVENTS_MAX: usize = 500;
 /// The worker is not ready once no batch has finished for this long.
 const STUCK_AFTER: Duration = Duration::from_secs(8);
-const STUCK: &str = "Kafka does not acknowledge the parked events that are being retried";
+const STUCK: &str = "Kafka is not acknowledging the parked events that are being retried";
 /// The total time for which failures that are not an event's own fault may delay the stream.
 const FAILURE_BUDGET: Duration = Duration::from_secs(60);
 
@@ -85,10 +85,10 @@ impl Retry<'_> {
                 None => tracing::info!(
                     key = key_text.as_deref(),
                     delivered = key.ids.len(),
-                    "delivered what was parked"
+                    "published the parked events of this key"
                 ),
                 Some((next, why)) => {
-                    tracing::warn!(key = key_text.as_deref(), delivered = next, "still parked: {why}");
+                    tracing::warn!(key = key_text.as_deref(), delivered = next, "retry failed, so the event is still parked: {why}");
                     self.store.keep(&key.ids[next..], &why).await?;
                 }
             }
@@ -101,7 +101,7 @@ impl Retry<'_> {
     /// Batches start with one event and double. After a failure they start again, so the event at fault ends up alone.
     async fn publish_key(&mut self, key: &Key, on_batch: impl Fn()) -> Result<Option<(usize, String)>> {
         let Some(source) = self.sources.tables.iter().find(|table| table.oid == key.table) else {
-            return Ok(Some((0, "its table is not configured any more: put its [[outbox]] back".to_owned())));
+            return Ok(Some((0, "the event's table is no longer configured; restore its [[outbox]] section".to_owned())));
         };
         let outbox = source.outbox.clone();
         // A batch is one Kafka transaction, so it cannot wait for a commit to make room in the window.
@@ -111,7 +111,7 @@ impl Retry<'_> {
             if self.budget.is_zero() {
                 return Ok(Some((
                     next,
-                    "it was not retried, because an earlier key failed for too long".to_owned(),
+                    "the event was not retried, because failures of an earlier key used up the time for retries".to_owned(),
                 )));
             }
             let (mut publisher, mut record) = match self.output.take() {
@@ -156,7 +156,7 @@ impl Retry<'_> {
         if let Some(record) = &record {
             let events = self.store.delete_up_to(record.marks()).await?;
             if events > 0 {
-                tracing::info!(events, "skipping parked events that an earlier retry has published");
+                tracing::info!(events, "skipping parked events that an earlier retry has already published");
             }
         }
         Ok((publisher, record))
@@ -166,7 +166,7 @@ impl Retry<'_> {
 fn reason(event: &Parked, error: &Error) -> String {
     match &event.missing {
         Some(column) => format!(
-            "its parked copy has no column {column}: if that was renamed, list both names in [[outbox]]; to leave a header out, set missing_columns = \"ignore\"; then restart and retry"
+            "the parked copy of the event has no column {column}; if the column was renamed, list both names in [[outbox]], or set missing_columns = \"ignore\" to omit a header; then restart the worker and retry"
         ),
         None => error.detail["why"].as_str().map_or_else(|| error.line(), str::to_owned),
     }
@@ -185,7 +185,7 @@ async fn publish(
     let updated = record.as_ref().map(|record| record.with(key, events));
     let published = publisher.publish_parked(events, updated.as_ref().map(Delivered::encode));
     let timed_out = |_| {
-        (0, Err(Error::wait(format!("Kafka has not acknowledged it for {} s", FAILURE_BUDGET.as_secs()))))
+        (0, Err(Error::wait(format!("Kafka did not acknowledge the event within {} s", FAILURE_BUDGET.as_secs()))))
     };
     let (delivered, result) = timeout(FAILURE_BUDGET, published).await.unwrap_or_else(timed_out);
     if let (Some(record), Some(updated), Ok(())) = (record, updated, &result) {

@@ -26,7 +26,7 @@ pub(crate) async fn check(
         let Some(settled) = settle::settled(&sql.client, config, &accepted, &now).await? else {
             return Err(Problem::PublicationChanged(what).error());
         };
-        tracing::warn!(publication, "{what}; by the log no row was left out: going on");
+        tracing::warn!(publication, "{what}; the WAL shows that no row was excluded from the stream, so streaming resumes");
         (accepted, *changed) = (settled, None);
     }
     if let Some(error) = changed.take() {
@@ -35,14 +35,14 @@ pub(crate) async fn check(
     match accepted.difference(&now, publication) {
         Difference::Changed(what) => return Err(Problem::PublicationChanged(what.into()).error()),
         Difference::NewLeaves(leaves) => {
-            let failed = |e| sql_error("cannot record the new partitions", e);
+            let failed = |e| sql_error("could not record the outbox table's new partitions", e);
             position::accept_leaves(&sql.client, &config.postgres.slot, &leaves).await.map_err(failed)?;
             accepted.leaves.extend(leaves);
         }
         Difference::None => {}
     }
     if let Some(excess) = now.excess() {
-        tracing::warn!(publication, "{excess}; what is not needed is ignored and counted");
+        tracing::warn!(publication, "{excess}; the worker ignores and counts the changes that it does not need");
     }
     Ok(accepted)
 }

@@ -27,18 +27,18 @@ pub(crate) async fn wait_for_decision(
     // Whoever reads the log may run a command at once, which has to find the record; but an outage does not hold the word up.
     let recorded = timeout(RECORD_TIMEOUT, decision(config, refusal, error, seen, &mut told)).await;
     tracing::error!(ready = false, refusal = refusal.name(), detail = %error.detail, "refused: {}", error.line());
-    let mut looked = recorded.unwrap_or_else(|_| Err(Error::wait("PostgreSQL does not answer in time")));
+    let mut looked = recorded.unwrap_or_else(|_| Err(Error::wait("PostgreSQL did not answer in time")));
     while !*stop.borrow() {
         match looked {
             Ok(last) if seen.is_some_and(|seen| seen != last) => {
-                tracing::info!("an operator has decided; checking again");
+                tracing::info!("an operator has run a command; checking whether the worker can resume");
                 return;
             }
             Ok(last) => seen = Some(last),
-            Err(e) => tracing::debug!("cannot look for an operator's decision: {}", e.line()),
+            Err(e) => tracing::debug!("could not check outbox_tailer.audit for an operator's command: {}", e.line()),
         }
         if refusal == Refusal::Poison && is_asked(config).await.unwrap_or(false) {
-            tracing::info!("an operator asks for what is parked; checking again");
+            tracing::info!("an operator has asked to retry or skip parked events; checking whether the worker can resume");
             return;
         }
         tokio::select! {
@@ -78,6 +78,6 @@ async fn decision(
 /// Records the refusal for the operator's commands; the log has it anyway.
 pub(crate) async fn leave_word(config: &Config, refusal: Refusal, error: &Error, seen: Option<i64>) {
     if let Err(e) = decision(config, refusal, error, seen, &mut false).await {
-        tracing::warn!("cannot record the refusal: {}", e.line());
+        tracing::warn!("could not record why the worker halted: {}", e.line());
     }
 }

@@ -47,7 +47,7 @@ impl ReusedIdsCheck {
         }
         match search(config, client, server, row, is_older_copy).await {
             Ok(search) => (self.checked, self.search) = (state, search),
-            Err(e) => tracing::warn!("cannot check whether event ids are reused: {}", e.line()),
+            Err(e) => tracing::warn!("could not check whether event ids are reused: {}", e.line()),
         }
     }
 }
@@ -74,7 +74,7 @@ async fn search(
         return Ok(None);
     }
     let routed = timeout(KAFKA_TIMEOUT, routed_topics(config)).await;
-    let mut topics = routed.map_err(|_| Error::wait("Kafka does not list its topics"))??;
+    let mut topics = routed.map_err(|_| Error::wait("Kafka did not list its topics in time"))??;
     topics.extend(config.topics().into_iter().chain(row.met(config)));
     // What this worker is about to publish must not count as an older record.
     let ends = high_watermarks(&config.kafka, BTreeSet::new(), topics.clone());

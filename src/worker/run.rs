@@ -52,7 +52,7 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
                 match outcome.result {
                     // The next start tells whether the change has left rows out.
                     Err(error) if error.kind == Kind::Refusal(Refusal::Publication) => {
-                        tracing::info!("looking into the log: {}", error.diagnostic().message());
+                        tracing::info!("checking the WAL for rows that a publication change excluded from the stream: {}", error.diagnostic().message());
                         memory.opening.changed = Some(error);
                         continue;
                     }
@@ -111,14 +111,14 @@ fn announce(config: &Config) {
         slot = config.postgres.slot,
         publication = config.postgres.publication,
         kafka = config.kafka.brokers,
-        "outbox-tailer starts"
+        "outbox-tailer is starting"
     );
     if tls::accepts_any_public_certificate(&config.postgres.tls) {
         tracing::warn!("{}: {}", tls::ANY_PUBLIC_CERTIFICATE, tls::ANY_PUBLIC_CERTIFICATE_HINT);
     }
     if config.witness == Witness::None {
         tracing::warn!(
-            "witness.kind is none: events that a failover or a restored copy has lost show only while this process runs"
+            "witness.kind is none: if a failover or a restore loses events, the worker can detect that only if it is not restarted in between"
         );
     }
 }
@@ -158,13 +158,13 @@ async fn attempt(
             event.store(&postgres::connect(&config.postgres).await?.client, &config.postgres.slot).await
         };
         if let Err(e) = stored.await {
-            tracing::warn!("`outbox-tailer skip` will not know the blocked event: {}", e.line());
+            tracing::warn!("`outbox-tailer skip` will not be able to find the blocked event: {}", e.line());
         }
     }
     if outcome.result.is_ok() && outcome.undelivered > 0 {
         tracing::warn!(
             undelivered = outcome.undelivered,
-            "stopped before Kafka acknowledged everything; the rest follows at the next start"
+            "stopped before Kafka acknowledged all events; the remaining ones are published at the next start"
         );
     }
     Ok(Attempt::Ended(Box::new(outcome)))

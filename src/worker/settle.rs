@@ -80,18 +80,18 @@ pub(crate) async fn settled(
         Ok(Missed { rows: 0, open: 0 }) => {}
         Ok(Missed { rows: 0, .. }) => {
             return Err(Error::wait(
-                "the publication was changed, and a transaction that has written to the outbox before that is still open",
+                "the publication was changed, and a transaction that wrote to the outbox table before the change is still open",
             ));
         }
         // Another worker has the slot.
         Err(e) if e.sqlstate() == Some(SqlState::OBJECT_IN_USE.code()) => return Err(e),
         Ok(Missed { rows, .. }) => {
-            tracing::warn!(rows, "the change of the publication has left rows out of the stream");
+            tracing::warn!(rows, "the publication change excluded outbox rows from the replication stream");
             return Ok(None);
         }
         Err(e) => {
             tracing::warn!(
-                "cannot tell whether the change of the publication has left rows out: {}",
+                "could not determine whether the publication change excluded rows from the stream: {}",
                 e.line()
             );
             return Ok(None);
@@ -100,7 +100,7 @@ pub(crate) async fn settled(
     let publication = now.publication.clone();
     let accepted = Descriptor { publication, tables: now.tables.clone(), ..accepted.clone() };
     let recorded = position::accept(client, slot, &accepted).await;
-    recorded.map_err(|e| sql_error("cannot record that the change has missed nothing", e))?;
+    recorded.map_err(|e| sql_error("could not record the changed publication definition in the position row", e))?;
     Ok(Some(accepted))
 }
 
@@ -119,7 +119,7 @@ async fn missed(client: &Client, config: &Config, accepted: &Descriptor, now: &D
         now.tables.keys().flat_map(|table| of.leaves_of(table)).map(|(oid, _, _)| oid).collect()
     };
     let heaps = [tables.clone(), leaves(accepted), leaves(now)].concat();
-    let failed = |e| sql_error("cannot look into the log", e);
+    let failed = |e| sql_error("could not inspect the WAL", e);
     let writers = wait_for_writers(client, &heaps).await?;
     // A commit that waited for no disk is decoded only once a later one has.
     position::flush_log(client, slot).await.map_err(failed)?;
@@ -137,7 +137,7 @@ async fn missed(client: &Client, config: &Config, accepted: &Descriptor, now: &D
     let looked = looked.map_err(failed)?;
     dropped.map_err(failed)?;
     if looked.get(1) {
-        return Err(Error::wait("a table was written to that is gone, or has another name now"));
+        return Err(Error::wait("the WAL contains inserts into a table that has since been dropped or renamed"));
     }
     Ok(Missed { rows: looked.get(0), open: looked.get(2) })
 }
@@ -147,7 +147,7 @@ async fn missed(client: &Client, config: &Config, accepted: &Descriptor, now: &D
 async fn wait_for_writers(client: &Client, heaps: &[u32]) -> Result<Vec<String>> {
     let writers = async || -> Result<BTreeSet<String>> {
         let found = client.query(WRITERS_SQL, &[&heaps]).await;
-        Ok(found.map_err(|e| sql_error("cannot read pg_locks", e))?.iter().map(|row| row.get(0)).collect())
+        Ok(found.map_err(|e| sql_error("could not read pg_locks", e))?.iter().map(|row| row.get(0)).collect())
     };
     let (mut open, waiting) = (writers().await?, Waiting::new(PATIENCE));
     while !open.is_empty() && !waiting.is_over() {

@@ -40,7 +40,7 @@ impl Standby {
             }
             // The worker at work tells a refusal, and an operator's decision is meant for that one. This one looks again.
             Err(e) if matches!(e.kind, Kind::Refusal(_)) => {
-                Error::wait(format!("this standby could not take over: {}", e.line()))
+                Error::wait(format!("this standby worker would not be able to take over: {}", e.line()))
             }
             Err(e) => e,
         }
@@ -65,6 +65,6 @@ pub(crate) async fn look(
     if let Some(problem) = snapshot.problems().into_iter().find(is_obstacle) {
         return Err(problem.error());
     }
-    let row = snapshot.row.ok_or_else(|| Error::bug("the start check passed without a position row"))?;
+    let row = snapshot.row.ok_or_else(|| Error::bug("the start check passed although the position row is missing"))?;
     kafka::check_placement(row.kafka_cluster.as_deref(), &row.partitions, &kafka).map(drop)
 }

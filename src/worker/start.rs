@@ -46,7 +46,7 @@ const STATUS_INTERVAL_MAX: Duration = Duration::from_secs(10);
 const TICK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// After this long without a producer id for its transactions, the worker reports that it is blocked.
 const FENCE_SLOW: Duration = Duration::from_secs(8);
-const NO_COORDINATOR: &str = "Kafka's transaction coordinator does not answer: check that the brokers can create topic __transaction_state and that its replicas are in sync (transaction.state.log.replication.factor, transaction.state.log.min.isr)";
+const NO_COORDINATOR: &str = "Kafka's transaction coordinator is not answering; check that the brokers can create topic __transaction_state and that its replicas are in sync (transaction.state.log.replication.factor, transaction.state.log.min.isr)";
 /// With `wal_sender_timeout = 0`.
 const SILENCE_UNKNOWN: Duration = Duration::from_secs(600);
 
@@ -86,7 +86,7 @@ pub(crate) async fn start(config: &Config, board: &Arc<Board>, memory: &mut Memo
 
 async fn bounded<T>(step: impl Future<Output = T>) -> Result<T> {
     let timed_out =
-        |_| Error::wait(format!("a step of the start has not finished in {} s", STEP_TIMEOUT.as_secs()));
+        |_| Error::wait(format!("a startup step did not finish within {} s", STEP_TIMEOUT.as_secs()));
     tokio::time::timeout(STEP_TIMEOUT, step).await.map_err(timed_out)
 }
 
@@ -118,7 +118,7 @@ struct Found {
 
 /// What an earlier step has brought.
 fn brought<T>(found: Option<T>) -> Result<T> {
-    found.ok_or_else(|| Error::bug("a step of the start was left out"))
+    found.ok_or_else(|| Error::bug("a startup step ran before a step that it depends on"))
 }
 
 impl Start<'_> {
@@ -259,7 +259,7 @@ impl Start<'_> {
             tracing::error!(
                 phantom_from = %from,
                 phantom_to = %to,
-                "the promoted standby had not received WAL that was published already: events in ({from}, {to}] are in Kafka and no longer in the database"
+                "the promoted standby server had not received all WAL that was already published: events in ({from}, {to}] are in Kafka but no longer in the database"
             );
         }
         let is_promoted =
@@ -274,7 +274,7 @@ impl Start<'_> {
         if let Some(encoding) = &self.found.encoding {
             tracing::info!(
                 encoding = encoding.name(),
-                "reading texts as they are stored, to find the one without a form in UTF-8"
+                "streaming text in the database's encoding, to find the value that cannot be converted to UTF-8"
             );
             Encoding::as_stored(&mut replication).await?;
         }
@@ -356,7 +356,7 @@ impl Start<'_> {
         let stream = brought(found.stream)?;
 
         if let Some(passing) = &opening.start().passing {
-            tracing::info!(event_id = passing.published.event_id, "passing over what is published already");
+            tracing::info!(event_id = passing.published.event_id, "skipping events that are already published, up to and including this one");
             relay.pass_over(passing.clone());
         }
         let transactions = match &config.witness {

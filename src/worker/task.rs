@@ -14,7 +14,7 @@ impl<T> AbortOnDrop<T> {
 
     /// The same, cancel-safe; not to be asked again afterwards.
     pub(crate) async fn ended(&mut self) -> Result<T> {
-        (&mut self.0).await.map_err(|e| Error::bug("a task ended without a word").because(e))?
+        (&mut self.0).await.map_err(|e| Error::bug("a background task panicked or was cancelled").because(e))?
     }
 }
 

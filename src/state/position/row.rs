@@ -117,7 +117,7 @@ async fn read_unchecked(client: &impl GenericClient, slot: &str) -> Result<Optio
         audit::seal_sql()
     );
     let row = client.query_opt(&sql, &[&slot]).await;
-    let row = row.map_err(|e| sql_error("cannot read the position", e))?;
+    let row = row.map_err(|e| sql_error("could not read the position row", e))?;
     row.map(|row| {
         let Json(descriptor) = row.try_get(3).map_err(unreadable)?;
         let Json(partitions) = row.try_get(7).map_err(unreadable)?;
@@ -125,7 +125,7 @@ async fn read_unchecked(client: &impl GenericClient, slot: &str) -> Result<Optio
         Ok(PositionRow {
             system_identifier: row.get(0),
             timeline: u32::try_from(row.get::<_, i64>(1))
-                .map_err(|_| Error::bug("the timeline in the position row"))?,
+                .map_err(|_| Error::bug("the timeline in the position row is out of range"))?,
             publication: row.get(2),
             descriptor,
             confirmed: row.get(4),
@@ -141,5 +141,5 @@ async fn read_unchecked(client: &impl GenericClient, slot: &str) -> Result<Optio
 }
 
 fn unreadable(e: tokio_postgres::Error) -> Error {
-    Error::refusal(Refusal::Schema, "the position row was not written by this version").because(e)
+    Error::refusal(Refusal::Schema, "could not parse the position row, which another version of outbox-tailer might have written").because(e)
 }

@@ -40,6 +40,6 @@ pub(crate) async fn see(
 /// The publications of all slots that have a position here.
 pub(crate) async fn publications(client: &Client) -> Result<Vec<String>> {
     let rows = client.query("SELECT publication FROM outbox_tailer.position", &[]).await;
-    let rows = rows.map_err(|e| sql_error("cannot read the positions", e))?;
+    let rows = rows.map_err(|e| sql_error("could not read the position rows", e))?;
     Ok(rows.iter().map(|row| row.get(0)).collect())
 }

@@ -37,7 +37,7 @@ impl Store {
             Err(AdvanceError::Sql(e)) if is_busy(&e) => {
                 Ok(Moved::Busy(sql_error("the position row is locked", e).line()))
             }
-            moved => moved.map_err(|e| e.during("cannot move the position")),
+            moved => moved.map_err(|e| e.during("could not update the position row")),
         }
     }
 
@@ -82,7 +82,7 @@ impl Store {
             let mut statement = &self.advance;
             if !request.asides.is_empty() {
                 statement =
-                    self.advance_and_keep.as_ref().ok_or_else(|| Error::bug("nothing can be set aside"))?;
+                    self.advance_and_keep.as_ref().ok_or_else(|| Error::bug("cannot quarantine events, because table outbox_tailer.set_aside does not exist"))?;
                 parameters.push(&self.staging_name);
             }
             let row = self.answered(self.sql.client.query_one(statement, &parameters)).await?;
@@ -99,14 +99,14 @@ impl Store {
             }
             self.explain(found).await?;
         }
-        Ok(Moved::Busy("what is accepted changed at every look".to_owned()))
+        Ok(Moved::Busy("the publication definition changed during each attempt to update the position row".to_owned()))
     }
 
     /// Whether row and publication are what they were. Only reads, unless there are new partitions.
     pub(super) async fn look(&mut self) -> Result<()> {
         match self.try_look().await {
             // Somebody has the catalogs locked: there will be another look.
-            Err(AdvanceError::Sql(e)) if !is_busy(&e) => Err(sql_error("cannot look at the publication", e)),
+            Err(AdvanceError::Sql(e)) if !is_busy(&e) => Err(sql_error("could not check the publication for changes", e)),
             Err(AdvanceError::Other(e)) => Err(e),
             _ => Ok(()),
         }
@@ -141,9 +141,9 @@ impl Store {
         match self.answered(self.sql.client.query_one(IS_OURS_SQL, &[&self.slot, &self.epoch])).await {
             Ok(row) if row.get(0) => Ok(()),
             Ok(_) => {
-                Err(Error::wait(format!("the position of slot {} was taken from this worker", self.slot)))
+                Err(Error::wait(format!("another worker or a command has taken over the position of replication slot {}", self.slot)))
             }
-            Err(AdvanceError::Sql(e)) => Err(sql_error("cannot read the position", e)),
+            Err(AdvanceError::Sql(e)) => Err(sql_error("could not read the position row", e)),
             Err(AdvanceError::Other(e)) => Err(e),
         }
     }
@@ -160,7 +160,7 @@ impl Store {
         let lsn = match taken {
             Ok(lsn) => lsn,
             Err(e) => {
-                let error = e.during("cannot take a watermark");
+                let error = e.during("could not record a watermark");
                 if !std::mem::replace(&mut self.is_blind, true) {
                     tracing::warn!("`outbox-tailer prune` will find nothing to delete: {}", error.line());
                 }
@@ -174,20 +174,20 @@ impl Store {
     async fn explain(&mut self, found: Found) -> Result<(), AdvanceError> {
         let Found { now, epoch, confirmed, accepted } = found;
         let (Some(epoch), Some(confirmed), Some(accepted)) = (epoch, confirmed, accepted) else {
-            return Err(Problem::Gap(format!("the position row of slot {} was deleted", self.slot))
+            return Err(Problem::Gap(format!("the position row of replication slot {} was deleted", self.slot))
                 .error()
                 .into());
         };
         if epoch != self.epoch {
             return Err(Error::wait(format!(
-                "another worker or command has taken slot {} (epoch {epoch}, ours was {})",
+                "another worker or a command has taken over the position of replication slot {} (its epoch is now {epoch}, this worker's is {})",
                 self.slot, self.epoch
             ))
             .into());
         }
         if confirmed != self.confirmed {
             return Err(Problem::ByHand(format!(
-                "the position of slot {} was changed from {} to {confirmed} by another hand",
+                "the position row of replication slot {} was modified externally, from {} to {confirmed}",
                 self.slot, self.confirmed
             ))
             .error()
@@ -209,9 +209,9 @@ impl Store {
 fn tell(aside: &Aside) {
     let Some(why) = &aside.why else { return };
     let then = match aside.way {
-        Way::Parked if aside.key.is_none() => "it is parked: see `outbox-tailer parked`",
-        Way::Parked => "it is parked, and so are the later ones of its key: see `outbox-tailer parked`",
-        Way::DeadLetter => "it is among the dead letters",
+        Way::Parked if aside.key.is_none() => "it was parked; see `outbox-tailer parked`",
+        Way::Parked => "it was parked, and later events with the same key are parked behind it; see `outbox-tailer parked`",
+        Way::DeadLetter => "it was sent to the dead-letter topic",
     };
     let key = aside.key.as_deref().map(texts::display);
     tracing::warn!(

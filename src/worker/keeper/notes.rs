@@ -113,7 +113,7 @@ impl NoteWriter {
                 tracing::error!(topic, "{}", lost_topics::describe(&self.tables, topic));
             }
         }
-        stored.map_err(|e| sql_error("cannot store the offsets of the topics", e))?;
+        stored.map_err(|e| sql_error("could not store the offsets of the topics", e))?;
         self.offsets.stored(&new);
         Ok(())
     }
@@ -123,7 +123,7 @@ impl NoteWriter {
             return Ok(());
         }
         let recorded = NoteKind::Lost.read(client, slot).await;
-        let recorded = recorded.map_err(|e| sql_error("cannot read the lost topics", e))?;
+        let recorded = recorded.map_err(|e| sql_error("could not read the list of topics that have lost events", e))?;
         self.lost.send_modify(|lost| lost.retain(|topic| recorded.contains_key(topic)));
         Ok(())
     }

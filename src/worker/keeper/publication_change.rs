@@ -39,7 +39,7 @@ impl Store {
     pub(super) async fn before_change(&mut self, lsn: Lsn) -> Result<Result<Lsn, String>, AdvanceError> {
         let now = Instant::now();
         let (since, due) = *self.change.get_or_insert((now, now + CHANGE_PATIENCE));
-        let why = format!("a change of publication {} is under way", self.publication);
+        let why = format!("a transaction that changes publication {} is still in progress", self.publication);
         if !self.is_standby || now < due {
             return Ok(Err(why));
         }
@@ -52,7 +52,7 @@ impl Store {
         match self.answered(looked).await {
             Ok(Some(first)) if first.is_change && first.writes => {
                 let what = format!(
-                    "a change of publication {} waits for synchronous replication, which counts this worker as a standby, and rows were written in the same transaction",
+                    "a transaction that both changes publication {} and inserts rows is waiting for synchronous replication, and synchronous_standby_names matches this worker",
                     self.publication
                 );
                 Err(publication_refusal(&what).into())
@@ -69,16 +69,16 @@ impl Store {
                 Ok(Ok(lsn))
             }
             Err(AdvanceError::Sql(e)) if !self.sql.client.is_closed() => {
-                let e = sql_error("the log cannot be looked into", e);
+                let e = sql_error("could not inspect the WAL", e);
                 if since.elapsed() < CHANGE_PATIENCE_MAX {
                     self.change = Some((since, now + CHANGE_PATIENCE));
                     return Ok(Err(format!(
-                        "{why}, and may wait for this worker to confirm it: {}",
+                        "{why}, and might be waiting for this worker as a synchronous standby: {}",
                         e.line()
                     )));
                 }
                 let what = format!(
-                    "a change of publication {} waits for synchronous replication, which counts this worker as a standby, and how much may be confirmed is not known ({})",
+                    "a transaction that changes publication {} is waiting for synchronous replication, synchronous_standby_names matches this worker, and the LSN that is safe to confirm is unknown ({})",
                     self.publication,
                     e.line()
                 );
