@@ -32,12 +32,13 @@ use serde::Deserialize;
 use crate::core::event::{OnPoison, Time};
 use crate::error::{Error, Result};
 
+use messages::usage_error;
 pub(crate) use file::{FOLDERS, file_in};
 pub(crate) use kafka::Kafka;
 pub use layers::Overrides;
 pub(crate) use layers::environment;
 pub(crate) use logs::log_filter;
-pub(crate) use outbox::{TableConfig, qualified, split_name};
+pub(crate) use outbox::{TableConfig, qualified, split_name, stream_error};
 pub(crate) use postgres::{Postgres, Tls};
 pub(crate) use size::{check_size, read_limited};
 pub(crate) use text::decode;
@@ -100,8 +101,8 @@ pub fn load(
     env: impl Iterator<Item = (String, String)>,
     flags: &Overrides,
 ) -> Result<Config> {
-    let text = file.map(|path| text::read(path, "the configuration")).transpose()?;
-    let place = file.map_or("the configuration".to_owned(), |path| path.display().to_string());
+    let text = file.map(|path| text::read(path, "configuration file")).transpose()?;
+    let place = file.map_or("configuration".to_owned(), |path| path.display().to_string());
     let config = parse(text.as_deref(), place, env, flags)?;
     certificates::check(&config.postgres)?;
     certificates::check_sizes(&config.kafka)?;
@@ -122,8 +123,8 @@ pub fn parse(
     let mut table: toml::Table = text.parse().map_err(|e: toml::de::Error| {
         let before = text.bytes().take(e.span().map_or(0, |span| span.start));
         let line = 1 + before.filter(|b| *b == b'\n').count();
-        let hint = messages::typed_by_a_word_processor(text.lines().nth(line - 1).unwrap_or_default());
-        Error::mistake(format!("{place}, line {line}: {}{hint}", e.message()))
+        let hint = messages::typography_hint(text.lines().nth(line - 1).unwrap_or_default());
+        usage_error(format!("{place}, line {line}: {}", e.message()), hint)
     })?;
     let by_environment = layers::lay_environment(&mut table, env)?;
     layers::lay_flags(&mut table, flags);
@@ -136,9 +137,10 @@ pub fn parse(
         let is_there = |name: &String| name == key || key.starts_with(&format!("{name}."));
         let by_environment =
             by_environment.iter().any(is_there) || (file.is_none() && !by_environment.is_empty());
-        let place = if by_environment { "the environment" } else { &place };
-        let shown = if key.is_empty() { String::new() } else { format!(" in `{key}`") };
-        Error::mistake(format!("{place}{shown}: {}", messages::explain(key, e.message())))
+        let place = if by_environment { "environment" } else { &place };
+        let shown = if key.is_empty() { String::new() } else { format!(", key `{key}`") };
+        let (problem, hint) = messages::explain(key, e.message());
+                usage_error(format!("{place}{shown}: {problem}"), hint)
     })?;
     validate(raw, file.is_some())
 }
@@ -164,7 +166,7 @@ fn validate(raw: Raw, has_file: bool) -> Result<Config> {
     };
     if config.kafka.exactly_once && !matches!(config.witness, Witness::Kafka { .. }) {
         return Err(Error::mistake(
-            "kafka.delivery = \"exactly_once\" needs witness.kind = \"kafka\": the witness is written in the transactions of the events",
+            "kafka.delivery = \"exactly_once\" requires witness.kind = \"kafka\": the witness record is written in the same Kafka transaction as the events",
         ));
     }
     config.kafka.meets_topics = config.tables.iter().any(|table| table.topic.fixed().is_none());
@@ -173,14 +175,15 @@ fn validate(raw: Raw, has_file: bool) -> Result<Config> {
     for letters in config.dead_letters() {
         let is_witness = matches!(&config.witness, Witness::Kafka { topic } if topic == letters);
         if is_witness || config.tables.iter().any(|table| table.topic.fixed() == Some(letters)) {
-            return Err(Error::mistake(format!(
-                "dead_letter_topic: {letters} is for other records: name another topic"
-            )));
+            return Err(usage_error(
+                            format!("dead_letter_topic {letters} is already used for events or witness records"),
+                            "choose a different topic",
+                        ));
         }
     }
     for (i, table) in config.tables.iter().enumerate() {
         if config.tables[..i].iter().any(|other| other.name() == table.name()) {
-            return Err(Error::mistake(format!("outbox: table {} is configured twice", table.name())));
+            return Err(Error::mistake(format!("table {} appears in more than one [[outbox]] section", table.name())));
         }
     }
     Ok(config)
@@ -225,7 +228,7 @@ pub(crate) mod tests {
     fn slot_names_that_the_server_would_refuse_or_cut_are_refused_here() {
         for slot in ["MySlot", "orders-cdc", "", &"a".repeat(64)] {
             let text = refused(BASE, &[("OUTBOX_TAILER_POSTGRES_SLOT", slot)]);
-            assert!(text.contains("1 to 63 characters"), "{text}");
+            assert!(text.contains("1 to 63 characters" ), "{text}");
         }
         assert!(with(BASE, &[("OUTBOX_TAILER_POSTGRES_SLOT", "1234")]).is_ok());
     }
@@ -235,7 +238,7 @@ pub(crate) mod tests {
         for (file, says) in [
             ("[postgres]\ntls_mode = 'VERIFY-FULL'", "did you mean `verify-full`?"),
             ("[postgres]\ntls_mode = 'verify_ca'", "did you mean `verify-ca`?"),
-            ("[outbox]\ntable = 't'", "write [[outbox]], in two pairs of brackets"),
+            ("[outbox]\ntable = 't'", "write [[outbox]] with double brackets"),
             ("[[outbox]]\ntable = 't'\nheaders = ['event_type']", "write headers = [{ name ="),
             ("[[outbox]]\ntable = 't'\nheaders = 'event_type'", "write headers = [{ name ="),
             ("[[outbox]]\ntable = 't'\nheaders = { eventType = 'event_type' }", "write headers = [{ name ="),
@@ -243,11 +246,11 @@ pub(crate) mod tests {
                 "[[outbox]]\ntable = 't'\n[outbox.headers]\neventType = 'event_type'",
                 "write headers = [{ name =",
             ),
-            ("[postgres]\nconnect_timeout_ms = '1000'", "write a number, without quotes"),
-            ("[postgres]\nfailover = 'true'", "write true or false, without quotes"),
+            ("[postgres]\nconnect_timeout_ms = '1000'", "write a number without quotes"),
+            ("[postgres]\nfailover = 'true'", "write true or false without quotes"),
             ("[postgres]\nslot = \u{201c}s\u{201d}", "line 2: "),
-            ("[postgres]\nslot = \u{201c}s\u{201d}", "put straight quotes and plain blanks there"),
-            ("[postgres]\nslot =\u{a0}'s'", "put straight quotes and plain blanks there"),
+            ("[postgres]\nslot = \u{201c}s\u{201d}", "replace the typographic quotes or spaces"),
+            ("[postgres]\nslot =\u{a0}'s'", "replace the typographic quotes or spaces"),
             ("[Postgres]\nslot = 's'", "did you mean `postgres`?"),
         ] {
             let said = refused(file, &[]);
@@ -260,7 +263,7 @@ pub(crate) mod tests {
         let file = std::env::temp_dir().join(format!("outbox-tailer-empty-{}", std::process::id()));
         let config = format!("{BASE}sasl_password_file = {file:?}\n");
         let said = || with(&config, &[]).unwrap().kafka.sasl_password().expect_err("is no password").line();
-        assert!(said().starts_with(&format!("cannot read kafka.sasl_password_file: {}", file.display())));
+        assert!(said().starts_with(&format!("could not read kafka.sasl_password_file {}", file.display())));
         std::fs::write(&file, "\n").unwrap();
         let kafka = with(&config, &[]).unwrap().kafka;
         assert_eq!(kafka.sasl_password().unwrap().unwrap().reveal(), "");

@@ -26,8 +26,8 @@ const PLACES: [(Shell, &str); 3] = [
 pub(crate) fn manual(args: &ManualArgs) -> Result<()> {
     let directory = &args.directory;
     write(directory)
-        .map_err(|e| Error::mistake(format!("{} cannot be written", directory.display())).because(e))?;
-    tell!("{}: man pages, and completions for bash, zsh and fish", directory.display());
+        .map_err(|e| Error::mistake(format!("could not write to directory {}", directory.display())).because(e))?;
+    tell!("wrote man pages and completions for bash, zsh and fish to {}", directory.display());
     Ok(())
 }
 

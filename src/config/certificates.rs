@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::kafka::Kafka;
+use super::messages::usage_error;
 use super::postgres::Postgres;
 use super::size::{check_size, read_limited};
 use super::tls_mode::TlsMode;
@@ -32,7 +33,7 @@ pub(super) fn check_sizes(kafka: &Kafka) -> Result<()> {
     // An OpenSSL engine is a shared library.
     for (name, path) in files.filter(|(name, _)| *name != "ssl.engine.location") {
         check_size(Path::new(path)).map_err(|e| {
-            Error::mistake(format!("kafka.properties: {name}: cannot read {path}")).because(e)
+            Error::mistake(format!("kafka.properties: {name}: could not read {path}")).because(e)
         })?;
     }
     Ok(())
@@ -43,20 +44,22 @@ fn pem(file: Option<&PathBuf>, key: &str, label: &str, command: &str) -> Result<
     let shown = Path::new(file).display();
     let read = read_limited(file);
     let bytes =
-        read.map_err(|e| Error::mistake(format!("postgres.{key}: cannot read {shown}")).because(e))?;
+        read.map_err(|e| Error::mistake(format!("postgres.{key}: could not read {shown}")).because(e))?;
     let text = String::from_utf8_lossy(&bytes);
     let input = quote::option("-in", &shown);
     if text.contains("ENCRYPTED") {
-        return Err(Error::mistake(format!(
-            "postgres.{key}: {shown} is encrypted; decrypt it: openssl pkey {input} -out plain.key"
-        )));
+        return Err(usage_error(
+                    format!("postgres.{key}: {shown} is encrypted"),
+                    format!("decrypt it: openssl pkey {input} -out plain.key"),
+                ));
     }
     if text.lines().any(|line| line.starts_with("-----BEGIN ") && line.contains(label)) {
         return Ok(());
     }
-    Err(Error::mistake(format!(
-        "postgres.{key}: {shown} is no PEM file with a line -----BEGIN {label}; where it is binary (DER): openssl {command} -inform der {input} -out new.pem"
-    )))
+    Err(usage_error(
+            format!("postgres.{key}: {shown} is not a PEM file with a -----BEGIN {label} line"),
+            format!("if it is in DER format, convert it: openssl {command} -inform der {input} -out new.pem"),
+        ))
 }
 
 #[cfg(test)]
@@ -80,9 +83,9 @@ mod tests {
         // Nobody reads it then.
         assert!(with(&config("tls_ca_file = '/no/ca'\ntls_mode = 'disable'"), &[]).is_ok());
         for (settings, says) in [
-            ("tls_ca_file = '/no/ca.pem'".to_owned(), "postgres.tls_ca_file: cannot read /no/ca.pem: "),
-            (format!("tls_ca_file = '{}'", folder.display()), "postgres.tls_ca_file: cannot read "),
-            (format!("tls_ca_file = '{der}'"), "where it is binary (DER): openssl x509 -inform der"),
+            ("tls_ca_file = '/no/ca.pem'".to_owned(), "postgres.tls_ca_file: could not read /no/ca.pem: "),
+            (format!("tls_ca_file = '{}'", folder.display()), "postgres.tls_ca_file: could not read "),
+            (format!("tls_ca_file = '{der}'"), "convert it: openssl x509 -inform der"),
             (format!("tls_ca_file = '{}'", of("empty", b"")), "-----BEGIN CERTIFICATE-----"),
             (
                 format!("tls_certificate_file = '{good}'\ntls_key_file = '{good}'"),

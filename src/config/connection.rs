@@ -5,8 +5,15 @@
 
 use percent_encoding::percent_decode_str;
 
+use crate::core::Diagnostic;
+
 const FORM: &str = "write postgres://user:password@host:5432/database, or host=... user=... dbname=...";
-const ENCODE: &str = "write special characters of the password as in a URL: %40 for @, %2F for /, %3A for :, %3F for ?, %26 for &, %25 for %";
+const ENCODE: &str = "percent-encode special characters in the password: %40 for @, %2F for /, %3A for :, %3F for ?, %26 for &, %25 for %";
+
+/// Starts a diagnostic about the connection string.
+pub(super) fn url_problem(problem: impl std::fmt::Display) -> Diagnostic {
+    Diagnostic::new(format!("postgres.url: {problem}"))
+}
 
 /// A connection string's parameters in their order, under libpq's names where it has one.
 #[derive(Default)]
@@ -42,11 +49,11 @@ impl Given {
 
 /// # Errors
 /// What is wrong with its form.
-pub(super) fn read(text: &str) -> Result<Given, String> {
+pub(super) fn read(text: &str) -> Result<Given, Diagnostic> {
     // Secrets in files and variables often end with a line break.
     let text = text.trim();
     if text.starts_with(['"', '\'']) {
-        return Err("it stands in quotes, which belong to the shell; leave them out".to_owned());
+        return Err(url_problem("the connection string starts with a quote").with_hint("remove the surrounding quotes"));
     }
     match url(text)? {
         Some((rest, jdbc)) => read_url(rest, jdbc),
@@ -55,7 +62,7 @@ pub(super) fn read(text: &str) -> Result<Given, String> {
 }
 
 /// What follows `postgres://`, also where a driver's name is added to it, and whether it is JDBC's.
-fn url(text: &str) -> Result<Option<(&str, bool)>, String> {
+fn url(text: &str) -> Result<Option<(&str, bool)>, Diagnostic> {
     let plain = text.get(..5).filter(|start| start.eq_ignore_ascii_case("jdbc:")).map(|_| &text[5..]);
     let jdbc = plain.is_some();
     let is_scheme = |scheme: &str| {
@@ -66,16 +73,16 @@ fn url(text: &str) -> Result<Option<(&str, bool)>, String> {
         Some((scheme, rest)) if is_scheme(scheme) => {
             let family = scheme.split('+').next().unwrap_or_default().to_ascii_lowercase();
             if !["postgres", "postgresql", "postgis"].contains(&family.as_str()) {
-                return Err(format!("it is no URL of PostgreSQL; {FORM}"));
+                return Err(url_problem("the URL scheme is not a PostgreSQL one").with_hint(FORM));
             }
             Ok(Some((rest, jdbc)))
         }
-        _ if jdbc => Err("write jdbc:postgresql://host:5432/database?user=...&password=...".to_owned()),
+        _ if jdbc => Err(url_problem("invalid JDBC URL").with_hint("write jdbc:postgresql://host:5432/database?user=...&password=...")),
         _ => Ok(None),
     }
 }
 
-fn read_url(rest: &str, jdbc: bool) -> Result<Given, String> {
+fn read_url(rest: &str, jdbc: bool) -> Result<Given, Diagnostic> {
     let mut given = Given { jdbc, ..Given::default() };
     let (login, rest) = split_login(rest);
     let decoded = |text: &str| percent_decode_str(text).collect::<Vec<u8>>();
@@ -87,7 +94,7 @@ fn read_url(rest: &str, jdbc: bool) -> Result<Given, String> {
     let (hosts, database) = place.split_once('/').unwrap_or((place, ""));
     if password.is_some() && database.contains('@') {
         // What looks like the host is a piece of the password.
-        return Err(format!("there is an @ behind the host; {ENCODE}"));
+        return Err(url_problem("the URL has an @ after the host").with_hint(ENCODE));
     }
     let mut names = Vec::new();
     let mut ports = Vec::new();
@@ -107,13 +114,13 @@ fn read_url(rest: &str, jdbc: bool) -> Result<Given, String> {
     if let Some(user) = user {
         given.push("user", decoded(user));
     }
-    let encoded = |nameable: bool| if nameable { String::new() } else { format!("; {ENCODE}") };
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = match pair.split_once('=') {
             Some(pair) => pair,
             None if jdbc => (pair, ""),
             None => {
-                return Err(format!("a parameter behind the ? has no value{}", encoded(password.is_none())));
+                let problem = url_problem("a query parameter has no value");
+                                return Err(if password.is_some() { problem.with_hint(ENCODE) } else { problem });
             }
         };
         // `URLDecoder`, which pgjdbc uses, takes + for a blank; libpq does not.
@@ -150,7 +157,7 @@ fn split_login(rest: &str) -> (Option<&str>, &str) {
 }
 
 /// `key=value`, a value with blanks in ' and with \ before a ' or \.
-fn read_pairs(text: &str) -> Result<Given, String> {
+fn read_pairs(text: &str) -> Result<Given, Diagnostic> {
     let mut given = Given::default();
     let mut chars = text.chars().peekable();
     loop {
@@ -164,8 +171,9 @@ fn read_pairs(text: &str) -> Result<Given, String> {
         }
         while chars.next_if(|c| c.is_whitespace()).is_some() {}
         if chars.next_if_eq(&'=').is_none() {
-            let quote = "put a value with blanks in quotes: password='two words'";
-            return Err(if given.parameters.is_empty() { FORM.to_owned() } else { quote.to_owned() });
+            let quote = "put a value that contains spaces in quotes: password='two words'";
+                        let hint = if given.parameters.is_empty() { FORM } else { quote };
+                        return Err(url_problem("expected a URL or key=value pairs").with_hint(hint));
         }
         while chars.next_if(|c| c.is_whitespace()).is_some() {}
         let quoted = chars.next_if_eq(&'\'').is_some();
@@ -173,10 +181,10 @@ fn read_pairs(text: &str) -> Result<Given, String> {
             value.extend(if c == '\\' { chars.next() } else { Some(c) });
         }
         if quoted && chars.next().is_none() {
-            return Err("a quote is not closed; write \\' for a ' inside of a value".to_owned());
+            return Err(url_problem("unterminated quoted value").with_hint("write \\' for a ' inside a value"));
         }
         if value.contains(';') && value.contains('=') && given.parameters.is_empty() && name != "password" {
-            return Err(format!("parameters are not separated by semicolons; {FORM}"));
+            return Err(url_problem("parameters cannot be separated by semicolons").with_hint(FORM));
         }
         given.push(&name, value);
     }

@@ -4,8 +4,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::layers::{Overrides, names_servers};
+use super::messages::usage_error;
 use crate::core::quote;
-use crate::error::{Error, Result};
+use crate::error::Result;
 
 pub(crate) const DEFAULT_FILE: &str = "outbox-tailer.toml";
 /// Where it is looked for. Packages put it into the second.
@@ -48,16 +49,17 @@ pub(crate) fn file_beside(
     let name = path.strip_prefix(".").unwrap_or(&path).display();
     let option = quote::option("--config", &name);
     if names_servers(env, flags) {
-        tracing::info!("{name} is not read, because both servers are named without it; {option} reads it");
+        tracing::info!("ignoring {name} because flags or environment variables specify both PostgreSQL and Kafka; pass {option} to read it");
         return Ok(None);
     }
     // It names programs that are run.
     let ours = [0, rustix::process::geteuid().as_raw()].contains(&entry.uid());
     let everybody_writes = std::fs::metadata(&path).is_ok_and(|file| file.mode() & 0o002 != 0);
     if everybody_writes || !ours {
-        return Err(Error::mistake(format!(
-            "{name} belongs to another user, or everybody may write it: if it is the right one, name it: {option}"
-        )));
+        return Err(usage_error(
+                    format!("configuration file {name} is owned by another user or is world-writable"),
+                    format!("if you trust it, pass {option}"),
+                ));
     }
     Ok(Some(path))
 }

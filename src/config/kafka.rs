@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde::Deserialize;
 
 use super::environment::EnvType;
+use super::messages::usage_error;
 use super::secret::{Secret, if_empty, read_secret};
 use crate::config::token::{Source, Tokens};
 use crate::error::{Error, Result};
@@ -146,38 +147,40 @@ pub(super) const ENVIRONMENT: &[(&str, &str, EnvType)] = &[
 pub(super) fn validate(raw: Raw) -> Result<Kafka> {
     let brokers = raw.brokers.unwrap_or_default();
     if brokers.trim().is_empty() {
-        return Err(Error::mistake(
-            "kafka.brokers is missing: set it in the file, as OUTBOX_TAILER_KAFKA_BROKERS or with --brokers",
-        ));
+        return Err(usage_error(
+                    "kafka.brokers is missing",
+                    "set it in the configuration file, in OUTBOX_TAILER_KAFKA_BROKERS or with --brokers",
+                ));
     }
     let schemes = check_brokers(&brokers)?;
     let mut properties = BTreeMap::new();
     for (name, value) in raw.properties {
         if FIXED_PROPERTIES.contains(&name.as_str()) {
             let instead = match name.as_str() {
-                "bootstrap.servers" | "metadata.broker.list" => "; use kafka.brokers",
+                "bootstrap.servers" | "use kafka.brokers" => "; use kafka.brokers",
                 "sasl.password" => {
-                    "; use kafka.sasl_password or kafka.sasl_password_file, which are never printed"
+                    "use kafka.sasl_password or kafka.sasl_password_file, which are never printed"
                 }
                 _ => "",
             };
-            return Err(Error::mistake(format!(
-                "kafka.properties: {name} is fixed, the promise rests on it{instead}"
-            )));
+            return Err(usage_error(
+                            format!("kafka.properties: {name} cannot be set, because outbox-tailer manages it to guarantee delivery and ordering"),
+                            instead,
+                        ));
         }
         let text = match value {
             toml::Value::String(s) => s,
             toml::Value::Integer(_) | toml::Value::Boolean(_) | toml::Value::Float(_) => value.to_string(),
             _ => {
                 return Err(Error::mistake(format!(
-                    "kafka.properties: {name} must be a text, a number or true/false"
+                    "kafka.properties: {name} must be a string, a number or a boolean"
                 )));
             }
         };
         let name =
             ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, name)| (*name).to_owned());
         if properties.insert(name.clone(), text).is_some() {
-            return Err(Error::mistake(format!("kafka.properties: {name} is given twice, under two names")));
+            return Err(Error::mistake(format!("kafka.properties: {name} is set twice, once through a librdkafka alias")));
         }
     }
     if let Some(value) = properties.get("max.in.flight.requests.per.connection")
@@ -192,7 +195,7 @@ pub(super) fn validate(raw: Raw) -> Result<Kafka> {
         raw.new_topics.as_ref().filter(|new| is_none(new.partitions) || is_none(new.replication_factor))
     {
         return Err(Error::mistake(format!(
-            "kafka.new_topics: {} partitions with replication factor {}: a topic has at least one of each",
+            "kafka.new_topics: partitions ({}) and replication_factor ({}) must be at least 1, or -1 for the broker default",
             new.partitions, new.replication_factor
         )));
     }
@@ -228,9 +231,10 @@ fn check_brokers(brokers: &str) -> Result<Vec<String>> {
         let legal = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '[' | ']' | '%');
         if host.is_empty() || !host.chars().all(legal) || port.parse::<u16>().is_err() {
             // It may hold a password.
-            return Err(Error::mistake(
-                "kafka.brokers: write host:port,host:port; a login goes into [kafka.properties] and kafka.sasl_password_file",
-            ));
+            return Err(usage_error(
+                            "kafka.brokers is not a valid list of addresses",
+                            "write host:port,host:port, and put credentials in [kafka.properties] and kafka.sasl_password_file",
+                        ));
         }
     }
     Ok(schemes)
@@ -242,14 +246,15 @@ fn check_protocol(properties: &BTreeMap<String, String>, schemes: &[String], has
     let protocol =
         properties.get(PROTOCOL).map_or("PLAINTEXT".to_owned(), |protocol| protocol.to_uppercase());
     if let Some(scheme) = schemes.iter().find(|scheme| **scheme != protocol) {
-        return Err(Error::mistake(format!(
-            "kafka.brokers says {scheme}://, and {PROTOCOL} is {protocol}: set \"{PROTOCOL}\" in [kafka.properties], and leave {scheme}:// out"
-        )));
+        return Err(usage_error(
+                    format!("kafka.brokers uses {scheme}://, but {PROTOCOL} is {protocol}"),
+                    format!("set \"{PROTOCOL}\" in [kafka.properties], and remove {scheme}:// from kafka.brokers"),
+                ));
     }
     let unused = |name: &&String| name.starts_with("sasl.") || name.starts_with("ssl.");
     if protocol == "PLAINTEXT" && (has_login || properties.keys().any(|name| unused(&name))) {
         tracing::warn!(
-            "kafka.properties: {PROTOCOL} is not set, so nobody logs in to Kafka and nothing is encrypted, although sasl.* or ssl.* are set; it is SASL_SSL, SSL or SASL_PLAINTEXT"
+            "kafka.properties: SASL or SSL settings are ignored because {PROTOCOL} is PLAINTEXT (the default), so Kafka connections are unauthenticated and unencrypted; set it to SASL_SSL, SSL or SASL_PLAINTEXT"
         );
     }
     Ok(())
@@ -267,40 +272,46 @@ fn tokens(
     let is_oidc = is(METHOD, "oidc");
     let source = match (file, command) {
         (Some(_), Some(_)) => {
-            return Err(Error::mistake(
-                "kafka.oauth_token_file and kafka.oauth_token_command are both given: keep one",
-            ));
+            return Err(usage_error(
+                            "kafka.oauth_token_file and kafka.oauth_token_command are both set",
+                            "remove one of them",
+                        ));
         }
         (_, Some(command)) if command.first().is_none_or(String::is_empty) => {
-            return Err(Error::mistake(
-                "kafka.oauth_token_command names no program: give a list, such as [\"get-token\", \"--for\", \"kafka\"]",
-            ));
+            return Err(usage_error(
+                            "kafka.oauth_token_command does not name a program",
+                            "write a list such as [\"get-token\", \"--for\", \"kafka\"]",
+                        ));
         }
         (Some(file), None) => Some(Source::File(file)),
         (None, command) => command.map(Source::Command),
     };
     let Some(source) = source else {
         if is_oidc && !cfg!(feature = "oidc") {
-            return Err(Error::mistake(format!(
-                "kafka.properties: {METHOD} = oidc: this program was built without it; build it with `--features oidc`, or set kafka.oauth_token_command to a program that prints a token"
-            )));
+            return Err(usage_error(
+                            format!("kafka.properties: {METHOD} = oidc is not supported by this build"),
+                            "rebuild with `--features oidc`, or set kafka.oauth_token_command to a program that prints a token",
+                        ));
         }
         if is(MECHANISM, "OAUTHBEARER") && !is_oidc && !is("enable.sasl.oauthbearer.unsecure.jwt", "true") {
-            return Err(Error::mistake(format!(
-                "kafka.properties: {MECHANISM} = OAUTHBEARER needs tokens: set kafka.oauth_token_file or kafka.oauth_token_command, or {METHOD} = \"oidc\" with its token endpoint"
-            )));
+            return Err(usage_error(
+                            format!("kafka.properties: {MECHANISM} = OAUTHBEARER requires a token source"),
+                            format!("set kafka.oauth_token_file or kafka.oauth_token_command, or {METHOD} = \"oidc\" with a token endpoint"),
+                        ));
         }
         return Ok(None);
     };
     if is_oidc {
-        return Err(Error::mistake(format!(
-            "kafka.properties: {METHOD} = oidc gets its tokens itself: remove it, or kafka.oauth_token_file and kafka.oauth_token_command"
-        )));
+        return Err(usage_error(
+                    format!("kafka.properties: {METHOD} = oidc fetches its own tokens"),
+                    "remove either that property, or kafka.oauth_token_file and kafka.oauth_token_command",
+                ));
     }
     if properties.contains_key(MECHANISM) && !is(MECHANISM, "OAUTHBEARER") {
-        return Err(Error::mistake(format!(
-            "kafka.properties: {MECHANISM} takes no tokens: make it OAUTHBEARER, or remove kafka.oauth_token_file and kafka.oauth_token_command"
-        )));
+        return Err(usage_error(
+                    format!("kafka.properties: the configured {MECHANISM} does not use OAuth tokens"),
+                    "set it to OAUTHBEARER, or remove kafka.oauth_token_file and kafka.oauth_token_command",
+                ));
     }
     properties.insert(MECHANISM.to_owned(), "OAUTHBEARER".to_owned());
     Ok(Some(Tokens::new(source)))
@@ -313,7 +324,7 @@ mod tests {
     #[test]
     fn properties_that_the_promise_rests_on_cannot_be_set() {
         let file = format!("{BASE}[kafka.properties]\n\"enable.idempotence\" = false\n");
-        assert!(refused(&file, &[]).contains("enable.idempotence is fixed"));
+        assert!(refused(&file, &[]).contains("enable.idempotence cannot be set"));
         let file = format!("{BASE}[kafka.properties]\n\"max.in.flight\" = 6\n");
         assert!(refused(&file, &[]).contains("1 to 5"));
         let file = format!("{BASE}[kafka.properties]\n\"linger.ms\" = 5\n");
@@ -332,7 +343,7 @@ mod tests {
             assert!(text.contains("write host:port") && !text.contains("S3cr3t"), "{brokers}: {text}");
         }
         assert!(
-            said("SSL://b:9092").unwrap_err().contains("says SSL://, and security.protocol is PLAINTEXT")
+            said("SSL://b:9092").unwrap_err().contains("uses SSL://, but security.protocol is PLAINTEXT")
         );
     }
 
@@ -345,7 +356,7 @@ mod tests {
             ("SASL_SSL", "5")
         );
         let secret = with(BASE, &[("OUTBOX_TAILER_KAFKA_PROPERTIES", "'S3cr3t'")]).unwrap_err().line();
-        assert!(!secret.contains("S3cr3t") && secret.starts_with("the environment"), "{secret}");
+        assert!(!secret.contains("S3cr3t") && secret.starts_with("environment"), "{secret}");
     }
 
     #[test]
@@ -353,7 +364,7 @@ mod tests {
         let bearer = "[kafka.properties]\n\"sasl.mechanism\" = \"OAUTHBEARER\"\n";
         let oidc = format!("{bearer}\"sasl.oauthbearer.method\" = \"oidc\"\n");
         assert!(
-            refused(&format!("{BASE}{bearer}"), &[]).contains("needs tokens: set kafka.oauth_token_file")
+            refused(&format!("{BASE}{bearer}"), &[]).contains("token source; set kafka.oauth_token_file")
         );
         match with(&format!("{BASE}{oidc}"), &[]) {
             Ok(config) => assert!(cfg!(feature = "oidc") && config.kafka.tokens.is_none()),
@@ -367,12 +378,12 @@ mod tests {
             let kafka = with(BASE, &[given]).unwrap().kafka;
             assert!(kafka.tokens.is_some() && kafka.properties["sasl.mechanism"] == "OAUTHBEARER");
         }
-        assert!(refused(BASE, &[file, command]).contains("both given"));
+        assert!(refused(BASE, &[file, command]).contains("both set"));
         assert!(
-            refused(BASE, &[("OUTBOX_TAILER_KAFKA_OAUTH_TOKEN_COMMAND", "[]")]).contains("names no program")
+            refused(BASE, &[("OUTBOX_TAILER_KAFKA_OAUTH_TOKEN_COMMAND", "[]")]).contains("does not name a program")
         );
         let scram = bearer.replace("OAUTHBEARER", "SCRAM-SHA-256");
-        assert!(refused(&format!("{BASE}{scram}"), &[file]).contains("takes no tokens"));
-        assert!(refused(&format!("{BASE}{oidc}"), &[file]).contains("gets its tokens itself"));
+        assert!(refused(&format!("{BASE}{scram}"), &[file]).contains("does not use OAuth tokens"));
+        assert!(refused(&format!("{BASE}{oidc}"), &[file]).contains("fetches its own tokens"));
     }
 }

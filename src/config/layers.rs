@@ -2,7 +2,7 @@
 
 use toml::{Table, Value};
 
-use super::messages::{did_you_mean, shortened};
+use super::messages::{did_you_mean, shortened, usage_error};
 use super::{kafka, parameters};
 use crate::config::environment::EnvType;
 use crate::error::{Error, Result};
@@ -116,7 +116,7 @@ pub(super) fn lay_environment(
             continue;
         };
         if value.contains(char::REPLACEMENT_CHARACTER) {
-            return Err(Error::mistake(format!("the environment: {name} is not UTF-8")));
+            return Err(Error::mistake(format!("environment variable {name} is not valid UTF-8")));
         }
         // What a template leaves empty (`${CA:-}`) names no file.
         if value.is_empty() && (key.ends_with("_file") || *key == "tls_mode") {
@@ -166,9 +166,10 @@ fn read(name: &str, value: String, kind: EnvType) -> Result<Value> {
         EnvType::Literal => format!("value = {value}").parse::<Table>().ok(),
     };
     literal.and_then(|mut table| table.remove("value")).ok_or_else(|| {
-        Error::mistake(format!(
-            "the environment: {name} is not a TOML value (a number, true, a list, a table)"
-        ))
+        usage_error(
+                    format!("environment variable {name} is not a TOML value"),
+                    "write a number, a boolean, an array or an inline table",
+                )
     })
 }
 
@@ -181,11 +182,11 @@ fn pass_over(name: &str, rest: &str, value: &str) -> Result<()> {
     let of_a_section = SECTIONS.iter().any(|section| rest.starts_with(section));
     let names = variables().map(|(section, key, _)| env_name(section, key));
     let known: Vec<String> = names.map(|name| format!("{ENV_PREFIX}{name}")).collect();
-    let unknown = format!("unknown variable {}", shortened(name));
+    let unknown = format!("unknown environment variable {}", shortened(name));
     if of_a_section {
-        return Err(Error::mistake(format!("the environment: {unknown}{}", did_you_mean(name, &known))));
+        return Err(usage_error(unknown, did_you_mean(name, &known)));
     }
-    tracing::warn!("the environment: {unknown} is passed over");
+    tracing::warn!("ignoring {unknown}");
     Ok(())
 }
 
@@ -259,7 +260,7 @@ pub(super) fn join_property_names(table: &mut Table) -> Result<()> {
         if let Value::Table(inner) = value {
             left.extend(inner.into_iter().map(|(part, value)| (format!("{name}.{part}"), value)));
         } else if joined.insert(name.clone(), value).is_some() {
-            return Err(Error::mistake(format!("kafka.properties: {} is given twice", shortened(&name))));
+            return Err(Error::mistake(format!("kafka.properties: {} is set twice", shortened(&name))));
         }
     }
     *properties = joined;
@@ -343,7 +344,7 @@ mod tests {
         // Written by hand, because there is such a thing elsewhere.
         for name in ["KAFKA_PORT", "POSTGRES_PORT", "POSTGRES_HOST", "KAFKA_PORT_9092", "KAFKA_PORT_X_TCP"] {
             let said = refused(BASE, &[(&format!("OUTBOX_TAILER_{name}"), "9092")]);
-            assert!(said.contains("unknown variable"), "{said}");
+            assert!(said.contains("unknown environment variable"), "{said}");
         }
     }
 
@@ -371,7 +372,7 @@ mod tests {
     fn an_unknown_variable_is_refused_at_once_however_long_it_is() {
         let began = std::time::Instant::now();
         let said = refused(BASE, &[(&format!("OUTBOX_TAILER_KAFKA_{}", "A".repeat(100_000)), "x")]);
-        assert!(said.contains("unknown variable OUTBOX_TAILER_KAFKA_AAA") && said.len() < 3000, "{said}");
+        assert!(said.contains("unknown environment variable OUTBOX_TAILER_KAFKA_AAA") && said.len() < 3000, "{said}");
         let said = refused(&format!("{BASE}{} = 1\n", "a".repeat(100_000)), &[]);
         assert!(said.contains("unknown field `aaa") && said.len() < 3000, "{said}");
         assert!(began.elapsed() < std::time::Duration::from_secs(1), "{:?}", began.elapsed());
@@ -380,7 +381,7 @@ mod tests {
     #[test]
     fn a_variable_that_is_no_text_is_named() {
         let said = refused(BASE, &[("OUTBOX_TAILER_POSTGRES_PASSWORD", "p\u{fffd}")]);
-        assert_eq!(said, "the environment: OUTBOX_TAILER_POSTGRES_PASSWORD is not UTF-8");
+        assert_eq!(said, "environment variable OUTBOX_TAILER_POSTGRES_PASSWORD is not valid UTF-8");
         assert!(with(BASE, &[("OUTBOX_TAILER_THEIRS", "\u{fffd}")]).is_ok());
     }
 
@@ -393,6 +394,6 @@ mod tests {
         assert_eq!(properties["security.protocol"], "SSL");
         assert_eq!((properties["linger.ms"].as_str(), properties["ssl.ca.location"].as_str()), ("5", "/ca"));
         let twice = format!("{BASE}[kafka.properties]\nlinger.ms = 1\n'linger.ms' = 5\n");
-        assert!(refused(&twice, &[]).contains("linger.ms is given twice"));
+        assert!(refused(&twice, &[]).contains("linger.ms is set twice"));
     }
 }

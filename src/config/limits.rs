@@ -15,7 +15,7 @@ pub(super) fn positive_ms(given: Option<u64>, default: u64, key: &str) -> Result
 pub(super) fn topic_name(topic: &str, place: &str) -> Result<()> {
     if !is_legal(topic) {
         return Err(Error::mistake(format!(
-            "{place} {topic:?} is not a Kafka topic name (1 to 249 characters out of a-z, A-Z, 0-9, '.', '_', '-')"
+            "{place} {topic:?} is not a valid Kafka topic name: it must have 1 to 249 characters from a-z, A-Z, 0-9, '.', '_' and '-'"
         )));
     }
     Ok(())
@@ -24,7 +24,7 @@ pub(super) fn topic_name(topic: &str, place: &str) -> Result<()> {
 pub(super) fn identifier(name: &str, key: &str) -> Result<()> {
     // NAMEDATALEN - 1; the server would cut a longer one with a mere notice.
     if name.is_empty() || name.len() > 63 || name.contains('\0') {
-        return Err(Error::mistake(format!("{key} = {name:?}: a name has 1 to 63 bytes")));
+        return Err(Error::mistake(format!("{key} = {name:?}: a PostgreSQL identifier must have 1 to 63 bytes, and no NUL character")));
     }
     Ok(())
 }

@@ -2,7 +2,8 @@
 
 use tracing_subscriber::EnvFilter;
 
-use crate::error::{Error, Result};
+use super::messages::usage_error;
+use crate::error::Result;
 
 /// Other names of the levels.
 const LEVELS: &[(&str, &str)] = &[
@@ -36,9 +37,10 @@ const TARGETS: &[&str] = &[
 /// A mistake when it would not filter as it reads.
 pub(crate) fn log_filter(given: &str) -> Result<EnvFilter> {
     let wrong = || {
-        Error::mistake(format!(
-            "--log {given:?} is no filter: give error, warn, info, debug, trace or off, or such as info,outbox_tailer::worker=debug"
-        ))
+        usage_error(
+                    format!("--log {given:?} is not a valid log filter"),
+                    "use error, warn, info, debug, trace or off, or directives such as info,outbox_tailer::worker=debug",
+                )
     };
     let given_directives = given.split(',').map(str::trim).filter(|directive| !directive.is_empty());
     let directives: Vec<String> = given_directives.map(directive).collect();
@@ -95,7 +97,7 @@ mod tests {
     fn what_is_no_filter_is_refused_instead_of_silencing_the_log() {
         for given in ["inof", "warn info", "info,sesion", "outbox_tailer=loud", "", ","] {
             let said = log_filter(given).expect_err(given).line();
-            assert!(said.contains("is no filter: give error, warn, info"), "{said}");
+            assert!(said.contains("is not a valid log filter; use error, warn, info"), "{said}");
         }
     }
 }

@@ -1,59 +1,67 @@
-//! What is wrong, in the words of the configuration, with the form that is right.
+//! Wording of configuration errors: translates serde's messages and suggests corrections.
 
-/// A longer name is no slip of the finger, and comparing it takes long.
+use crate::core::Diagnostic;
+use crate::error::Error;
+
+/// Longer names are not compared with the known ones: they are not typos, and the comparison would be slow.
 const NAME_MAX: usize = 80;
 
-/// serde's message about the value under `key`, with the form that was meant.
-pub(super) fn explain(key: &str, message: &str) -> String {
+/// Returns a configuration error. An empty `hint` is omitted.
+pub(super) fn usage_error(problem: impl Into<String>, hint: impl AsRef<str>) -> Error {
+    match hint.as_ref() {
+        "" => Error::mistake(Diagnostic::new(problem)),
+        hint => Error::mistake(Diagnostic::new(problem).with_hint(hint)),
+    }
+}
+
+/// Translates serde's message about the value of `key` into a problem and a hint, which may be empty.
+pub(super) fn explain(key: &str, message: &str) -> (String, String) {
     let line = message.trim().replace('\n', " ");
     let quoted: Vec<String> = line.split('`').skip(1).step_by(2).map(str::to_owned).collect();
     if let (true, Some((unknown, known))) = (line.starts_with("unknown "), quoted.split_first()) {
         let kind = line.split('`').next().unwrap_or_default().trim();
-        return format!("{kind} `{}`{}", shortened(unknown), did_you_mean(unknown, known));
+        return (format!("{kind} `{}`", shortened(unknown)), did_you_mean(unknown, known));
     }
     if key == "outbox" && line.contains("expected a sequence") {
-        return "write [[outbox]], in two pairs of brackets: there is one such section for each table"
-            .to_owned();
+        let hint = "write [[outbox]] with double brackets, once for each table";
+        return ("expected an array of tables".to_owned(), hint.to_owned());
     }
     if line.contains("RawHeader") || key.ends_with("headers") {
-        return "write headers = [{ name = \"eventType\", column = \"event_type\" }], one pair for each header".to_owned();
+        let hint = "write headers = [{ name = \"eventType\", column = \"event_type\" }], with one entry for each header";
+        return ("expected a list of inline tables".to_owned(), hint.to_owned());
     }
     if line.contains("invalid type: string") {
         let wanted =
             [("expected u", "a number"), ("expected i", "a number"), ("expected a boolean", "true or false")];
-        if let Some((_, form)) = wanted.iter().find(|(wanted, _)| line.contains(wanted)) {
-            return format!("write {form}, without quotes");
+        if let Some((_, expected)) = wanted.iter().find(|(wanted, _)| line.contains(wanted)) {
+            return ("the value is a string".to_owned(), format!("write {expected} without quotes"));
         }
     }
-    // The value itself may be a secret in the wrong place.
+    // Omit the value, which might be a secret under the wrong key.
     if let (Some(("invalid type", rest) | ("invalid value", rest)), Some((_, wanted))) =
         (line.split_once(": "), line.rsplit_once(", expected "))
     {
         let kind = rest.split(' ').next().unwrap_or("value");
         let wanted = match wanted {
-            "u16" | "u32" | "u64" | "usize" => "a whole number, 0 or more",
-            "string only" => "a text in quotes",
+            "u16" | "u32" | "u64" | "usize" => "a non-negative integer",
+            "string only" => "a quoted string",
             wanted => wanted,
         };
-        let kind = if kind == "unit" { "value of another kind" } else { kind };
-        return format!("a {kind} stands there, expected is {wanted}");
+        let kind = if kind == "unit" { "another type" } else { kind };
+        return (format!("expected {wanted}, found {kind}"), String::new());
     }
-    line
+    (line, String::new())
 }
 
-/// What looks like a quote or a blank in a line that is no TOML, and is another character.
-pub(super) fn typed_by_a_word_processor(line: &str) -> &'static str {
+/// Returns a hint if a line of invalid TOML contains typographic quotes or spaces, and an empty string otherwise.
+pub(super) fn typography_hint(line: &str) -> &'static str {
     let typographic =
         ['\u{a0}', '\u{202f}', '\u{3000}', '\u{2018}', '\u{2019}', '\u{201c}', '\u{201d}', '\u{201e}'];
-    if line.contains(typographic) {
-        "; a word processor has typed quotes or blanks of its own: put straight quotes and plain blanks there"
-    } else {
-        ""
-    }
+    if line.contains(typographic) { "replace the typographic quotes or spaces on that line with ASCII ones" } else { "" }
 }
 
-/// The nearest of the known names, and all of them. Whether letters are large, and whether - or _ stands
-/// between words, is no difference.
+/// Returns a hint that suggests the closest known name and lists all of them. The comparison ignores case, and treats `-`
+/// and `_` as equal.
 pub(super) fn did_you_mean(unknown: &str, known: &[String]) -> String {
     let plain = |name: &str| name.to_lowercase().replace('_', "-");
     let unknown = plain(unknown);
@@ -61,11 +69,14 @@ pub(super) fn did_you_mean(unknown: &str, known: &[String]) -> String {
         let score = |name: &str| strsim::jaro_winkler(&unknown, &plain(name));
         score(a).total_cmp(&score(b))
     });
-    let all = if known.is_empty() { String::new() } else { format!(" Known: {}", known.join(", ")) };
-    near.map_or(all.replacen(" Known", "; known", 1), |name| format!("; did you mean `{name}`?{all}"))
+    match near {
+        Some(name) => format!("did you mean `{name}`? Valid names: {}", known.join(", ")),
+        None if known.is_empty() => String::new(),
+        None => format!("valid names: {}", known.join(", ")),
+    }
 }
 
-/// A name as it can be shown.
+/// Truncates a long name for use in a message.
 pub(super) fn shortened(name: &str) -> String {
     match name.char_indices().nth(NAME_MAX) {
         Some((end, _)) => format!("{}...", &name[..end]),

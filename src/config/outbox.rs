@@ -6,12 +6,14 @@ use postgres_protocol::escape::escape_identifier;
 use serde::Deserialize;
 
 use super::limits::{identifier, topic_name};
+use super::messages::usage_error;
+use crate::core::{Diagnostic, RelayError};
 use crate::core::convert::{Decimals, EmptyArrays, Form, Nulls, Precision, Unit};
 use crate::core::event::{Header, NullKey, OnPoison, Outbox, Time};
-use crate::core::outbox::ColumnName;
+use crate::core::outbox::{BindError, ColumnName};
 use crate::core::router::ID_HEADER;
 use crate::core::topics::TopicPattern;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, stopped};
 
 /// An outbox table, and how its stored rows are read.
 #[derive(Debug, Clone)]
@@ -20,6 +22,43 @@ pub struct TableConfig {
     /// Puts the stored events of a key in order; `None`: the primary key does.
     pub order: Option<ColumnName>,
     pub decimals: Decimals,
+        preset: Preset,
+    /// The columns that the preset supplied, each with the key that would override it.
+        pub(super) preset_columns: Vec<(&'static str, ColumnName)>,
+    }
+
+    impl TableConfig {
+    /// Adds a hint to a problem with `column` if the user did not write that column's name. The
+    /// hint names the preset that
+    /// supplied the column, and the keys that override it.
+        pub fn with_preset_hint(&self, column: &ColumnName, problem: impl Into<Diagnostic>) -> Diagnostic {
+            let supplied = self.preset_columns.iter().filter(|(_, supplied)| supplied == column);
+            let keys: Vec<&str> = supplied.map(|(key, _)| *key).collect();
+            if keys.is_empty() {
+                return problem.into();
+            }
+            let default = if self.preset == Preset::default() { "the default " } else { "" };
+            problem.into().with_hint(format!(
+                "column {column} comes from {default}preset {:?}: set {} in [[outbox]] to override it, or choose another preset",
+                self.preset.name(),
+                keys.iter().map(|key| format!("{key} = ...")).collect::<Vec<_>>().join(" and ")
+            ))
+        }
+    }
+
+/// Converts a [`RelayError`] to an [`Error`], with the preset hint if a row in the WAL lacks a column.
+pub(crate) fn stream_error(tables: &[TableConfig], error: RelayError) -> Error {
+    let missing = match &error {
+        RelayError::Columns { table: name, source: BindError::NoColumn(column), .. } => {
+            tables.iter().find(|table| table.name() == *name).map(|table| (table, column.clone()))
+        }
+        _ => None,
+    };
+    let error = stopped(error);
+    match missing {
+        Some((table, column)) => Error::new(error.kind, table.with_preset_hint(&column, error.diagnostic())),
+        None => error,
+    }
 }
 
 impl Deref for TableConfig {
@@ -195,6 +234,24 @@ impl RawTable {
     pub(super) fn order(table: &str) -> Self {
         RawTable { table: table.to_owned(), ..RawTable::default() }
     }
+/// Returns the columns that come from the preset because their key is not set, each with that key.
+    fn preset_columns(&self) -> Vec<(&'static str, ColumnName)> {
+        let (id, key, _, headers) = self.preset.columns();
+        let own = [("id", &self.id, id), ("key", &self.key, key), ("payload", &self.payload, "payload")];
+        let unset = own.into_iter().filter(|(_, given, _)| given.is_none());
+        let mut columns: Vec<_> = unset.map(|(key, _, column)| (key, ColumnName::new(column))).collect();
+        if self.headers.is_none() {
+            columns.extend(headers.iter().filter_map(Header::column).map(|column| ("headers", column.clone())));
+        }
+        let topic = self.preset.topic().filter(|_| self.topic.is_none());
+        if let Some(pattern) = topic.and_then(|topic| TopicPattern::parse(topic).ok()) {
+            columns.extend(pattern.columns().map(|column| ("topic", ColumnName::new(column))));
+        }
+        if self.preset == Preset::Quarkus && self.timestamp == RawTimestamp::Produce && self.timestamp_column.is_none() {
+            columns.push(("timestamp_column", ColumnName::new(QUARKUS_TIMESTAMP)));
+        }
+        columns
+    }
 }
 
 impl RawForm {
@@ -233,10 +290,22 @@ impl From<RawPrecision> for Precision {
 
 const DEAD_LETTERS: &str = "outbox-tailer.dead-letters";
 
+/// The column from which the `quarkus` preset takes the record timestamp.
+const QUARKUS_TIMESTAMP: &str = "timestamp";
+
 /// The column of this header counts the events of a key, unless `order` names another one.
 const ORDER_HEADER: &str = "revision";
 
 impl Preset {
+    fn name(self) -> &'static str {
+        match self {
+            Preset::Order => "order",
+            Preset::Debezium => "debezium",
+            Preset::DebeziumRouter => "debezium-router",
+            Preset::Quarkus => "quarkus",
+            Preset::Cloudevents => "cloudevents",
+        }
+    }
     /// Columns of id and key, the header of the id, and the other headers.
     fn columns(self) -> (&'static str, &'static str, &'static str, Vec<Header>) {
         let column = |name: &str, column| Header::Column(name.to_owned(), ColumnName::new(column));
@@ -278,10 +347,11 @@ impl Preset {
 
 pub(super) fn table(raw: RawTable) -> Result<TableConfig> {
     if raw.table.is_empty() {
-        return Err(Error::mistake("outbox: table is missing: write table = \"public.outbox\""));
+        return Err(usage_error("[[outbox]]: table is missing", "write table = \"public.outbox\""));
     }
     let (schema, name) = split_name(&raw.table)?;
     let place = format!("outbox table {}", raw.table);
+    let preset_columns = raw.preset_columns();
     let (id, key, id_header, headers) = raw.preset.columns();
     let column = |given: Option<Names>, default: &str, key: &str| match given {
         Some(names) => column_name(names, &format!("{place}: {key}")),
@@ -298,7 +368,7 @@ pub(super) fn table(raw: RawTable) -> Result<TableConfig> {
     let mut names = vec![id_header.as_str()];
     for name in headers.iter().map(Header::name).filter(|name| !name.is_empty()) {
         if names.contains(&name) {
-            return Err(Error::mistake(format!("{place}: header {name:?} is taken")));
+            return Err(Error::mistake(format!("{place}: header name {name:?} is already in use")));
         }
         names.push(name);
     }
@@ -339,7 +409,7 @@ pub(super) fn table(raw: RawTable) -> Result<TableConfig> {
         RawDecimals::String => Decimals::String,
         RawDecimals::Double => Decimals::Double,
     };
-    Ok(TableConfig { outbox, order, decimals })
+    Ok(TableConfig { outbox, order, decimals, preset: raw.preset, preset_columns })
 }
 
 fn envelope(members: Vec<RawHeader>, place: &str) -> Result<Vec<(String, ColumnName)>> {
@@ -348,13 +418,14 @@ fn envelope(members: Vec<RawHeader>, place: &str) -> Result<Vec<(String, ColumnN
         let column = column.map(|names| column_name(names, &format!("{place}: envelope"))).transpose()?;
         match column {
             Some(_) if name == "payload" || envelope.iter().any(|(taken, _)| *taken == name) => {
-                return Err(Error::mistake(format!("{place}: envelope: {name:?} is taken")));
+                return Err(Error::mistake(format!("{place}: envelope: field name {name:?} is already in use")));
             }
             Some(column) if !name.is_empty() => envelope.push((name, column)),
             _ => {
-                return Err(Error::mistake(format!(
-                    "{place}: write envelope = [{{ name = \"eventType\", column = \"type\" }}]"
-                )));
+                return Err(usage_error(
+                                    format!("{place}: each envelope entry needs a name and a column"),
+                                    "write envelope = [{ name = \"eventType\", column = \"type\" }]",
+                                ));
             }
         }
     }
@@ -370,15 +441,16 @@ fn timestamp(
 ) -> Result<Time> {
     let unit = Unit::from(unit);
     match (column, preset, of) {
-        (Some(_), _, RawTimestamp::Commit) => Err(Error::mistake(format!(
-            "{place}: timestamp = \"commit\" and timestamp_column are both given: keep one"
-        ))),
+        (Some(_), _, RawTimestamp::Commit) => Err(usage_error(
+                    format!("{place}: timestamp = \"commit\" and timestamp_column are both set"),
+                    "remove one of them",
+                )),
         (Some(column), ..) => Ok(Time::Column(column, unit)),
         (None, Preset::Quarkus, RawTimestamp::Produce) => {
-            Ok(Time::Column(ColumnName::new("timestamp"), unit))
+            Ok(Time::Column(ColumnName::new(QUARKUS_TIMESTAMP), unit))
         }
         (None, ..) if unit != Unit::default() => Err(Error::mistake(format!(
-            "{place}: timestamp_unit is that of timestamp_column, which is not given"
+            "{place}: timestamp_unit requires timestamp_column"
         ))),
         (None, _, RawTimestamp::Produce) => Ok(Time::Produce),
         (None, _, RawTimestamp::Commit) => Ok(Time::Commit),
@@ -395,7 +467,7 @@ fn on_poison(raw: RawOnPoison, dead_letter_topic: Option<String>, place: &str) -
             Ok(OnPoison::DeadLetter(topic))
         }
         (_, Some(_)) => Err(Error::mistake(format!(
-            "{place}: dead_letter_topic is given, and on_poison is not \"dead_letter\""
+            "{place}: dead_letter_topic requires on_poison = \"dead_letter\""
         ))),
     }
 }
@@ -430,7 +502,7 @@ fn topic(
         _ => {
             return Err(mistake(
                 "topic_regex",
-                "needs topic_replacement, and that needs topic_regex".to_owned(),
+                "must be set together with topic_replacement".to_owned(),
             ));
         }
     }
@@ -442,7 +514,7 @@ fn topic(
     let Some(only) = only else { return Ok(pattern) };
     only.iter().try_for_each(|topic| topic_name(topic, &format!("{place}: topics")))?;
     if let Some(fixed) = pattern.fixed().filter(|fixed| !only.iter().any(|topic| topic == fixed)) {
-        return Err(mistake("topics", format!("{fixed} is not among them")));
+        return Err(mistake("topics", format!("the list does not include the configured topic {fixed}")));
     }
     Ok(pattern.only(only))
 }
@@ -450,7 +522,7 @@ fn topic(
 fn header(raw: RawHeader, place: &str) -> Result<Header> {
     let RawHeader { name, column, value, spread, span_context } = raw;
     if name.contains('\0') {
-        return Err(Error::mistake(format!("{place}: header {name:?} is not a name")));
+        return Err(Error::mistake(format!("{place}: header name {name:?} contains a NUL character")));
     }
     let column = column.map(|names| column_name(names, &format!("{place}: header {name}"))).transpose()?;
     match (column, value, spread, span_context) {
@@ -458,9 +530,10 @@ fn header(raw: RawHeader, place: &str) -> Result<Header> {
         (None, Some(value), false, false) if !name.is_empty() => Ok(Header::Constant(name, value)),
         (Some(column), None, true, false) if name.is_empty() => Ok(Header::Spread(column)),
         (Some(column), None, false, true) if name.is_empty() => Ok(Header::SpanContext(column)),
-        _ => Err(Error::mistake(format!(
-            "{place}: header {name:?}: write {{ name, column }}, {{ name, value }}, {{ column, spread = true }} or {{ column, span_context = true }}"
-        ))),
+        _ => Err(usage_error(
+                    format!("{place}: header {name:?} has an invalid combination of keys"),
+                    "write { name, column }, { name, value }, { column, spread = true } or { column, span_context = true }",
+                )),
     }
 }
 
@@ -470,7 +543,7 @@ fn column_name(names: Names, place: &str) -> Result<ColumnName> {
         Names::Several(names) => names,
     };
     if names.is_empty() {
-        return Err(Error::mistake(format!("{place}: no column is named")));
+        return Err(Error::mistake(format!("{place}: the list of column names is empty")));
     }
     names.iter().try_for_each(|name| identifier(name, place))?;
     Ok(ColumnName(names))
@@ -482,15 +555,16 @@ fn column_name(names: Names, place: &str) -> Result<ColumnName> {
 /// A mistake that shows the form.
 pub(crate) fn split_name(text: &str) -> Result<(String, String)> {
     let bad = || {
-        Error::mistake(format!(
-            "outbox table {text:?}: write schema.table, with \"...\" around a part that holds a dot"
-        ))
+        usage_error(
+                    format!("invalid outbox table name {text:?}"),
+                    "write schema.table, with double quotes around a part that contains a dot",
+                )
     };
     let mut parts = vec![String::new()];
     let mut chars = text.chars().peekable();
     let mut quoted = false;
     while let Some(c) = chars.next() {
-        let part = parts.last_mut().expect("never empty");
+        let part = parts.last_mut().expect("parts starts with one element");
         match c {
             '"' if quoted && chars.next_if_eq(&'"').is_some() => part.push('"'),
             '"' if quoted || part.is_empty() => quoted = !quoted,
@@ -540,6 +614,24 @@ mod tests {
     }
 
     #[test]
+        fn the_preset_hint_names_the_keys_that_override_a_column() {
+            let hint = |table: &str, column: &str| {
+                let config = with(&format!("{BASE}[[outbox]]\ntable = 'o'\n{table}"), &[]).unwrap();
+                config.tables[0].with_preset_hint(&ColumnName::new(column), "missing").hint().map(str::to_owned)
+            };
+            for (table, column, expected) in [
+                ("", "order_id", "the default preset \"order\": set key = ... in"),
+                ("", "revision", "set headers = ... in"),
+                ("preset = 'debezium-router'", "aggregatetype", "from preset \"debezium-router\": set topic = ... in"),
+                ("preset = 'quarkus'", "timestamp", "set timestamp_column = ... in"),
+                ("preset = 'cloudevents'", "aggregateid", "set key = ... and headers = ... in"),
+            ] {
+                assert!(hint(table, column).is_some_and(|hint| hint.contains(expected)), "{table}: {column}");
+            }
+            assert_eq!(hint("key = 'order_id'", "order_id"), None);
+            assert_eq!(hint("headers = [{ name = 'revision', column = 'revision' }]", "revision"), None);
+        }
+    #[test]
     fn table_names_may_be_quoted() {
         assert_eq!(split_name("outbox").unwrap(), ("public".into(), "outbox".into()));
         assert_eq!(split_name("a.\"b.c\"\"d\"").unwrap(), ("a".into(), "b.c\"d".into()));
@@ -554,16 +646,16 @@ mod tests {
             refused(&format!("{BASE}[[outbox]]\ntable = 'o'\ntopic = 't'\npreset = 'debezium'\n{table}"), &[])
         };
         let member = "envelope = [{ name = 'payload', column = 'type' }]";
-        assert!(said(member).contains("\"payload\" is taken"));
-        assert!(said("timestamp = 'commit'\ntimestamp_column = 'at'").contains("keep one"));
-        assert!(said("timestamp_unit = 'us'").contains("timestamp_column, which is not given"));
+        assert!(said(member).contains("\"payload\" is already in use"));
+        assert!(said("timestamp = 'commit'\ntimestamp_column = 'at'").contains("both set"));
+        assert!(said("timestamp_unit = 'us'").contains("requires timestamp_column"));
     }
 
     #[test]
     fn illegal_topics_and_reserved_headers_are_refused() {
         let file = format!("{BASE}[[outbox]]\ntable = 'o'\ntopic = 'bad topic'\n");
-        assert!(refused(&file, &[]).contains("is not a Kafka topic name"));
+        assert!(refused(&file, &[]).contains("is not a valid Kafka topic name"));
         let file = format!("{BASE}[[outbox]]\ntable = 'o'\nheaders = [{{ name = 'id', column = 'x' }}]\n");
-        assert!(refused(&file, &[]).contains("is taken"));
+        assert!(refused(&file, &[]).contains("is already in use"));
     }
 }

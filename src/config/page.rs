@@ -95,7 +95,10 @@ fn a_key_that_is_set_to_its_default_changes_nothing() {
                 file.push('\n');
             }
         }
-        format!("{:?}", with(&file, &[]).unwrap_or_else(|e| panic!("{line}: {}", e.line())))
+        let mut config = with(&file, &[]).unwrap_or_else(|e| panic!("{line}: {}", e.line()));
+        // This list records which keys were set, and affects only the hints of errors.
+                config.tables[0].preset_columns.clear();
+                format!("{config:?}")
     };
     let unset = base("", "");
     let mut compared = 0;

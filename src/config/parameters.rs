@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio_postgres::config::ChannelBinding;
 
-use super::connection::{self, Given};
+use super::connection::{self, Given, url_problem};
 use super::messages::did_you_mean;
 use super::tls_mode::TlsMode;
 use crate::error::{Error, Result};
@@ -30,7 +30,7 @@ pub(super) struct Connection {
 /// Harmless, in small letters; with the reason why they are passed over.
 const IGNORED: &[(&str, &[&str])] = &[
     (
-        "the worker has its own",
+        "the worker uses its own settings",
         &[
             "application_name",
             "applicationname",
@@ -50,15 +50,15 @@ const IGNORED: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "a table's schema stands in outbox.table",
+        "the schema is part of outbox.table",
         &["currentschema", "schema", "schema_search_path", "search_path"],
     ),
     (
-        "the worker looks for the primary among the hosts, in their order",
+        "the worker tries the hosts in order to find the primary",
         &["load_balance_hosts", "loadbalancehosts", "target_session_attrs", "targetservertype"],
     ),
     (
-        "TLS is negotiated as every server knows it",
+        "the worker always uses standard protocol and TLS negotiation",
         &[
             "gssdelegation",
             "gssencmode",
@@ -75,9 +75,9 @@ const IGNORED: &[(&str, &[&str])] = &[
             "uselibpqcompat",
         ],
     ),
-    ("a key must not be encrypted here", &["sslpassword"]),
+    ("encrypted keys are not supported", &["sslpassword"]),
     (
-        "it is for an application's pool or driver",
+        "only an application's driver or connection pool uses this",
         &[
             "adapter",
             "async_fallback",
@@ -125,20 +125,20 @@ const IGNORED: &[(&str, &[&str])] = &[
 
 /// Demands that cannot be met: passing over them would promise too much.
 const REFUSED: &[(&str, &str)] = &[
-    ("oauth_client_id", "the worker logs in with a password or a certificate"),
-    ("oauth_issuer", "the worker logs in with a password or a certificate"),
+    ("oauth_client_id", "use password or certificate authentication"),
+    ("oauth_issuer", "use password or certificate authentication"),
     (
         "require_auth",
-        "it is not supported; channel_binding=require lets nobody but the server itself ask for the password",
+        "use channel_binding=require to ensure that only the real server can request the password",
     ),
-    ("requirepeer", "it is not supported; leave it out"),
-    ("scram_client_key", "the worker needs the password itself"),
-    ("scram_server_key", "the worker needs the password itself"),
-    ("service", "service files are not read; write out what the service stands for"),
-    ("servicefile", "service files are not read; write out what the service stands for"),
-    ("sslcertmode", "it is disable or allow"),
-    ("sslcrl", "revocation lists are not read; leave it out"),
-    ("sslcrldir", "revocation lists are not read; leave it out"),
+    ("requirepeer", "remove it"),
+    ("scram_client_key", "provide the password instead"),
+    ("scram_server_key", "provide the password instead"),
+    ("service", "copy the parameters from the service file into the connection string"),
+    ("servicefile", "copy the parameters from the service file into the connection string"),
+    ("sslcertmode", "use sslcertmode=disable or sslcertmode=allow"),
+    ("sslcrl", "remove it, because certificate revocation lists are not checked"),
+    ("sslcrldir", "remove it, because certificate revocation lists are not checked"),
 ];
 
 /// What is worth a suggestion when a name is not known.
@@ -160,8 +160,12 @@ const TAKEN: &[&str] = &[
     "sslcertmode",
 ];
 
-fn wrong(what: impl std::fmt::Display) -> Error {
-    Error::mistake(format!("postgres.url: {what}"))
+fn wrong(problem: impl std::fmt::Display) -> Error {
+    Error::mistake(url_problem(problem))
+}
+
+fn invalid_with_hint(problem: impl std::fmt::Display, hint: impl std::fmt::Display) -> Error {
+    Error::mistake(url_problem(problem).with_hint(hint))
 }
 
 /// Whether the string brings a password along.
@@ -173,7 +177,7 @@ pub(super) fn gives_password(text: &str) -> bool {
 /// # Errors
 /// A mistake that names a parameter, never a value.
 pub(super) fn read(text: &str) -> Result<Connection> {
-    let given = connection::read(text).map_err(wrong)?;
+    let given = connection::read(text).map_err(Error::mistake)?;
     let mut connection = Connection::default();
     let mut ignored: Vec<(&str, Vec<&str>)> = Vec::new();
     for (i, parameter) in given.parameters.iter().enumerate() {
@@ -189,13 +193,13 @@ pub(super) fn read(text: &str) -> Result<Connection> {
         let lower = name.to_ascii_lowercase();
         let value = std::str::from_utf8(&parameter.value);
         let shown = if parameter.nameable { name } else { "..." };
-        let value = value.map_err(|_| wrong(format!("the value of {shown} is not UTF-8")))?;
+        let value = value.map_err(|_| wrong(format!("the value of {shown} is not valid UTF-8")))?;
         if connection.take(&lower, value, given.jdbc)? {
             continue;
         }
         let why = IGNORED.iter().find(|(_, names)| names.contains(&lower.as_str())).map(|(why, _)| *why);
         let driver =
-            (given.jdbc && parameter.nameable).then_some("it is for an application's pool or driver");
+            (given.jdbc && parameter.nameable).then_some("only an application's driver or connection pool uses this");
         match why.or(driver) {
             Some(why) => match ignored.iter_mut().find(|(known, _)| *known == why) {
                 Some((_, names)) => names.push(name),
@@ -213,16 +217,18 @@ pub(super) fn read(text: &str) -> Result<Connection> {
 }
 
 fn unknown(name: &str, nameable: bool) -> Error {
-    if let Some((_, why)) = REFUSED.iter().find(|(refused, _)| *refused == name) {
-        return wrong(format!("{name}: {why}"));
+    if let Some((_, hint)) = REFUSED.iter().find(|(refused, _)| *refused == name) {
+            let subject = if name == "sslcertmode" { "this value of " } else { "" };
+            return invalid_with_hint(format!("{subject}parameter {name} is not supported"), hint);
     }
     if !nameable {
-        return wrong(
-            "a parameter is not known; where it is the end of a password, write its special characters as in a URL (%26 for &, %40 for @), or put it in quotes among key=value pairs",
-        );
+        return invalid_with_hint(
+                    "unknown parameter, not shown because it might be part of a password",
+                    "percent-encode special characters in a URL's password (%26 for &, %40 for @), or put the password in quotes in key=value form",
+                );
     }
     let known: Vec<String> = TAKEN.iter().map(|name| (*name).to_owned()).collect();
-    wrong(format!("unknown parameter `{name}`, leave it out{}", did_you_mean(name, &known)))
+    invalid_with_hint(format!("unknown parameter `{name}`"), did_you_mean(name, &known))
 }
 
 impl Connection {
@@ -243,7 +249,7 @@ impl Connection {
                     "disable" => ChannelBinding::Disable,
                     "prefer" => ChannelBinding::Prefer,
                     "require" => ChannelBinding::Require,
-                    _ => return Err(wrong("channel_binding is one of disable, prefer, require")),
+                    _ => return Err(wrong("channel_binding must be disable, prefer or require")),
                 });
             }
             "sslmode" => self.tls_mode = Some(tls_mode(value)?),
@@ -254,12 +260,13 @@ impl Connection {
             "sslcertmode" if matches!(value, "disable" | "allow") => {} // see below
             "ssl_min_protocol_version" if value != "TLSv1.3" => {} // nothing older than TLS 1.2 is spoken
             "ssl_min_protocol_version" => {
-                return Err(wrong(
-                    "ssl_min_protocol_version: TLS 1.2 cannot be ruled out here; rule it out at the server, by its setting of the same name",
-                ));
+                return Err(invalid_with_hint(
+                                    "ssl_min_protocol_version=TLSv1.3 is not supported, because the client cannot disable TLS 1.2",
+                                    "set ssl_min_protocol_version on the server instead",
+                                ));
             }
             "gssencmode" if value == "require" => {
-                return Err(wrong("gssencmode: GSSAPI is not supported; leave it out, and use TLS"));
+                return Err(invalid_with_hint("gssencmode=require is not supported", "remove it, and use TLS instead of GSSAPI"));
             }
             _ => return Ok(false),
         }
@@ -269,32 +276,35 @@ impl Connection {
     fn servers(&mut self, given: &Given) -> Result<()> {
         let list = |name: &str| -> Result<Vec<String>> {
             let value = std::str::from_utf8(given.last(name).unwrap_or_default());
-            let value = value.map_err(|_| wrong(format!("{name} is not UTF-8")))?;
+            let value = value.map_err(|_| wrong(format!("{name} is not valid UTF-8")))?;
             Ok(if value.is_empty() { Vec::new() } else { value.split(',').map(str::to_owned).collect() })
         };
         let (names, addresses, ports) = (list("host")?, list("hostaddr")?, list("port")?);
         if addresses.iter().any(|address| address.parse::<std::net::IpAddr>().is_err()) {
-            return Err(wrong("hostaddr is a list of addresses, such as 10.1.2.3; a name is a host"));
+            return Err(invalid_with_hint("hostaddr must be a list of IP addresses, such as 10.1.2.3", "use host for a host name"));
         }
         self.by_address = !names.is_empty() && !addresses.is_empty();
         let hosts = if addresses.is_empty() { names } else { addresses };
         if hosts.is_empty() {
-            return Err(Error::mistake("postgres.url names no host"));
+            return Err(Error::mistake("postgres.url does not specify a host"));
         }
         let odd = |c: char| !(c.is_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '%' | '[' | ']'));
         if hosts.iter().any(|host| host.is_empty() || (!host.starts_with('/') && host.contains(odd))) {
             // What looks like the host may be the end of the password.
-            return Err(wrong("the host is not a name; write @ : / in the password as %40 %3A %2F"));
+            return Err(invalid_with_hint("invalid host name", "if the password contains @ : /, write them as %40 %3A %2F"));
         }
         if ports.len() > 1 && ports.len() != hosts.len() {
-            return Err(wrong("there must be one port, or as many as hosts"));
+            return Err(wrong("there must be either one port, or one port for each host"));
         }
         for port in &ports {
             let number =
                 if port.is_empty() { Some(5432) } else { port.parse().ok().filter(|port| *port != 0) };
             // It may be a password that stands where no host is.
             self.url.port(number.ok_or_else(|| {
-                wrong("the port is no number from 1 to 65535 (the form is postgres://user:password@host:5432/database; write @ : / in the password as %40 %3A %2F)")
+                invalid_with_hint(
+                                    "the port must be a number from 1 to 65535",
+                                    "write postgres://user:password@host:5432/database, with @ : / in the password as %40 %3A %2F",
+                                )
             })?);
         }
         for host in hosts {
@@ -306,7 +316,7 @@ impl Connection {
 
 /// 0, or less, is no limit for libpq: ours holds then.
 fn seconds(name: &str, value: &str) -> Result<Option<Duration>> {
-    let seconds: i64 = value.trim().parse().map_err(|_| wrong(format!("{name} is a number of seconds")))?;
+    let seconds: i64 = value.trim().parse().map_err(|_| wrong(format!("{name} must be a whole number of seconds")))?;
     Ok(u64::try_from(seconds).ok().filter(|seconds| *seconds > 0).map(Duration::from_secs))
 }
 
@@ -335,6 +345,6 @@ fn ssl(value: &str, jdbc: bool) -> Result<TlsMode> {
     match value.to_ascii_lowercase().as_str() {
         "true" | "1" | "on" => Ok(if jdbc { TlsMode::VerifyFull } else { TlsMode::Require }),
         "false" | "0" | "off" => Ok(TlsMode::Prefer),
-        _ => tls_mode(value).map_err(|_| wrong("ssl is true or false; sslmode says more")),
+        _ => tls_mode(value).map_err(|_| invalid_with_hint("ssl must be true or false", "use sslmode for finer control")),
     }
 }

@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 /// # Errors
 /// A mistake when the file cannot be read, or has none.
 pub(super) fn password(path: &Path, url: &tokio_postgres::Config) -> Result<Vec<u8>> {
-    let text = text::read(path, "postgres.url: passfile")?;
+    let text = text::read(path, "postgres.url passfile")?;
     let user = url.get_user().unwrap_or_default();
     let database = url.get_dbname().unwrap_or(user);
     let ports = url.get_ports();
@@ -29,9 +29,9 @@ pub(super) fn password(path: &Path, url: &tokio_postgres::Config) -> Result<Vec<
     }
     let wrong = |what: &str| Error::mistake(format!("postgres.url: passfile {} has {what}", path.display()));
     match found.len() {
-        0 => Err(wrong("no line for this host, port, database and user")),
+        0 => Err(wrong("no entry for this host, port, database and user")),
         1 => Ok(found.remove(0).into_bytes()),
-        _ => Err(wrong("another password for each host; the worker needs one for all of them")),
+        _ => Err(wrong("different passwords for the listed hosts, but the worker needs the same password for all of them")),
     }
 }
 

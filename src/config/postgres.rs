@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use super::limits::{identifier, positive_ms};
+use super::messages::usage_error;
 use super::secret::{Secret, if_empty, read_secret};
 use super::{parameters, passfile};
 use crate::config::TlsMode;
@@ -94,21 +95,22 @@ pub(super) struct Raw {
 /// `has_file`: there is a configuration file.
 pub(super) fn validate(raw: Raw, has_file: bool) -> Result<Postgres> {
     let url = raw.url.ok_or_else(|| {
-        let file = match has_file {
-            true => "set it in the file",
-            false => "there is no file outbox-tailer.toml here or in /etc/outbox-tailer, and --config names none; or set it",
-        };
-        Error::mistake(format!("postgres.url is missing: {file}, as OUTBOX_TAILER_POSTGRES_URL or with --database-url"))
+        let problem = match has_file {
+                    true => "postgres.url is missing",
+                    false => "postgres.url is missing, and there is no outbox-tailer.toml in the current directory or in /etc/outbox-tailer",
+                };
+                let file = if has_file { "the configuration file" } else { "a file passed with --config" };
+                usage_error(problem, format!("set it in {file}, in OUTBOX_TAILER_POSTGRES_URL or with --database-url"))
     })?;
     let given = parameters::read(&url)?;
     if given.url.get_user().is_none() {
-        return Err(Error::mistake("postgres.url names no user"));
+        return Err(Error::mistake("postgres.url does not specify a user"));
     }
     let slot = raw.slot.unwrap_or_else(|| "outbox_tailer".to_owned());
     let slot_ok = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
     if slot.is_empty() || slot.len() > 63 || !slot.chars().all(slot_ok) {
         return Err(Error::mistake(format!(
-            "postgres.slot = {slot:?}: a slot name has 1 to 63 characters out of a-z, 0-9 and _"
+            "postgres.slot = {slot:?}: a replication slot name must have 1 to 63 characters from a-z, 0-9 and _"
         )));
     }
     let publication = raw.publication.unwrap_or_else(|| "outbox_tailer".to_owned());
@@ -116,7 +118,7 @@ pub(super) fn validate(raw: Raw, has_file: bool) -> Result<Postgres> {
     if let (Some(mode), Some(of_url)) = (raw.tls_mode, given.tls_mode)
         && (mode as u8) < of_url as u8
     {
-        tracing::warn!("postgres.tls_mode wins over the stricter sslmode of postgres.url");
+        tracing::warn!("postgres.tls_mode overrides the stricter sslmode in postgres.url");
     }
     let tls = Tls {
         // A string copied from an application does not weaken what the configuration demands.
@@ -127,7 +129,7 @@ pub(super) fn validate(raw: Raw, has_file: bool) -> Result<Postgres> {
     };
     check_tls(&tls, given.by_address)?;
     for note in &given.notes {
-        tracing::info!("postgres.url: passed over {note}");
+        tracing::info!("postgres.url: ignoring {note}");
     }
     let connect_timeout = match (raw.connect_timeout_ms, given.connect_timeout) {
         (None, Some(limit)) => limit,
@@ -152,19 +154,20 @@ pub(super) fn validate(raw: Raw, has_file: bool) -> Result<Postgres> {
 fn check_tls(tls: &Tls, by_address: bool) -> Result<()> {
     if tls.certificate_file.is_some() != tls.key_file.is_some() {
         return Err(Error::mistake(
-            "postgres.tls_certificate_file and postgres.tls_key_file need each other",
+            "postgres.tls_certificate_file and postgres.tls_key_file must be set together",
         ));
     }
     let named = matches!(tls.mode, None | Some(TlsMode::VerifyFull));
     if tls.ca_file.as_ref().is_some_and(|file| file.as_os_str() == "system") && !named {
         return Err(Error::mistake(
-            "postgres.url: with sslrootcert=system, which anybody can get a certificate from, sslmode is verify-full",
+            "postgres.url: sslrootcert=system requires sslmode=verify-full, because anyone can obtain a certificate from a public CA",
         ));
     }
     if by_address && named {
-        return Err(Error::mistake(
-            "postgres.url: hostaddr beside host is not supported with sslmode=verify-full; leave hostaddr out, and let the name be resolved",
-        ));
+        return Err(usage_error(
+                    "postgres.url: hostaddr together with host is not supported with sslmode=verify-full",
+                    "remove hostaddr, so that the host name is resolved",
+                ));
     }
     Ok(())
 }
@@ -305,21 +308,21 @@ mod tests {
         for (url, says) in [
             (
                 "postgres://u:S3cr3t@h/d?sslrotcert=V4lue",
-                "unknown parameter `sslrotcert`, leave it out; did you mean `sslrootcert`?",
+                "unknown parameter `sslrotcert`; did you mean `sslrootcert`?",
             ),
-            ("host=h user=u password=S3cr3t sslcrl=V4lue", "sslcrl: revocation lists"),
-            ("postgres://u:S3cr3t@h:543210/d", "the port is no number from 1 to 65535"),
-            ("postgres://u:S3cr3t", "the port is no number from 1 to 65535"),
-            ("postgres://u:S3cr3t@h/d?connect_timeout=V4lue", "connect_timeout is a number of seconds"),
-            ("postgres://u:S3cr3t@h/d?service=V4lue", "service: service files are not read"),
-            ("postgres://u:S3cr3t@h/d?V4lue=1", "a parameter is not known"),
-            ("postgres://u:S3cr3t@h/d?V4lue", "a parameter behind the ? has no value"),
-            ("postgres://u:S3cr3t@h/d?sslrootcert=system&sslmode=require", "sslmode is verify-full"),
-            ("postgres://u:S3cr3t@h/d?hostaddr=10.0.0.1", "hostaddr beside host"),
-            ("\"postgres://u:S3cr3t@h/d\"", "it stands in quotes"),
+            ("host=h user=u password=S3cr3t sslcrl=V4lue", "sslcrl is not supported"),
+            ("postgres://u:S3cr3t@h:543210/d", "the port must be a number from 1 to 65535"),
+            ("postgres://u:S3cr3t", "the port must be a number from 1 to 65535"),
+            ("postgres://u:S3cr3t@h/d?connect_timeout=V4lue", "connect_timeout must be a whole number of seconds"),
+            ("postgres://u:S3cr3t@h/d?service=V4lue", "service is not supported"),
+            ("postgres://u:S3cr3t@h/d?V4lue=1", "unknown parameter, not shown"),
+            ("postgres://u:S3cr3t@h/d?V4lue", "a query parameter has no value"),
+            ("postgres://u:S3cr3t@h/d?sslrootcert=system&sslmode=require", "requires sslmode=verify-full"),
+            ("postgres://u:S3cr3t@h/d?hostaddr=10.0.0.1", "hostaddr together with host"),
+            ("\"postgres://u:S3cr3t@h/d\"", "starts with a quote"),
             ("jdbc:postgresql:V4lue", "write jdbc:postgresql://host:5432/database"),
-            ("mysql://u:S3cr3t@h/d", "it is no URL of PostgreSQL"),
-            ("Host=h;Username=u;Password=S3cr3t;Database=d", "not separated by semicolons"),
+            ("mysql://u:S3cr3t@h/d", "scheme is not a PostgreSQL one"),
+            ("Host=h;Username=u;Password=S3cr3t;Database=d", "cannot be separated by semicolons"),
             ("u:S3cr3t@h/d", "write postgres://user:password@host:5432/database"),
         ] {
             let said = refused(BASE, &[("OUTBOX_TAILER_POSTGRES_URL", url)]);
@@ -375,7 +378,7 @@ mod tests {
         };
         assert_eq!(password("a,b").unwrap(), "one");
         assert_eq!(password("c").unwrap(), "two");
-        assert!(password("a,c").unwrap_err().line().contains("one for all of them"));
-        assert!(password("a:1").unwrap_err().line().contains("no line for this host"));
+        assert!(password("a,c").unwrap_err().line().contains("same password for all of them"));
+        assert!(password("a:1").unwrap_err().line().contains("no entry for this host"));
     }
 }

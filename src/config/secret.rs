@@ -17,7 +17,7 @@ impl<'de> Deserialize<'de> for Secret {
     fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         match toml::Value::deserialize(from)? {
             toml::Value::String(text) => Ok(Secret(text)),
-            _ => Err(serde::de::Error::custom("a password must be a text in quotes")),
+            _ => Err(serde::de::Error::custom("a password must be a quoted string")),
         }
     }
 }
@@ -44,7 +44,7 @@ pub(super) fn if_empty(file: Option<&Path>) -> Option<&Path> {
 /// The secret itself, or what stands in the file; `key` is what names the file.
 pub(super) fn read_secret(value: Option<&Secret>, file: Option<&Path>, key: &str) -> Result<Option<Secret>> {
     let Some(path) = file else { return Ok(value.cloned()) };
-    let text = text::read(path, &format!("{key}:"))?;
+    let text = text::read(path, key)?;
     // Editors and secret stores end a file with a line break.
     let secret = text.strip_suffix('\n').map_or(text.as_str(), |t| t.strip_suffix('\r').unwrap_or(t));
     Ok(Some(Secret(secret.to_owned())))

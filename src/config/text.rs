@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 pub(crate) fn read(path: &Path, what: &str) -> Result<String> {
     let place = format!("{what} {}", path.display());
     let bytes =
-        read_limited(path).map_err(|e| Error::mistake(format!("cannot read {}", place.trim())).because(e))?;
+        read_limited(path).map_err(|e| Error::mistake(format!("could not read {}", place.trim())).because(e))?;
     decode(&bytes).map_err(|e| Error::mistake(format!("{}{e}", place.trim())))
 }
 
@@ -24,7 +24,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
     let as_utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
         let text: Result<String, _> = char::decode_utf16(units).collect();
-        text.map_err(|_| " is broken UTF-16: save it as UTF-8".to_owned())
+        text.map_err(|_| " is not valid UTF-16; save the file as UTF-8".to_owned())
     };
     match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => as_utf8(rest),
@@ -40,11 +40,11 @@ fn as_utf8(bytes: &[u8]) -> Result<String, String> {
     if let Some(at) = bytes.iter().position(|b| *b == 0) {
         let line = line(at);
         return Err(format!(
-            ", line {line}: a zero byte, as in UTF-16 without its mark; save the file as UTF-8"
+            ", line {line}: found a NUL byte, which suggests UTF-16 without a byte order mark; save the file as UTF-8"
         ));
     }
     let text = std::str::from_utf8(bytes).map(str::to_owned);
-    text.map_err(|e| format!(", line {}: this is not UTF-8; save the file as UTF-8", line(e.valid_up_to())))
+    text.map_err(|e| format!(", line {}: invalid UTF-8; save the file as UTF-8", line(e.valid_up_to())))
 }
 
 #[cfg(test)]
@@ -66,7 +66,7 @@ mod tests {
             assert_eq!(decode(&bytes).as_deref(), Ok(text), "{bytes:?}");
         }
         let latin1 = b"a = 1\nb = '\xe4'\n";
-        assert_eq!(decode(latin1).unwrap_err(), ", line 2: this is not UTF-8; save the file as UTF-8");
-        assert!(decode(&little).unwrap_err().contains("UTF-16 without its mark"));
+        assert_eq!(decode(latin1).unwrap_err(), ", line 2: invalid UTF-8; save the file as UTF-8");
+        assert!(decode(&little).unwrap_err().contains("UTF-16 without a byte order mark"));
     }
 }

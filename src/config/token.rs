@@ -11,6 +11,7 @@ use rdkafka::client::OAuthToken;
 use serde::Deserialize;
 
 use super::size::{read_limited, read_to_limit};
+use crate::core::plural::counted;
 use crate::error::{Error, Result};
 
 /// How long a token counts that does not say it: some are no JWT, such as those of MSK's IAM, which live for 15 min.
@@ -79,7 +80,7 @@ impl Tokens {
         let command = match &self.source {
             Source::File(path) => {
                 let bytes = read_limited(path).map_err(|e| {
-                    Error::wait(format!("kafka.oauth_token_file: cannot read {}", path.display())).because(e)
+                    Error::wait(format!("kafka.oauth_token_file: could not read {}", path.display())).because(e)
                 })?;
                 return Ok(Token::parse(&String::from_utf8_lossy(&bytes), "kafka.oauth_token_file")?.into());
             }
@@ -110,7 +111,7 @@ impl Tokens {
         last.renewing = false;
         match renewed {
             Ok(token) => last.token = Some(token),
-            Err(e) => tracing::warn!("{}; the last token is used as long as it lives", e.line()),
+            Err(e) => tracing::warn!("{}; using the previous token until it expires", e.line()),
         }
     }
 }
@@ -121,8 +122,8 @@ impl Token {
         // librdkafka would take it, and the broker close the connection without a word (RFC 6750, b64token).
         if text.is_empty() || !text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._~+/=".contains(&b)) {
             return Err(Error::wait(format!(
-                "{key} gives no token, but {} bytes of something else",
-                text.len()
+                "{key} did not provide a valid bearer token (got {})",
+                                counted(text.len(), "byte")
             )));
         }
         let claims = claims(&text);
@@ -130,7 +131,7 @@ impl Token {
         let unsaid = now_ms().saturating_add(i64::try_from(UNSAID.as_millis()).unwrap_or(i64::MAX));
         let expires_ms = said.unwrap_or(unsaid);
         if expires_ms <= now_ms() {
-            return Err(Error::wait(format!("{key} gives a token that has expired")));
+            return Err(Error::wait(format!("{key} provided an expired token")));
         }
         let principal = claims.and_then(|claims| claims.sub).unwrap_or_else(|| "outbox-tailer".to_owned());
         Ok(Token { text, principal, got_ms: now_ms(), expires_ms })
@@ -182,8 +183,8 @@ fn base64url(text: &str) -> Option<Vec<u8>> {
 /// Runs the command, without a shell; what it prints is the token.
 fn run(command: &[String]) -> Result<Token> {
     const KEY: &str = "kafka.oauth_token_command";
-    let (program, arguments) = command.split_first().ok_or_else(|| Error::bug("no command"))?;
-    let failed = |e| Error::wait(format!("{KEY}: cannot run {program}")).because(e);
+    let (program, arguments) = command.split_first().ok_or_else(|| Error::bug("the token command is empty"))?;
+    let failed = |e| Error::wait(format!("{KEY}: could not run {program}")).because(e);
     let mut child = Command::new(program)
         .args(arguments)
         .stdin(Stdio::null())
@@ -201,7 +202,7 @@ fn run(command: &[String]) -> Result<Token> {
             let _ = child.kill();
             let _ = child.wait();
             let seconds = COMMAND_TIMEOUT.as_secs();
-            return Err(Error::wait(format!("{KEY}: {program} has not ended in {seconds} s")));
+            return Err(Error::wait(format!("{KEY}: {program} did not exit within {seconds} s")));
         }
         std::thread::sleep(Duration::from_millis(10));
     };
@@ -211,7 +212,7 @@ fn run(command: &[String]) -> Result<Token> {
     };
     if !status.success() {
         let last = text(complaint).trim().lines().last().unwrap_or_default().to_owned();
-        return Err(Error::wait(format!("{KEY}: {program} ends with {status}: {last}")));
+        return Err(Error::wait(format!("{KEY}: {program} failed with {status}: {last}")));
     }
     Token::parse(&text(token), KEY)
 }
@@ -252,13 +253,13 @@ mod tests {
     #[test]
     fn what_is_no_token_is_named() {
         let says = |tokens: Arc<Tokens>| tokens.token().map(|_| ()).unwrap_err().line();
-        assert!(says(command(&["/nowhere/signer"])).contains("cannot run /nowhere/signer"));
-        assert!(says(command(&["ls", "/nowhere"])).contains("ls ends with exit status: 2: ls: "));
-        assert!(says(command(&["true"])).contains("gives no token"));
-        assert!(says(command(&["echo", "not a token"])).contains("something else"));
+        assert!(says(command(&["/nowhere/signer"])).contains("could not run /nowhere/signer"));
+        assert!(says(command(&["ls", "/nowhere"])).contains("ls failed with exit status: 2: ls: "));
+        assert!(says(command(&["true"])).contains("valid bearer token (got 0 bytes)"));
+        assert!(says(command(&["echo", "not a token"])).contains("valid bearer token (got 11 bytes)"));
         // {"exp":1}
-        assert!(says(command(&["echo", "e30.eyJleHAiOjF9."])).contains("has expired"));
+        assert!(says(command(&["echo", "e30.eyJleHAiOjF9."])).contains("expired token"));
         let file = Tokens::new(Source::File("/nowhere/token".into()));
-        assert!(says(file).contains("kafka.oauth_token_file: cannot read /nowhere/token"));
+        assert!(says(file).contains("kafka.oauth_token_file: could not read /nowhere/token"));
     }
 }

@@ -38,7 +38,7 @@ pub(super) enum WitnessKind {
 
 pub(super) fn validate(raw: Raw) -> Result<Witness> {
     let unused =
-        |key: &str, kind: &str| Error::mistake(format!("witness.{key} is for witness.kind = {kind:?}"));
+        |key: &str, kind: &str| Error::mistake(format!("witness.{key} requires witness.kind = {kind:?}"));
     if raw.topic.is_some() && raw.kind != WitnessKind::Kafka {
         return Err(unused("topic", "kafka"));
     }
@@ -48,7 +48,7 @@ pub(super) fn validate(raw: Raw) -> Result<Witness> {
     Ok(match raw.kind {
         WitnessKind::None => Witness::None,
         WitnessKind::File => Witness::File(
-            raw.file.ok_or_else(|| Error::mistake("witness.kind = \"file\" needs witness.file"))?,
+            raw.file.ok_or_else(|| Error::mistake("witness.kind = \"file\" requires witness.file"))?,
         ),
         WitnessKind::Kafka => {
             let topic = raw.topic.unwrap_or_else(|| "outbox-tailer.witness".to_owned());

@@ -135,7 +135,7 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     // A thousand years are more than PostgreSQL's clock needs.
     let number = text[..digits].parse::<u64>().ok().filter(|number| *number <= 365_000);
     let whole = seconds.zip(number).map(|(seconds, number)| Duration::from_secs(seconds * number));
-    whole.ok_or_else(|| "a number and a unit, such as 90s, 45min, 12h or 7d".to_owned())
+    whole.ok_or_else(|| "expected a number and a unit, such as 90s, 45min, 12h or 7d".to_owned())
 }
 
 fn default_instance() -> String {
@@ -158,6 +158,6 @@ mod tests {
         let config = with(&format!("{BASE}[prune]\nretention = '7d'\n"), &[]).unwrap();
         assert_eq!(config.prune.retention, Some(Duration::from_secs(604_800)));
         let said = refused(BASE, &[("OUTBOX_TAILER_PRUNE_RETENTION", "7 days")]);
-        assert!(said.contains("prune.retention = \"7 days\": a number and a unit"), "{said}");
+        assert!(said.contains("prune.retention = \"7 days\": expected a number and a unit"), "{said}");
     }
 }

@@ -7,7 +7,7 @@ pub(super) fn elements(
     text: &[u8],
     mut each: impl FnMut(Option<&[u8]>) -> Result<(), ConvertError>,
 ) -> Result<(), ConvertError> {
-    let broken = || ConvertError::new(format!("holds no array: {}", shown(text)));
+    let broken = || ConvertError::new(format!("does not contain a valid array: {}", shown(text)));
     // `[0:1]={a,b}` where it does not begin at 1.
     let begin = if text.first() == Some(&b'[') { text.iter().position(|&byte| byte == b'=') } else { None };
     let text = &text[begin.map_or(0, |at| at + 1)..];
@@ -15,7 +15,7 @@ pub(super) fn elements(
     let mut unquoted = Vec::new();
     while let Some(&first) = rest.first() {
         if first == b'{' {
-            return Err(ConvertError::new("is an array of arrays, whose elements Debezium loses"));
+            return Err(ConvertError::new("contains a multidimensional array, whose elements Debezium drops"));
         }
         if first == b'"' {
             unquoted.clear();

@@ -272,15 +272,15 @@ pub(super) enum Failure {
 impl From<Failure> for ConvertError {
     fn from(failure: Failure) -> Self {
         let what = match failure {
-            Failure::Array => "is a JSON array",
-            Failure::BigInteger => "holds a whole number beyond 64 bits",
-            Failure::Types => "holds an array of objects that have one member with values of several types",
-            Failure::Deep => "is nested too deeply",
+            Failure::Array => "contains a JSON array instead of an object",
+            Failure::BigInteger => "contains an integer that does not fit in 64 bits",
+            Failure::Types => "contains an array of objects in which one field has values of different types",
+            Failure::Deep => "contains JSON that is nested too deeply",
             Failure::Large => {
-                "holds an array of so many different objects that all with the members of all are too large"
+                "contains an array of objects with so many different fields that giving every object all of them would make the record too large"
             }
         };
-        ConvertError::new(format!("{what}: it cannot be expanded as Debezium does, whose task fails there"))
+        ConvertError::new(format!("{what}, so it cannot be expanded (a Debezium task fails on it too)"))
     }
 }
 

@@ -15,7 +15,7 @@ pub fn spread(object: &[u8], mut each: impl FnMut(&str, Option<&[u8]>)) -> Resul
     let document =
         Document::parse(object, false).ok().filter(|document| document.node(0).kind == Kind::Object);
     let document =
-        document.ok_or_else(|| ConvertError::new(format!("is no JSON object: {}", shown(object))))?;
+        document.ok_or_else(|| ConvertError::new(format!("does not contain a JSON object: {}", shown(object))))?;
     for member in document.children(0) {
         let node = document.node(member);
         let name = document.name(node.name);
@@ -39,7 +39,7 @@ pub fn span_context(
     properties: &[u8],
     mut each: impl FnMut(&str, Option<&[u8]>),
 ) -> Result<(), ConvertError> {
-    let broken = || ConvertError::new(format!("holds no Java properties: {}", shown(properties)));
+    let broken = || ConvertError::new(format!("does not contain valid Java properties: {}", shown(properties)));
     let text = std::str::from_utf8(properties).map_err(|_| broken())?;
     let mut entries: Vec<(String, String)> = Vec::new();
     for line in lines(text) {

@@ -290,7 +290,7 @@ fn whole_numbers_are_written_as_kafkas_serializers_write_them() {
     assert_eq!(of(21, "-2"), Ok(vec![0xff, 0xfe]));
     assert_eq!(of(23, "258"), Ok(vec![0, 0, 1, 2]));
     assert_eq!(of(20, "-9223372036854775808"), Ok(vec![0x80, 0, 0, 0, 0, 0, 0, 0]));
-    assert_eq!(of(25, "1"), Err("column \"key\" is neither smallint nor integer nor bigint".to_owned()));
+    assert_eq!(of(25, "1"), Err("column \"key\" is not of type smallint, integer or bigint".to_owned()));
 }
 
 #[test]

@@ -19,11 +19,11 @@ const NUMERIC: u32 = 1700;
 /// There is no such time (`infinity`), it is before 1970, which Kafka does not take, or the column is of another type.
 pub fn time_ms(column: &Column, unit: Unit, value: &[u8]) -> Result<i64, ConvertError> {
     let shape = column.shape();
-    let none = || ConvertError::new(format!("holds no time that a record can have: {}", shown(value)));
+    let none = || ConvertError::new(format!("does not contain a valid Kafka record timestamp: {}", shown(value)));
     let is_number =
         column.type_oid == NUMERIC || matches!(shape.kind, Kind::Int16 | Kind::Int32 | Kind::Int64);
     let milliseconds = match shape.kind {
-        _ if shape.array => Err(ConvertError::new("is an array, not a time")),
+        _ if shape.array => Err(ConvertError::new("is an array, not a timestamp")),
         Kind::Timestamp(_) | Kind::TimestampTz(_) if value.ends_with(b"infinity") => Err(none()),
         Kind::Timestamp(_) | Kind::TimestampTz(_) => timestamp(value).map(|micros| micros / 1000),
         _ if is_number => {
@@ -32,7 +32,7 @@ pub fn time_ms(column: &Column, unit: Unit, value: &[u8]) -> Result<i64, Convert
                 std::str::from_utf8(whole).ok().and_then(|whole| whole.parse::<i64>().ok()).ok_or_else(none);
             number.map(|number| if unit == Unit::Microseconds { number / 1000 } else { number })
         }
-        _ => Err(ConvertError::new("is neither timestamptz nor timestamp nor a number")),
+        _ => Err(ConvertError::new("is not of type timestamptz, timestamp or a numeric type")),
     };
     milliseconds
         .and_then(|time| if time < 0 { Err(none()) } else { Ok(time) })
@@ -52,7 +52,7 @@ pub(super) fn timestamp(text: &[u8]) -> Result<i64, ConvertError> {
         let (time, zone) = clock(&text[at + 1..])?;
         Some(day(&text[..at], bc)? * DAY + time - zone * 1_000_000)
     };
-    parse().ok_or_else(|| ConvertError::new(format!("holds no time in the ISO style: {}", shown(text))))
+    parse().ok_or_else(|| ConvertError::new(format!("does not contain a timestamp in DateStyle ISO: {}", shown(text))))
 }
 
 /// Nanoseconds since 1970, where 64 bits hold them.
@@ -73,14 +73,14 @@ pub(super) fn date(text: &[u8]) -> Result<i64, ConvertError> {
     }
     let (day_text, bc) = era(text);
     day(day_text, bc)
-        .ok_or_else(|| ConvertError::new(format!("holds no date in the ISO style: {}", shown(text))))
+        .ok_or_else(|| ConvertError::new(format!("does not contain a date in DateStyle ISO: {}", shown(text))))
 }
 
 /// Microseconds since midnight, without the time zone if there is one; up to 24 hours.
 pub(super) fn time(text: &[u8]) -> Result<i64, ConvertError> {
     let parsed = clock(text)
         .map(|(time, zone)| if zone == 0 { time } else { (time - zone * 1_000_000).rem_euclid(DAY) });
-    parsed.ok_or_else(|| ConvertError::new(format!("holds no time of day: {}", shown(text))))
+    parsed.ok_or_else(|| ConvertError::new(format!("does not contain a valid time of day: {}", shown(text))))
 }
 
 fn era(text: &[u8]) -> (&[u8], bool) {
@@ -170,7 +170,7 @@ fn sexagesimal(text: &[u8]) -> Option<(i64, i64)> {
 /// Microseconds of an interval in the `postgres` style, a month being 30.4375 days, as Debezium reckons (with the
 /// same roundings).
 pub(super) fn interval(text: &[u8]) -> Result<i64, ConvertError> {
-    let broken = || ConvertError::new(format!("holds no interval in the postgres style: {}", shown(text)));
+    let broken = || ConvertError::new(format!("does not contain an interval in IntervalStyle postgres: {}", shown(text)));
     let parse = |number: &str| number.parse::<i32>().map(f64::from).map_err(|_| broken());
     let text = std::str::from_utf8(text).map_err(|_| broken())?;
     let (mut months, mut days, mut hours, mut minutes, mut seconds) = (0.0, 0.0, 0.0, 0.0, 0.0);

@@ -198,11 +198,11 @@ fn binary(style: Style, bytes: &[u8], out: &mut Vec<u8>) -> Result<(), ConvertEr
 
 pub(super) fn parse<T: std::str::FromStr>(value: &[u8]) -> Result<T, ConvertError> {
     let number = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
-    number.ok_or_else(|| ConvertError::new(format!("holds no number: {}", shown(value))))
+    number.ok_or_else(|| ConvertError::new(format!("does not contain a valid number: {}", shown(value))))
 }
 
 fn lost(what: &str) -> ConvertError {
-    ConvertError::new(format!("is {what}, of which StringConverter writes only an address in memory"))
+    ConvertError::new(format!("is {what}, for which Kafka Connect's StringConverter writes only a memory address"))
 }
 
 /// What is no number has the names that Debezium's `SpecialValueDecimal` gives it.
@@ -249,8 +249,8 @@ fn decimal(
     };
     if number.scale() != scale as usize {
         return Err(ConvertError::new(format!(
-            "holds no number with {scale} digits after the point: {}",
-            shown(value)
+            "does not contain a number with scale {scale}: {}",
+                        shown(value)
         )));
     }
     match style {
@@ -287,7 +287,7 @@ fn time_or_timestamp(
         (Measure::Milliseconds | Measure::Java, _) => digits::integer(milliseconds, out),
         (Measure::Microseconds, _) => digits::integer(micros, out),
         (Measure::Nanoseconds, _) => {
-            let beyond = || ConvertError::new("holds a time that 64 bits of nanoseconds cannot tell");
+            let beyond = || ConvertError::new("contains a timestamp that does not fit in 64-bit nanoseconds");
             digits::integer(time::nanoseconds(micros).ok_or_else(beyond)?, out);
         }
     }

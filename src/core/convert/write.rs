@@ -112,7 +112,7 @@ fn integer(column: &Column, given: Option<&[u8]>, out: &mut Vec<u8>) -> Result<W
         Kind::Int16 if !shape.array => 2,
         Kind::Int32 if !shape.array => 4,
         Kind::Int64 if !shape.array => 8,
-        _ => return Err(ConvertError::new("is neither smallint nor integer nor bigint")),
+        _ => return Err(ConvertError::new("is not of type smallint, integer or bigint")),
     };
     let Some(value) = known(column, shape, Precision::default(), given) else { return Ok(Written::Null) };
     let number: i64 = value::parse(&value)?;
@@ -280,7 +280,7 @@ fn envelope(
     let precision = match form {
         Form::Text => return text_envelope(fields(), out),
         Form::Integer => {
-            return Err(ConvertError::new("is in an envelope, which is no whole number").of(&column.name));
+            return Err(ConvertError::new("is part of an envelope, which cannot be written in the integer format").of(&column.name));
         }
         Form::Connect(precision) | Form::Java(precision) | Form::ExpandedJava { precision, .. } => {
             return struct_envelope(precision, fields(), out, unexpanded);
@@ -325,7 +325,7 @@ fn without_expansion(form: Form) -> Form {
 
 fn empty_array() -> ConvertError {
     ConvertError::new(
-        "is an empty JSON array: it cannot be expanded in an envelope as Debezium does, whose task fails there",
+        "contains an empty JSON array, so it cannot be expanded in an envelope (a Debezium task fails on it too)",
     )
 }
 
