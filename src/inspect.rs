@@ -27,5 +27,5 @@ pub(crate) mod topics;
 pub(crate) mod transactions;
 pub(crate) mod worker;
 
-pub(crate) use finding::{Finding, Severity};
+pub(crate) use finding::{Finding, Severity, without_advice_to_run};
 pub(crate) use purpose::Purpose;

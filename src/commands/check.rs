@@ -9,6 +9,7 @@ use tokio::time::timeout;
 use crate::cli::CheckArgs;
 use crate::config::{Config, Witness};
 use crate::error::Result;
+use crate::core::plural::counted;
 use crate::inspect::{
     Finding, Severity, kafka, lost_topics, missing_topics, postgres, topics, transactions, worker,
 };
@@ -26,7 +27,7 @@ pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
     let brokers = timeout(postgres::TIME_LIMIT, kafka::check(config, &led, args.purpose, &mut of_kafka))
         .await
         .unwrap_or_else(|_| {
-            of_kafka.push(kafka::silent(config, "it has not answered everything in time"));
+            of_kafka.push(kafka::silent(config, "some requests timed out"));
             None
         });
     let witness = match &config.witness {
@@ -79,11 +80,11 @@ fn report(config: &Config, findings: &[Finding], notes: &[Finding]) -> String {
     let mut text: String = findings.iter().chain(notes).map(|finding| format!("{finding}\n")).collect();
     let count = |severity, one: &str| {
         let count = findings.iter().filter(|finding| finding.severity == severity).count();
-        format!("{count} {one}{}", if count == 1 { "" } else { "s" })
+                counted(count, one)
     };
     if findings.is_empty() {
         let slot = &config.postgres.slot;
-        text.push_str(&format!("nothing is wrong with slot {slot}, its publication, tables and topics\n"));
+        text.push_str(&format!("no problems found with replication slot {slot}, its publication, tables and topics\n"));
     } else {
         text.push_str(&format!(
             "{}, {}\n",

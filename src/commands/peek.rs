@@ -20,6 +20,7 @@ use crate::config::{Config, Kafka};
 use crate::core::aside::Aside;
 use crate::core::driver::{IgnoreReason, Outcome, Report};
 use crate::core::pgoutput::texts;
+use crate::core::plural::counted;
 use crate::core::quote;
 use crate::core::router::{Limits, Record, TopicName, Unpublishable};
 use crate::core::routing::Options;
@@ -70,12 +71,13 @@ pub(crate) async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
     stream.finish().await;
     let more = read?;
     if !args.json {
-        let of_key = args.key.as_ref().map_or(String::new(), |key| format!(" of key {}", visible(key)));
+        let of_key = args.key.as_ref().map_or(String::new(), |key| format!(" with key {}", visible(key)));
+                let shown = counted(preview.shown, "record");
         let last = match preview.shown {
             0 if more => return Ok(()), // nobody reads
-            0 => format!("nothing to come{of_key} up to {end}, the end of the log\n"),
-            shown if more => format!("{shown} shown, there may be more (--limit)\n"),
-            shown => format!("{shown} shown, there are no more{of_key} up to {end}, the end of the log\n"),
+            0 => format!("no pending records{of_key} up to the current end of WAL ({end})\n"),
+                        _ if more => format!("{shown} shown; there may be more, raise --limit to see them\n"),
+                        _ => format!("{shown} shown; no more records{of_key} up to the current end of WAL ({end})\n"),
         };
         print(&last)?;
     }
@@ -98,9 +100,9 @@ async fn usable(client: &Client, config: &Config) -> Result<position::Row> {
         // An event that cannot be published comes first, and says so itself.
         Some(Problem::Recorded(record)) if record.is(Refusal::Poison) => {}
         None => {}
-        Some(problem) => note(&format!("the worker publishes nothing: {}", problem.error().line())),
+        Some(problem) => note(&format!("the worker cannot publish: {}", problem.error().line())),
     }
-    snapshot.row.ok_or_else(|| Error::wait(format!("slot {name} has no position row")))
+    snapshot.row.ok_or_else(|| Error::wait(format!("replication slot {name} has no position row")))
 }
 
 /// The tables as the worker binds them. Without Kafka the recorded partitions do; only what is too large
@@ -131,7 +133,7 @@ async fn bind(
             return Err(e); // nobody knows the partitions
         }
         Err(e) => {
-            note(&format!("{}; partitions are those on record, sizes are not checked", e.line()));
+            note(&format!("using the recorded partition counts and not checking record sizes: {}", e.line()));
             let facts =
                 |&partitions: &i32| TopicFacts { partitions, max_message_bytes: None, keeps_middle: false };
             let topics: BTreeMap<_, _> =
@@ -159,11 +161,11 @@ async fn copy(sql: &postgres::Sql, config: &Config, as_stored: bool) -> Result<(
         escape_literal(name),
         escape_literal(&copy)
     );
-    let what = format!("does not copy slot {name} for a look (max_replication_slots must leave one free)");
+    let what = format!("could not create a temporary copy of replication slot {name} (this needs a free slot under max_replication_slots)");
     replication.query(&what, &command).await?;
     // After the copy, which the position is never behind.
     let row = position::read(&sql.client, name).await?;
-    let row = row.ok_or_else(|| Error::wait("the position row is gone"))?;
+    let row = row.ok_or_else(|| Error::wait("the position row was deleted while the slot was being copied"))?;
     // A slot that was advanced by hand starts later.
     let from = read_slot(&sql.client, &copy)
         .await?
@@ -219,7 +221,7 @@ impl Preview<'_> {
                     }
                     Received::Keepalive { .. } => {}
                     Received::Notice { text, .. } => {
-                        note(&format!("PostgreSQL says: {}", quote::text(&text)))
+                        note(&format!("notice from PostgreSQL: {}", quote::text(&text)))
                     }
                 }
             }
@@ -230,7 +232,7 @@ impl Preview<'_> {
                 }
                 Err(_) if silence >= silence_max => {
                     let silence = silence.as_secs();
-                    return Err(Error::wait(format!("PostgreSQL has said nothing for {silence} s")));
+                    return Err(Error::wait(format!("PostgreSQL has not responded for {silence} s")));
                 }
                 Err(_) => {
                     silence += ASK_AFTER;
@@ -250,7 +252,7 @@ impl Preview<'_> {
         };
         let partitions = found.and_then(|found| Some(found.topics.get(&name)?.partitions));
         if partitions.is_none() {
-            note(&format!("Kafka does not show topic {name}: partitions are shown as if it had one"));
+            note(&format!("topic {name} was not found in Kafka; its records are shown as if it had one partition"));
         }
         let limits = Limits { topic: None, client: usize::MAX, compressed: false };
         self.relay.driver.router.add_topic(TopicName { name, partitions: partitions.unwrap_or(1), limits });
@@ -273,19 +275,19 @@ impl Preview<'_> {
                 (seq, Message::new(&record))
             }
             Outcome::Ignored(IgnoreReason::Skipped(place)) => {
-                note(&format!("the event at {place} is skipped, as an operator decided"));
+                note(&format!("the event at {place} is omitted because an operator has skipped it"));
                 return Ok(true);
             }
             Outcome::Parked(_) | Outcome::Ignored(_) => return Ok(true),
             Outcome::Unpublishable(poison) => return Err(stopped(RelayError::Poison(poison))),
-            Outcome::NeedsTopic(_) | Outcome::Blocked { .. } => unreachable!("nothing is in flight"),
+            Outcome::NeedsTopic(_) | Outcome::Blocked { .. } => unreachable!("no record is in flight and the topic is resolved"),
         };
         let driver = &mut self.relay.driver;
         let event = driver.progress().in_flight(seq).expect("the event was just submitted");
         message.commit_lsn = event.place.commit_lsn.to_string();
         let unexpanded = driver.unexpanded.take_reports();
         // Otherwise memory would grow with every event.
-        driver.report(Report::Acked(seq)).expect("an acknowledgement is no fault");
+        driver.report(Report::Acked(seq)).expect("reporting an acknowledgement cannot fail");
         self.relay.persisted(self.relay.published());
         if self
             .args
@@ -300,7 +302,7 @@ impl Preview<'_> {
         }
         let text = if self.args.json {
             let line = serde_json::to_string(&message);
-            line.map_err(|e| Error::bug("a message as JSON").because(e))? + "\n"
+            line.map_err(|e| Error::bug("could not serialize a record as JSON").because(e))? + "\n"
         } else {
             message.to_string()
         };
@@ -314,7 +316,7 @@ impl Preview<'_> {
 
 fn why_set_aside(event: &Aside) -> String {
     let Some(why) = event.why.clone() else {
-        return "an event is parked, because an earlier one of its key is".to_owned();
+        return "an event will be parked because an earlier event with the same key is parked".to_owned();
     };
     let poison = Poison {
         table: event.table_name.clone(),
@@ -323,7 +325,7 @@ fn why_set_aside(event: &Aside) -> String {
         place: event.place,
         why: Unpublishable::Refused(why),
     };
-    format!("{}; the worker sets it aside", RelayError::Poison(Box::new(poison)))
+    format!("{}; the worker will park it or send it to the dead-letter topic", RelayError::Poison(Box::new(poison)))
 }
 
 /// A record as text. PostgreSQL sends UTF-8 unless the database has no encoding; what is none is replaced.

@@ -17,8 +17,10 @@ use tokio::time::sleep;
 
 use crate::cli::StatusArgs;
 use crate::config::Config;
+use crate::core::plural::counted_as;
 use crate::core::quote;
 use crate::error::{Error, Kind, Refusal, Result};
+use crate::inspect::without_advice_to_run;
 use crate::inspect::worker::Reply;
 use crate::inspect::worker::document::{SlotFigures, State, WorkerStatus};
 use crate::inspect::{self, standbys::Danger};
@@ -182,9 +184,9 @@ impl<'a> Look<'a> {
         let worker = reply.status.and_then(|worker| match &server {
             // Two databases may have slots of one name, and their workers one machine.
             Ok(server) if worker.ready && !server.was_taken_by(&worker.instance) => {
-                Err(Error::wait("at observe.listen is that of another database"))
+                Err(Error::wait("the worker at observe.listen belongs to another database"))
             }
-            _ => Ok(worker),
+                        _ => Ok(WorkerStatus { diagnostic: without_advice_to_run("status", worker.diagnostic), ..worker }),
         });
         let told = worker.as_ref().ok().and_then(|worker| {
             let refusal = Refusal::named(worker.refusal.as_ref()?).unwrap_or(Refusal::Gap);
@@ -238,7 +240,14 @@ impl<'a> Look<'a> {
     /// `None`: not at all, as long as it keeps up.
     fn seconds_until_lost(&self) -> Option<f64> {
         let at_a_glance = || {
-            let left = self.server.as_ref().ok()?.until_lost(self.config.observe.wal_budget_bytes)?;
+            let server = self.server.as_ref().ok()?;
+            // This estimate assumes that the slot stands still.
+            let advances = server.sample.is_active()
+                && matches!(self.progress, Ok(Progress::Advancing))
+                && self.obstacle(server).is_none()
+                && self.refusal().is_none();
+            let left = server.until_lost(self.config.observe.wal_budget_bytes);
+            let left = left.filter(|left| !advances || left.is_zero())?;
             self.lag_seconds().is_none_or(|lag| lag >= self.lag_seconds_max).then_some(left.as_secs_f64())
         };
         // What was used up then may have room again.
@@ -263,7 +272,7 @@ impl<'a> Look<'a> {
     fn end(&self) -> &'static str {
         let slot = self.server.as_ref().ok().and_then(|server| server.sample.slot.as_ref());
         let has_limit = slot.is_none_or(|slot| slot.safe_wal_bytes.is_some());
-        if has_limit { "the slot is lost" } else { "the WAL budget is used up" }
+                if has_limit { "the slot is invalidated" } else { "observe.wal_budget_bytes is exceeded" }
     }
 
     /// What the first line says.
@@ -272,7 +281,7 @@ impl<'a> Look<'a> {
         if let Some(topic) = self.lost_topics.first() {
             let more = self.lost_topics.len() - 1;
             let which = if more == 0 { "has".to_owned() } else { format!("and {more} more have") };
-            line.push_str(&format!("; topic {topic} {which} lost events, whose rows prune keeps"));
+            line.push_str(&format!("; topic {topic} {which} lost acknowledged events, so their outbox rows are not pruned"));
         }
         (level, line)
     }
@@ -281,25 +290,25 @@ impl<'a> Look<'a> {
     fn flow(&self) -> (Level, String) {
         if let Some(refusal) = self.refusal() {
             let streams = self.server.as_ref().is_ok_and(|server| server.sample.is_active());
-            let what = if streams { "the worker stops when it next looks" } else { "nothing is published" };
-            return (Level::Refused, format!("{what}: {}", refusal.line()));
+                        let what = if streams { "the worker will halt at its next check" } else { "publishing is halted" };
+                        return (Level::Refused, format!("{what}: {}", without_advice_to_run("status", refusal.diagnostic())));
         }
         let lost = self.seconds_until_lost().filter(|left| *left < WORTH_SAYING_SECONDS);
-        let lost = lost.map_or(String::new(), |s| format!(", {} in {} at this rate", self.end(), seconds(s)));
+                let lost = lost.map_or(String::new(), |s| format!(", {} until {} at the current WAL rate", seconds(s), self.end()));
         let server = match (&self.server, &self.kafka) {
             (Err(e), _) | (_, Err(e)) if e.kind == Kind::Mistake => return (Level::Mistake, e.line()),
             // The rest of the line stands below.
             (Err(e), _) | (_, Err(e)) => {
-                return (Level::Unreachable, format!("{}; events wait{lost}", visible(&e.to_string())));
+                return (Level::Unreachable, format!("{}; events are delayed{lost}", visible(&e.to_string())));
             }
             (Ok(server), Ok(_)) => server,
         };
         let sample = &server.sample;
         if server.phase == Some(Phase::Returned) && sample.slot.is_none() {
-            return (Level::Fine, "pollers deliver the outbox, since `outbox-tailer handback`".to_owned());
+            return (Level::Fine, "pollers deliver the outbox events: it was handed back to them, so no replication slot is needed".to_owned());
         }
         match self.obstacle(server) {
-            Some(obstacle) => (Level::Unreachable, format!("{obstacle}; events wait{lost}")),
+            Some(obstacle) => (Level::Unreachable, format!("{obstacle}; events are delayed{lost}")),
             None => self.pace(server, &lost),
         }
     }
@@ -307,7 +316,7 @@ impl<'a> Look<'a> {
     /// Why nothing gets through, although both servers answer.
     fn obstacle(&self, server: &Server) -> Option<String> {
         if let Some(topic) = self.missing_witness {
-            return Some(format!("topic {topic}, the witness, does not exist: run `outbox-tailer init`"));
+            return Some(format!("witness topic {topic} does not exist; run `outbox-tailer init`"));
         }
         let sample = &server.sample;
         if let Ok(worker) = &self.worker
@@ -317,7 +326,7 @@ impl<'a> Look<'a> {
         {
             return Some(visible(&worker.diagnostic.to_string()).into_owned());
         }
-        sample.is_held_by_others().map(|other| format!("{} has the slot, which is no worker", visible(other)))
+        sample.is_held_by_others().map(|other| format!("the replication slot is in use by {}, which is not an outbox-tailer worker", visible(other)))
     }
 
     /// Whether the stream keeps up. `lost`: what is said of the slot's end.
@@ -328,18 +337,18 @@ impl<'a> Look<'a> {
         let holder = stalled.as_deref().unwrap_or("streaming");
         let lag = self.lag_seconds();
         let behind =
-            lag.map_or("an unknown time behind".to_owned(), |lag| format!("{} behind", seconds(lag)));
+            lag.map_or("lag unknown".to_owned(), |lag| format!("{} behind", seconds(lag)));
         if matches!(server.phase, Some(Phase::Returning | Phase::Returned)) {
             return (Level::Lagging, format!("{HELD_BACK}; {behind}, {holder}"));
         }
         if sample.wal_status() == Some("unreserved") {
-            let why = "the server may remove WAL that was not streamed yet at its next checkpoint";
+            let why = "the slot has exceeded max_slot_wal_keep_size, and the next checkpoint may remove WAL that it still needs";
             return (Level::Lagging, format!("{why}; {behind}, {holder}"));
         }
         if let Some(left) = self.seconds_until_lost().filter(|left| *left < LOST_SOON_SECONDS) {
             return (
                 Level::Lagging,
-                format!("{} in {} at this rate; {behind}, {holder}", self.end(), seconds(left)),
+                                format!("{} until {} at the current WAL rate; {behind}, {holder}", seconds(left), self.end()),
             );
         }
         // Every restart leaves the slot alone for a moment.
@@ -352,21 +361,21 @@ impl<'a> Look<'a> {
             } else {
                 "at its next checkpoint".to_owned()
             };
-            let why = "because nobody uses it (idle_replication_slot_timeout)";
-            return (Level::Lagging, format!("the server gives up the slot {when}, {why}: start a worker"));
+            let why = "because it is inactive (idle_replication_slot_timeout)";
+            return (Level::Lagging, format!("PostgreSQL will invalidate the slot {when} {why}; start a worker"));
         }
         // While no worker is there, the lag tells nothing until something is written.
         let late = |seconds: f64| seconds >= self.lag_seconds_max;
         if lag.is_none_or(late) || away.is_some_and(|away| !away.at_most && late(away.since.as_secs_f64())) {
             let left = bytes(sample.unconfirmed_bytes().unwrap_or(0));
-            return (Level::Lagging, format!("{behind}, {left} of WAL to go, {holder}{lost}"));
+            return (Level::Lagging, format!("{behind}, {left} of WAL unconfirmed, {holder}{lost}"));
         }
         if let Some(altered) = &server.altered {
             return (Level::Waiting, altered.line());
         }
         match (&stalled, &self.progress) {
             (None, _) => (Level::Fine, format!("{holder}, {behind}{}", self.remarks(server))),
-            (Some(_), Ok(Progress::Pending(_))) => (Level::Waiting, format!("events wait, {holder}")),
+            (Some(_), Ok(Progress::Pending(_))) => (Level::Waiting, format!("events are pending, {holder}")),
             (Some(_), _) => (Level::Waiting, format!("{holder}{}", self.remarks(server))),
         }
     }
@@ -375,9 +384,9 @@ impl<'a> Look<'a> {
     fn stalled(&self, server: &Server) -> Option<String> {
         match server.away() {
             Some(_) if server.phase == Some(Phase::Draining) => {
-                return Some("pollers finish what is theirs first (`outbox-tailer cutover`)".to_owned());
+                return Some("the cutover is waiting for the pollers to deliver the remaining poller-owned rows".to_owned());
             }
-            Some(away) => return Some(format!("no worker has had the slot for {away}")),
+            Some(away) => return Some(format!("no worker has been connected to the slot for {away}")),
             None => {}
         }
         let intervals = &self.config.worker;
@@ -393,16 +402,16 @@ impl<'a> Look<'a> {
             }
             (Ok(Progress::Advancing), _) => None,
             _ if self.worker_is_frozen => {
-                Some("the worker accepts connections and does not answer".to_owned())
+                Some("the worker accepts HTTP connections but does not respond".to_owned())
             }
             (Ok(Progress::Pending(age)), _) if *age >= intervals.position_interval + STALLED_AFTER => {
                 Some(format!(
-                    "the worker that has the slot has not confirmed an event for {}",
+                    "a worker is connected to the slot but has left an event unconfirmed for {}",
                     seconds(age.as_secs_f64())
                 ))
             }
             (Err(e), _) if was_confirmed_lately() != Some(true) => {
-                Some(format!("a worker has the slot, but whether events flow is unknown: {}", e.line()))
+                Some(format!("a worker is connected to the slot, but its progress could not be determined: {}", e.line()))
             }
             _ => None,
         }
@@ -412,11 +421,12 @@ impl<'a> Look<'a> {
     fn remarks(&self, server: &Server) -> String {
         let mut line = String::new();
         if server.parked > 0 {
-            line.push_str(&format!("; {} events are parked: `outbox-tailer parked` says why", server.parked));
+                        let parked = counted_as(server.parked, "event is", "events are");
+                        line.push_str(&format!("; {parked} parked, run `outbox-tailer parked` for details"));
         }
         if let Some(danger) = self.dangers.first() {
             let host = &danger.host;
-            line.push_str(&format!("; a failover to {host} may lose the slot: run `outbox-tailer check`"));
+            line.push_str(&format!("; a failover to {host} may lose the slot, run `outbox-tailer check` for details"));
         }
         line
     }
@@ -438,7 +448,7 @@ mod tests {
     }
 
     fn probed(server: Server, worker: Value, progress: Result<Progress>) -> (Level, String) {
-        let status = serde_json::from_value(worker).map_err(|_| Error::wait("none answers"));
+        let status = serde_json::from_value(worker).map_err(|_| Error::wait("no worker responds"));
         let text = "postgres.url = 'postgres://u@h/d'\nkafka.brokers = 'k'";
         let config = parse(Some(text), String::new(), std::iter::empty(), &Overrides::default()).unwrap();
         let kafka = Preflight { cluster: String::new(), topics: BTreeMap::new() };
@@ -463,7 +473,7 @@ mod tests {
         let blocked = json!({ "state": "blocked", "reason": "the position row is locked" });
         let (level, line) = judged(ask::tests::server(KEEPS_UP, Some(1)), blocked);
         assert_eq!(level, Level::Unreachable);
-        assert!(line.starts_with("the position row is locked; events wait"), "{line}");
+        assert!(line.starts_with("the position row is locked; events are delayed"), "{line}");
     }
 
     #[test]
@@ -474,7 +484,7 @@ mod tests {
             server
         };
         let (level, line) = judged(holds("pg_recvlogical"), Value::Null);
-        assert!(level == Level::Unreachable && line.contains("pg_recvlogical has the slot"), "{line}");
+        assert!(level == Level::Unreachable && line.contains("in use by pg_recvlogical"), "{line}");
         let mut elsewhere = sampled("streaming", 3, 600);
         elsewhere["ready"] = json!(true);
         assert_eq!(judged(holds("outbox-tailer"), elsewhere).0, Level::Fine);
@@ -485,7 +495,22 @@ mod tests {
         let mut soon = sampled("streaming", 3, 0);
         soon["slot_sample"]["seconds_until_lost"] = json!(52.0);
         let (level, line) = judged(ask::tests::server(KEEPS_UP, Some(1)), soon);
-        assert!(level == Level::Lagging && line.starts_with("the slot is lost in 52 s"), "{line}");
+        assert!(level == Level::Lagging && line.starts_with("52 s until the slot is invalidated"), "{line}");
+    }
+
+    #[test]
+    fn the_wal_rate_predicts_invalidation_only_for_a_slot_that_stands_still() {
+        let line = |progress| probed(ask::tests::server(500_000, Some(1)), Value::Null, Ok(progress)).1;
+        assert!(line(Progress::Pending(Duration::from_secs(100))).contains("invalidated"));
+        assert!(!line(Progress::Advancing).contains("invalidated"));
+    }
+
+    #[test]
+    fn the_workers_advice_to_run_status_is_not_shown() {
+        let hint = "see `outbox-tailer status`";
+        let blocked = json!({ "state": "blocked", "reason": format!("stuck; {hint}"), "message": "stuck", "hint": hint });
+        let (_, line) = judged(ask::tests::server(KEEPS_UP, Some(1)), blocked);
+        assert!(line.starts_with("stuck") && !line.contains(hint), "{line}");
     }
 
     #[test]

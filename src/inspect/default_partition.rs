@@ -10,7 +10,7 @@ use crate::postgres::sql_error;
 
 /// Warns of an outbox table, by its OID, whose DEFAULT partition holds rows.
 pub async fn default_partition(client: &impl GenericClient, table: u32) -> Result<Option<Finding>> {
-    let failed = |e| sql_error("cannot read the outbox's partitions", e);
+    let failed = |e| sql_error("could not read the partitions of the outbox table", e);
     let sql = "SELECT p.partdefid::regclass::text, p.partrelid::regclass::text, has_table_privilege(p.partdefid, 'SELECT')
                FROM pg_partition_tree($1::oid) tree JOIN pg_partitioned_table p ON p.partrelid = tree.relid
                WHERE p.partdefid <> 0 AND EXISTS (SELECT FROM pg_partition_tree(p.partdefid) WHERE pg_relation_size(relid) > 0)
@@ -26,11 +26,11 @@ pub async fn default_partition(client: &impl GenericClient, table: u32) -> Resul
                 name: "events_in_default_partition",
                 commands: Vec::new(),
                 found: format!(
-                    "{name}, the DEFAULT partition of {parent}, holds events: whoever moves them to another partition writes them once more, and all of them are published again with the same ids"
+                    "{name}, the DEFAULT partition of {parent}, contains events: moving them to another partition inserts them again, so they would all be published again with the same ids"
                 ),
-                needed: "partitions that are made before their time begins".to_owned(),
+                needed: "partitions that are created before their range begins".to_owned(),
                 fix: format!(
-                    "BEGIN; LOCK TABLE {parent} IN SHARE ROW EXCLUSIVE MODE; CREATE TABLE new (LIKE {parent} INCLUDING ALL); INSERT INTO new SELECT * FROM {name} WHERE ...; DELETE FROM {name} WHERE ...; ALTER TABLE {parent} ATTACH PARTITION new FOR VALUES ...; COMMIT; -- what is written to a table before it is attached is not published"
+                    "BEGIN; LOCK TABLE {parent} IN SHARE ROW EXCLUSIVE MODE; CREATE TABLE new (LIKE {parent} INCLUDING ALL); INSERT INTO new SELECT * FROM {name} WHERE ...; DELETE FROM {name} WHERE ...; ALTER TABLE {parent} ATTACH PARTITION new FOR VALUES ...; COMMIT; -- rows inserted into a table before it is attached are not published"
                 ),
             }));
         }

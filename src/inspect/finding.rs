@@ -6,10 +6,27 @@ use serde::Serialize;
 
 use crate::core::Diagnostic;
 use crate::core::quote::Command;
+use crate::error::Error;
 use crate::output::visible;
 
-/// What mends most of what has torn a stream.
-pub(crate) const RECOVER: &str = "`outbox-tailer recover`";
+/// The fix for most problems that interrupt the stream.
+pub(crate) const RECOVER: &str = "run `outbox-tailer recover`";
+
+/// Removes the hint if it advises running `subcommand`, so that a command does not recommend
+/// itself.
+pub(crate) fn without_advice_to_run(subcommand: &str, diagnostic: Diagnostic) -> Diagnostic {
+// Backticks in data are escaped, so only a suggested command can match.
+    let advice = format!("`outbox-tailer {subcommand}");
+    if !diagnostic.hint().is_some_and(|hint| hint.contains(&advice)) {
+        return diagnostic;
+    }
+    diagnostic.detail().into_iter().fold(Diagnostic::new(diagnostic.message()), Diagnostic::with_detail)
+}
+
+/// Returns an error as the `found` text of a finding, without any advice to run `check`.
+pub(crate) fn error_text(error: &Error) -> String {
+    without_advice_to_run("check", error.diagnostic()).to_string()
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -56,7 +73,8 @@ impl Finding {
 
     /// Reports the diagnostic's cause as what was found, and its hint as the fix.
     pub fn of(severity: Severity, name: &'static str, diagnostic: &Diagnostic, needed: &str) -> Self {
-        let fix = diagnostic.hint().unwrap_or("see `outbox-tailer status`");
+                let diagnostic = without_advice_to_run("check", diagnostic.clone());
+                let fix = diagnostic.hint().unwrap_or("see the worker's log and `outbox-tailer status`");
         Finding {
             commands: diagnostic.commands().to_vec(),
             ..Self::new(severity, name, diagnostic.cause(), needed, fix)
@@ -95,5 +113,20 @@ impl fmt::Display for Finding {
             writeln!(f, "  {what:<8}{}", visible(text))?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_finding_never_advises_running_check() {
+        let failed = || Diagnostic::new("could not write").with_detail("timed out");
+        let finding = |command| Finding::of(Severity::Fault, "a", &failed().run(Command::tailer(command)), "");
+        let circular = finding("check");
+        assert_eq!(circular.found, "could not write: timed out");
+        assert!(!circular.fix.contains("check") && circular.commands.is_empty(), "{circular}");
+        assert!(finding("recover").fix.contains("`outbox-tailer recover`"));
     }
 }

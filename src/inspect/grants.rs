@@ -271,8 +271,8 @@ pub(crate) async fn missing(server: &Server<'_>, purpose: Purpose, asked: bool) 
         let rather = if of_others.is_empty() { "" } else { "/* log in as the table's owner, or */ " };
         findings.push(Finding::fault(
             "privileges",
-            format!("role {} lacks: {}", server.role, lacks.join("; ")),
-            format!("what `{}` does; OUTBOX_TAILER_DATABASE_URL may name another role", needs.command),
+            format!("role {} lacks these privileges: {}", server.role, lacks.join("; ")),
+            format!("the privileges that `outbox-tailer {}` uses, or another role in OUTBOX_TAILER_DATABASE_URL", needs.command),
             format!("{rather}{}", grants(server, &lacks)),
         ));
     }
@@ -286,7 +286,7 @@ pub(crate) async fn missing(server: &Server<'_>, purpose: Purpose, asked: bool) 
 /// Returns one column of SQL fragments, which the server has quoted.
 async fn ask(server: &Server<'_>, sql: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<Vec<String>> {
     let rows = server.sql.client.query(sql, parameters).await;
-    let rows = rows.map_err(|e| sql_error("cannot read the role's privileges", e))?;
+    let rows = rows.map_err(|e| sql_error("could not read the role's privileges", e))?;
     Ok(rows.iter().map(|row| quote::sql(row.get(0))).collect())
 }
 
@@ -300,12 +300,12 @@ fn later(server: &Server<'_>, needs: &Needs, own: &[String]) -> Finding {
     Finding::warning(
         "privileges_after_init",
         format!(
-            "schema outbox_tailer is not there yet, and `{}` of role {} needs something on it: {}",
+            "schema outbox_tailer does not exist yet; once it does, `outbox-tailer {}` as role {} will need these privileges: {}",
             needs.command,
             server.role,
             own.join("; ")
         ),
-        "`outbox-tailer init` first, by a role that may run it (`outbox-tailer check --for init` tells); then the grants",
+        "a role that can run `outbox-tailer init` (verify it with --for init), and these grants afterwards",
         format!("{} -- after `outbox-tailer init`", grants(server, own)),
     )
 }
@@ -315,20 +315,20 @@ async fn owned(server: &Server<'_>, needs: &Needs) -> Result<Vec<Finding>> {
     let (schemas, tables) = table_parameters(&server.config.tables);
     let publication = &server.config.postgres.publication;
     let rows = server.sql.client.query(OWNED, &[&schemas, &tables, publication, &needs.stamps]).await;
-    let rows = rows.map_err(|e| sql_error("cannot read who owns the outbox", e))?;
+    let rows = rows.map_err(|e| sql_error("could not read the owners of the outbox tables and the publication", e))?;
     let finding = |row: &tokio_postgres::Row| {
         let (object, alter, owner, is_super): (String, String, String, bool) =
             (quote::sql(row.get(0)), quote::sql(row.get(1)), row.get(2), row.get(3));
         let (quoted, owner) = (quote::quoted_identifier(&owner), quote::comment(&owner));
         let fix = if is_super {
-            format!("/* run `{}` as {owner}, or */ ALTER {alter} {};", needs.command, server.role)
+            format!("/* run `outbox-tailer {}` as {owner}, or */ ALTER {alter} {};", needs.command, server.role)
         } else {
-            format!("/* run `{}` as {owner}, or */ GRANT {quoted} TO {};", needs.command, server.role)
+            format!("/* run `outbox-tailer {}` as {owner}, or */ GRANT {quoted} TO {};", needs.command, server.role)
         };
         Finding::fault(
             "ownership",
-            format!("{object} belongs to {owner}, not to {}", server.role),
-            format!("its owner for `{}`: this right cannot be granted", needs.command),
+            format!("{object} is owned by {owner}, not by {}", server.role),
+            format!("ownership, which `outbox-tailer {}` requires and no privilege can replace", needs.command),
             fix,
         )
     };
@@ -346,10 +346,10 @@ async fn hidden_rows(server: &Server<'_>, needs: &Needs) -> Result<Option<Findin
     Ok((!hidden.is_empty()).then(|| {
         Finding::fault(
             "row_security",
-            format!("row level security may hide rows of {} from role {}", hidden.join(", "), server.role),
-            format!("every row for `{}`: this right cannot be granted", needs.command),
+            format!("row-level security may hide rows of {} from role {}", hidden.join(", "), server.role),
+            format!("access to every row, which `outbox-tailer {}` requires and GRANT cannot give", needs.command),
             format!(
-                "ALTER ROLE {} BYPASSRLS; -- by a superuser, or run it as the table's owner",
+                "ALTER ROLE {} BYPASSRLS; -- requires a superuser; alternatively, log in as the table's owner",
                 server.role
             ),
         )

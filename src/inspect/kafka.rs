@@ -8,6 +8,7 @@ use tokio::task::spawn_blocking;
 
 use crate::config::{Config, TableConfig, Witness};
 use crate::core::event::{OnPoison, Time};
+use crate::core::plural::counted;
 use crate::error::Result;
 use crate::inspect::brokers::{ASK_TIMEOUT, Barred, Topic, ask, producer};
 use crate::inspect::finding::Finding;
@@ -48,8 +49,8 @@ pub(crate) async fn check(
     let producer = match producer(&config.kafka) {
         Ok(producer) => producer,
         Err(e) => {
-            let needed = "settings that librdkafka takes";
-            findings.push(Finding::fault("kafka_settings", e.line(), needed, "correct [kafka]"));
+            let needed = "client settings that librdkafka accepts";
+            findings.push(Finding::fault("kafka_settings", e.line(), needed, "correct the [kafka] section of the configuration"));
             return None;
         }
     };
@@ -88,8 +89,8 @@ pub(crate) async fn check(
     match told.barred {
         None => {}
         Some(Barred::Denied(why)) => {
-            let found = format!("this user may write to no topic: {why}");
-            let needed = "a user who may write (Write on the topics)";
+            let found = format!("the Kafka user is not authorized to write to any topic: {why}");
+            let needed = "the Write ACL on the topics";
             findings.push(Finding::fault("kafka_write", found, needed, allow_all(config, purpose)));
         }
         Some(Barred::Late(cause)) => findings.push(unanswered(config, &cause)),
@@ -102,21 +103,21 @@ pub(crate) async fn check(
 
 /// By what is to be done about it.
 fn unanswered(config: &Config, cause: &Cause) -> Finding {
-    let found = format!("no answer from Kafka at {}: {}", config.kafka.brokers, cause.found);
+    let found = format!("no response from Kafka at {}: {}", config.kafka.brokers, cause.found);
     let (name, needed) = match cause.kind {
-        Trouble::Login | Trouble::Tls | Trouble::Protocol => ("kafka_refused", "a login"),
+        Trouble::Login | Trouble::Tls | Trouble::Protocol => ("kafka_refused", "a connection that the brokers accept"),
         Trouble::Advertised | Trouble::Name | Trouble::Port | Trouble::Silence => {
-            (UNREACHABLE, "brokers that answer at each of their addresses")
+            (UNREACHABLE, "brokers that are reachable at their bootstrap and advertised addresses")
         }
     };
     Finding::fault(name, found, needed, cause.remedy)
 }
 
 pub(crate) fn silent(config: &Config, said: &str) -> Finding {
-    let found = format!("no answer from Kafka at {}: {said}", config.kafka.brokers);
+    let found = format!("no response from Kafka at {}: {said}", config.kafka.brokers);
     let fix =
-        "start the brokers, or correct kafka.brokers and the security settings; a worker waits for them";
-    Finding::fault(UNREACHABLE, found, "a broker that answers", fix)
+        "start the brokers, or correct kafka.brokers and the security settings; a running worker reconnects automatically";
+    Finding::fault(UNREACHABLE, found, "a reachable broker", fix)
 }
 
 pub(crate) fn witness_topic(config: &Config) -> Option<&str> {
@@ -130,14 +131,14 @@ fn no_topic(config: &Config, name: &str, code: RDKafkaErrorCode, purpose: Option
     match code {
         RDKafkaErrorCode::TopicAuthorizationFailed => Finding::fault(
             "topic_denied",
-            format!("this user may not see topic {name}"),
-            "Write, Describe and DescribeConfigs on the topic",
+            format!("the Kafka user is not authorized to describe topic {name}"),
+            "the Write, Describe and DescribeConfigs ACLs on the topic",
             allow(config, name, purpose),
         ),
         code => Finding::fault(
             "topic_broken",
-            format!("topic {name}: {code}"),
-            "a topic that works",
+            format!("the brokers report an error for topic {name}: {code}"),
+            "a topic whose metadata has no error",
             "see the brokers' logs",
         ),
     }
@@ -177,14 +178,14 @@ fn alter(config: &Config, topic: &str, setting: &str) -> String {
 async fn settings(config: &Config, topics: &[(&str, &Topic)]) -> Vec<Finding> {
     let unknown = |topic: &str, why: &dyn std::fmt::Display| {
         let follows = if witness_topic(config) == Some(topic) {
-            "whether it, the witness, is compacted is not known"
+            "cannot verify that this witness topic is compacted"
         } else {
-            "its size limit shows only when an event is refused"
+            "its size limit stays unknown until the broker rejects an event"
         };
         Finding::warning(
             "topic_settings_denied",
-            format!("the settings of topic {topic} cannot be read ({why}): {follows}"),
-            "DescribeConfigs on the topic",
+            format!("could not read the configuration of topic {topic} ({why}): {follows}"),
+            "the DescribeConfigs ACL on the topic",
             allow(config, topic, None),
         )
     };
@@ -194,7 +195,7 @@ async fn settings(config: &Config, topics: &[(&str, &Topic)]) -> Vec<Finding> {
         return Vec::new();
     }
     if config.kafka.tokens.is_some() {
-        let why = "a token from a file or a command does not reach the client that asks for them";
+        let why = "the admin client does not support OAuth tokens from a file or a command";
         return vec![unknown(topics[0].0, &why)];
     }
     let described = match kafka::admin(&config.kafka) {
@@ -212,7 +213,7 @@ async fn settings(config: &Config, topics: &[(&str, &Topic)]) -> Vec<Finding> {
     };
     let judge = |(&(name, topic), described): (&(&str, &Topic), Result<ConfigResource, _>)| match described {
         // What a user without the right is answered.
-        Ok(settings) if settings.entries.is_empty() => vec![unknown(name, &"they are not told to this user")],
+        Ok(settings) if settings.entries.is_empty() => vec![unknown(name, &"the broker returns no settings to this user")],
         Ok(settings) => judge(config, name, topic, &settings),
         Err(e) => vec![unknown(name, &e)],
     };
@@ -228,7 +229,7 @@ fn judge(config: &Config, name: &str, topic: &Topic, settings: &ConfigResource) 
         findings.push(Finding::warning(
             "unclean_election",
             format!(
-                "topic {name} lets a replica lead that is not in sync: events that were acknowledged may go"
+                "topic {name} allows an out-of-sync replica to become leader: acknowledged events can be lost"
             ),
             "unclean.leader.election.enable=false",
             alter(config, name, "unclean.leader.election.enable=false"),
@@ -249,9 +250,9 @@ fn judge(config: &Config, name: &str, topic: &Topic, settings: &ConfigResource) 
     if compacted {
         findings.push(Finding::warning(
             "topic_compacted",
-            format!("topic {name} is compacted: of each key only the last event stays"),
+            format!("topic {name} is compacted: only the last event of each key is kept"),
             "cleanup.policy=delete",
-            alter(config, name, "cleanup.policy=delete") + "  # then events go after retention.ms",
+            alter(config, name, "cleanup.policy=delete") + "  # events then expire after retention.ms",
         ));
     }
     if config.dead_letters().any(|topic| topic == name) {
@@ -268,19 +269,19 @@ fn judge(config: &Config, name: &str, topic: &Topic, settings: &ConfigResource) 
 /// (Kafka, "Topic Configs", `cleanup.policy`).
 fn witness_expires(name: &str, policy: &str) -> Option<String> {
     if !policy.contains("compact") {
-        return Some(format!("topic {name}, the witness, is not compacted: what it knows goes with its age"));
+        return Some(format!("witness topic {name} is not compacted: its last record can expire, and a restored database then goes unnoticed"));
     }
     policy.contains("delete").then(|| {
-        format!("topic {name}, the witness, has cleanup.policy={policy}: its last record can expire, and a restored database then goes unnoticed")
+        format!("witness topic {name} has cleanup.policy={policy}: its last record can expire, and a restored database then goes unnoticed")
     })
 }
 
 /// Nobody may have looked at a dead letter when its time is over.
 fn letters<'a>(config: &Config, name: &str, text: &dyn Fn(&str) -> &'a str) -> Option<Finding> {
     let limit = ["retention.ms", "retention.bytes"].into_iter().find(|setting| text(setting) != "-1")?;
-    let found = format!("topic {name} has dead letters, and drops them ({limit} is {})", text(limit));
+    let found = format!("dead-letter topic {name} deletes old records ({limit} is {}), possibly before anyone has handled them", text(limit));
     let fix = alter(config, name, "retention.ms=-1,retention.bytes=-1");
-    Some(Finding::warning("dead_letter_retention", found, "no limit, or one that is long enough", fix))
+    Some(Finding::warning("dead_letter_retention", found, "unlimited retention, or enough time to handle every dead letter", fix))
 }
 
 /// `least`: `min.insync.replicas`.
@@ -288,42 +289,44 @@ fn replicas(config: &Config, name: &str, topic: &Topic, least: usize) -> Option<
     let Topic { replicas, in_sync, .. } = *topic;
     if least > replicas {
         let found = format!(
-            "topic {name} has replication factor {replicas}, and min.insync.replicas is {least}: older brokers never acknowledge an event then, newer ones make do with less"
+            "topic {name} has replication factor {replicas}, but min.insync.replicas is {least}: older brokers reject every write, and newer ones require only the replicas that exist"
         );
         let fix = alter(config, name, &format!("min.insync.replicas={}", replicas.saturating_sub(1).max(1)));
-        return Some(Finding::warning("min_insync_replicas", found, "fewer than there are replicas", fix));
+        return Some(Finding::warning("min_insync_replicas", found, "min.insync.replicas below the replication factor", fix));
     }
     if in_sync < least {
-        let found =
-            format!("topic {name} has {in_sync} replicas in sync somewhere, {least} are needed: events wait");
+                let in_sync = counted(in_sync, "in-sync replica");
+                let found = format!(
+                    "a partition of topic {name} has {in_sync}, but min.insync.replicas is {least}: events for it cannot be published"
+                );
         return Some(Finding::fault(
             "replicas_in_sync",
             found,
-            format!("{replicas} in sync"),
-            "start the brokers that are away",
+                        counted(replicas, "in-sync replica"),
+            "start the brokers that are down",
         ));
     }
     if replicas < 3 {
         return Some(Finding::warning(
             "replication_factor",
             format!(
-                "topic {name} has replication factor {replicas}: events go with a broker, or wait for it"
+                "topic {name} has replication factor {replicas}: if a broker fails, events can be lost or delayed"
             ),
             "replication factor 3, min.insync.replicas 2",
-            "add brokers to the topic's partitions with kafka-reassign-partitions.sh",
+            "add replicas to the topic's partitions with kafka-reassign-partitions.sh",
         ));
     }
     let found = match least {
-        0 | 1 => format!("topic {name} acknowledges what one broker has (min.insync.replicas is {least})"),
+        0 | 1 => format!("topic {name} can acknowledge an event that only one broker has stored (min.insync.replicas is {least})"),
         _ if least == replicas => format!(
-            "topic {name} takes nothing while one broker is away (min.insync.replicas is {least} of {replicas})"
+            "topic {name} rejects writes while any one of its replicas is down (min.insync.replicas is {least}, replication factor {replicas})"
         ),
         _ => return None,
     };
     Some(Finding::warning(
         "min_insync_replicas",
         found,
-        "2 of 3",
+        "min.insync.replicas 2 with replication factor 3",
         alter(config, name, "min.insync.replicas=2"),
     ))
 }
@@ -332,9 +335,9 @@ fn replicas(config: &Config, name: &str, topic: &Topic, least: usize) -> Option<
 fn larger(config: &Config, topic: &str) -> &'static str {
     let stops = |table: &TableConfig| table.topic.may_be(topic) && table.on_poison == OnPoison::Stop;
     if config.tables.iter().any(stops) {
-        "a larger event stops the worker"
+        "a larger event halts the worker"
     } else {
-        "a larger event is set aside"
+        "a larger event is parked or dead-lettered"
     }
 }
 
@@ -344,11 +347,11 @@ fn client_limit(config: &Config, name: &str, limit: usize) -> Option<Finding> {
         Finding::warning(
             "client_size_limit",
             format!(
-                "kafka.properties: message.max.bytes is {given}, topic {name} takes {limit}: {}",
+                "message.max.bytes in kafka.properties is {given}, although topic {name} accepts {limit} bytes: {}",
                 larger(config, name)
             ),
-            "no limit below the topic's",
-            "remove message.max.bytes from [kafka.properties]: it follows the topics",
+            "a client limit that is not below the topic's max.message.bytes",
+            "remove message.max.bytes from [kafka.properties]; the worker then uses the topics' limits",
         )
     })
 }
@@ -362,10 +365,10 @@ fn time_limit(config: &Config, name: &str, limit: &str) -> Option<Finding> {
     Some(Finding::warning(
         "topic_time_limit",
         format!(
-            "topic {name} takes no time of a commit that is more than {} s ago: after a longer pause the worker stops at its first event",
+            "topic {name} rejects record timestamps that are more than {} s old: after a longer outage, the worker halts at the first event of the backlog",
             limit / 1000
         ),
-        "message.timestamp.before.max.ms above the longest pause, or timestamp = \"produce\"",
+        "message.timestamp.before.max.ms above the longest expected outage, or timestamp = \"produce\"",
         alter(config, name, "message.timestamp.before.max.ms=9223372036854775807"),
     ))
 }
@@ -374,8 +377,8 @@ fn topic_limit(config: &Config, name: &str, limit: usize) -> Option<Finding> {
     (limit < USUAL_LIMIT_BYTES).then(|| {
         Finding::warning(
             "topic_size_limit",
-            format!("topic {name} takes {limit} bytes: {}", larger(config, name)),
-            format!("{USUAL_LIMIT_BYTES}, as brokers have it, or more"),
+            format!("topic {name} accepts at most {limit} bytes (max.message.bytes): {}", larger(config, name)),
+            format!("at least the broker default of {USUAL_LIMIT_BYTES} bytes"),
             alter(config, name, &format!("max.message.bytes={USUAL_LIMIT_BYTES}")),
         )
     })
@@ -388,9 +391,9 @@ fn unreadable(
     purpose: Option<Purpose>,
 ) -> Option<Finding> {
     (reads(purpose) && code == RDKafkaErrorCode::TopicAuthorizationFailed).then(|| {
-        let found = format!("this user may not read topic {topic}, which tells what is delivered");
+        let found = format!("the Kafka user is not authorized to read topic {topic}, which is necessary to find out which events were already delivered");
         let fix = tools::allow(&config.kafka, &["Read"]).option("--topic", topic).to_string();
-        Finding::fault("kafka_read", found, "Read on the topic", fix)
+        Finding::fault("kafka_read", found, "the Read ACL on the topic", fix)
     })
 }
 
@@ -403,12 +406,12 @@ pub(crate) async fn compare(
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
     let recorded = |topic: &str| row.and_then(|row| row.partitions.get(topic)).copied();
-    let accept = "if it is meant, `outbox-tailer init --accept-kafka` with the worker stopped";
+    let accept = "if the change is intended, stop the worker and run `outbox-tailer init --accept-kafka`";
     if let Some(cluster) =
         row.and_then(|row| row.kafka_cluster.as_ref()).filter(|was| is_other_cluster(was, &now.cluster))
     {
-        let found = format!("this is Kafka cluster {}, the events went to {cluster}", now.cluster);
-        findings.push(Finding::fault("another_kafka_cluster", found, "the same cluster", accept));
+        let found = format!("the brokers belong to Kafka cluster {}, but earlier events were published to cluster {cluster}", now.cluster);
+        findings.push(Finding::fault("another_kafka_cluster", found, "the cluster that is recorded in the position row", accept));
     }
     let mut read = 0;
     for (topic, &TopicFacts { partitions, .. }) in &now.topics {
@@ -416,14 +419,15 @@ pub(crate) async fn compare(
             continue;
         }
         let placed = recorded(topic).unwrap_or(partitions);
-        let found = format!("topic {topic} has {partitions} partitions, keys are placed over {placed}");
+                let has = counted(partitions, "partition");
+                let found = format!("topic {topic} has {has}, but the partitioner uses the recorded count of {placed}");
         if placed > partitions {
-            findings.push(Finding::fault("partitions_gone", found, "as many partitions as recorded", accept));
+            findings.push(Finding::fault("partitions_gone", found, "at least as many partitions as recorded", accept));
             continue;
         }
         if placed < partitions {
-            let fix = "none is needed, keys stay where they are; to use all partitions, let consumers catch up, stop the worker and run `outbox-tailer init --accept-kafka`";
-            findings.push(Finding::warning("partitions_grown", found, "a count that stays", fix));
+            let fix = "none is required, since every key keeps its partition; to use all partitions, let consumers catch up, stop the worker and run `outbox-tailer init --accept-kafka`";
+            findings.push(Finding::warning("partitions_grown", found, "an unchanged partition count", fix));
         }
         if read < READ_TOPICS {
             read += 1;

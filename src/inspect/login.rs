@@ -19,7 +19,7 @@ pub(crate) async fn connect(settings: &Postgres, findings: &mut Vec<Finding>) ->
             Severity::Note,
             "tls_verify_ca",
             tls::ANY_PUBLIC_CERTIFICATE,
-            "a certificate that only this server can have",
+            "verification that the certificate belongs to this server",
             tls::ANY_PUBLIC_CERTIFICATE_HINT,
         ));
     }
@@ -32,16 +32,16 @@ pub(crate) async fn connect(settings: &Postgres, findings: &mut Vec<Finding>) ->
     let (mut others, mut standbys) = (Vec::new(), Vec::new());
     for (endpoint, answer) in asked {
         let answer =
-            answer.await.unwrap_or_else(|e| Err(Error::bug("a task ended without a word").because(e)));
+            answer.await.unwrap_or_else(|e| Err(Error::bug("the connection task ended unexpectedly").because(e)));
         match answer {
             Ok((sql, false)) => primaries.push(sql),
             Ok((sql, true)) => {
                 standbys.push(sql);
                 others.push(Finding::fault(
                     "standby_endpoint",
-                    format!("{endpoint} is in recovery (a standby)"),
-                    "the primary",
-                    "add the primary's host to postgres.url: with several hosts the primary is found among them",
+                    format!("{endpoint} is a standby server (in recovery)"),
+                    "a connection to the primary server",
+                    "add the primary's host to postgres.url; if it lists several hosts, the primary is selected automatically",
                 ));
             }
             Err(e) => others.push(no_login(settings, &endpoint, &e)),
@@ -60,9 +60,9 @@ pub(crate) async fn connect(settings: &Postgres, findings: &mut Vec<Finding>) ->
         if started(&first).await.ok() != started(&other).await.ok() {
             findings.push(Finding::fault(
                 "several_primaries",
-                format!("{} and {} both take writes", first.endpoint, other.endpoint),
+                format!("{} and {} are different servers, and both accept writes", first.endpoint, other.endpoint),
                 "one primary among the hosts of postgres.url",
-                "stop the one that the last failover has left behind",
+                "shut down the former primary that is still running after the last failover",
             ));
         }
     }
@@ -79,23 +79,23 @@ fn no_login(settings: &Postgres, endpoint: &Endpoint, e: &Error) -> Finding {
         let database = settings.url.get_dbname().unwrap_or(user);
         let [database, user] = [database, user].map(quote::quoted_identifier);
         let fix = format!("GRANT CONNECT ON DATABASE {database} TO {user};");
-        return Finding::fault("postgres_refused", found, format!("a login at {endpoint}"), fix);
+        return Finding::fault("postgres_refused", found, format!("a successful login at {endpoint}"), fix);
     }
     match e.kind {
         Kind::Mistake => {
             let fix = match e.sqlstate() {
                 Some(_) => "correct postgres.url and the password, or the server's pg_hba.conf",
-                None => "correct what it names in [postgres], or the file",
+                None => "correct that setting in [postgres], or the file that it refers to",
             };
-            Finding::fault("postgres_refused", found, format!("a login at {endpoint}"), fix)
+            Finding::fault("postgres_refused", found, format!("a successful login at {endpoint}"), fix)
         }
         _ => silent(found),
     }
 }
 
 pub(crate) fn silent(found: impl Into<String>) -> Finding {
-    let fix = "start the server, or correct postgres.url; a worker waits for it";
-    Finding::fault(UNREACHABLE, found, "a PostgreSQL server that answers", fix)
+    let fix = "start the server, or correct postgres.url; a running worker reconnects automatically";
+    Finding::fault(UNREACHABLE, found, "a reachable PostgreSQL server", fix)
 }
 
 /// What a pooler says to a start-up parameter that it does not know.
@@ -107,7 +107,7 @@ pub(crate) fn pooler(found: impl Into<String>) -> Finding {
     Finding::fault(
         "pooler",
         found,
-        "a direct connection: a pooler does not pass on start-up parameters, sessions and replication",
-        "put the server's own host and port into postgres.url",
+        "a direct connection: a connection pooler does not preserve startup parameters, session state or replication connections",
+        "set postgres.url to the host and port of the server itself",
     )
 }

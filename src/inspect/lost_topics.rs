@@ -19,7 +19,7 @@ pub(crate) async fn check(config: &Config) -> Vec<Finding> {
     };
     let Ok(Ok(notes)) = timeout(TIME_LIMIT, read).await else { return Vec::new() };
     let warning = |topic: &String| {
-        let needed = "a topic that keeps its events";
+        let needed = "a topic that still contains the events it has acknowledged";
         Finding::of(Severity::Warning, "topic_lost_events", &describe(&config.tables, topic), needed)
     };
     notes.compare(config, TIME_LIMIT).await.lost.iter().map(warning).collect()

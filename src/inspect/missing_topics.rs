@@ -22,7 +22,7 @@ pub(crate) async fn missing(config: &Config, led: &Led, brokers: &Brokers, set_u
         } else if config.dead_letters().any(|letters| letters == topic) {
             let tried = kafka::try_dead_letters(&config.kafka, topic).await;
             let by_hand = create(config, brokers.count, topic, 1, &["retention.ms=-1"]);
-            made_by_init(&format!("{topic}, for dead letters,"), tried, set_up, by_hand)
+            made_by_init(&format!("{topic} (for dead letters)"), tried, set_up, by_hand)
         } else {
             of_events(config, led, brokers.count, topic, set_up).await
         };
@@ -32,7 +32,7 @@ pub(crate) async fn missing(config: &Config, led: &Led, brokers: &Brokers, set_u
         && let Err(why) = kafka::try_new_topics(&config.kafka).await
         && why.kind == Kind::Mistake
     {
-        let needed = "settings with which Kafka makes a topic";
+        let needed = "settings with which Kafka can create a topic";
         findings.push(Finding::fault("new_topics", why.cause(), needed, "correct kafka.new_topics"));
     }
     findings
@@ -53,18 +53,18 @@ fn create(config: &Config, brokers: usize, topic: &str, partitions: u32, setting
 
 /// `tried`: whether Kafka would make it.
 fn made_by_init(topic: &str, tried: Result<()>, set_up: bool, by_hand: String) -> Option<Finding> {
-    let fault = |found, fix| Finding::fault("topic_missing", found, "the topic", fix);
+    let fault = |found, fix| Finding::fault("topic_missing", found, "an existing topic", fix);
     match tried {
         Err(e) => Some(fault(refused(&e), by_hand)),
         Ok(()) if set_up => {
-            Some(fault(format!("topic {topic} does not exist"), "`outbox-tailer init` makes it".to_owned()))
+            Some(fault(format!("topic {topic} does not exist"), "run `outbox-tailer init` to create it".to_owned()))
         }
         Ok(()) => None,
     }
 }
 
 fn refused(why: &Error) -> String {
-    format!("the topic does not exist, and {}", why.cause())
+    format!("the topic does not exist and cannot be created: {}", why.cause())
 }
 
 /// A topic that rows lead to is made by the worker, where somebody is to make it.
@@ -77,8 +77,8 @@ async fn of_events(config: &Config, led: &Led, brokers: usize, topic: &str, set_
         let is_fault = is_configured || (stored && config.tables.iter().any(stops));
         let severity = if is_fault { Severity::Fault } else { Severity::Warning };
         let found = format!("an event for topic {topic} cannot be published: {why}");
-        let fix = "use the spelling of the existing topic, in the rows or in [[outbox]]";
-        return Some(Finding::new(severity, "topic_missing", found, "a name that Kafka can create", fix));
+        let fix = "use the spelling of the existing topic in the outbox rows or in [[outbox]]";
+        return Some(Finding::new(severity, "topic_missing", found, "a topic name that does not collide with an existing one", fix));
     }
     if config.kafka.new_topics.is_some() {
         let tried = kafka::try_topic(&config.kafka, topic).await;
@@ -86,21 +86,21 @@ async fn of_events(config: &Config, led: &Led, brokers: usize, topic: &str, set_
     }
     let found = format!("topic {topic} does not exist");
     if is_configured {
-        let needed = "each configured topic; none is created here";
+        let needed = "every configured topic; topics are created only if kafka.new_topics is set";
         return Some(Finding::fault("topic_missing", found, needed, by_hand));
     }
-    let who = if stored { "stored rows lead to it" } else { "events went there" };
-    let found = format!("{found}, and {who}: the stream stops at the next event for it");
-    let needed = "the topics that rows lead to, or kafka.new_topics, with which the worker makes them";
+        let who = if stored { "rows in the outbox are routed to it" } else { "earlier events were published to it" };
+    let found = format!("{found}, but {who}: publishing stops at the next event for this topic");
+    let needed = "every topic that events are routed to, or kafka.new_topics so that the worker creates them";
     let severity = if stored { Severity::Fault } else { Severity::Warning };
     Some(Finding::new(severity, "topic_missing", found, needed, by_hand))
 }
 
 async fn of_witness(config: &Config, topic: &str, set_up: bool) -> Option<Finding> {
     if set_up {
-        let found = format!("topic {topic}, the witness, does not exist");
-        let needed = "the topic that `init` makes";
-        return Some(Finding::fault("witness_topic", found, needed, "`outbox-tailer init`"));
+        let found = format!("witness topic {topic} does not exist");
+        let needed = "the witness topic, where the worker keeps a copy of its position";
+        return Some(Finding::fault("witness_topic", found, needed, "run `outbox-tailer init`"));
     }
     if config.kafka.tokens.is_some() {
         return None; // `init` says it
@@ -108,8 +108,8 @@ async fn of_witness(config: &Config, topic: &str, set_up: bool) -> Option<Findin
     let code = witness::refused(config, topic).await.ok()??;
     Some(Finding::fault(
         "witness_topic",
-        format!("this user cannot make topic {topic}, the witness: {code}"),
-        "Create on the topic, or the topic itself",
+        format!("witness topic {topic} does not exist, and the Kafka user cannot create it: {code}"),
+        "the Create ACL on the topic, or a topic that is created in advance",
         tools::command(&config.kafka, "kafka-topics.sh")
             .flag("--create")
             .option("--topic", topic)

@@ -43,9 +43,9 @@ pub(crate) async fn other_partitioner(
     let Some(found) = looked.await.unwrap_or(Ok(None))? else { return Ok(None) };
     Ok(Some(Finding::warning(
         "partitioner",
-        format!("topic {topic}: {found}"),
-        "Java's default partitioner (murmur2 of the key) in whatever else writes to the topic",
-        "for clients built on librdkafka: partitioner=murmur2_random; before the worker takes over, let consumers catch up",
+        format!("topic {topic} has records from a producer with a different partitioner: {found}"),
+        "Java's default partitioner (murmur2 of the key) in every other producer for this topic",
+        "set partitioner=murmur2_random in clients built on librdkafka; let consumers catch up before the worker takes over",
     )))
 }
 
@@ -64,7 +64,7 @@ fn misplaced(reader: &Reader, topic: &str, there: i32, placed: i32) -> Result<Op
             return if Instant::now() < until { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
         }
         found = Some(format!(
-            "the key of the record at offset {offset} of partition {at} belongs to partition {belongs}"
+            "the record at offset {offset} of partition {at} has a key that the worker would send to partition {belongs}"
         ));
         ControlFlow::Break(())
     })?;

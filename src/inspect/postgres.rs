@@ -7,6 +7,7 @@ use tokio::time::timeout;
 use crate::catalog::slot::read_slot;
 use crate::config::{Config, Witness};
 use crate::error::{Error, Kind, Result};
+use crate::inspect::finding::error_text;
 use crate::inspect::login::connect;
 use crate::inspect::purpose::Purpose;
 use crate::inspect::server::Server;
@@ -45,8 +46,8 @@ pub(crate) struct Scope {
 pub(crate) async fn check(config: &Config, scope: &Scope, findings: &mut Vec<Finding>) -> Option<Row> {
     let (sql, standbys) = connect(&config.postgres, findings).await?;
     look(config, sql, &standbys, scope, findings).await.unwrap_or_else(|e| {
-        let fix = "see what the server says, and run `outbox-tailer check` again";
-        findings.push(Finding::fault("not_checked", e.line(), "an answer to every question", fix));
+        let fix = "resolve this error, then run the command again: the remaining PostgreSQL checks were skipped";
+                findings.push(Finding::fault("not_checked", error_text(&e), "a server on which every check query succeeds", fix));
         None
     })
 }
@@ -96,7 +97,7 @@ async fn look(
         && witness.take().is_some()
     {
         findings
-            .push(unusable_witness(format!("the folder of the witness {} does not exist", path.display())));
+            .push(unusable_witness(format!("the directory of witness file {} does not exist", path.display())));
     }
     let facts = snapshot::Scope { config: Some(config), witness, before_init: true };
     let snapshot = match Snapshot::read(client, &config.postgres.slot, facts).await {
@@ -108,7 +109,7 @@ async fn look(
         }
         read => read?,
     };
-    findings.extend(snapshot.witness_error.as_ref().map(|e| unusable_witness(e.line())));
+    findings.extend(snapshot.witness_error.as_ref().map(|e| unusable_witness(error_text(e))));
     findings.extend(publication::publication(config, &now, snapshot.slot.is_some(), snapshot.row.as_ref()));
     // Pollers that have the outbox back need no slot.
     if snapshot.slot.is_some() || snapshot.phase != Some(Phase::Returned) {
@@ -129,8 +130,8 @@ async fn look(
 }
 
 fn unusable_witness(found: String) -> Finding {
-    let fix = "let the worker have it (a topic: Read, Write and Describe), or correct [witness]";
-    Finding::fault("witness", found, "a witness that can be read and written", fix)
+    let fix = "give the worker access to the witness (for a topic: the Read, Write and Describe ACLs), or correct [witness]";
+    Finding::fault("witness", found, "a witness topic or file that the worker can read and write", fix)
 }
 
 async fn is_handed_back(server: &Server<'_>) -> bool {
@@ -160,7 +161,7 @@ pub(crate) async fn require_privileges(config: &Config, purpose: Purpose) -> Res
 
 fn require(findings: impl IntoIterator<Item = Finding>) -> Result<()> {
     let faults = findings.into_iter().filter(|finding| finding.severity == Severity::Fault);
-    let faults: Vec<String> = faults.map(|fault| format!("{}: {}", fault.found, fault.fix)).collect();
+    let faults: Vec<String> = faults.map(|fault| format!("{}; to fix this: {}", fault.found, fault.fix)).collect();
     if faults.is_empty() { Ok(()) } else { Err(Error::mistake(faults.join("; "))) }
 }
 
@@ -183,7 +184,7 @@ pub(crate) async fn check_in_time(
 ) -> Option<position::Row> {
     let checked = timeout(TIME_LIMIT, check(config, scope, findings)).await;
     checked.unwrap_or_else(|_| {
-        findings.push(silent("PostgreSQL has not answered everything in time"));
+        findings.push(silent("the PostgreSQL checks timed out"));
         None
     })
 }
@@ -195,10 +196,10 @@ impl Server<'_> {
         let finding = |open: crate::setup::fresh::OpenTransaction| {
             let name = if open.prepared { "prepared_transaction" } else { "old_transaction" };
             let found =
-                format!("{}: the server keeps all of its log since then, and makes no slot", open.what);
+                format!("{}: until it ends, PostgreSQL retains all WAL since it began and cannot create a logical replication slot", open.what);
             let or =
-                if open.prepared { " -- or COMMIT PREPARED, as its coordinator has decided" } else { "" };
-            Finding::warning(name, found, "transactions that end", open.end + or)
+                if open.prepared { " -- or COMMIT PREPARED, depending on its transaction manager's decision" } else { "" };
+            Finding::warning(name, found, "no long-running transactions", open.end + or)
         };
         let mut findings: Vec<Finding> = open.into_iter().map(finding).collect();
         let makes_a_slot = matches!(purpose, Purpose::Init | Purpose::Recover | Purpose::Cutover);
@@ -208,11 +209,11 @@ impl Server<'_> {
                 Severity::Note,
                 "transactions_hidden",
                 format!(
-                    "role {} may not see since when these transactions are open, and no slot is made before they end: {}",
+                    "role {} cannot see how long these transactions have been open, and creating a replication slot waits for them to end: {}",
                     self.role,
                     hidden.join(", ")
                 ),
-                "a role that sees whether one is old",
+                "a role that can see other sessions in pg_stat_activity",
                 format!("GRANT pg_read_all_stats TO {};", self.role),
             ));
         }

@@ -25,9 +25,9 @@ pub(crate) fn publication(
     // Another one than the slot's is told as that.
     let is_its_own = row.is_none_or(|row| row.publication == *name);
     if has_slot && is_its_own && now.publication.is_none() {
-        let found = format!("publication {name} does not exist, and slot {} does", config.postgres.slot);
+        let found = format!("publication {name} does not exist, although replication slot {} does", config.postgres.slot);
         let fix = if row.is_some() { RECOVER } else { "choose another name for postgres.slot" };
-        findings.push(Finding::fault("publication_missing", found, "the publication of the slot", fix));
+        findings.push(Finding::fault("publication_missing", found, "the publication that the slot is streamed with", fix));
     }
     let mut now = now.clone();
     if let Some(publication) = now.publication.as_mut().filter(|publication| !publication.insert) {
@@ -47,15 +47,15 @@ pub(crate) fn publication(
     if let Some(excess) = now.excess() {
         let all = now.publication.as_ref().is_some_and(|publication| publication.all_tables);
         let fix = match (has_slot, all) {
-            (true, _) => "none while the slot is in use: a change stops the worker; put it right at the next `init --start-over`".to_owned(),
-            (false, true) => format!("DROP PUBLICATION {}; -- `init` makes it for the outbox", quote::quoted_identifier(name)),
+            (true, _) => "none while the slot is in use, because changing the publication halts the worker; correct it the next time you run `outbox-tailer init --start-over`".to_owned(),
+            (false, true) => format!("DROP PUBLICATION {}; -- `outbox-tailer init` recreates it for the outbox tables only", quote::quoted_identifier(name)),
             (false, false) => format!("{alter} SET (publish = 'insert');"),
         };
-        let found = format!("publication {name}: {excess}; what is not needed is decoded, sent and ignored");
+        let found = format!("publication {name}: {excess}; the extra changes are decoded and sent to the worker, which ignores them");
         findings.push(Finding::warning(
             "publication_excess",
             found,
-            "inserts of the outbox tables only",
+            "a publication of only the inserts into the outbox tables",
             fix,
         ));
     }
@@ -66,14 +66,14 @@ fn one_table(now: &Descriptor, table: &TableConfig, publication: &str) -> Option
     let (name, quoted) = (table.name(), quote::sql(&qualified(table)));
     let Some(found) = now.table(&name) else {
         let found = format!("table {name} does not exist in this database");
-        let fix = "correct `table` in [[outbox]], or make the table";
-        return Some(Finding::fault("table_missing", found, "each configured table", fix));
+        let fix = "correct `table` in [[outbox]], or create the table";
+        return Some(Finding::fault("table_missing", found, "every configured outbox table", fix));
     };
-    let needed = "an ordinary or partitioned table whose rows are in the log";
+    let needed = "an ordinary or partitioned table that is WAL-logged";
     if let Some(problem) = found.unsuitable(&name) {
         let fix = match found.persistence.as_str() {
             "u" => format!("ALTER TABLE {quoted} SET LOGGED;"),
-            _ => "put another table into [[outbox]]".to_owned(),
+            _ => "configure another table in [[outbox]]".to_owned(),
         };
         return Some(Finding::fault("table_kind", problem, needed, fix));
     }
@@ -87,16 +87,16 @@ fn one_table(now: &Descriptor, table: &TableConfig, publication: &str) -> Option
         return Some(Finding::fault("publication_except", what, "each outbox table in the publication", fix));
     }
     let (kind, needed) = match &found.member {
-        None if !published.all_tables => (NOT_PUBLISHED, "each outbox table in it"),
-        Some(Member { filter: Some(_), .. }) if !now.filtered => ("publication_filter", "every row"),
-        None | Some(Member { filter: None, .. }) if now.filtered => ("publication_filter", "a row filter"),
-        Some(Member { columns: Some(_), .. }) => ("publication_columns", "every column"),
+        None if !published.all_tables => (NOT_PUBLISHED, "every outbox table in the publication"),
+        Some(Member { filter: Some(_), .. }) if !now.filtered => ("publication_filter", "a publication without a row filter"),
+        None | Some(Member { filter: None, .. }) if now.filtered => ("publication_filter", "a publication with a row filter"),
+        Some(Member { columns: Some(_), .. }) => ("publication_columns", "a publication without a column list"),
         _ if found.kind == "p" && !published.via_root => {
-            ("publication_root", "rows under the name of the partitioned table")
+            ("publication_root", "publish_via_partition_root, so that rows are published under the partitioned table's name")
         }
         _ => ("table_kind", needed),
     };
-    let fix = fix.unwrap_or_else(|| "ALTER TABLE ... SET LOGGED for that partition".to_owned());
+    let fix = fix.unwrap_or_else(|| "run ALTER TABLE ... SET LOGGED on that partition".to_owned());
     Some(Finding::fault(kind, what, needed, fix))
 }
 
@@ -122,13 +122,13 @@ pub(crate) async fn replica_identity(server: &Server<'_>) -> Result<Vec<Finding>
     let (schemas, tables) = table_parameters(&server.config.tables);
     let publication = &server.config.postgres.publication;
     let rows = server.sql.client.query(sql, &[publication, &schemas, &tables]).await;
-    let rows = rows.map_err(|e| sql_error("cannot read the replica identities", e))?;
+    let rows = rows.map_err(|e| sql_error("could not read the tables' replica identities", e))?;
     let finding = |row: &tokio_postgres::Row| {
         let (table, publication): (String, String) = (quote::sql(row.get(0)), row.get(1));
         Finding::fault(
             "replica_identity",
             format!(
-                "table {table} has no replica identity, and publication {publication} publishes updates or deletes: the application's own UPDATE and DELETE fail"
+                "table {table} has no replica identity, and publication {publication} publishes updates or deletes: the application's UPDATE and DELETE statements on it fail"
             ),
             "a primary key, or another replica identity",
             format!("ALTER TABLE {table} REPLICA IDENTITY FULL;"), // quoted by the server
@@ -143,9 +143,9 @@ pub(crate) async fn subscription(server: &Server<'_>, now: &Descriptor) -> Resul
     Ok(found.map(|name| {
         Finding::warning(
             "subscription",
-            format!("subscription {name} brings rows into the outbox: the slot would stream them once more"),
-            "an outbox whose events are written here",
-            "once the copy has everything, disable or drop the subscription, then `outbox-tailer handover --accept`",
+            format!("subscription {name} replicates rows into the outbox table: the worker would publish those events a second time"),
+            "an outbox table that only the application writes to",
+            "when the subscriber has caught up, disable or drop the subscription, then run `outbox-tailer handover --accept`",
         )
     }))
 }

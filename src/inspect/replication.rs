@@ -2,6 +2,7 @@
 
 use crate::core::start_check::Slot;
 use crate::error::{Error, Result};
+use crate::inspect::finding::error_text;
 use crate::inspect::login::{is_pooler, pooler};
 use crate::inspect::purpose::Purpose;
 use crate::inspect::server::Server;
@@ -35,8 +36,8 @@ impl Server<'_> {
     /// A real replication connection: the only sure way to know whether this role may have one.
     async fn replicate(&self) -> Result<replication::Session, Finding> {
         let unusable = |e: Error| {
-            let fix = "let the role in by the server's pg_hba.conf, without a pooler between";
-            Finding::fault("replication_connection", e.line(), "a replication connection", fix)
+            let fix = "allow the role in the server's pg_hba.conf, and connect without a connection pooler";
+            Finding::fault("replication_connection", error_text(&e), "a replication connection", fix)
         };
         let connected = replication::Session::connect(&self.config.postgres, &self.sql.endpoint).await;
         let mut session = match connected {
@@ -46,24 +47,24 @@ impl Server<'_> {
             Err(e) => {
                 // Neither can be granted like a privilege.
                 let fix = format!(
-                    "ALTER ROLE {} REPLICATION; -- by a superuser, or the service's admin; on RDS and Aurora: GRANT rds_replication TO the role",
+                    "ALTER ROLE {} REPLICATION; -- requires a superuser or the managed service's admin role; on RDS and Aurora, GRANT rds_replication to the role instead",
                     self.role
                 );
-                return Err(Finding::fault(ROLE_REPLICATION, e.line(), "a role with REPLICATION", fix));
+                return Err(Finding::fault(ROLE_REPLICATION, error_text(&e), "a role with REPLICATION", fix));
             }
         };
         let who = "SELECT pg_backend_pid(), pg_postmaster_start_time()";
-        let rows = session.query("does not tell who it is", who).await.map_err(unusable)?;
+        let rows = session.query("could not identify the backend of the replication connection", who).await.map_err(unusable)?;
         let field = |i: usize| rows.first()?.get(i)?.as_deref();
         if field(0) != Some(session.backend_pid.to_string().as_str()) {
-            return Err(pooler("another process answers than the one that was logged in to"));
+            return Err(pooler("queries are answered by a different backend than the one that accepted the login, which indicates a connection pooler"));
         }
         if field(1) != Some(&self.started) {
             return Err(Finding::fault(
                 "different_servers",
-                format!("two connections to {} lead to two servers", self.sql.endpoint),
-                "an address that always leads to the primary",
-                "put the hosts themselves into postgres.url: the primary is found among them",
+                format!("two connections to {} reached different servers", self.sql.endpoint),
+                "an address that always connects to the primary",
+                "list the individual hosts in postgres.url; the primary is selected automatically",
             ));
         }
         Ok(session)
@@ -72,6 +73,6 @@ impl Server<'_> {
     async fn may_replicate(&self) -> Result<bool> {
         let sql = "SELECT rolreplication OR rolsuper FROM pg_roles WHERE rolname = current_user";
         let row = self.sql.client.query_one(sql, &[]).await;
-        Ok(row.map_err(|e| sql_error("cannot read the role", e))?.get(0))
+        Ok(row.map_err(|e| sql_error("could not read the role's attributes", e))?.get(0))
     }
 }

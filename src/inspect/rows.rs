@@ -2,6 +2,7 @@
 
 use crate::catalog::columns::described;
 use crate::catalog::descriptor::Descriptor;
+use crate::core::plural::counted;
 use crate::error::Result;
 use crate::inspect::default_partition::default_partition;
 use crate::inspect::finding::{Finding, Severity};
@@ -35,9 +36,9 @@ fn encoding(name: &str) -> Option<Finding> {
         Finding::new(
             Severity::Note,
             "encoding",
-            format!("the database's encoding is {name}: an event with a text that has no form in UTF-8 stops the worker"),
-            "texts that can be published",
-            "`outbox-tailer skip` leaves such an event out, and only that",
+            format!("the database encoding is {name}: an event whose text cannot be converted to UTF-8 halts the worker"),
+            "text that can be converted to UTF-8",
+            "if that happens, `outbox-tailer skip` skips the affected event",
         )
     })
 }
@@ -46,10 +47,10 @@ fn no_ids(table: &str) -> Finding {
     Finding::warning(
         "no_ids",
         format!(
-            "table {table}: of the id, which is bytea, only the length is in the record, as Java writes it: consumers cannot tell a repeat, and after a lost slot `recover` cannot tell what was delivered"
+            "table {table} has a bytea id, which is formatted as in Java, so the record contains only its length: consumers cannot detect duplicates, and recovery from a lost slot cannot determine which events were delivered"
         ),
-        "an id that is in the record",
-        "header_format = \"text\" in [[outbox]], or an id of another type",
+        "the event id in the Kafka record",
+        "set header_format = \"text\" in [[outbox]], or use an id column of another type",
     )
 }
 
@@ -58,15 +59,15 @@ async fn deleted_at_once(server: &Server<'_>, table: &str, oid: u32) -> Result<O
     let sql = "SELECT n_tup_ins FROM pg_stat_all_tables
                WHERE relid = $1 AND n_tup_ins > 0 AND n_tup_del >= n_tup_ins AND n_live_tup = 0";
     let row = server.sql.client.query_opt(sql, &[&oid]).await;
-    let row = row.map_err(|e| sql_error("cannot read the table's statistics", e))?;
+    let row = row.map_err(|e| sql_error("could not read the statistics of the outbox table", e))?;
     Ok(row.map(|row| {
-        let written: i64 = row.get(0);
+                let written = counted(row.get::<_, i64>(0), "row");
         Finding::new(
             Severity::Note,
             "rows_deleted",
-            format!("table {table} is empty, and all {written} rows that were written to it are deleted: the stream carries them all the same, but if the slot is ever lost, `recover` and `backfill` have nothing to publish again"),
-            "rows that stay for longer than the worker may be away",
-            "leave the rows, and have `outbox-tailer prune` delete them",
+            format!("table {table} is empty because every inserted row was deleted ({written}): the events are still streamed from the WAL, but if the slot is ever lost, there are no rows to republish them from"),
+            "rows that are kept for longer than the worker may be down",
+            "keep the rows, and let `outbox-tailer prune` delete them",
         )
     }))
 }
@@ -74,7 +75,7 @@ async fn deleted_at_once(server: &Server<'_>, table: &str, oid: u32) -> Result<O
 fn order(table: &str, known_by: &Order) -> Finding {
     let is_doubtful = matches!(known_by, Order::Unknown | Order::Doubtful(..));
     let severity = if is_doubtful { Severity::Warning } else { Severity::Note };
-    let fix = "`order` in [[outbox]], a column that grows with each event of a key";
-    let needed = "an order of the stored events of a key, for `recover`";
+    let fix = "set `order` in [[outbox]] to a column that increases with each event of a key";
+    let needed = "a way to sort the stored events of each key, for `outbox-tailer recover`";
     Finding::new(severity, "order", format!("table {table}: {known_by}"), needed, fix)
 }

@@ -22,9 +22,9 @@ pub(crate) struct Server<'a> {
 impl<'a> Server<'a> {
     pub(crate) async fn new(config: &'a Config, sql: Sql) -> Result<Self> {
         let who = sql.client.query_one("SELECT current_user::text, current_database()::text", &[]).await;
-        let who = who.map_err(|e| sql_error("cannot read the role's name", e))?;
+        let who = who.map_err(|e| sql_error("could not read the current role and database", e))?;
         let settings = sql.client.query("SELECT name, coalesce(setting, '') FROM pg_settings", &[]).await;
-        let settings = settings.map_err(|e| sql_error("cannot read the server's settings", e))?;
+        let settings = settings.map_err(|e| sql_error("could not read the server's settings", e))?;
         Ok(Server {
             config,
             role: quote::quoted_identifier(who.get(0)),
@@ -46,7 +46,7 @@ impl<'a> Server<'a> {
 
     pub(crate) async fn holds(&self, condition: &str) -> Result<bool> {
         let row = self.sql.client.query_one(&format!("SELECT {condition}"), &[]).await;
-        Ok(row.map_err(|e| sql_error("cannot read the catalogs", e))?.get(0))
+        Ok(row.map_err(|e| sql_error("could not read the system catalogs", e))?.get(0))
     }
 
     pub(crate) fn text(&self, setting: &str) -> &str {
@@ -61,5 +61,5 @@ impl<'a> Server<'a> {
 /// When the server was started, to the microsecond: no two have that in common.
 pub(crate) async fn started(sql: &Sql) -> Result<String> {
     let row = sql.client.query_one("SELECT pg_postmaster_start_time()::text", &[]).await;
-    Ok(row.map_err(|e| sql_error("cannot ask the server when it was started", e))?.get(0))
+    Ok(row.map_err(|e| sql_error("could not read the server's start time", e))?.get(0))
 }

@@ -1,5 +1,6 @@
 //! Events that wait for an operator, and the table that holds them.
 
+use crate::core::plural::counted_as;
 use crate::error::Result;
 use crate::inspect::finding::Finding;
 use crate::inspect::server::Server;
@@ -9,11 +10,11 @@ pub(crate) async fn look(server: &Server<'_>) -> Result<Vec<Finding>> {
     let (client, config) = (&server.sql.client, server.config);
     let mut findings = Vec::new();
     if let Err(missing) = aside::check(client, config).await {
-        let fix = "outbox-tailer init";
+        let fix = "run `outbox-tailer init`";
         findings.push(Finding::fault(
             "set_aside_missing",
-            missing.line(),
-            "a table for what is set aside",
+            missing.cause(),
+            "table outbox_tailer.set_aside, which records parked and dead-lettered events",
             fix,
         ));
     }
@@ -21,9 +22,12 @@ pub(crate) async fn look(server: &Server<'_>) -> Result<Vec<Finding>> {
     if waiting > 0 {
         findings.push(Finding::warning(
             "parked",
-            format!("{waiting} events are parked: one of their key could not be published"),
-            "somebody who decides",
-            "`outbox-tailer parked` says why; `outbox-tailer parked --retry` delivers them once that is mended",
+                        format!(
+                            "{} parked: an unpublishable event is held back together with all later events of its key",
+                            counted_as(waiting, "event is", "events are")
+                        ),
+            "an operator's decision on the parked events",
+            "run `outbox-tailer parked` to see the cause, fix it, then run `outbox-tailer parked --retry`",
         ));
     }
     Ok(findings)

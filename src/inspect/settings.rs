@@ -1,6 +1,7 @@
 //! The server's settings: whether a slot can be made, read and kept under them.
 
 use crate::catalog::synchronous_standby::counts_us;
+use crate::core::plural::counted_as;
 use crate::core::start_check::Slot;
 use crate::error::Result;
 use crate::inspect::login::pooler;
@@ -46,7 +47,7 @@ impl Server<'_> {
     fn lost_options(&self) -> Option<Finding> {
         let path = self.text("search_path");
         (path != "pg_catalog").then(|| {
-            pooler(format!("the session's settings were dropped on the way (search_path is {path})"))
+            pooler(format!("the connection's startup parameters did not reach the server (search_path is {path})"))
         })
     }
 
@@ -57,7 +58,7 @@ impl Server<'_> {
                 "wal_level",
                 format!("wal_level is {level}"),
                 "logical",
-                "ALTER SYSTEM SET wal_level = 'logical'; -- then restart the server; managed services have a switch of their own, such as rds.logical_replication",
+                "ALTER SYSTEM SET wal_level = 'logical'; -- then restart the server; managed services have their own parameter, such as rds.logical_replication",
             )
         })
     }
@@ -67,23 +68,23 @@ impl Server<'_> {
         let (Some(limit), Some(checkpoint)) = limits else { return Ok(None) };
         let (name, found, needed) = if limit < 0 && self.config.observe.wal_budget_bytes.is_none() {
             let found =
-                "max_slot_wal_keep_size is -1: while no worker runs, the log grows until the disk is full";
-            ("wal_unlimited", found.to_owned(), "a limit, or observe.wal_budget_bytes to be warned by")
+                "max_slot_wal_keep_size is -1: while no worker is running, WAL accumulates until the disk is full";
+            ("wal_unlimited", found.to_owned(), "a limit on retained WAL, or observe.wal_budget_bytes as a threshold for alerts")
         } else if (0..checkpoint).contains(&limit) {
             let found = format!(
-                "max_slot_wal_keep_size is {limit} MB, max_wal_size is {checkpoint} MB: a worker that is away for one checkpoint may lose its slot"
+                "max_slot_wal_keep_size ({limit} MB) is below max_wal_size ({checkpoint} MB): the slot can be invalidated if the worker is down for a single checkpoint cycle"
             );
-            ("wal_limit", found, "more than what is written between two checkpoints")
+            ("wal_limit", found, "a limit above the amount of WAL written between two checkpoints")
         } else {
             return Ok(None);
         };
         // A limit below what a slot retains now would cost it its log.
         let sql = "SELECT coalesce(max(pg_current_wal_lsn() - restart_lsn), 0)::bigint / 1048576 FROM pg_replication_slots";
         let retained = self.sql.client.query_one(sql, &[]).await;
-        let retained: i64 = retained.map_err(|e| sql_error("cannot read what the slots retain", e))?.get(0);
+        let retained: i64 = retained.map_err(|e| sql_error("could not read how much WAL the replication slots retain", e))?.get(0);
         let limit = 51_200.max(checkpoint.saturating_mul(2)).max(retained.saturating_mul(2));
         let fix = format!(
-            "ALTER SYSTEM SET max_slot_wal_keep_size = '{limit}MB'; SELECT pg_reload_conf(); -- or what the disk can spare; {retained} MB are retained now"
+            "ALTER SYSTEM SET max_slot_wal_keep_size = '{limit}MB'; SELECT pg_reload_conf(); -- or as much as the disk can spare; {retained} MB are currently retained"
         );
         Ok(Some(Finding::warning(name, found, needed, fix)))
     }
@@ -93,7 +94,7 @@ impl Server<'_> {
         (1..IDLE_TIMEOUT_MIN_SECONDS).contains(&seconds).then(|| {
             Finding::warning(
                 "idle_timeout",
-                format!("idle_replication_slot_timeout is {seconds} s: a worker that is away for longer loses its slot"),
+                format!("idle_replication_slot_timeout is {seconds} s: the slot is invalidated if the worker is down for longer"),
                 "0, or at least 3 days",
                 "ALTER SYSTEM SET idle_replication_slot_timeout = 0; SELECT pg_reload_conf();",
             )
@@ -105,8 +106,8 @@ impl Server<'_> {
         counts_us(names).then(|| {
             Finding::warning(
                 "synchronous_standby",
-                format!("synchronous_standby_names is {names}, which counts a worker as a standby: commits may wait until Kafka has what was committed before, or count as replicated because of it"),
-                "the names of the standbys that are meant",
+                format!("synchronous_standby_names is {names}, which also matches the worker's replication connection: commits may wait for Kafka, or be considered replicated although no standby server has them"),
+                "a list that names only the real standby servers",
                 "ALTER SYSTEM SET synchronous_standby_names = <the names of your standbys, or ''>; SELECT pg_reload_conf();",
             )
         })
@@ -115,8 +116,8 @@ impl Server<'_> {
     pub(super) fn failover_slots(&self) -> Option<Finding> {
         let version = self.sql.version;
         (self.config.postgres.failover == Some(true) && version < 170_000).then(|| {
-            let found = format!("postgres.failover is true, and this is PostgreSQL {}", version / 10_000);
-            Finding::fault("failover_unsupported", found, "PostgreSQL 17", "remove postgres.failover")
+            let found = format!("postgres.failover is true, but PostgreSQL {} does not support failover slots", version / 10_000);
+            Finding::fault("failover_unsupported", found, "PostgreSQL 17 or later", "remove postgres.failover")
         })
     }
 
@@ -129,14 +130,14 @@ impl Server<'_> {
         let sql =
             "SELECT slot_name::text FROM pg_replication_slots WHERE active AND slot_name = ANY($1::text[])";
         let active = self.sql.client.query(sql, &[&listed]).await;
-        let active = active.map_err(|e| sql_error("cannot read the standbys' slots", e))?;
+        let active = active.map_err(|e| sql_error("could not read the replication slots of the standby servers", e))?;
         let active: Vec<String> = active.iter().map(|row| row.get(0)).collect();
         let away: Vec<&str> = listed.into_iter().filter(|name| !active.iter().any(|a| a == name)).collect();
         Ok((!away.is_empty()).then(|| {
             Finding::fault(
                 "synchronized_standby",
-                format!("synchronized_standby_slots lists {}, which no standby uses: the server sends no event until it does", away.join(", ")),
-                "every listed standby at work",
+                format!("synchronized_standby_slots lists {}, which no standby server is using: PostgreSQL sends no events to the worker until one does", away.join(", ")),
+                "a connected standby server for every listed slot",
                 format!(
                     "ALTER SYSTEM SET synchronized_standby_slots = '{}'; SELECT pg_reload_conf(); -- or start the standby",
                     active.join(", ") // slot names: a-z, 0-9 and _
@@ -147,15 +148,15 @@ impl Server<'_> {
 
     pub(crate) async fn free_slots(&self, has_slot: bool) -> Result<Option<Finding>> {
         let row = self.sql.client.query_one("SELECT count(*) FROM pg_replication_slots", &[]).await;
-        let taken: i64 = row.map_err(|e| sql_error("cannot count the slots", e))?.get(0);
+        let taken: i64 = row.map_err(|e| sql_error("could not count the replication slots", e))?.get(0);
         let Some(max) = self.number("max_replication_slots") else { return Ok(None) };
         let (severity, needed, what) = if has_slot {
-            (Severity::Warning, 1, "a free one, for `peek` and for starting over")
+            (Severity::Warning, 1, "one free slot, for `outbox-tailer peek` and for recreating the slot")
         } else {
-            (Severity::Fault, 2, "two free ones, for the slot and while it is made")
+            (Severity::Fault, 2, "two free slots: one for the worker, and a temporary one while that is created")
         };
         Ok((taken + needed > max).then(|| {
-            let found = format!("max_replication_slots is {max}, and {taken} are taken");
+                        let found = format!("max_replication_slots is {max}, and {} in use", counted_as(taken, "slot is", "slots are"));
             Finding::new(
                 severity,
                 "replication_slots",
@@ -168,17 +169,17 @@ impl Server<'_> {
 
     pub(crate) async fn free_senders(&self, slot: Option<&Slot>) -> Result<Option<Finding>> {
         let row = self.sql.client.query_one("SELECT count(*) FROM pg_stat_replication", &[]).await;
-        let taken: i64 = row.map_err(|e| sql_error("cannot count the walsenders", e))?.get(0);
+        let taken: i64 = row.map_err(|e| sql_error("could not count the walsenders", e))?.get(0);
         let Some(max) = self.number("max_wal_senders") else { return Ok(None) };
         // A worker at work has one.
         let works = slot.is_some_and(|slot| slot.active_pid.is_some());
         let severity = if works { Severity::Warning } else { Severity::Fault };
         Ok((taken >= max).then(|| {
-            let found = format!("max_wal_senders is {max}, and {taken} are taken");
-            let needed = "a free one, for a worker that starts or takes over";
+                        let found = format!("max_wal_senders is {max}, and {} in use", counted_as(taken, "walsender is", "walsenders are"));
+            let needed = "one free walsender, for a worker that starts or takes over";
             // A hot standby with less than the primary stops to replay.
             let fix = format!(
-                "ALTER SYSTEM SET max_wal_senders = {}; -- then restart the server; first all that on every standby",
+                "ALTER SYSTEM SET max_wal_senders = {}; -- then restart the server; do this on every standby server first",
                 (taken + 2).max(10)
             );
             Finding::new(severity, "wal_senders", found, needed, fix)

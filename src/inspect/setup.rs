@@ -5,10 +5,11 @@ use crate::catalog::descriptor::Descriptor;
 use crate::catalog::row_filters::RowFilters;
 use crate::config::{TableConfig, qualified};
 use crate::core::event::{NullKey, OnPoison};
+use crate::core::plural::counted;
 use crate::core::quote;
 use crate::core::start_check::Slot;
 use crate::error::{Error, Kind, Result};
-use crate::inspect::finding::{Finding, Severity};
+use crate::inspect::finding::{Finding, Severity, error_text};
 use crate::inspect::purpose::Purpose;
 use crate::inspect::server::Server;
 use crate::ownership::{HELD_BACK, OwnerColumn, Ownership, POLLERS_COLUMN, Phase};
@@ -24,8 +25,10 @@ pub(crate) async fn columns(server: &Server<'_>, now: &Descriptor) -> Result<Vec
         match check_columns(&server.sql.client, std::slice::from_ref(table)).await {
             Ok(()) => {}
             Err(e) if e.kind == Kind::Mistake => {
-                let fix = "correct the columns of [[outbox]], or the table";
-                findings.push(Finding::fault("column", e.line(), "columns whose text can be published", fix));
+                let diagnostic = e.diagnostic();
+                let fix = diagnostic.hint().unwrap_or("correct the column names in [[outbox]], or alter the table");
+                let needed = "every configured column, with a type that can be published";
+                findings.push(Finding::fault("column", diagnostic.cause(), needed, fix));
             }
             Err(e) => return Err(e),
         }
@@ -37,14 +40,14 @@ pub(crate) async fn columns(server: &Server<'_>, now: &Descriptor) -> Result<Vec
         let stops = table.on_poison == OnPoison::Stop;
         let names: Vec<&String> = table.id.0.iter().chain(key).filter(|_| stops).collect();
         let nullable = server.sql.client.query(sql, &[&table.schema, &table.table, &names]).await;
-        for row in nullable.map_err(|e| sql_error("cannot read the columns", e))? {
+        for row in nullable.map_err(|e| sql_error("could not read the columns of the outbox table", e))? {
             let column: &str = row.get(0);
             let found = format!(
-                "column {column} of table {} may be NULL: such an event stops the worker",
+                "column {column} of table {} is nullable: an event with NULL in it halts the worker",
                 table.name()
             );
             let fix = format!(
-                "ALTER TABLE {} ALTER COLUMN {} SET NOT NULL; -- locks the table while it is read",
+                "ALTER TABLE {} ALTER COLUMN {} SET NOT NULL; -- locks the table while it is scanned",
                 quote::sql(&qualified(table)),
                 quote::quoted_identifier(column)
             );
@@ -65,7 +68,7 @@ pub(crate) async fn fence(
     flag: Option<&Flag>,
 ) -> Result<Vec<Finding>> {
     let client = &server.sql.client;
-    let failed = |e| sql_error("cannot read the catalogs", e);
+    let failed = |e| sql_error("could not read the system catalogs", e);
     let there = "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
                  WHERE n.nspname = 'outbox_tailer' AND c.relname = 'ownership'
                    AND has_table_privilege(c.oid, 'SELECT'))";
@@ -75,8 +78,8 @@ pub(crate) async fn fence(
     let mut findings = Vec::new();
     let is_held = |o: &Ownership| o.phase == Phase::Returning || (o.phase == Phase::Returned && has_slot);
     if ownership.as_ref().is_some_and(is_held) {
-        let needed = "events that somebody delivers";
-        findings.push(Finding::fault("handback_unfinished", HELD_BACK, needed, "`outbox-tailer handback`"));
+        let needed = "a completed handback, so that the pollers deliver new events";
+        findings.push(Finding::fault("handback_unfinished", HELD_BACK, needed, "run `outbox-tailer handback`"));
     }
     for table in &server.config.tables {
         let Some(oid) = now.table(&table.name()).map(|found| found.oid) else { continue };
@@ -89,9 +92,9 @@ pub(crate) async fn fence(
         }
         if let Err(obstacle) = look(client, oid, column, flag).await? {
             let fix = if shared.is_some() && !marks {
-                "stop the pollers for good and the worker for a moment, then `outbox-tailer cutover --for-good`"
+                "stop the pollers permanently, stop the worker, run `outbox-tailer cutover --for-good`, then restart the worker"
             } else {
-                "correct --column and --flag, or change the table; or stop the pollers, let everything be delivered, and run `outbox-tailer init --from-now`"
+                "correct --column and --flag, or alter the table; alternatively, let the pollers deliver every row, stop them, and run `outbox-tailer init --from-now`"
             };
             findings.push(Finding::new(
                 if stamps || (marks && purpose == Purpose::Cutover) {
@@ -101,15 +104,15 @@ pub(crate) async fn fence(
                 },
                 "unfenceable",
                 format!("table {}: {obstacle}", table.name()),
-                "a column in which a trigger can write who delivers a row, for `outbox-tailer cutover`",
+                "an ownership column in which the trigger of `outbox-tailer cutover` can mark new rows as stream-owned",
                 fix,
             ));
         } else if stamps && !is_stamped(client, oid).await? {
             findings.push(Finding::fault(
                 "fence_missing",
-                format!("the trigger that stamps the rows of table {} is gone or disabled", table.name()),
-                "the trigger, until `outbox-tailer handback` or `cutover --for-good` removes it",
-                "`outbox-tailer cutover`",
+                format!("the cutover trigger on table {} is missing or disabled", table.name()),
+                "the cutover trigger, until `outbox-tailer handback` or `outbox-tailer cutover --for-good` removes it",
+                "run `outbox-tailer cutover`",
             ));
         }
         let drains = ownership.as_ref().is_some_and(|ownership| ownership.phase == Phase::Draining);
@@ -131,7 +134,7 @@ async fn unseen_pollers(
         "SELECT has_schema_privilege(relnamespace, 'USAGE') AND has_column_privilege(oid, $2::text, 'SELECT')
                FROM pg_class WHERE oid = $1";
     let may = server.sql.client.query_one(sql, &[&oid, &column]).await;
-    if may.map_err(|e| sql_error("cannot read the role's privileges", e))?.get(0) {
+    if may.map_err(|e| sql_error("could not read the role's privileges", e))?.get(0) {
         return Ok(None);
     }
     let (name, role, quoted) =
@@ -140,10 +143,10 @@ async fn unseen_pollers(
     Ok(Some(Finding::warning(
         "unseen_pollers",
         format!(
-            "role {role} may not read column {column} of table {}: the worker waits until `outbox-tailer cutover` says that the pollers have finished",
+            "role {role} cannot read column {column} of table {}: the worker cannot detect that the pollers have finished, and waits for the cutover command to record it",
             table.name()
         ),
-        "that column, to see it by itself",
+        "the SELECT privilege on the ownership column",
         format!("GRANT USAGE ON SCHEMA {schema} TO {role}; GRANT SELECT ({quoted}) ON {name} TO {role};"),
     )))
 }
@@ -151,10 +154,10 @@ async fn unseen_pollers(
 /// The worker's own tables are of another version.
 pub(crate) fn unreadable_row(e: &Error) -> Finding {
     let fix = match e.kind {
-        Kind::Mistake => "`outbox-tailer init`",
-        _ => "install the version of outbox-tailer that made them",
+        Kind::Mistake => "run `outbox-tailer init`",
+        _ => "install the version of outbox-tailer that created schema outbox_tailer",
     };
-    Finding::fault("schema_version", e.line(), "tables of this version", fix)
+        Finding::fault("schema_version", error_text(e), "a schema outbox_tailer that matches this version of the program", fix)
 }
 
 /// The outbox tables that the role may look into, with their OIDs.
@@ -167,7 +170,7 @@ async fn readable<'a>(server: &Server<'a>, now: &Descriptor) -> Result<Vec<(&'a 
         };
         let sql = "SELECT has_table_privilege($1::oid, 'SELECT')";
         let may = server.sql.client.query_one(sql, &[&found.oid]).await;
-        let may = may.map_err(|e| sql_error("cannot read the role's privileges", e))?;
+        let may = may.map_err(|e| sql_error("could not read the role's privileges", e))?;
         if may.get::<_, Option<bool>>(0) == Some(true) {
             readable.push((table, found.oid));
         }
@@ -193,14 +196,14 @@ pub(crate) async fn left_out(server: &Server<'_>, now: &Descriptor) -> Result<Ve
             qualified(table)
         );
         let row =
-            client.query_one(&sql, &[]).await.map_err(|e| sql_error("cannot look into the outbox", e))?;
+            client.query_one(&sql, &[]).await.map_err(|e| sql_error("could not read the outbox table", e))?;
         let (rows, left): (i64, i64) = (row.get(0), row.get(1));
         if left > 0 {
             findings.push(Finding::fault(
                 "row_filter_gap",
-                format!("of {rows} rows of table {} {left} are in the row filter of no slot: nobody publishes them", table.name()),
-                "slots whose row filters together let every row through",
-                "make the missing publication, and run `outbox-tailer init --from-now`, then `outbox-tailer backfill --not-streamed` with its slot",
+                                format!("table {} has rows that match no slot's row filter and are never published ({left} of {} sampled)", table.name(), counted(rows, "row")),
+                "publications whose row filters together cover every row",
+                "create the missing publication; then, configured for its slot, run `outbox-tailer init --from-now` and `outbox-tailer backfill --not-streamed`",
             ));
         }
     }
@@ -219,9 +222,9 @@ pub(crate) async fn before_init(
     if slot.is_some() && publication_may_be_younger(client, &settings.publication, &settings.slot).await? {
         findings.push(Finding::warning(
             "publication_younger_than_slot",
-            format!("publication {} may have been made or changed after slot {}: what was written before is not in the stream", settings.publication, settings.slot),
-            "first the publication, then the slot",
-            "see whether events are missing from the topic; if nobody needs the slot, drop it, and `init` makes it anew",
+            format!("publication {} may have been created or altered after replication slot {}: rows inserted before that are not streamed", settings.publication, settings.slot),
+            "a publication that was created before the slot",
+            "check whether the topic is missing events; if the slot is not needed, drop it and run `outbox-tailer init` to recreate it",
         ));
     }
     if slot.is_some() || purpose == Purpose::Cutover {
@@ -238,12 +241,12 @@ pub(crate) async fn before_init(
         let holds =
             format!("SELECT EXISTS (SELECT FROM {} WHERE {})", qualified(table), filters.condition(oid));
         let holds = client.query_one(&holds, &[]).await;
-        if holds.map_err(|e| sql_error("cannot look into the outbox", e))?.get(0) {
+        if holds.map_err(|e| sql_error("could not read the outbox table", e))?.get(0) {
             findings.push(Finding::warning(
                 "rows_before_slot",
-                format!("table {} holds rows, which the slot will never stream", table.name()),
-                "a decision: `init` stops here",
-                "have them delivered by what has delivered them so far and delete them, or leave them out with `outbox-tailer init --from-now`; `outbox-tailer cutover` takes over from pollers that go on running",
+                format!("table {} already contains rows, which a new replication slot will not stream", table.name()),
+                "an empty table or an explicit choice; otherwise `outbox-tailer init` refuses to run",
+                "deliver the rows with your current mechanism and delete them, or exclude them with `outbox-tailer init --from-now`; to migrate from pollers that are still running, use `outbox-tailer cutover`",
             ));
         }
     }

@@ -21,20 +21,20 @@ pub(crate) async fn slot(server: &Server<'_>, slot: Option<&Slot>) -> Result<Vec
     if slot.wal_status.as_deref() == Some("unreserved") {
         findings.push(Finding::fault(
             "slot_unreserved",
-            format!("slot {name} is behind by more than max_slot_wal_keep_size: the next checkpoint may take its log away"),
-            "a worker that catches up",
+            format!("replication slot {name} retains more WAL than max_slot_wal_keep_size: the next checkpoint may invalidate it"),
+            "a worker that catches up before the next checkpoint",
             "start the worker, or raise the limit: ALTER SYSTEM SET max_slot_wal_keep_size = -1; SELECT pg_reload_conf();",
         ));
     }
     let sql = "SELECT (to_jsonb(s)->>'failover')::boolean FROM pg_replication_slots s WHERE slot_name = $1";
     let row = server.sql.client.query_opt(sql, &[name]).await;
-    let row = row.map_err(|e| sql_error("cannot read the slot", e))?;
+    let row = row.map_err(|e| sql_error("could not read the replication slot", e))?;
     if settings.failover != Some(false) && row.is_some_and(|row| row.get::<_, Option<bool>>(0) == Some(false))
     {
         findings.push(Finding::warning(
             "slot_failover",
-            format!("slot {name} is not kept on standbys: after a failover it is gone"),
-            "failover = true, or postgres.failover = false where there are no standbys",
+            format!("replication slot {name} is not synchronized to standby servers: a failover would lose it"),
+            "a slot with failover = true, or postgres.failover = false if there are no standby servers",
             format!(
                 "ALTER_REPLICATION_SLOT {} (FAILOVER true); -- with the worker stopped, in {}",
                 quote::quoted_identifier(name),
@@ -72,9 +72,9 @@ pub(crate) fn finding(problem: Problem, purpose: Purpose) -> Option<Finding> {
     if name == NOT_SET_UP {
         finding.fix = match purpose {
             Purpose::Cutover => {
-                "`outbox-tailer cutover`, with the --column or --flag of your pollers; first with --dry-run"
+                "run `outbox-tailer cutover` with the --column or --flag that your pollers use; try it with --dry-run first"
             }
-            _ => "`outbox-tailer init`; beside pollers `cutover`, beside Debezium `adopt`",
+            _ => "run `outbox-tailer init`; to migrate from pollers, run `outbox-tailer cutover` instead; from Debezium, `outbox-tailer adopt`",
         }
         .to_owned();
     }

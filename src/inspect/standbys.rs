@@ -50,7 +50,7 @@ pub(crate) async fn ask(standby: &Sql, slot: &str) -> Result<Option<Danger>> {
         return Ok(None);
     }
     let row = standby.client.query_one(SQL, &[&slot]).await;
-    let row = row.map_err(|e| sql_error("cannot read the standby's slots", e))?;
+    let row = row.map_err(|e| sql_error("could not read the replication slots of the standby server", e))?;
     let (exists, synced, temporary): (bool, bool, bool) = (row.get(0), row.get(1), row.get(2));
     let invalid: Option<String> = row.get(3);
     let host = standby.endpoint.to_string();
@@ -60,7 +60,7 @@ pub(crate) async fn ask(standby: &Sql, slot: &str) -> Result<Option<Danger>> {
         (4, "ALTER SYSTEM SET sync_replication_slots = on;"),
         (5, "ALTER SYSTEM SET hot_standby_feedback = on;"),
         (6, "ALTER SYSTEM SET primary_slot_name = '<its slot on the primary>';"),
-        (7, "ALTER SYSTEM SET primary_conninfo = '<as it is, with dbname=postgres>';"),
+        (7, "ALTER SYSTEM SET primary_conninfo = '<current value, plus dbname=postgres>';"),
     ] {
         if is_off(column) {
             settings.push(statement);
@@ -69,16 +69,16 @@ pub(crate) async fn ask(standby: &Sql, slot: &str) -> Result<Option<Danger>> {
     let (what, mut fix) = if exists && !synced {
         (
             format!(
-                "slot {slot} there is one of its own, left from before a switchover, and is not kept in step: the next failover may lose events"
+                "replication slot {slot} on this standby is left over from before a switchover and is not synchronized: the next failover may lose events"
             ),
             vec![format!("SELECT pg_drop_replication_slot({});", escape_literal(slot))],
         )
     } else if !exists {
-        (format!("slot {slot} is not there: the next failover loses it"), Vec::new())
+        (format!("replication slot {slot} does not exist on this standby: a failover would lose it"), Vec::new())
     } else if let Some(reason) = invalid {
-        (format!("slot {slot} is invalid there ({reason}): the next failover loses it"), Vec::new())
+        (format!("replication slot {slot} is invalidated on this standby ({reason}): a failover would lose it"), Vec::new())
     } else if temporary {
-        (format!("slot {slot} is not ready there yet: a failover now would lose it"), Vec::new())
+        (format!("replication slot {slot} is not fully synchronized to this standby yet: a failover now would lose it"), Vec::new())
     } else {
         return Ok(None);
     };
@@ -87,7 +87,7 @@ pub(crate) async fn ask(standby: &Sql, slot: &str) -> Result<Option<Danger>> {
         fix.push("SELECT pg_reload_conf();".to_owned());
     }
     let fix = if fix.is_empty() {
-        "wait for a minute while the worker runs; then see the standby's log -- a quiet primary needs SELECT pg_log_standby_snapshot();".to_owned()
+        "wait a minute with the worker running, then see the standby's log; on an idle primary, run SELECT pg_log_standby_snapshot();".to_owned()
     } else {
         format!("{} -- on {host}", fix.join(" "))
     };
@@ -123,7 +123,7 @@ pub(crate) async fn look(server: &Server<'_>, standbys: &[Sql]) -> Result<Vec<Fi
     let (settings, client) = (&server.config.postgres, &server.sql.client);
     let slot = &settings.slot;
     let kept = "SELECT EXISTS (SELECT FROM pg_replication_slots s WHERE slot_name = $1 AND to_jsonb(s)->>'failover' = 'true')";
-    let failed = |e| sql_error("cannot read the slots and the standbys", e);
+    let failed = |e| sql_error("could not read the replication slots and the connected standby servers", e);
     let is_kept: bool = client.query_one(kept, &[slot]).await.map_err(failed)?.get(0);
     if settings.failover == Some(false) || !is_kept {
         return Ok(Vec::new()); // that it is not kept anywhere is told apart
@@ -131,7 +131,7 @@ pub(crate) async fn look(server: &Server<'_>, standbys: &[Sql]) -> Result<Vec<Fi
     let mut findings = Vec::new();
     for standby in standbys {
         findings.extend(ask(standby, slot).await?.map(|danger| {
-            let needed = "a slot that the standby keeps in step with the primary's";
+            let needed = "a slot that the standby synchronizes from the primary";
             Finding::warning("standby_slot", danger.to_string(), needed, danger.fix)
         }));
     }
@@ -146,10 +146,10 @@ pub(crate) async fn look(server: &Server<'_>, standbys: &[Sql]) -> Result<Vec<Fi
             Severity::Note,
             "standbys_not_asked",
             format!(
-                "whether a failover keeps slot {slot} is not known of every standby: {attached} may be attached, {} of them answered by postgres.url",
+                "could not verify on every standby server that replication slot {slot} survives a failover: up to {attached} may be attached, and {} could be reached through postgres.url",
                 standbys.len()
             ),
-            "synced, and neither temporary nor invalid",
+            "a slot on each standby that is synced, not temporary and not invalidated",
             format!(
                 "SELECT synced, temporary, invalidation_reason FROM pg_replication_slots WHERE slot_name = {}; -- on each standby; or add its host to postgres.url",
                 escape_literal(slot)

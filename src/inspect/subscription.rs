@@ -12,5 +12,5 @@ pub(crate) async fn subscription(client: &Client, now: &Descriptor) -> Result<Op
                WHERE s.subenabled AND r.srrelid = ANY ($1::oid[]) LIMIT 1";
     let tables: Vec<u32> = now.tables.values().flatten().map(|table| table.oid).collect();
     let found = client.query_opt(sql, &[&tables]).await;
-    Ok(found.map_err(|e| sql_error("cannot read the subscriptions", e))?.map(|row| row.get(0)))
+    Ok(found.map_err(|e| sql_error("could not read the subscriptions", e))?.map(|row| row.get(0)))
 }

@@ -9,6 +9,7 @@ use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
 use crate::config::{Config, qualified};
+use crate::core::plural::counted;
 use crate::core::quote;
 use crate::error::Result;
 use crate::inspect::finding::{Finding, Severity};
@@ -35,7 +36,7 @@ pub(crate) async fn led(config: &Config, findings: &mut Vec<Finding>) -> Led {
         timeout(TIME_LIMIT, ask(config, findings)).await.ok().and_then(Result::ok).unwrap_or_default();
     let (found, most) = (led.stored.union(&led.before).count(), config.kafka.topics_max);
     if found > most {
-        let needed = format!("at most {most} topics");
+        let needed = format!("at most {}", counted(most, "topic"));
         let fix = "correct `topic` in [[outbox]], or raise kafka.topics_max";
         findings.push(Finding::fault("topics_max", too_many(config, found), needed, fix));
         led = Led::default();
@@ -68,9 +69,9 @@ async fn unread(client: &Client, config: &Config) -> Option<Finding> {
         Severity::Note,
         "topics_unchecked",
         format!(
-            "{role} may not read the columns that choose the topics: a topic that has had no event yet is not checked"
+            "role {role} cannot read the columns that determine the topic: topics that have not received an event yet are not checked"
         ),
-        "SELECT on these columns, or `check` with the login of the table's owner",
+        "the SELECT privilege on these columns, or the login of the table's owner",
         Vec::from_iter(grants).join(" "),
     ))
 }

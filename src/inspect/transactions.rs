@@ -54,16 +54,16 @@ pub(crate) async fn look(config: &Config) -> Option<Finding> {
         Some(RDKafkaErrorCode::InvalidTransactionTimeout) => None,
         Some(RDKafkaErrorCode::TransactionalIdAuthorizationFailed) => {
             let found =
-                "this user may not use the worker's transactional ids, which begin with outbox-tailer";
-            let needed = "Write and Describe on them, for delivery = \"exactly_once\"";
+                "the Kafka user is not authorized to use the worker's transactional ids, which begin with outbox-tailer";
+            let needed = "the Write and Describe ACLs on these transactional ids, for delivery = \"exactly_once\"";
             let ids = "--transactional-id outbox-tailer --resource-pattern-type prefixed";
             let fix = tools::allow(&config.kafka, &["Write", "Describe"]).flag(ids).to_string();
             Some(Finding::fault("transactions_denied", found, needed, fix))
         }
         _ => {
-            let found = format!("Kafka's transactions do not answer: {said}");
-            let needed = "a transaction coordinator, for delivery = \"exactly_once\"";
-            let fix = "see whether the topic __transaction_state has its replicas (transaction.state.log.replication.factor, transaction.state.log.min.isr)";
+            let found = format!("could not initialize a Kafka transaction: {said}");
+            let needed = "an available transaction coordinator, for delivery = \"exactly_once\"";
+            let fix = "verify that topic __transaction_state has enough replicas (transaction.state.log.replication.factor, transaction.state.log.min.isr)";
             Some(Finding::fault("transactions_silent", found, needed, fix))
         }
     }

@@ -36,11 +36,10 @@ pub(crate) async fn blocked(config: &Config) -> Option<Finding> {
         ));
     }
     // A disconnected worker without a remedy is only waiting for a server.
-    let is_blocked =
-        state == State::Blocked || (state == State::Disconnected && !diagnostic.commands().is_empty());
-    let needed = "events that get through; the worker tries again by itself";
-    let finding = Finding::of(Severity::Fault, "worker_blocked", &diagnostic, needed);
-    is_blocked.then(|| Finding { found: format!("the worker says: {}", finding.found), ..finding })
+        let needed = "a worker that can publish; it retries automatically";
+        let finding = Finding::of(Severity::Fault, "worker_blocked", &diagnostic, needed);
+        let is_blocked = state == State::Blocked || (state == State::Disconnected && !finding.commands.is_empty());
+        is_blocked.then(|| Finding { found: format!("the worker reports: {}", finding.found), ..finding })
 }
 
 /// Reads `/status.json` from the worker of this configuration, if it runs on this machine.
@@ -48,9 +47,9 @@ pub(crate) async fn ask(config: &Config) -> Reply {
     let mut is_frozen = false;
     let asked = async {
         let Some(address) = &config.observe.listen else {
-            return Err(Error::wait("not asked, observe.listen is off"));
+            return Err(Error::wait("the worker's status is unavailable because observe.listen is off"));
         };
-        let nobody = || Error::wait(format!("none answers at {address} (observe.listen)"));
+        let nobody = || Error::wait(format!("no worker responds at {address} (observe.listen)"));
         let connected = timeout(CONNECT_LIMIT, TcpStream::connect(address)).await.map_err(|_| nobody())?;
         let answer = timeout(ANSWER_LIMIT, get(connected.map_err(|e| nobody().because(e))?, address)).await;
         is_frozen = answer.is_err();
@@ -61,7 +60,7 @@ pub(crate) async fn ask(config: &Config) -> Reply {
         match status.slot.as_str() {
             "" => Err(nobody()),
             slot if slot == config.postgres.slot => Ok(status),
-            other => Err(Error::wait(format!("at {address} is that of slot {other}"))),
+            other => Err(Error::wait(format!("the worker at {address} uses another replication slot, {other}"))),
         }
     };
     Reply { status: asked.await, is_frozen }

@@ -14,6 +14,7 @@ pub(crate) mod latency;
 pub(crate) mod metrics;
 pub(crate) mod sampler;
 pub(crate) mod slot;
+pub(crate) mod trend;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::TcpListener;
@@ -330,24 +331,25 @@ pub(crate) fn start(config: &Config, board: &Arc<Board>) -> Result<()> {
         Err(e) if e.kind() == std::io::ErrorKind::AddrInUse => {
             tracing::warn!(
                 address,
-                "no metrics, no health: observe.listen is in use; trying again until it is free"
+                "observe.listen is already in use; metrics and health checks are unavailable until the address becomes free"
             );
             None
         }
         bound => Some(bound.map_err(|e| {
-            Error::mistake(format!("cannot listen on {address} (observe.listen; \"off\" for none)"))
-                .because(e)
+                        let failed = Diagnostic::new(format!("could not listen on {address} (observe.listen)"));
+                        Error::mistake(failed.with_hint("choose another address, or \"off\" to disable the HTTP server"))
+                            .because(e)
         })?),
     };
     let (config, board) = (config.clone(), Arc::clone(board));
     let observe = move || {
         let listener = listener.unwrap_or_else(|| wait_for(&address));
         if let Err(e) = http::run(listener, config, board) {
-            tracing::error!(error = %e, "no metrics, no health");
+            tracing::error!(error = %e, "could not start the HTTP server; metrics and health checks are unavailable");
         }
     };
     let thread = std::thread::Builder::new().name("observer".to_owned()).spawn(observe);
-    thread.map_err(|e| Error::bug("cannot start the observer").because(e))?;
+    thread.map_err(|e| Error::bug("could not start the monitoring thread").because(e))?;
     Ok(())
 }
 

@@ -17,6 +17,7 @@ use crate::state::problem::Problem;
 use crate::state::snapshot::Snapshot;
 use crate::state::{aside, not_streamed};
 use crate::worker::observe::slot::{self, IDLE_BYTES, Sample};
+use crate::worker::observe::trend::OBSERVATION_MIN;
 use crate::{inspect, postgres};
 
 /// Whole, and the part that is for connecting.
@@ -96,8 +97,9 @@ impl Server {
     /// Until the slot is lost if it stays where it is, at the rate since the last checkpoint.
     pub(crate) fn until_lost(&self, budget_bytes: Option<u64>) -> Option<Duration> {
         let (since, written) = self.since_checkpoint()?;
-        let within = since.max(Duration::from_secs(1));
-        slot::until_lost(self.sample.headroom_bytes(budget_bytes), written.cast_signed(), within)
+        // Full-page writes inflate the rate just after a checkpoint.
+        slot::until_lost(self.sample.headroom_bytes(budget_bytes), written.cast_signed(), since)
+            .filter(|_| since >= OBSERVATION_MIN || self.sample.headroom_bytes(budget_bytes) == Some(0))
     }
 
     /// How long ago it was, and how much was written since.
@@ -150,7 +152,7 @@ pub(crate) async fn postgres(config: &Config) -> Result<Server> {
         (server.placed, server.cluster) = (row.partitions, row.kafka_cluster);
         Ok(server)
     };
-    let silent = |_| Error::wait(format!("PostgreSQL does not answer in {} s", POSTGRES_LIMIT.as_secs()));
+    let silent = |_| Error::wait(format!("PostgreSQL did not respond within {} s", POSTGRES_LIMIT.as_secs()));
     timeout(POSTGRES_LIMIT, asked).await.map_err(silent)?
 }
 
@@ -166,7 +168,7 @@ pub(crate) async fn kafka(config: &Config) -> Result<Preflight> {
     kafka.knows_limits = false; // and need not tell them now
     let topics = config.topics();
     let asked = kafka::preflight_within(KAFKA_ASK_LIMIT, &kafka, topics);
-    let silent = |_| Error::wait(format!("no answer from Kafka at {}", kafka.brokers));
+    let silent = |_| Error::wait(format!("no response from Kafka at {}", kafka.brokers));
     timeout(KAFKA_LIMIT, asked).await.map_err(silent)?
 }
 
@@ -247,5 +249,14 @@ pub(crate) mod tests {
     #[test]
     fn a_slot_that_stands_is_lost_at_the_rate_at_which_the_log_grows() {
         assert_eq!(server(2_000_000, None).until_lost(None), Some(MINUTE + Duration::from_secs(40)));
+    }
+
+    #[test]
+    fn there_is_no_estimate_within_a_minute_of_a_checkpoint() {
+        let mut server = server(2_000_000, None);
+        server.checkpoint = Some((server.sample.at - Duration::from_secs(59), Lsn::from(1_000_000)));
+        assert_eq!(server.until_lost(None), None);
+        server.sample.slot.as_mut().unwrap().safe_wal_bytes = Some(0);
+        assert_eq!(server.until_lost(None), Some(Duration::ZERO), "exhausted headroom is not an estimate");
     }
 }

@@ -50,12 +50,12 @@ pub(super) async fn probe(config: &Config, before: &Sample) -> Result<Progress> 
         let pending = oldest_event(&sql.client, config).await;
         if has_advanced().await { Ok(Progress::Advancing) } else { pending }
     };
-    timeout(TIME_LIMIT, probed).await.map_err(|_| Error::wait("PostgreSQL does not answer in time"))?
+    timeout(TIME_LIMIT, probed).await.map_err(|_| Error::wait("timed out while checking the slot for pending events"))?
 }
 
 /// Decodes a temporary copy of the slot, so that the slot itself stays available.
 async fn oldest_event(client: &Client, config: &Config) -> Result<Progress> {
-    let failed = |e| sql_error("cannot read a copy of the slot", e);
+    let failed = |e| sql_error("could not read a temporary copy of the replication slot", e);
     let copy = format!("outbox_tailer_status_{:016x}", fastrand::u64(..));
     let limit = format!("SET statement_timeout = {}", DECODE_LIMIT.as_millis());
     client.batch_execute(&limit).await.map_err(failed)?;
@@ -83,6 +83,6 @@ async fn oldest_event(client: &Client, config: &Config) -> Result<Progress> {
             Ok(Progress::Pending(age.unwrap_or_default()))
         }
         None if row.get(0) => Ok(Progress::Idle),
-        _ => Err(Error::wait(format!("the first {MESSAGES_MAX} messages in the slot are not events"))),
+        _ => Err(Error::wait(format!("the first {MESSAGES_MAX} messages in the replication slot contain no outbox event"))),
     }
 }

@@ -8,6 +8,7 @@ use serde_json::{Map, Value, json};
 
 use super::ask::Server;
 use super::{Level, Look};
+use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, Kind};
 use crate::inspect::standbys::Danger;
 use crate::inspect::worker::document::WorkerStatus;
@@ -131,12 +132,12 @@ impl Look<'_> {
     fn show_server(&self, server: &Server, screen: &mut Screen) {
         let sample = &server.sample;
         let Some(wal_status) = sample.wal_status() else {
-            return screen.line("slot", "none, and none is needed while pollers deliver");
+            return screen.line("slot", "none (not needed while pollers deliver the outbox events)");
         };
         let holder = match (sample.slot.as_ref().and_then(|slot| slot.active_pid), server.away()) {
-            (Some(pid), _) => format!("a worker has it (PID {pid})"),
+            (Some(pid), _) => format!("active (walsender PID {pid})"),
             (None, away) => {
-                format!("no worker has had it for {}", away.map_or("?".to_owned(), |away| away.to_string()))
+                format!("inactive for {}", away.map_or("?".to_owned(), |away| away.to_string()))
             }
         };
         screen.line("slot", format!("{}, {wal_status}, {holder}", self.config.postgres.slot));
@@ -147,15 +148,15 @@ impl Look<'_> {
         let since = |at: SystemTime| ago(sample.at.duration_since(at).unwrap_or_default());
         // The row has no commit time after `init` or `recover`, whatever was published before.
         let event =
-            row.committed_at.map(|at| format!(", the last event before it was committed {} ago", since(at)));
+            row.committed_at.map(|at| format!(", the last event before this LSN was committed {} ago", since(at)));
         screen.line("position", format!("{}{}", row.confirmed, event.unwrap_or_default()));
         let taken = match &row.instance {
             Some(instance) => {
-                format!("the slot was last taken by {}, epoch {}", visible(instance), row.epoch)
+                format!("the last worker to acquire the slot was {}, epoch {}", visible(instance), row.epoch)
             }
-            None => "no worker has taken the slot yet".to_owned(),
+            None => "no worker has acquired the slot yet".to_owned(),
         };
-        screen.line("", format!("written {} ago; {taken}", since(row.updated_at)));
+        screen.line("", format!("updated {} ago; {taken}", since(row.updated_at)));
         if let Some(count) = server.not_streamed.filter(|count| count.events > 0) {
             screen.line("left out", count);
             screen.line("", not_streamed::HINT);
@@ -173,24 +174,24 @@ impl Look<'_> {
         let (unconfirmed, retained) = (size(sample.unconfirmed_bytes()), size(sample.retained_bytes()));
         screen.line("", format!("{lag} behind, {unconfirmed} unconfirmed, {retained} retained"));
         match sample.headroom_bytes(self.config.observe.wal_budget_bytes).map(bytes) {
-            None => screen.line("", "it may retain WAL until the disk is full (max_slot_wal_keep_size)"),
+            None => screen.line("", "WAL retention is unlimited and can fill the disk (max_slot_wal_keep_size is -1)"),
             Some(left) => {
                 let lost = self.seconds_until_lost();
-                let lost = lost.map_or(String::new(), |s| format!(", {} at this rate", seconds(s)));
-                screen.line("", format!("{left} of WAL until {}{lost}", self.end()));
+                let lost = lost.map_or(String::new(), |s| format!(", {} at the current WAL rate", seconds(s)));
+                screen.line("", format!("{left} more WAL until {}{lost}", self.end()));
             }
         }
         if let Some(left) = sample.until_idle_timeout() {
             screen
-                .line("", format!("the server gives it up in {} (idle_replication_slot_timeout)", ago(left)));
+                .line("", format!("PostgreSQL will invalidate the inactive slot in {} (idle_replication_slot_timeout)", ago(left)));
         }
     }
 
     fn show_topics(&self, kafka: &Preflight, screen: &mut Screen) {
         for (name, partitions, placed) in self.topics(kafka) {
             let grown =
-                if placed == partitions { String::new() } else { format!(", keys are placed over {placed}") };
-            screen.line("kafka", format!("topic {name}, partitions: {partitions}{grown}"));
+                if placed == partitions { String::new() } else { format!(", of which the partitioner uses {placed}") };
+                        screen.line("kafka", format!("topic {name}, {}{grown}", counted(partitions, "partition")));
         }
         let Ok(server) = &self.server else { return };
         let met: Vec<&str> =
@@ -198,7 +199,7 @@ impl Look<'_> {
         if !met.is_empty() {
             let more = if met.len() > MET_SHOWN { ", ..." } else { "" };
             let names = met.iter().take(MET_SHOWN).copied().collect::<Vec<_>>().join(", ");
-            screen.line("kafka", format!("topics that events have led to: {} ({names}{more})", met.len()));
+            screen.line("kafka", format!("topics chosen by column values so far: {} ({names}{more})", met.len()));
         }
     }
 }
@@ -217,18 +218,19 @@ fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
     let recent = &worker.recent_latency_ms;
     let from_commit = match (recent.p50.map(time), recent.p99.map(time), recent.seconds.map(seconds)) {
         (Some(p50), Some(p99), Some(within)) => {
-            format!(", from commit to Kafka {p50} (p50), {p99} (p99) in the last {within}")
+            format!(", commit-to-acknowledgement latency {p50} (p50), {p99} (p99) in the last {within}")
         }
         _ => String::new(),
     };
     screen.line("", format!("{rate}{} in flight{from_commit}", worker.in_flight_events));
     if let Some(count) = worker.unexpanded_payloads.filter(|count| *count > 0) {
-        let payloads = if count == 1 { "payload was" } else { "payloads were" };
-        screen.line("", format!("{count} {payloads} published as a string, not expanded; the log says why"));
+                let payloads = counted_as(count, "payload was", "payloads were");
+                screen.line("", format!("{payloads} published as a string instead of expanded; see the worker's log"));
     }
     let findings = worker.findings.len();
     if findings > 0 {
-        screen.line("", format!("it has found something to mend ({findings}): run `outbox-tailer check`"));
+                let findings = counted(findings, "problem");
+                screen.line("", format!("the worker has found {findings}; run `outbox-tailer check` for details"));
     }
 }
 

@@ -120,8 +120,11 @@ pub(crate) struct SlotFigures {
     pub retained_bytes: Option<u64>,
     pub lag_seconds: Option<f64>,
     pub headroom_bytes: Option<u64>,
+    /// Also `None` until the retained WAL has grown steadily for a minute.
     pub seconds_until_lost: Option<f64>,
     pub seconds_until_idle_timeout: Option<f64>,
+    /// The rate at which the backlog grows, negative while it shrinks. `None` until it has been steady for a minute.
+    pub unconfirmed_bytes_per_second: Option<f64>,
 }
 
 /// One point of the status page's charts.

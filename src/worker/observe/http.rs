@@ -112,7 +112,7 @@ async fn healthz(Shared(observer): Shared<Arc<Observer>>) -> (StatusCode, String
     if silent < HANGS_AFTER {
         return (StatusCode::OK, "alive\n".to_owned());
     }
-    (StatusCode::SERVICE_UNAVAILABLE, format!("the worker hangs since {} s\n", silent.as_secs()))
+    (StatusCode::SERVICE_UNAVAILABLE, format!("the worker thread has been unresponsive for {} s\n", silent.as_secs()))
 }
 
 async fn readyz(Shared(observer): Shared<Arc<Observer>>, RawQuery(query): RawQuery) -> (StatusCode, String) {

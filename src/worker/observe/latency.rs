@@ -81,7 +81,7 @@ mod tests {
         latency.note(4_000_000_000); // longer than any bound
         assert_eq!(latency.count(), 100);
         let p50 = latency.quantile_ms(0.5).unwrap();
-        assert!((1.0..=1.5).contains(&p50), "no event took longer: {p50}");
+        assert!((1.0..=1.5).contains(&p50), "the median exceeds the slowest event of its bucket: {p50}");
         assert_eq!(latency.quantile_ms(1.0), Some(4_000_000.0));
     }
 

@@ -27,6 +27,8 @@ struct Scrape {
     failures: u64,
     not_streamed_events: Option<u64>,
     safe_wal_bytes: Option<u64>,
+    /// Unlike the status page's estimate, this one does not wait for a steady trend: gaps would reset the alert's `for` timer.
+    seconds_until_lost: Option<f64>,
     slot: Option<SlotFigures>,
 }
 
@@ -38,6 +40,7 @@ pub(crate) fn text(snapshot: Snapshot, seen: &Seen, budget_bytes: Option<u64>) -
         failures: seen.failures,
         not_streamed_events: seen.not_streamed.map(|count| count.events),
         safe_wal_bytes: sample.and_then(|s| Some(s.slot.as_ref()?.safe_wal_bytes?.max(0).unsigned_abs())),
+        seconds_until_lost: seen.until_lost(budget_bytes).map(|left| left.as_secs_f64()),
         slot: seen.figures(&snapshot, budget_bytes),
         snapshot,
     };
@@ -115,19 +118,19 @@ impl Collector for Scrape {
 impl Scrape {
     fn state(&self, to: &mut DescriptorEncoder<'_>) -> Encoded {
         let snapshot = &self.snapshot;
-        gauges(to, ("build_info", "version"), "Which program this is.", [(env!("CARGO_PKG_VERSION"), 1.0)])?;
+        gauges(to, ("build_info", "version"), "Always 1; the label is the version of outbox-tailer.", [(env!("CARGO_PKG_VERSION"), 1.0)])?;
         let ready = f64::from(u8::from(snapshot.state.is_ready()));
-        gauge(to, "ready", "Whether events get through.", ready)?;
+        gauge(to, "ready", "1 if the worker is publishing events (streaming or catching up).", ready)?;
         let all = State::ALL.map(State::name);
-        states(to, ("state", "state"), "What the worker is doing.", all, Some(snapshot.state.name()))?;
+        states(to, ("state", "state"), "1 for the worker's current state, 0 for the others.", all, Some(snapshot.state.name()))?;
         let refusal = snapshot.refusal.map(Refusal::name);
         let all = Refusal::ALL.map(Refusal::name);
-        states(to, ("refusal", "refusal"), "Why it refuses to go on; an operator decides.", all, refusal)?;
+        states(to, ("refusal", "refusal"), "1 for the reason why the worker has halted until an operator intervenes.", all, refusal)?;
         let refusals =
             Refusal::ALL.map(|r| (r.name(), snapshot.refusals.get(r.name()).copied().unwrap_or(0)));
-        counters(to, ("refusals", "refusal"), "How often it has refused.", refusals)?;
+        counters(to, ("refusals", "refusal"), "Times that the worker has halted, by reason.", refusals)?;
         let reconnects = snapshot.sessions.saturating_sub(1);
-        counter(to, "reconnects", "Streams begun after the first.", reconnects)
+        counter(to, "reconnects", "Streaming sessions started after the first one.", reconnects)
     }
 
     fn slot(&self, to: &mut DescriptorEncoder<'_>) -> Encoded {
@@ -138,13 +141,13 @@ impl Scrape {
         for (name, help, value) in [
             (
                 "slot_unconfirmed_bytes",
-                "WAL after the slot's confirmed_flush_lsn.",
+                "Bytes of WAL after the slot's confirmed_flush_lsn.",
                 known(slot.unconfirmed_bytes),
             ),
-            ("slot_retained_bytes", "WAL that the server keeps for the slot.", known(slot.retained_bytes)),
+            ("slot_retained_bytes", "Bytes of WAL that PostgreSQL retains for the slot.", known(slot.retained_bytes)),
             (
                 "slot_lag_seconds",
-                "How long ago the server was where everything is acknowledged.",
+                "Age of the oldest WAL whose events Kafka has not acknowledged yet.",
                 slot.lag_seconds.unwrap_or(f64::NAN),
             ),
             (
@@ -154,23 +157,23 @@ impl Scrape {
             ),
             (
                 "slot_headroom_bytes",
-                "WAL until the slot is lost or over its budget.",
+                "Bytes of WAL that can be written before the slot is invalidated or exceeds observe.wal_budget_bytes.",
                 limit(slot.headroom_bytes.map(|n| n as f64)),
             ),
             (
                 "slot_seconds_until_lost",
-                "Until the headroom is used up, at the rate of the last minutes.",
-                limit(slot.seconds_until_lost),
+                "Time until the slot's WAL headroom is used up, at the growth rate of the last two minutes.",
+                limit(self.seconds_until_lost),
             ),
             (
                 "slot_seconds_until_idle_timeout",
-                "Until the server gives up a slot that nobody uses.",
+                "Time until idle_replication_slot_timeout invalidates the inactive slot.",
                 limit(slot.seconds_until_idle_timeout),
             ),
-            ("slot_active", "Whether a walsender has the slot.", f64::from(u8::from(slot.active))),
+            ("slot_active", "1 if a walsender is using the slot.", f64::from(u8::from(slot.active))),
             (
                 "slot_sampled_timestamp_seconds",
-                "When the figures of the slot were read; 0: never.",
+                "Unix time at which the slot metrics were last sampled; 0 if never.",
                 self.sampled_at,
             ),
         ] {
@@ -180,11 +183,11 @@ impl Scrape {
         states(
             to,
             ("slot_wal_status", "wal_status"),
-            "Whether the slot's WAL is still there.",
+            "1 for the slot's current wal_status, or for missing if the slot does not exist.",
             WAL_STATUS,
             wal_status,
         )?;
-        counter(to, "slot_sample_failures", "Times the slot could not be read.", self.failures)
+        counter(to, "slot_sample_failures", "Failed attempts to query the replication slot.", self.failures)
     }
 
     fn stream(&self, to: &mut DescriptorEncoder<'_>) -> Encoded {
@@ -196,19 +199,19 @@ impl Scrape {
             ("acknowledged", place(flow.acknowledged)),
             ("confirmed", place(flow.confirmed)),
         ];
-        gauges(to, ("position_lsn", "position"), "Places in the WAL, in bytes.", positions)?;
+        gauges(to, ("position_lsn", "position"), "LSN that each stage of the pipeline has reached, as a byte offset.", positions)?;
         let (events, bytes) = (flow.in_flight_events as f64, flow.in_flight_bytes as f64);
-        gauge(to, "in_flight_events", "Published and not acknowledged.", events)?;
-        gauge(to, "in_flight_bytes", "Keys, values and headers of those.", bytes)?;
+        gauge(to, "in_flight_events", "Events sent to the producer that Kafka has not acknowledged yet.", events)?;
+        gauge(to, "in_flight_bytes", "Total size of the keys, values and headers of the unacknowledged events.", bytes)?;
         gauge(
             to,
             "oldest_unacknowledged_seconds",
-            "Since the commit of the oldest event in flight.",
+            "Time since the oldest unacknowledged event was committed.",
             self.snapshot.oldest_seconds(),
         )?;
-        counter(to, "events_published", "Handed to the producer, repeats included.", counts.published)?;
-        counter(to, "events_acknowledged", "Stored on all in-sync replicas.", counts.acknowledged)?;
-        counter(to, "events_repeated", "Published again after a reconnect.", counts.repeated)?;
+        counter(to, "events_published", "Events sent to the producer, including duplicates.", counts.published)?;
+        counter(to, "events_acknowledged", "Events that Kafka has acknowledged with acks=all.", counts.acknowledged)?;
+        counter(to, "events_repeated", "Events published again after a reconnect.", counts.repeated)?;
         let ignored = counts.ignored;
         let ignored = [
             ("update", ignored.updates),
@@ -219,11 +222,11 @@ impl Scrape {
             ("skipped", ignored.skipped),
             ("pollers", ignored.pollers),
         ];
-        counters(to, ("ignored", "kind"), "What came and made no message.", ignored)?;
+        counters(to, ("ignored", "kind"), "Changes received from the slot that produced no Kafka record, by kind.", ignored)?;
         let parked = flow.parked_events as f64;
-        gauge(to, "parked_events", "Events that wait until an operator has them delivered.", parked)?;
+        gauge(to, "parked_events", "Events held back in PostgreSQL until an operator retries them.", parked)?;
         let aside = [("parked", counts.set_aside.parked), ("dead_letter", counts.set_aside.dead_letters)];
-        counters(to, ("set_aside", "way"), "Events that did not go where they should.", aside)?;
+        counters(to, ("set_aside", "way"), "Events that were parked or dead-lettered instead of being published to their topic.", aside)?;
         let help = "Events in outbox_tailer.not_streamed, which this slot has not published.";
         gauge(to, "not_streamed_events", help, known(self.not_streamed_events))?;
         let unexpanded = Reason::ALL.map(|reason| (reason.name(), counts.unexpanded.get(reason)));
@@ -233,7 +236,7 @@ impl Scrape {
         let buckets: Vec<(f64, u64)> = BOUNDS_S.into_iter().zip(latency.buckets).collect();
         let mut metric = to.encode_descriptor(
             "commit_to_acknowledgement_seconds",
-            "From the commit of an event to its acknowledgement.",
+            "Time from an event's commit in PostgreSQL to its acknowledgement by Kafka.",
             None,
             MetricType::Histogram,
         )?;
@@ -244,22 +247,22 @@ impl Scrape {
     fn kafka(&self, to: &mut DescriptorEncoder<'_>) -> Encoded {
         let (topics, kafka) = (&self.snapshot.topics, self.snapshot.kafka);
         let there = topics.iter().map(|(topic, p)| (topic.as_str(), f64::from(p.there)));
-        gauges(to, ("topic_partitions", "topic"), "Partitions of the topic.", there)?;
+        gauges(to, ("topic_partitions", "topic"), "Current number of partitions of the topic.", there)?;
         let placed = topics.iter().map(|(topic, p)| (topic.as_str(), f64::from(p.placed)));
-        gauges(to, ("topic_placed_partitions", "topic"), "Over how many of them keys are placed.", placed)?;
+        gauges(to, ("topic_placed_partitions", "topic"), "Number of the topic's partitions that the partitioner uses.", placed)?;
         let lost = self.snapshot.lost_topics as f64;
         gauge(
             to,
             "lost_topics",
-            "Topics that have lost acknowledged events, until an operator accepts that.",
+            "Topics that have lost acknowledged events; counted until an operator accepts the loss.",
             lost,
         )?;
         let queue = kafka.queue_messages as f64;
         gauge(to, "kafka_queue_messages", "Messages in librdkafka's queues.", queue)?;
-        counter(to, "kafka_request_errors", "Requests that failed or timed out.", kafka.request_errors)?;
-        counter(to, "kafka_retries", "Requests sent again.", kafka.retries)?;
+        counter(to, "kafka_request_errors", "Kafka requests that failed or timed out.", kafka.request_errors)?;
+        counter(to, "kafka_retries", "Kafka requests that were retried.", kafka.retries)?;
         let round_trip = kafka.round_trip_micros as f64 / 1e6;
-        gauge(to, "kafka_round_trip_seconds", "Mean round trip to the slowest broker.", round_trip)
+        gauge(to, "kafka_round_trip_seconds", "Mean round-trip time to the slowest broker.", round_trip)
     }
 }
 

@@ -14,6 +14,7 @@ use crate::postgres::{self, Sql};
 use crate::state::not_streamed::{self, Count};
 use crate::worker::observe::latency::Latency;
 use crate::worker::observe::slot::{self, IDLE_BYTES, Sample, Track, until_lost};
+use crate::worker::observe::trend::steady_rate;
 use crate::worker::observe::{Board, Snapshot, State};
 
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -63,7 +64,7 @@ impl Seen {
             && !self.failure.is_empty()
             && snapshot.heard.elapsed() > SILENT_AFTER
             && self.answered.is_none_or(|at| at.elapsed() > SILENT_AFTER);
-        is_silent.then(|| format!("PostgreSQL is silent: {}", self.failure))
+        is_silent.then(|| format!("PostgreSQL has stopped responding: {}", self.failure))
     }
 
     /// How long ago the server was where everything is acknowledged.
@@ -89,6 +90,8 @@ impl Seen {
     /// Returns the figures of the latest sample, for the metrics and `/status.json`.
     pub(crate) fn figures(&self, snapshot: &Snapshot, budget_bytes: Option<u64>) -> Option<SlotFigures> {
         let sample = self.sample.as_ref()?;
+        let is_growing = self.trend(|point| point.retained_bytes).is_some_and(|rate| rate > 0.0);
+        let until_lost = self.until_lost(budget_bytes).filter(|left| is_growing || left.is_zero());
         Some(SlotFigures {
             age_seconds: sample.at.elapsed().unwrap_or_default().as_secs_f64(),
             wal_status: sample.wal_status().map(str::to_owned),
@@ -97,13 +100,20 @@ impl Seen {
             retained_bytes: sample.retained_bytes(),
             lag_seconds: self.lag(snapshot).map(|lag| lag.as_secs_f64()),
             headroom_bytes: sample.headroom_bytes(budget_bytes),
-            seconds_until_lost: self.until_lost(budget_bytes).map(|left| left.as_secs_f64()),
+            seconds_until_lost: until_lost.map(|left| left.as_secs_f64()),
             seconds_until_idle_timeout: sample.until_idle_timeout().map(|left| left.as_secs_f64()),
+            unconfirmed_bytes_per_second: self.trend(|point| point.unconfirmed_bytes),
         })
     }
 
+    /// Returns the rate at which a byte count has changed over the last two minutes, if it has changed steadily.
+    fn trend(&self, bytes: fn(&Point) -> Option<u64>) -> Option<f64> {
+        let recent = self.history.range(self.history.len().saturating_sub(GROWTH_SAMPLES)..);
+        steady_rate(&recent.map(|point| Some((point.at, bytes(point)?))).collect::<Option<Vec<_>>>()?)
+    }
+
     /// See [`until_lost`].
-    fn until_lost(&self, budget_bytes: Option<u64>) -> Option<Duration> {
+    pub(crate) fn until_lost(&self, budget_bytes: Option<u64>) -> Option<Duration> {
         let headroom = self.sample.as_ref()?.headroom_bytes(budget_bytes);
         let (first, last) = (self.retained.front()?, self.retained.back()?);
         let within = last.0.duration_since(first.0).unwrap_or_default().max(Duration::from_secs(1));
@@ -198,7 +208,7 @@ impl Sampler {
             match &silence {
                 Some(silence) if !was_silent => tracing::warn!(ready = false, "{silence}"),
                 None if was_silent && snapshot.state.is_ready() => {
-                    tracing::info!(ready = true, "PostgreSQL answers again");
+                    tracing::info!(ready = true, "PostgreSQL is responding again");
                 }
                 _ => {}
             }
@@ -245,7 +255,7 @@ async fn look(config: &Config, session: &mut Option<Sql>, failures: u64) -> Resu
         *session = Some(sql);
         Ok(sample)
     };
-    let silent = |_| Error::wait("PostgreSQL does not answer");
+    let silent = |_| Error::wait("timed out while querying the replication slot in PostgreSQL");
     timeout(ANSWER_TIMEOUT, asked).await.map_err(silent)?
 }
 
@@ -265,5 +275,22 @@ mod tests {
         let (recent, within) = seen.recent_latency(&board.snapshot());
         assert_eq!((recent.count(), within.as_secs()), (10, 300));
         assert!(recent.quantile_ms(0.99).unwrap() <= 2.0);
+    }
+
+    #[test]
+    fn estimates_appear_after_a_minute_of_steady_growth() {
+        let snapshot = Board::new().snapshot();
+        let mut seen = Seen::default();
+        let mut estimates = Vec::new();
+        for seconds in (0..=60).step_by(5) {
+            let mut sample = slot::tests::sample();
+            sample.at += Duration::from_secs(seconds);
+            sample.wal_end = (1_000_000 + 1000 * seconds).into();
+            seen.note(sample, &snapshot);
+            let figures = seen.figures(&snapshot, Some(760_000)).unwrap();
+            estimates.push((figures.seconds_until_lost, figures.unconfirmed_bytes_per_second));
+        }
+        assert_eq!(estimates.pop(), Some((Some(100.0), Some(1000.0))));
+        assert_eq!(estimates, [(None, None); 12]);
     }
 }

@@ -68,13 +68,13 @@ FROM (VALUES ($1::text)) wanted(name) LEFT JOIN pg_replication_slots s ON s.slot
 /// By SQLSTATE; a position row that cannot be read is none.
 pub(crate) async fn read(client: &Client, name: &str) -> Result<Sample> {
     let found =
-        client.query_one(SLOT_SQL, &[&name]).await.map_err(|e| sql_error("cannot read the slot", e))?;
+        client.query_one(SLOT_SQL, &[&name]).await.map_err(|e| sql_error("could not read the replication slot", e))?;
     let (at, server_time) = (SystemTime::now(), found.get::<_, SystemTime>(1));
     let by_our_clock = |time: SystemTime| match server_time.duration_since(time) {
         Ok(ago) => at - ago,
         Err(ahead) => at + ahead.duration(),
     };
-    let locked = |e| sql_error("cannot set lock_timeout", e);
+    let locked = |e| sql_error("could not set lock_timeout", e);
     client.batch_execute(ROW_LOCK_TIMEOUT).await.map_err(locked)?;
     let row = position::see(client, name, by_our_clock).await;
     let seconds = |n: Option<f64>| n.and_then(|n| Duration::try_from_secs_f64(n.max(0.0)).ok());
@@ -246,7 +246,7 @@ pub(crate) fn until_lost(
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
     fn at(seconds: u64) -> SystemTime {
@@ -291,7 +291,7 @@ mod tests {
         assert_eq!(track.samples.len(), 1);
     }
 
-    fn sample() -> Sample {
+    pub(crate) fn sample() -> Sample {
         Sample {
             at: at(100),
             wal_end: lsn(1_000_000),
