@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use tokio_postgres::{Client, GenericClient, Row};
 
 use crate::config::TableConfig;
+use crate::core::Diagnostic;
 use crate::core::convert::Column;
 use crate::core::event::Time;
 use crate::error::{Error, Result};
@@ -27,7 +28,7 @@ pub(crate) async fn check_columns(client: &Client, tables: &[TableConfig]) -> Re
         let rows = client
             .query(sql, &[&table.schema, &table.table])
             .await
-            .map_err(|e| sql_error("cannot read the columns", e))?;
+            .map_err(|e| sql_error("could not read the columns of an outbox table", e))?;
         let types: BTreeMap<String, String> = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
         if types.is_empty() {
             return Err(Error::mistake(format!("table {} does not exist", table.name())));
@@ -36,11 +37,10 @@ pub(crate) async fn check_columns(client: &Client, tables: &[TableConfig]) -> Re
         for column in wanted.chain(table.order.clone()) {
             if !column.0.iter().any(|name| types.contains_key(name)) {
                 let known: Vec<&str> = types.keys().map(String::as_str).collect();
-                return Err(Error::mistake(format!(
-                    "table {} has no column {column} that can be streamed (it has {})",
-                    table.name(),
-                    known.join(", ")
-                )));
+                let fact = format!("table {} has no column {column} that can be replicated", table.name());
+                let problem = Diagnostic::new(fact)
+                    .with_detail(format!("the available columns are {}", known.join(", ")));
+                return Err(Error::mistake(problem.with_hint("correct the column name in [[outbox]]")));
             }
         }
         check_time(table, &types)?;
@@ -61,10 +61,11 @@ fn check_time(table: &TableConfig, types: &BTreeMap<String, String>) -> Result<(
     let Time::Column(column, _) = &table.timestamp else { return Ok(()) };
     let found = column.0.iter().find_map(|name| types.get_key_value(name));
     match found.filter(|(_, kind)| !TIMES.contains(&kind.as_str())) {
-        Some((name, kind)) => Err(Error::mistake(format!(
-            "column {name} of table {} is {kind}, which is no time for a record: timestamp_column takes timestamptz, timestamp or a number",
-            table.name()
-        ))),
+        Some((name, kind)) => Err(Error::mistake(
+            Diagnostic::new(format!("column {name} of table {} cannot be used as the record timestamp", table.name()))
+                .with_detail(format!("its type is {kind}"))
+                .with_hint("set timestamp_column to a column of type timestamptz, timestamp or a number"),
+        )),
         None => Ok(()),
     }
 }
@@ -92,5 +93,5 @@ pub(crate) async fn described(client: &impl GenericClient, table: &TableConfig) 
         labels: row.get(5),
         decimals: table.decimals,
     };
-    Ok(rows.map_err(|e| sql_error("cannot read the columns", e))?.iter().map(column).collect())
+    Ok(rows.map_err(|e| sql_error("could not read the columns of an outbox table", e))?.iter().map(column).collect())
 }

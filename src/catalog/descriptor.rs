@@ -229,8 +229,8 @@ pub(crate) async fn describe(client: &impl GenericClient, config: &Config) -> Re
     let row = client
         .query_one(&sql, &[&config.postgres.publication, &schemas, &tables])
         .await
-        .map_err(|e| sql_error("cannot read the publication", e))?;
-    let Json(now): Json<Descriptor> = row.try_get(0).map_err(|e| Error::bug("the descriptor").because(e))?;
+        .map_err(|e| sql_error("could not read the publication definition", e))?;
+    let Json(now): Json<Descriptor> = row.try_get(0).map_err(|e| Error::bug("could not parse the publication definition").because(e))?;
     Ok(Descriptor { filtered: config.postgres.row_filter, ..now })
 }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use tokio_postgres::{Client, GenericClient};
 
 use crate::config::Config;
-use crate::core::quote;
+use crate::core::{Diagnostic, quote};
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 
@@ -29,7 +29,7 @@ impl RowFilters {
                    WHERE t.pubname::text = ANY ($1::text[])
                    GROUP BY c.oid HAVING bool_and(f.filter IS NOT NULL)";
         let rows = client.query(sql, &[&publications]).await;
-        let rows = rows.map_err(|e| sql_error("cannot read the publication's row filters", e))?;
+        let rows = rows.map_err(|e| sql_error("could not read the publication's row filters", e))?;
         Ok(RowFilters(rows.iter().map(|row| (row.get(0), row.get(1))).collect()))
     }
 
@@ -55,14 +55,15 @@ pub(crate) async fn check_keys(client: &Client, config: &Config) -> Result<()> {
                ORDER BY array_position($3::text[], a.attname::text) LIMIT 1";
     for table in &config.tables {
         let found = client.query_opt(sql, &[&table.schema, &table.table, &table.key.0]).await;
-        let found = found.map_err(|e| sql_error("cannot read the columns", e))?;
+        let found = found.map_err(|e| sql_error("could not read the columns of an outbox table", e))?;
         if let Some(row) = found.filter(|row| !row.get::<_, bool>(2)) {
             let (column, fix): (String, String) =
                 (quote::text(row.get(0)).into_owned(), quote::sql(row.get(1)));
-            return Err(Error::mistake(format!(
-                "column {column} of table {} may be NULL, and an event without a key is in no row filter: it would be lost without a word: `{fix}`",
-                table.name()
-            )));
+            return Err(Error::mistake(
+                Diagnostic::new(format!("key column {column} of table {} allows NULL", table.name()))
+                    .with_detail("an event with a NULL key matches no row filter and would be lost silently")
+                    .with_hint(format!("run `{fix}`")),
+            ));
         }
     }
     Ok(())

@@ -12,9 +12,9 @@ use crate::core::Lsn;
 use crate::postgres::APPLICATION_NAME;
 
 /// What is logged, once each time that it begins.
-pub(crate) const COUNTED: &str = "synchronous_standby_names counts this worker as a standby: commits to any table of the server wait until \
-     the position has passed them, so for as long as Kafka does not acknowledge what was committed before, and, \
-     where no other standby is connected, while no worker streams; name the standbys that are meant instead of '*'";
+pub(crate) const COUNTED: &str = "synchronous_standby_names matches this worker, so PostgreSQL treats it as a synchronous standby: every commit on the \
+    server waits until Kafka has acknowledged all earlier events, and blocks while neither a worker nor another standby is \
+    connected; list the intended standby servers by name instead of '*'";
 
 /// The end of the WAL, and who may wait for somebody to confirm what was written before it; in this order, for
 /// who comes between the two is no matter, and who goes must not be missed.
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_synchronous_standbys_may_mean_us() {
+    fn synchronous_standby_names_can_match_the_worker() {
         for names in ["*", "\"*\"", "FIRST 1 (a, *)", "ANY 2 (a,\"Outbox-Tailer\", b)", "outbox-tailer"] {
             assert!(counts_us(names), "{names}");
         }
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn our_own_wal_calls_for_no_write() {
+    fn the_workers_own_wal_triggers_no_write() {
         let mut waits = Waits::default();
         assert!(waits.call(&waiting(100, &["1 7"]), LATER));
         waits.wrote(waiting(150, &["1 7"])); // it is let go a moment later
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_comes_beside_our_own_write_is_not_kept_waiting() {
+    fn a_commit_concurrent_with_the_workers_write_is_not_delayed() {
         let mut waits = Waits::default();
         assert!(waits.call(&waiting(100, &["1 7"]), LATER));
         waits.wrote(waiting(200, &["1 7", "2 8"]));
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_transaction_calls_for_fewer_and_fewer_writes() {
+    fn writes_back_off_while_a_transaction_stays_open() {
         let mut waits = Waits::default();
         let open = |end| waiting(end, &["1 7"]);
         let (mut now, mut wrote, mut writes) = (Duration::ZERO, Duration::ZERO, 0);
@@ -150,6 +150,6 @@ mod tests {
             now += DOUBT;
         }
         assert!((8..=14).contains(&writes), "{writes} writes in a minute");
-        assert!(waits.call(&open(end + 50), Duration::ZERO), "what others write is followed at once");
+        assert!(waits.call(&open(end + 50), Duration::ZERO), "WAL from other sessions triggers a write immediately");
     }
 }

@@ -27,7 +27,7 @@ pub(crate) async fn tables(
     let mut tables = Vec::new();
     for table in &config.tables {
         let oid = accepted.table(&table.name()).map(|table| table.oid);
-        let oid = oid.ok_or_else(|| Error::bug(format!("table {} is not described", table.name())))?;
+        let oid = oid.ok_or_else(|| Error::bug(format!("table {} is missing from the recorded publication definition", table.name())))?;
         let columns = described(client, table).await?;
         tables.push(Source { outbox: table.outbox.clone(), oid, shared: None, columns });
     }

@@ -22,9 +22,9 @@ use crate::catalog::descriptor::{Descriptor, Difference, check_table_kinds};
 use crate::catalog::slot::{database, read_slot};
 use crate::cli::{AdoptArgs, Common};
 use crate::config::{self, Config, TableConfig};
-use crate::core::Lsn;
 use crate::core::quote::Command;
 use crate::core::start_check::{Slot, WORKER_NAME};
+use crate::core::{Diagnostic, Lsn};
 use crate::debezium::alike::Noticed;
 use crate::debezium::compare::Compared;
 use crate::debezium::plan::Plan;
@@ -50,7 +50,9 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) async fn adopt(common: &Common, args: &AdoptArgs) -> Result<()> {
     let config = common.config.as_deref().map(|path| {
         if args.write.is_some() {
-            return Err(Error::mistake("--write makes a configuration file, and --config already names one"));
+            let problem = Diagnostic::new("--write cannot be combined with --config");
+            let hint = "use --write to generate a configuration file, or --config to take over with an existing one";
+            return Err(Error::mistake(problem.with_hint(hint)));
         }
         config::load(Some(path), config::environment(), &common.overrides())
     });
@@ -68,7 +70,7 @@ pub(crate) async fn adopt(common: &Common, args: &AdoptArgs) -> Result<()> {
         print(&match noticed {
             Ok(noticed) => marked(&noticed),
             Err(e) => format!(
-                "  the connector's database was not asked ({}): what the types of the columns change is told by adopt with --dry-run\n",
+                "  column types were not checked, because the connector's database could not be queried ({}); to check them, run this command again with the generated configuration and --dry-run\n",
                 visible(&e.line())
             ),
         })?;
@@ -86,22 +88,22 @@ fn marked(noticed: &[Noticed]) -> String {
 
 /// No step is lost, whoever did not come or has gone away.
 fn run_again(e: Error) -> Error {
-    if e.kind == Kind::Wait { Error::wait(format!("{}; run adopt again", e.line())) } else { e }
+    if e.kind == Kind::Wait { Error::wait(e.diagnostic().with_hint("run this command again to resume")) } else { e }
 }
 
 fn give_configuration(plan: &Plan, to: Option<&Path>) -> Result<()> {
     let Some(path) = to else {
         return print_verbatim(&plan.file).map(drop);
     };
-    let cannot = |e| Error::mistake(format!("cannot write {}", path.display())).because(e);
+    let cannot = |e| Error::mistake(format!("could not write {}", path.display())).because(e);
     let mut file = std::fs::File::create_new(path).map_err(cannot)?;
     file.write_all(plan.file.as_bytes()).map_err(cannot)?;
     if let Some(beside) = beside(plan) {
-        return print(&format!("wrote {}; look through it. {beside}\n", visible(&path.to_string_lossy())))
+        return print(&format!("wrote {}; review it. Note that {beside}\n", visible(&path.to_string_lossy())))
             .map(drop);
     }
     print(&format!(
-        "wrote {}; look through it. What it makes is compared with the records in Kafka, and nothing changed, by: {}\n",
+        "wrote {}; review it. To compare the records that it produces with those in Kafka, without changing anything, run: {}\n",
         visible(&path.to_string_lossy()),
         Command::new("outbox-tailer").option("--config", path.display()).flag("adopt CONNECTOR_FILE --dry-run")
     ))
@@ -112,7 +114,7 @@ fn give_configuration(plan: &Plan, to: Option<&Path>) -> Result<()> {
 fn beside(plan: &Plan) -> Option<String> {
     let plugin = plan.other_plugin.as_ref()?;
     Some(format!(
-        "Slot {} is one of plugin {}, which only Debezium can read: `outbox-tailer init --from-now` makes another one beside it; once Debezium's slot is confirmed past the position that init prints, stop the connector for good and start the worker",
+        "replication slot {} uses output plugin {}, which only Debezium can read, so it cannot be taken over; run `outbox-tailer init --from-now` to create a second slot, wait until the confirmed_flush_lsn of Debezium's slot has passed the position that it prints, then stop the connector permanently and start the worker",
         visible(&plan.slot),
         visible(plugin)
     ))
@@ -122,7 +124,7 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &Plan) -> Result<()>
     refuse_mistakes(config, plan)?;
     let mut noticed = alike::configured(&config.tables, plan);
     if plan.exactly_once && !config.kafka.exactly_once {
-        let why = "Debezium delivers exactly once; without \"exactly_once\" here, consumers see duplicates after a crash";
+        let why = "Debezium delivers exactly once; unless this is set to \"exactly_once\", consumers will see duplicates after a crash";
         noticed.push(("kafka.delivery".to_owned(), why.to_owned()));
     }
     let (unsure, sure): (Vec<String>, Vec<String>) =
@@ -141,13 +143,13 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &Plan) -> Result<()>
     let slot = adoption.slot().await?;
     if adoption.init.row().await?.is_some() {
         adoption.refuse_other_hands().await?;
-        return print(&format!("slot {} is adopted already: start the worker\n", plan.slot)).map(drop);
+        return print(&format!("replication slot {} is already adopted; start the worker with `outbox-tailer run`\n", plan.slot)).map(drop);
     }
     if slot.confirmed.is_none() {
-        return Err(Error::wait(format!(
-            "slot {} is still being made, and Debezium may take a snapshot after that: let it end first",
-            plan.slot
-        )));
+        return Err(Error::wait(
+            Diagnostic::new(format!("replication slot {} is still being created", plan.slot))
+                .with_hint("wait for that, and for any snapshot that Debezium takes afterwards"),
+        ));
     }
     adoption.preconditions().await?;
     let mut noticed = adoption.differences().await?;
@@ -161,7 +163,7 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &Plan) -> Result<()>
     adoption.init.migrate().await?;
     adoption.init.make_publication().await?;
     if args.dry_run {
-        tell!("-- wait until Debezium has confirmed what was written before that, and until it is stopped");
+        tell!("-- wait until Debezium has confirmed all WAL written up to this point, then until it is stopped");
         adoption.init.adopt(&slot).await?;
         return print(&format!("{compared}\n")).map(drop);
     }
@@ -174,7 +176,7 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &Plan) -> Result<()>
     let last = adoption.compare().await;
     // Under load the newest rows have come after Debezium has stopped.
     let compared = if last.records > 0 { last } else { compared };
-    print(&format!("start the worker: outbox-tailer run\n{compared}\n")).map(drop)
+    print(&format!("start the worker with `outbox-tailer run`\n{compared}\n")).map(drop)
 }
 
 fn refuse_mistakes(config: &Config, plan: &Plan) -> Result<()> {
@@ -183,12 +185,15 @@ fn refuse_mistakes(config: &Config, plan: &Plan) -> Result<()> {
     }
     let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
     if *slot != plan.slot {
-        return Err(Error::mistake(format!("postgres.slot is {slot}, the connector's is {}", plan.slot)));
+        let fact = format!("postgres.slot is {slot}, but the connector uses replication slot {}", plan.slot);
+        return Err(Error::mistake(Diagnostic::new(fact).with_hint("set postgres.slot to the connector's slot")));
     }
     if *publication == plan.publication {
-        return Err(Error::mistake(format!(
-            "postgres.publication is {publication}, which is Debezium's: it stays as it is, for the way back; choose another name"
-        )));
+        return Err(Error::mistake(
+            Diagnostic::new(format!("postgres.publication is {publication}, which is Debezium's publication"))
+                .with_detail("it must stay unchanged so that you can switch back to Debezium")
+                .with_hint("choose another name"),
+        ));
     }
     Ok(())
 }
@@ -201,10 +206,10 @@ fn refuse_differences(args: &AdoptArgs, told: &[String], noticed: &[Noticed]) ->
     if places.is_empty() || args.accept_differences {
         return Ok(());
     }
-    Err(Error::mistake(format!(
-        "messages may differ from Debezium's, because of {}: see the lines with !; --accept-differences takes over all the same",
-        visible(&places.join(", "))
-    )))
+    Err(Error::mistake(
+        Diagnostic::new(format!("records might differ from Debezium's because of {}", visible(&places.join(", "))))
+            .with_hint("review the lines marked with !, or add --accept-differences to take over anyway"),
+    ))
 }
 
 /// Says what is waited for, and gives up when that takes too long.
@@ -221,7 +226,7 @@ impl Waiting {
     /// Until the next look.
     async fn for_what(&mut self, what: &str) -> Result<()> {
         if Instant::now() >= self.deadline {
-            return Err(Error::wait(format!("given up {what}; nothing has changed for Debezium")));
+            return Err(Error::wait(format!("timed out {what}; nothing has changed for Debezium")));
         }
         self.looks += 1;
         // Most things come in a moment.
@@ -243,13 +248,13 @@ impl Adoption<'_> {
     async fn slot(&self) -> Result<Slot> {
         let (client, name) = (&self.init.sql.client, &self.plan.slot);
         let Some(slot) = read_slot(client, name).await? else {
-            return Err(Error::mistake(format!(
-                "there is no slot {name} on {}: is it the server that the connector reads?",
-                self.init.sql.endpoint
-            )));
+            return Err(Error::mistake(
+                Diagnostic::new(format!("replication slot {name} does not exist on {}", self.init.sql.endpoint))
+                    .with_hint("check that postgres.url names the server that the connector reads from"),
+            ));
         };
         if let Some(what) = slot.wrong_kind(name, &database(client).await?) {
-            return Err(Error::mistake(format!("{what}: it cannot be taken over")));
+            return Err(Error::mistake(format!("{what}, so it cannot be taken over")));
         }
         slot.lost(name).map_or(Ok(slot), |lost| Err(Problem::from(lost).error()))
     }
@@ -260,7 +265,7 @@ impl Adoption<'_> {
         let database = database(client).await?;
         if let Some(theirs) = self.plan.database.as_ref().filter(|theirs| **theirs != database) {
             return Err(Error::mistake(format!(
-                "postgres.url names database {database}, the connector reads {}",
+                "postgres.url names database {database}, but the connector reads database {}",
                 visible(theirs)
             )));
         }
@@ -269,10 +274,11 @@ impl Adoption<'_> {
         check_table_kinds(&now)?;
         // What it does not have, Debezium has not delivered: the connector's file may be another one's.
         if let Some((table, _)) = publication::missing(client, &self.plan.publication, &now).await? {
-            return Err(Error::mistake(format!(
-                "{table} is not in publication {}, from which the connector reads: is it the connector that delivers its events?",
-                visible(&self.plan.publication)
-            )));
+            let publication = visible(&self.plan.publication);
+            return Err(Error::mistake(
+                Diagnostic::new(format!("table {table} is not in the connector's publication {publication}"))
+                    .with_hint("check that this is the connector that publishes the table's events"),
+            ));
         }
         Ok(())
     }
@@ -323,7 +329,7 @@ impl Adoption<'_> {
     /// Gives the end of the log after that.
     async fn older_transactions_end(&self) -> Result<Lsn> {
         let client = &self.init.sql.client;
-        let failed = |e| sql_error("cannot see which transactions are open", e);
+        let failed = |e| sql_error("could not check for open transactions", e);
         let next = client.query_one("SELECT pg_snapshot_xmax(pg_current_snapshot())::text", &[]).await;
         let next: String = next.map_err(failed)?.get(0);
         let (began, mut waiting) = (Instant::now(), Waiting::new(self.init.args));
@@ -355,13 +361,13 @@ impl Adoption<'_> {
                 return Ok(());
             }
             let why = if slot.active_pid.is_some() {
-                "Debezium confirms an event when later ones come, on a quiet outbox after two more"
+                "Debezium confirms an event only when later events arrive; an idle outbox needs two more"
             } else {
-                "nobody uses it: Debezium is stopped, or at a snapshot still"
+                "the slot is inactive: Debezium is stopped or is still taking a snapshot"
             };
             waiting
                 .for_what(&format!(
-                    "waiting until Debezium has confirmed what was written before {fence}; slot {} is at {} ({why})",
+                    "waiting until Debezium has confirmed all WAL before {fence}; replication slot {} is confirmed up to {} ({why})",
                     self.plan.slot,
                     slot.confirmed.unwrap_or(Lsn::from(0))
                 ))
@@ -374,14 +380,14 @@ impl Adoption<'_> {
         let sql =
             "SELECT coalesce(sum(total_txns), 0) > 0 FROM pg_stat_replication_slots WHERE slot_name = $1";
         let row = self.init.sql.client.query_one(sql, &[&self.plan.slot]).await;
-        row.map(|row| row.get(0)).map_err(|e| sql_error("cannot read pg_stat_replication_slots", e))
+        row.map(|row| row.get(0)).map_err(|e| sql_error("could not read pg_stat_replication_slots", e))
     }
 
     async fn wait_until_stopped(&self) -> Result<()> {
-        print(&format!("stop Debezium's connector {} now, for good\n", visible(&self.plan.connector)))?;
+        print(&format!("stop the Debezium connector {} now, and do not start it again\n", visible(&self.plan.connector)))?;
         let mut waiting = Waiting::new(self.init.args);
         while let Some(holder) = self.holder(&self.slot().await?).await? {
-            waiting.for_what(&format!("waiting for slot {}, in use by {holder}", self.plan.slot)).await?;
+            waiting.for_what(&format!("waiting for replication slot {} to be released by {holder}", self.plan.slot)).await?;
         }
         Ok(())
     }
@@ -392,16 +398,18 @@ impl Adoption<'_> {
         let position = self.init.row().await?.map(|row| row.confirmed);
         let holder = self.holder(&slot).await?.filter(|_| slot.holder.as_deref() != Some(WORKER_NAME));
         let what = match (holder, slot.confirmed) {
-            (Some(holder), _) => format!("is in use again, by {holder}"),
+            (Some(holder), _) => format!("is in use again by {holder}"),
             (None, Some(confirmed)) if Some(confirmed) > position => {
-                format!("was in use again, up to {confirmed}")
+                format!("was used by another client after the takeover, and is confirmed up to {confirmed}")
             }
             _ => return Ok(()),
         };
-        Err(Error::wait(format!(
-            "slot {} {what}: stop the connector for good, then run `outbox-tailer drop --keep-slot`",
-            self.plan.slot
-        )))
+        let drop = Command::tailer("drop --keep-slot");
+        Err(Error::wait(
+            Diagnostic::new(format!("replication slot {} {what}", self.plan.slot))
+                .with_hint(format!("stop the Debezium connector permanently, then run `{drop}`"))
+                .suggesting(drop),
+        ))
     }
 
     /// Who has the slot.
@@ -410,7 +418,7 @@ impl Adoption<'_> {
         let sql = "SELECT concat_ws(', ', 'PID ' || pid, nullif(application_name, ''), usename || coalesce(' from ' || host(client_addr), ''))
                    FROM pg_stat_activity WHERE pid = $1";
         let row = self.init.sql.client.query_opt(sql, &[&pid]).await;
-        let row = row.map_err(|e| sql_error("cannot read pg_stat_activity", e))?;
+        let row = row.map_err(|e| sql_error("could not read pg_stat_activity", e))?;
         Ok(Some(row.map_or(format!("PID {pid}"), |row| visible(row.get(0)).into_owned())))
     }
 }

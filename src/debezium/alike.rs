@@ -53,14 +53,14 @@ pub(crate) fn configured(tables: &[TableConfig], plan: &Plan) -> Vec<Noticed> {
             let value = keys.get(key).map_or("the default".to_owned(), |value| format!("{key} = {value}"));
             noticed.push((
                 format!("outbox.{key}"),
-                format!("another one for {} than Debezium's, which is {value}", table.name()),
+                format!("the value for table {} does not match the connector, which corresponds to {value}", table.name()),
             ));
         }
     }
     for table in plan.tables().filter(|name| tables.iter().all(|table| table.name() != **name)) {
         noticed.push((
             "table.include.list".to_owned(),
-            format!("nobody will publish what comes from {table}: it is not in the configuration"),
+            format!("events of table {table} will no longer be published, because it is not in the outbox-tailer configuration"),
         ));
     }
     noticed
@@ -160,7 +160,7 @@ pub(crate) async fn stored(
                FROM pg_attribute a JOIN pg_type t ON t.oid = a.atttypid
                LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
                WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum";
-    let columns = client.query(sql, &[&oid]).await.map_err(|e| sql_error("cannot read the columns", e))?;
+    let columns = client.query(sql, &[&oid]).await.map_err(|e| sql_error("could not read the columns of an outbox table", e))?;
     let printed = printed(client).await?;
     let mut noticed = Vec::new();
     let uses = uses(table, plan.part(&table.name()).map(|part| &part.outbox));
@@ -178,18 +178,18 @@ pub(crate) async fn stored(
         let is_bytea = type_name == "bytea";
         let as_printed = used.iter().any(|used| used.form == Form::Text && !(is_bytea && used.bytes));
         if unlike {
-            notice(format!("Debezium writes a {kind} in another way, for which there is no format"));
+            notice(format!("Debezium encodes type {kind} in a way that no outbox-tailer format reproduces"));
         } else if !same && as_printed {
             notice(format!(
-                "Debezium may write a {kind} in another way: format \"java\" is that of StringConverter"
+                "Debezium might encode type {kind} differently from format \"text\"; format \"java\" matches StringConverter"
             ));
         }
         if !is_bytea && table.payload.0.contains(&name) && used.iter().any(|used| used.bytes) {
-            notice(format!("a converter for bytes does not write a {kind} as it is"));
+            notice(format!("the connector's byte converter does not write a value of type {kind} unchanged, so the payload might differ"));
         }
         let is_precise = table.decimals == Decimals::Precise;
         if kind == "numeric" && is_precise && used.iter().any(|used| matches!(used.form, Form::Java(_))) {
-            notice("StringConverter writes no number for a numeric without a scale, and the worker stops at it; decimals = \"string\" writes the number".to_owned());
+            notice("StringConverter does not write a numeric without a declared scale as a number, and outbox-tailer halts at such a value; set decimals = \"string\" to write the number".to_owned());
         }
         let concerns = |by_type: &&ByType| {
             by_type.kind == type_name
@@ -197,16 +197,16 @@ pub(crate) async fn stored(
                 && !(by_type.needs_scale() && (kind == "numeric" || !is_precise))
         };
         for by_type in plan.by_type.iter().chain(&printed).filter(concerns) {
-            noticed.push((by_type.setting.clone(), format!("{} is {kind}: {}", place, by_type.why)));
+            noticed.push((by_type.setting.clone(), format!("column {} has type {kind}: {}", place, by_type.why)));
         }
         if default == Some(true) && !never_null && as_printed {
-            let why = "where it is NULL, Debezium writes the column's DEFAULT, and so does format \"java\"";
+            let why = "Debezium replaces NULL in this column with the column's DEFAULT; use format \"java\" to do the same";
             noticed.push((place.clone(), why.to_owned()));
         }
         if !never_null && table.key.0.contains(&name) && table.null_key == NullKey::Refuse {
             noticed.push((
                 place,
-                "the key may be NULL: Debezium publishes such an event, the worker stops at it".to_owned(),
+                "the key column allows NULL: Debezium publishes an event with a NULL key, but outbox-tailer halts at it".to_owned(),
             ));
         }
     }
@@ -222,8 +222,8 @@ async fn printed(client: &Client) -> Result<Vec<ByType>> {
                WHERE setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
                  AND setrole IN (0, (SELECT oid FROM pg_roles WHERE rolname = current_user))";
     let row = client.query_one(sql, &[]).await;
-    let row = row.map_err(|e| sql_error("cannot read the database's settings", e))?;
-    let why = "the database prints it in another way, and Debezium writes another value";
+    let row = row.map_err(|e| sql_error("could not read the database's settings", e))?;
+    let why = "this database or role setting changes the type's text output, so Debezium writes a different value";
     let kinds = [("bytea_output", "bytea"), ("intervalstyle", "interval")].into_iter().enumerate();
     let set = kinds.filter(|(at, _)| row.get::<_, Option<bool>>(*at) == Some(true));
     Ok(set.map(|(_, (setting, kind))| ByType { setting: setting.to_owned(), kind, why }).collect())
@@ -245,19 +245,19 @@ pub(crate) async fn published(
                JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = t.tablename
                WHERE t.pubname = $1::text AND (c.oid = $2 OR c.oid IN (SELECT relid FROM pg_partition_tree($2)))";
     let rows = client.query(sql, &[&publication, &oid]).await;
-    let rows = rows.map_err(|e| sql_error("cannot read Debezium's publication", e))?;
+    let rows = rows.map_err(|e| sql_error("could not read Debezium's publication", e))?;
     let mut noticed = Vec::new();
     for row in &rows {
         let (filter, hidden): (Option<String>, Vec<String>) = (row.get(0), row.get(1));
-        let whole = format!("publication {publication} leaves out");
+        let whole = format!("Debezium's publication {publication} omits");
         if let Some(filter) = filter {
             let why =
-                format!("{whole} rows of {}, all but WHERE {filter}: the worker publishes all", table.name());
+                format!("{whole} the rows of {} that do not match WHERE {filter}, but outbox-tailer publishes all rows", table.name());
             noticed.push(("publication.name".to_owned(), why));
         }
         let is_hidden = |column: &ColumnName| column.0.iter().any(|name| hidden.contains(name));
         for (column, _) in table.columns().filter(|(column, _)| is_hidden(column)) {
-            let why = format!("{whole} column {column} of {}: the worker has it", table.name());
+            let why = format!("{whole} column {column} of {}, but outbox-tailer publishes it", table.name());
             noticed.push(("publication.name".to_owned(), why));
         }
     }

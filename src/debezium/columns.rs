@@ -30,7 +30,7 @@ impl ByType {
 const BY_TYPE: &[(&str, &str, &str, &str)] = &[
     ("binary.handling.mode", "bytes", "bytea", "Debezium writes bytea as text"),
     ("interval.handling.mode", "numeric", "interval", "Debezium writes interval as text"),
-    ("money.fraction.digits", "2", "money", "Debezium writes money with another number of digits"),
+    ("money.fraction.digits", "2", "money", "Debezium writes money with a different number of fraction digits"),
     ("header.converter.decimal.format", "BASE64", "numeric", "Debezium writes numeric as a number"),
     ("key.converter.decimal.format", "BASE64", "numeric", "Debezium writes numeric as a number"),
     ("value.converter.decimal.format", "BASE64", "numeric", "Debezium writes numeric as a number"),
@@ -52,7 +52,7 @@ pub(crate) fn options(ledger: &mut Ledger) -> Vec<ByType> {
             ledger.note(name, "not needed");
             continue;
         }
-        ledger.note(name, &format!("matters only if a column of the messages is {kind}: {why}"));
+        ledger.note(name, &format!("matters only if a published column has type {kind}: {why}"));
         by_type.push(ByType { setting: (*name).to_owned(), kind, why });
     }
     by_type
@@ -66,7 +66,7 @@ pub(crate) fn decimals(ledger: &mut Ledger, by_type: &mut Vec<ByType>) -> Option
         return None;
     }
     let mode = ledger.becomes(MODE, "outbox.decimals")?;
-    let why = "Debezium writes money in another way";
+    let why = "Debezium encodes money differently in this mode";
     by_type.push(ByType { setting: MODE.to_owned(), kind: "money", why });
     Some(mode.trim().to_lowercase())
 }
@@ -86,13 +86,13 @@ fn hidden(ledger: &mut Ledger, tables: &[String], outbox: &mut Outbox) {
         let Some(list) = ledger.left.get(name).cloned() else { continue };
         let hides = |column: &str| matches(&list, tables, column) != shows;
         if !outbox.shown().any(hides) {
-            ledger.note(name, "not needed: the events keep all their columns");
+            ledger.note(name, "not needed: it excludes no column that the records use");
         } else if outbox.missing_ignored && !hides(&outbox.payload) && !hides(&outbox.id) {
             outbox.headers.retain(|header| !matches!(&header.from, From::Column(column) if hides(column)));
             outbox.envelope.retain(|(_, column)| !hides(column));
-            ledger.note(name, "what it hides is left out here, too");
+            ledger.note(name, "the excluded columns are also left out of outbox.headers and outbox.envelope");
         } else {
-            ledger.differs(name, "it hides a column that the messages need: here they have it");
+            ledger.differs(name, "excludes a column that the records use; outbox-tailer will publish that column");
         }
     }
 }
@@ -105,9 +105,9 @@ fn changed(ledger: &mut Ledger, tables: &[String], outbox: &Outbox) {
     for name in names {
         let list = ledger.left.get(&name).cloned().unwrap_or_default();
         if outbox.shown().chain([outbox.key.as_str()]).any(|column| matches(&list, tables, column)) {
-            ledger.differs(&name, "no counterpart: values are published as they are stored");
+            ledger.differs(&name, "not supported: outbox-tailer does not mask or truncate values");
         } else {
-            ledger.note(&name, "not needed: no column of the messages is meant");
+            ledger.note(&name, "not needed: it matches no column that the records use");
         }
     }
 }

@@ -18,6 +18,7 @@ use crate::core::convert::{Column, Form};
 use crate::core::driver::Driver;
 use crate::core::event::Time;
 use crate::core::pgoutput::{self, Relation};
+use crate::core::plural::{counted, counted_as};
 use crate::core::router::{ID_HEADER, Limits, Record, TopicName};
 use crate::core::routing::{Decision, Options, Router};
 use crate::core::row::{self, Event, Origin};
@@ -91,36 +92,38 @@ pub(crate) struct Compared {
 impl std::fmt::Display for Compared {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if let Some(why) = &self.failed {
-            return write!(f, "compared no record: {}", visible(why));
+            return write!(f, "compared no records: {}", visible(why));
         }
         let topics: Vec<&str> = self.topics.iter().take(SHOWN).map(String::as_str).collect();
         let more = if self.topics.len() > SHOWN { ", ..." } else { "" };
         let topics = format!("{}{more}", topics.join(", "));
         match (self.rows, self.records, self.differ) {
-            (0, ..) => write!(f, "compared no record: the outbox holds no rows to make one from"),
+            (0, ..) => write!(f, "compared no records: the outbox has no rows"),
             (rows, ..) if self.topics.is_empty() => {
-                write!(f, "compared no record: the {rows} newest rows lead to no topic that is there")
+                write!(f, "compared no records: no topic exists for the newest {}", counted(rows, "outbox row"))
             }
             (rows, 0, _) => write!(
                 f,
-                "compared no record: of the {rows} newest rows none is among the newest records of {}",
-                visible(&topics)
+                "compared no records: the newest records in {} do not include the newest {}",
+                visible(&topics),
+                counted(rows, "outbox row")
             ),
             (_, records, 0) if self.reordered > 0 => write!(
                 f,
-                "compared {records} of the newest records in {} with what the worker writes for the same rows: all are equal, but for the order of members in {}, which Debezium changes from start to start",
+                "compared {records} of Debezium's newest records in {} with outbox-tailer's output for the same rows: all are equal, except for the order of JSON fields in {}, which also varies between Debezium restarts",
                 visible(&topics),
-                self.reordered
+                counted(self.reordered, "record")
             ),
             (_, records, 0) => write!(
                 f,
-                "compared {records} of the newest records in {} with what the worker writes for the same rows: all are equal, byte for byte",
+                "compared {records} of Debezium's newest records in {} with outbox-tailer's output for the same rows: all are equal, byte for byte",
                 visible(&topics)
             ),
             (_, records, differ) => write!(
                 f,
-                "compared {records} of the newest records in {} with what the worker writes for the same rows, as they are now: {differ} differ",
-                visible(&topics)
+                "compared {records} of Debezium's newest records in {} with outbox-tailer's output for the current contents of the same rows: {}",
+                visible(&topics),
+                counted_as(differ, "differs", "differ")
             ),
         }
     }
@@ -159,12 +162,12 @@ pub(crate) async fn compare(
     }
     let settings = config.kafka.clone();
     let compared = tokio::task::spawn_blocking(move || compare_with_topics(&settings, &read)).await;
-    compared.map_err(|e| Error::bug("comparing records").because(e))?
+    compared.map_err(|e| Error::bug("the record comparison task failed").because(e))?
 }
 
 /// The newest rows, by the age of their transactions.
 async fn newest(client: &mut Client, table: &TableConfig, columns: &[Column]) -> Result<Vec<Row>> {
-    let failed = |e| sql_error("cannot read the outbox", e);
+    let failed = |e| sql_error("could not read the outbox table", e);
     let transaction = client.transaction().await.map_err(failed)?;
     reading::without_limits(&transaction).await?;
     let values = columns.iter().map(|column| text(&format!("r.{}", escape_identifier(&column.name))));
@@ -259,7 +262,7 @@ fn write(
     let event = Event::new(&format, row::Row::Values(&values), Origin::stored(1, 0))
         .expect("one value for each column");
     if let Decision::NeedsTopic(name) = driver.preview(&event) {
-        let partitions = count(&name).ok_or_else(|| format!("there is no topic {name}"))?;
+        let partitions = count(&name).ok_or_else(|| format!("topic {name} does not exist"))?;
         let limits = Limits { topic: None, client: usize::MAX, compressed: false };
         driver.router.add_topic(TopicName { name, partitions, limits });
     }
@@ -268,7 +271,7 @@ fn write(
             Ok(ours(&routed.record, matches!(source.outbox.timestamp, Time::Column(..))))
         }
         Decision::Unpublishable(poison) => Err(RelayError::Poison(poison).to_string()),
-        _ => unreachable!("its topic is known, and nothing is skipped or set aside"),
+        _ => unreachable!("the topic is known, and no event is skipped or quarantined"),
     }
 }
 
@@ -342,7 +345,7 @@ fn difference(theirs: &Message, ours: std::result::Result<&Message, &String>) ->
         Err(why) => return Some(why.clone()),
     };
     if theirs.topic != ours.topic {
-        return Some(format!("the worker writes it to {}", ours.topic));
+        return Some(format!("outbox-tailer would write it to topic {}", ours.topic));
     }
     if theirs.key != ours.key {
         return Some(beside("key", theirs.key.as_deref(), ours.key.as_deref()));
@@ -350,7 +353,7 @@ fn difference(theirs: &Message, ours: std::result::Result<&Message, &String>) ->
     // Without a key any partition is as good.
     if theirs.partition != ours.partition && theirs.key.is_some() {
         return Some(format!(
-            "it is in partition {}, the worker puts it into {}",
+            "Debezium wrote it to partition {}, but outbox-tailer would use partition {}",
             theirs.partition, ours.partition
         ));
     }
@@ -362,14 +365,14 @@ fn difference(theirs: &Message, ours: std::result::Result<&Message, &String>) ->
             |message: &Message| message.headers.iter().map(|(name, _)| name.clone()).collect::<Vec<_>>();
         let (there, here) = (names(theirs), names(ours));
         if there != here {
-            return Some(format!("its headers are {}, the worker's {}", there.join(", "), here.join(", ")));
+            return Some(format!("Debezium wrote the headers {}, but outbox-tailer would write {}", there.join(", "), here.join(", ")));
         }
         let mut pairs = theirs.headers.iter().zip(&ours.headers);
         let ((name, theirs), (_, ours)) = pairs.find(|(theirs, ours)| theirs != ours)?;
         return Some(beside(&format!("header {name}"), theirs.as_deref(), ours.as_deref()));
     }
     (theirs.timestamp_ms != ours.timestamp_ms)
-        .then(|| format!("its time is {:?}, the worker's {:?}", theirs.timestamp_ms, ours.timestamp_ms))
+        .then(|| format!("Debezium wrote the timestamp {:?}, but outbox-tailer would write {:?}", theirs.timestamp_ms, ours.timestamp_ms))
 }
 
 /// Both from a little before the first byte that differs.
@@ -380,12 +383,12 @@ fn beside(part: &str, theirs: Option<&[u8]>, ours: Option<&[u8]>) -> String {
     let same = there.iter().zip(here).take_while(|(there, here)| there == here).count();
     let from = same.saturating_sub(BEFORE);
     let shown = |bytes: Option<&[u8]>| {
-        let Some(bytes) = bytes else { return "none".to_owned() };
+        let Some(bytes) = bytes else { return "null".to_owned() };
         let end = bytes.len().min(from + LENGTH);
         let (before, after) = (if from > 0 { "..." } else { "" }, if end < bytes.len() { "..." } else { "" });
         format!("{before}{}{after}", String::from_utf8_lossy(&bytes[from.min(end)..end]))
     };
-    format!("its {part} is {}, the worker's {}", shown(theirs), shown(ours))
+    format!("Debezium wrote the {part} {}, but outbox-tailer would write {}", shown(theirs), shown(ours))
 }
 
 #[cfg(test)]
@@ -406,25 +409,25 @@ mod tests {
     }
 
     #[test]
-    fn the_first_difference_is_shown_with_what_is_around_it() {
+    fn the_first_difference_is_shown_in_context() {
         let (there, here) = (message("k", "{\"a\":1}"), message("k", "{\"a\": 1}"));
         assert_eq!(difference(&there, Ok(&there)), None);
         let what = difference(&there, Ok(&here)).unwrap();
-        assert_eq!(what, "its value is {\"a\":1}, the worker's {\"a\": 1}");
+        assert_eq!(what, "Debezium wrote the value {\"a\":1}, but outbox-tailer would write {\"a\": 1}");
         let long = format!("{}x{}", "a".repeat(100), "b".repeat(100));
         let what = difference(&message("k", &long), Ok(&message("k", &long.replace('x', "y")))).unwrap();
-        assert!(what.contains("...aaaaaaaaaaaaaaaaaaaaxbbb") && what.len() < 200, "{what}");
+        assert!(what.contains("...aaaaaaaaaaaaaaaaaaaaxbbb") && what.len() < 220, "{what}");
         let elsewhere = Message { partition: 3, ..there.clone() };
         assert_eq!(
             difference(&there, Ok(&elsewhere)).unwrap(),
-            "it is in partition 0, the worker puts it into 3"
+            "Debezium wrote it to partition 0, but outbox-tailer would use partition 3"
         );
         let without_key = |partition| Message { key: None, partition, ..there.clone() };
         assert_eq!(difference(&without_key(1), Ok(&without_key(2))), None);
     }
 
     #[test]
-    fn members_in_another_order_are_told_from_other_members() {
+    fn reordered_fields_are_distinguished_from_different_values() {
         let alike = |one: &str, other: &str| is_reordered(Some(one.as_bytes()), Some(other.as_bytes()));
         assert!(alike(r#"{"a":[{"x":1,"y":2}]}"#, r#"{"a":[{"y":2,"x":1}]}"#));
         assert!(alike(
@@ -435,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_is_known_in_whatever_form_it_was_written() {
+    fn an_id_is_recognized_in_every_converter_format() {
         for id in ["7f", "\"7f\"", "{\"schema\":{\"type\":\"string\"},\"payload\":\"7f\"}"] {
             assert_eq!(plain(id.as_bytes()), "7f");
         }
@@ -443,14 +446,14 @@ mod tests {
     }
 
     #[test]
-    fn none_compared_is_not_called_equal() {
+    fn an_empty_comparison_is_not_reported_as_equal() {
         let none = Compared { rows: 3, topics: ["t".to_owned()].into(), ..Compared::default() };
         assert_eq!(
             none.to_string(),
-            "compared no record: of the 3 newest rows none is among the newest records of t"
+            "compared no records: the newest records in t do not include the newest 3 outbox rows"
         );
         assert!(Compared::default().to_string().contains("no rows"));
         let nowhere = Compared { rows: 3, ..Compared::default() }.to_string();
-        assert_eq!(nowhere, "compared no record: the 3 newest rows lead to no topic that is there");
+        assert_eq!(nowhere, "compared no records: no topic exists for the newest 3 outbox rows");
     }
 }

@@ -139,7 +139,7 @@ pub(crate) async fn read(
         (Some(named), Err(_)) => named,
         (None, Ok(database)) => tables::find(&connector.settings, &database.tables).map_err(mistake)?,
         (None, Err(e)) => {
-            let why = format!("{} (the database, which could tell, does not: {})", tables::UNKNOWN, e.line());
+            let why = format!("{} (the tables could not be looked up in the database: {})", tables::UNKNOWN, e.line());
             return Err(mistake(why));
         }
     };
@@ -155,7 +155,7 @@ fn check(settings: &Settings) -> Result<(), String> {
         return Err(format!("connector.class is not {CONNECTOR}"));
     }
     if is("slot.drop.on.stop", "true") {
-        return Err("slot.drop.on.stop is true: the slot would go with Debezium; set it to false and restart the connector first".to_owned());
+        return Err("slot.drop.on.stop is true, so stopping Debezium would drop the replication slot; set it to false and restart the connector first".to_owned());
     }
     transforms::find(&mut Ledger::new(settings.clone())).map(drop)
 }
@@ -171,15 +171,15 @@ fn plan(connector: Connector, mut tables: Tables, brokers: Option<&str>) -> Resu
         .into_iter()
         .map(|(settings, tables)| of_router(settings, &worker, way, tables, brokers, has_predicates));
     let plans = plans.collect::<Result<Vec<_>, _>>()?.into_iter().reduce(Plan::and);
-    let mut plan = plans.ok_or("no outbox event router gets the events of its tables")?;
+    let mut plan = plans.ok_or("no outbox event router receives the events of the connector's tables")?;
     let mut ledger = Ledger::new(settings);
     for table in own {
         ledger
             .lines
-            .push(format!("  {table}: not needed: Debezium's own heartbeats or signals are written into it"));
+            .push(format!("  {table}: not needed: Debezium uses this table for its heartbeats or signals"));
     }
     for table in left {
-        ledger.differs("transforms", &format!("Debezium also publishes the changes of {table}, which is no outbox of its router: those records will stop"));
+        ledger.differs("transforms", &format!("Debezium also publishes change events for table {table}, which does not go through the outbox event router; outbox-tailer will not publish them"));
     }
     tables::later(&mut ledger);
     tables::excluded(&mut ledger);
@@ -211,7 +211,7 @@ fn of_router(
     let other_plugin = Some(plugin).filter(|plugin| plugin != "pgoutput");
     let slot = server(&mut ledger, &mut file, other_plugin.as_deref());
     let publication =
-        ledger.becomes("publication.name", "stays as it is, for the way back; ours is postgres.publication");
+        ledger.explain("publication.name", "left unchanged so that you can switch back to Debezium; outbox-tailer uses its own publication (postgres.publication)");
     let exactly_once = delivery::exactly_once(&mut ledger, worker);
     kafka(&mut ledger, &mut file, brokers, exactly_once);
     ledger.becomes("table.include.list", "outbox.table");
@@ -260,7 +260,7 @@ fn kafka(ledger: &mut Ledger, file: &mut String, brokers: Option<&str>, exactly_
     file.push_str("\n[kafka]\n");
     match brokers {
         Some(brokers) => set(file, "brokers", brokers),
-        None => file.push_str("# bootstrap.servers of the Connect worker\nbrokers = \"\"\n"),
+        None => file.push_str("# Set this to bootstrap.servers of the Kafka Connect worker\nbrokers = \"\"\n"),
     }
     if exactly_once {
         set(file, "delivery", "exactly_once");
@@ -281,10 +281,10 @@ fn kafka(ledger: &mut Ledger, file: &mut String, brokers: Option<&str>, exactly_
         if name.starts_with("producer.override.partitioner.") {
             ledger.differs(
                 &name,
-                "keys may be in other partitions: here they are where Kafka's default puts them",
+                "keys might move to other partitions, because outbox-tailer uses the Java client's default partitioner",
             );
         } else {
-            ledger.note(&name, "not copied: kafka.properties takes librdkafka's names");
+            ledger.note(&name, "not copied: if you need it, add the equivalent librdkafka property to kafka.properties");
         }
     }
 }
@@ -302,7 +302,7 @@ fn sources(settings: &Settings, tables: &[String]) -> Vec<String> {
 /// What Connect leaves out where it is told to go on.
 fn dropped(ledger: &mut Ledger) {
     if ledger.is("errors.tolerance", "all") {
-        ledger.note("errors.tolerance", "what cannot be converted is left out there; here the worker stops at such an event and names it, until `outbox-tailer skip` goes past it");
+        ledger.note("errors.tolerance", "Kafka Connect skips a record that it cannot convert; outbox-tailer halts at such an event and reports it, until you run `outbox-tailer skip`");
     }
 }
 
@@ -314,23 +314,23 @@ fn besides(ledger: &mut Ledger) {
         ledger.note(
             "heartbeat.interval.ms",
             &format!(
-                "not needed: there are no more heartbeats in topic {}",
+                "not needed: outbox-tailer writes no heartbeats to topic {}",
                 visible(&format!("{before}.{prefix}"))
             ),
         );
     }
     if ledger.left.contains_key("heartbeat.action.query") {
-        ledger.note("heartbeat.action.query", "not needed: the statement is not run any more");
+        ledger.note("heartbeat.action.query", "not needed: outbox-tailer does not run this statement");
     }
     if ledger.is("provide.transaction.metadata", "true") {
         let topic = ledger.get("topic.transaction").unwrap_or("transaction").to_owned();
         ledger.note(
             "provide.transaction.metadata",
-            &format!("there are no more transactions in topic {}", visible(&format!("{prefix}.{topic}"))),
+            &format!("outbox-tailer writes no transaction metadata to topic {}", visible(&format!("{prefix}.{topic}"))),
         );
     }
     if ledger.left.contains_key("message.key.columns") {
-        let why = "not needed: it is the key of changes; an event whose row gets another one by UPDATE is not published again here";
+        let why = "not needed: it only sets the key of change events. If an UPDATE changes that key, Debezium publishes the event again and outbox-tailer does not";
         ledger.note("message.key.columns", why);
     }
     if ledger.is("extended.headers.enabled", "false") {
@@ -338,7 +338,7 @@ fn besides(ledger: &mut Ledger) {
     } else {
         ledger.note(
             "extended.headers.enabled",
-            "the headers __debezium.context.* of newer versions are left out",
+            "outbox-tailer does not write the __debezium.context.* headers that newer Debezium versions add",
         );
     }
 }
@@ -363,17 +363,17 @@ fn rest(ledger: &mut Ledger, router: &str, outbox: &Outbox) {
         if known(&name) || (NAMING.contains(&own) && (is_off || !(has_schemas || has_members))) {
             ledger.note(&name, "not needed");
         } else if own.starts_with("tracing.") {
-            ledger.note(&name, "only where OpenTelemetry is installed does Debezium write a trace: add { column = \"tracingspancontext\", span_context = true } to outbox.headers if consumers get traceparent");
+            ledger.note(&name, "Debezium writes trace headers only if OpenTelemetry is installed; if your consumers receive traceparent, add { column = \"tracingspancontext\", span_context = true } to outbox.headers");
         } else if NAMING.contains(&own) {
-            ledger.differs(&name, "names are not adjusted here");
+            ledger.differs(&name, "outbox-tailer does not adjust field or schema names");
         } else if own.ends_with(".propagate.source.type") {
             if has_schemas {
-                ledger.differs(&name, "schemas do not tell the columns' types here");
+                ledger.differs(&name, "outbox-tailer does not add the source column types to schemas");
             } else {
                 ledger.note(&name, "not needed");
             }
         } else {
-            ledger.differs(&name, "not known here: see whether it changes messages");
+            ledger.differs(&name, "unknown setting; check whether it affects the records");
         }
     }
 }
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_router_is_told_becomes_ours() {
+    fn router_settings_are_translated() {
         becomes(
             "table.op.invalid.behavior=warn",
             &[("topic", "outbox.event.{aggregatetype}"), ("headers", "[]"), ("null_key", "spread")],
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn converters_decide_on_the_formats() {
+    fn converters_determine_the_formats() {
         let of = |more: &str| {
             let mut plan = planned(more);
             let Outbox { key_format, payload_format, header_format, .. } = plan.parts.remove(0).outbox;
@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_to_the_connect_worker_is_told_unless_its_settings_are_there() {
+    fn an_unset_converter_is_reported_unless_the_connect_workers_settings_are_known() {
         let unset = SETTINGS.replace("key.converter=", "not.a.key=");
         let read = |worker: Settings| {
             let mut connector = file::parse(&format!("{unset}\nkey.converter.schemas.enable=false")).unwrap();
@@ -507,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn what_consumers_would_notice_is_named_and_nothing_else() {
+    fn only_differences_visible_to_consumers_are_reported() {
         for (more, named) in [
             ("transforms=outbox,mask\ntransforms.mask.type=a.MaskField", &["transforms.mask"][..]),
             (
@@ -542,7 +542,7 @@ mod tests {
     }
 
     #[test]
-    fn each_router_has_the_tables_whose_events_it_gets() {
+    fn each_router_is_assigned_the_tables_that_its_predicate_selects() {
         let class = "io.debezium.transforms.outbox.EventRouter";
         let two = format!(
             "table.include.list=public.orders,public.users,public.notes\ntransforms=outbox,users\n\
@@ -554,7 +554,7 @@ mod tests {
         let plan = planned(&two);
         let keys: Vec<_> = plan.parts.iter().map(|part| (&*part.tables[0], &*part.outbox.key)).collect();
         assert_eq!(keys, [("public.orders", "aggregateid"), ("public.users", "user_id")]);
-        assert_eq!(plan.differences, ["transforms"], "the notes are nobody's: {:?}", plan.lines);
+        assert_eq!(plan.differences, ["transforms"], "no router receives public.notes: {:?}", plan.lines);
         assert!(plan.file.contains("table = \"public.users\"\ntopic = \"outbox.event.{aggregatetype}\"\nid = \"id\"\nkey = \"user_id\""));
 
         let unclear = two.replace("predicates.o.type=a.TopicNameMatches", "predicates.o.type=a.HasHeaderKey");
@@ -565,7 +565,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_beside_the_outbox_that_the_router_does_not_get_is_no_outbox() {
+    fn a_captured_table_that_bypasses_the_router_is_not_an_outbox() {
         let predicate = "predicates=o,h\npredicates.o.type=a.TopicNameMatches\npredicates.o.pattern=shop.public.outbox\n\
                          transforms.outbox.predicate=o\n";
         let beats = "table.include.list=public.outbox,public.beats\nheartbeat.action.query=UPDATE beats SET at = now()\n";
@@ -584,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn the_schema_of_an_envelope_is_named_by_the_routed_value_also_where_the_topic_is_fixed() {
+    fn an_envelope_schema_is_named_after_the_routing_value_even_with_a_fixed_topic() {
         let plan = planned(
             "value.converter=a.JsonConverter\ntransforms.outbox.route.topic.replacement=orders\n\
              transforms.outbox.table.fields.additional.placement=type:envelope",

@@ -73,7 +73,7 @@ fn converter(ledger: &mut Ledger, worker: &Settings, name: &str) -> Form {
     if class.ends_with("StringConverter")
         && options.get("converter.encoding").is_some_and(|name| !is_utf_8(name))
     {
-        ledger.differs(&format!("{name}.converter.encoding"), "here all text is UTF-8");
+        ledger.differs(&format!("outbox-tailer always encodes text as UTF-8"), "here all text is UTF-8");
     }
     let form = match class.trim().rsplit('.').next().unwrap_or_default() {
         "StringConverter" => Form::Text,
@@ -82,16 +82,16 @@ fn converter(ledger: &mut Ledger, worker: &Settings, name: &str) -> Form {
         "ShortConverter" | "IntegerConverter" | "LongConverter" => Form::Integer,
         "ByteArrayConverter" | "ByteBufferConverter" | "BinaryDataConverter" => Form::Bytes,
         _ => {
-            ledger.differs(name, &format!("{} has no counterpart: ours is the text", visible(&class)));
+            ledger.differs(name, &format!("{} is not supported; outbox-tailer writes the value as text instead", visible(&class)));
             return Form::Text;
         }
     };
     let what = match form {
-        Form::Text | Form::Header => "the text",
-        Form::Bytes => "the bytes",
-        Form::Integer => "the bytes of the number",
-        Form::Json { schema: false } => "JSON without schemas",
-        Form::Json { schema: true } => "JSON with schemas",
+        Form::Text | Form::Header => "written as text",
+        Form::Bytes => "written as raw bytes",
+        Form::Integer => "written as a binary integer",
+        Form::Json { schema: false } => "written as JSON without schemas",
+        Form::Json { schema: true } => "written as JSON with schemas",
     };
     ledger.lines.push(format!("  {name} = {}{place}: {what}", visible(&class)));
     form
@@ -101,7 +101,7 @@ fn converter(ledger: &mut Ledger, worker: &Settings, name: &str) -> Form {
 /// headers Connect has a default (`WorkerConfig`).
 fn not_set(ledger: &mut Ledger, name: &str) -> Form {
     if name == "header.converter" {
-        ledger.note(name, "not set here: taken is Connect's default, SimpleHeaderConverter");
+        ledger.note(name, "not set; assuming Kafka Connect's default, SimpleHeaderConverter");
         return Form::Header;
     }
     let what =
@@ -109,7 +109,7 @@ fn not_set(ledger: &mut Ledger, name: &str) -> Form {
     ledger.differs(
         name,
         &format!(
-            "not set here, so the Connect worker's decides on {what}; taken is JsonConverter with schemas, as in Kafka's connect-distributed.properties: name the worker's own file with --worker if it is another"
+            "not set in the connector, so the Kafka Connect worker's setting determines {what}; assuming JsonConverter with schemas, as in Kafka's connect-distributed.properties. If yours differs, pass the Connect worker's configuration file with --worker"
         ),
     );
     Form::Json { schema: true }

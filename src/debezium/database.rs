@@ -34,12 +34,12 @@ impl Database {
             .into_iter()
             .find(is_open)
         {
-            return Err(Error::mistake(format!("{name} is filled in elsewhere")));
+            return Err(Error::mistake(format!("{name} contains a ${{...}} placeholder that only the connector can resolve")));
         }
         let file = format!("{}\n[kafka]\nbrokers = 'localhost:9092'\n", login(settings));
         let place = "the connector's database".to_owned();
         let config = config::parse(Some(&file), place, config::environment(), &Overrides::default())?;
-        let late = |_| Error::wait(format!("no answer within {} s", LIMIT.as_secs()));
+        let late = |_| Error::wait(format!("the server did not respond within {} s", LIMIT.as_secs()));
         timeout(LIMIT, Self::open(&config.postgres)).await.map_err(late)?
     }
 
@@ -62,7 +62,7 @@ impl Database {
             columns: row.get(3),
         };
         let tables =
-            rows.map_err(|e| sql_error("cannot look the tables up", e))?.iter().map(captured).collect();
+            rows.map_err(|e| sql_error("could not list the database's tables", e))?.iter().map(captured).collect();
         Ok(Database { sql, tables })
     }
 
@@ -84,11 +84,11 @@ impl Database {
         for table in plan.parts.iter().flat_map(alike::made) {
             let oid = "SELECT coalesce(to_regclass(format('%I.%I', $1::text, $2::text)), 0)::oid";
             let oid = self.sql.client.query_one(oid, &[&table.schema, &table.table]).await;
-            let oid: u32 = oid.map_err(|e| sql_error("cannot look a table up", e))?.get(0);
+            let oid: u32 = oid.map_err(|e| sql_error("could not look up an outbox table", e))?.get(0);
             if oid == 0 {
                 let place = "table.include.list".to_owned();
                 noticed
-                    .push((place, format!("there is no table {} in the connector's database", table.name())));
+                    .push((place, format!("table {} does not exist in the connector's database", table.name())));
                 continue;
             }
             noticed.extend(alike::stored(&self.sql.client, &table, oid, plan).await?);

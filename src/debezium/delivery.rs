@@ -25,7 +25,7 @@ pub(crate) fn exactly_once(ledger: &mut Ledger, worker: &Settings) -> bool {
     if worker.is_empty() && ledger.left.contains_key(EXACTLY_ONCE) {
         ledger.differs(
             EXACTLY_ONCE,
-            "Debezium delivers exactly once if the Connect worker has exactly.once.source.support = enabled: name its file with --worker, or set kafka.delivery = \"exactly_once\"",
+            "Debezium delivers exactly once if the Kafka Connect worker has exactly.once.source.support = enabled; pass that worker's configuration file with --worker, or set kafka.delivery = \"exactly_once\"",
         );
     } else if ledger.left.contains_key(EXACTLY_ONCE) {
         ledger.note(EXACTLY_ONCE, "has no effect: the Connect worker does not enable exactly-once delivery");
@@ -52,11 +52,11 @@ pub(crate) fn read(ledger: &mut Ledger, uses_source_topics: bool) {
 fn logical_messages(ledger: &mut Ledger) {
     const LISTS: [&str; 2] = ["message.prefix.include.list", "message.prefix.exclude.list"];
     if ledger.get(LISTS[1]).is_some_and(|list| listed(list).any(|pattern| pattern == ".*")) {
-        return ledger.note(LISTS[1], "not needed: the worker publishes no logical decoding messages either");
+        return ledger.note(LISTS[1], "not needed: outbox-tailer publishes no logical decoding messages either");
     }
     let prefix = ledger.get("topic.prefix").or(ledger.get("database.server.name")).unwrap_or_default();
     let why = format!(
-        "the worker does not publish logical decoding messages (pg_logical_emit_message): any such records in topic {}.message will stop",
+        "outbox-tailer does not publish logical decoding messages (pg_logical_emit_message), so topic {}.message will receive no more of them",
         visible(prefix)
     );
     match LISTS.into_iter().find(|name| ledger.get(name).is_some_and(|list| !list.is_empty())) {
@@ -76,27 +76,27 @@ fn difference(name: &str, value: &str, uses_source_topics: bool) -> Option<&'sta
     };
     Some(match (name, value) {
         ("skipped.operations", _) if listed(value).any(|operation| operation == "c") => {
-            "Debezium skips inserts, and the worker publishes every insert"
+            "Debezium skips inserts, but outbox-tailer publishes every insert"
         }
         ("slot.stream.params", _) if !value.split(';').all(is_harmless) => {
-            "the worker passes no parameters to pgoutput: it also publishes rows that were replicated from another server"
+            "outbox-tailer does not pass these parameters to pgoutput, so it also publishes rows that were replicated from another server"
         }
         ("snapshot.mode", "always") => {
-            "Debezium publishes all stored rows again at each start, and the worker does not; `outbox-tailer backfill` does that on request"
+            "Debezium republishes all stored rows at each start, but outbox-tailer does not; `outbox-tailer backfill` does that on request"
         }
         ("snapshot.mode", "initial_only") => {
-            "Debezium stops after its snapshot, and the worker publishes every new event"
+            "Debezium stops after its snapshot, but outbox-tailer publishes every new event"
         }
         ("snapshot.mode", "custom" | "configuration_based") => {
-            "this mode may take snapshots or turn streaming off; the worker takes no snapshot and always streams"
+            "this mode can take snapshots or turn streaming off; outbox-tailer takes no snapshot and always streams"
         }
         ("lsn.flush.mode", "manual") | ("flush.lsn.source", "false") => {
-            "Debezium does not confirm its position to the slot, but adopt waits for that, and the worker publishes everything after the confirmed position: let the connector confirm first"
+            "Debezium does not advance the slot's confirmed_flush_lsn, but the takeover waits for that, and outbox-tailer publishes everything after it; let the connector flush its LSN first"
         }
         ("topic.naming.strategy", _)
             if uses_source_topics && !value.ends_with(".schematopicnamingstrategy") =>
         {
-            "predicates and schema names were derived for SchemaTopicNamingStrategy: check the tables and envelope_schema in [[outbox]]"
+            "predicates and schema names were translated assuming SchemaTopicNamingStrategy; check the tables and envelope_schema in [[outbox]]"
         }
         _ => return None,
     })
@@ -106,23 +106,23 @@ fn difference(name: &str, value: &str, uses_source_topics: bool) -> Option<&'sta
 fn remark(name: &str, value: &str) -> Option<&'static str> {
     Some(match (name, value) {
         ("snapshot.mode", "when_needed") => {
-            "the worker takes no snapshot: if the slot is lost, it halts until `outbox-tailer recover` has published the missing events"
+            "outbox-tailer takes no snapshot: if the replication slot is lost, it halts until `outbox-tailer recover` has published the missing events"
         }
         ("event.processing.failure.handling.mode", "warn" | "skip" | "ignore") => {
-            "Debezium skips an event that it cannot process; the worker halts at such an event, unless on_poison in [[outbox]] is set"
+            "Debezium skips an event that it cannot process; outbox-tailer halts at such an event, unless on_poison in [[outbox]] is set"
         }
         ("include.unknown.datatypes", "true") => {
-            "Debezium writes a column of a type that it does not know as bytes, which may differ here: the comparison of --dry-run shows that"
+            "Debezium writes a column of an unknown type as bytes, and outbox-tailer might write it differently; the record comparison of --dry-run shows whether it does"
         }
         ("signal.data.collection" | "signal.enabled.channels" | "signal.kafka.topic", _) => {
-            "the worker reads no signals; `outbox-tailer backfill` replaces an ad hoc snapshot"
+            "outbox-tailer reads no signals; use `outbox-tailer backfill` instead of an ad hoc snapshot"
         }
         ("notification.enabled.channels" | "notification.sink.topic.name", _) => {
-            "the worker sends no notifications"
+            "outbox-tailer sends no notifications"
         }
-        ("openlineage.integration.enabled", "true") => "the worker sends no lineage events",
+        ("openlineage.integration.enabled", "true") => "outbox-tailer sends no lineage events",
         _ if name.ends_with(".table.op.invalid.behavior") && value == "fatal" => {
-            "an UPDATE of the outbox stops Debezium; the worker ignores it"
+            "an UPDATE of the outbox table stops Debezium; outbox-tailer ignores it"
         }
         _ => return None,
     })

@@ -81,7 +81,7 @@ pub(crate) fn rewrite(
         },
         Err(why) => {
             ledger
-                .differs(name, &format!("only Debezium can apply it ({why}): write outbox.topic_regex anew"));
+                .differs(name, &format!("outbox-tailer cannot apply this regular expression or its replacement ({why}); rewrite outbox.topic_regex"));
             outbox.rewrite = Some((regex, replacement));
         }
     }
@@ -94,7 +94,7 @@ pub(crate) fn check_topic(ledger: &mut Ledger, router: &str, outbox: &Outbox) {
         None => Ok(topic),
     });
     if let Ok(Err(why)) = topic.map(|topic| topic.check_constant_text()) {
-        let why = format!("the topic is invalid, correct it in the configuration: {why}");
+        let why = format!("the topic name is invalid: {why}; correct it in the generated configuration");
         ledger.differs(&format!("{router}route.topic.replacement"), &why);
     }
 }
@@ -142,7 +142,8 @@ fn placements(ledger: &mut Ledger, router: &str, way: Way, outbox: &mut Outbox) 
         .filter(|(place, _)| lower.contains(&format!(":{place}")))
         .map(|(_, ours)| format!("outbox.{ours}"))
         .collect();
-    ledger.becomes(&name, &ours.join(", "));
+    let ours = if ours.is_empty() { "no setting".to_owned() } else { ours.join(", ") };
+    ledger.becomes(&name, &ours);
     for placement in listed(&placements) {
         let mut parts = placement.split(':').map(str::trim);
         let (column, place) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
@@ -154,9 +155,9 @@ fn placements(ledger: &mut Ledger, router: &str, way: Way, outbox: &mut Outbox) 
             "envelope" => outbox.envelope.push((alias, column.to_owned())),
             "partition" if way == Way::Server => ledger
                 .lines
-                .push(format!("  {column} as the partition: Debezium Server leaves that to the key, too")),
+                .push(format!("  {column}:partition: not needed: Debezium Server ignores this placement and partitions by key, as outbox-tailer does")),
             "partition" => outbox.partition = Some(column.to_owned()),
-            _ => ledger.differs(&name, &format!("{placement} names no place that is known here")),
+            _ => ledger.differs(&name, &format!("{placement} has an unknown placement (expected header, envelope or partition)")),
         }
     }
 }
@@ -167,12 +168,12 @@ pub(crate) fn header(ledger: &mut Ledger, setting: &str, header: Header, outbox:
     if name == ID {
         ledger.differs(
             setting,
-            "a second header id is left out: outbox.id_header can call the first another name",
+            "a second header named id is omitted; outbox.id_header can rename the header with the event id",
         );
         return;
     }
     if outbox.headers.iter().any(|other| other.name == *name) {
-        ledger.differs(setting, &format!("of two headers {name} only the last is written"));
+        ledger.differs(setting, &format!("header {name} is defined twice; outbox-tailer writes only the last one"));
         outbox.headers.retain(|other| other.name != *name);
     }
     outbox.headers.push(header);
@@ -191,7 +192,7 @@ fn timestamp(ledger: &mut Ledger, router: &str, way: Way, outbox: &mut Outbox) {
     let name = format!("{router}table.field.event.timestamp");
     if way == Way::Server {
         if ledger.left.contains_key(&name) {
-            ledger.note(&name, "not needed: Debezium Server does not pass it on");
+            ledger.note(&name, "not needed: Debezium Server does not use it as the record timestamp");
         }
         return;
     }
@@ -204,14 +205,14 @@ fn payload(ledger: &mut Ledger, router: &str, form: Form, outbox: &mut Outbox) {
     let expanded = switched(
         ledger,
         &name,
-        "outbox.payload_format, as Debezium writes it: without members that are null, without empty arrays, numbers as Java prints them, and in an array of unlike objects the members in any order; \"text\" is the payload as it was stored",
+        "outbox.payload_format, which matches Debezium's output: null fields and empty arrays are dropped, numbers are formatted as in Java, and field order can vary in an array of objects with different fields; use \"text\" to publish the payload as stored",
     );
     let enveloped = !outbox.envelope.is_empty();
     if form == Form::Text && (expanded || enveloped) {
-        ledger.lines.push("  value.converter writes Struct{...} for an object, which is no JSON, and so does the worker; outbox.payload_format = \"expanded\" is JSON".to_owned());
+        ledger.lines.push("  value.converter: StringConverter writes an object as Struct{...}, which is not JSON, and outbox-tailer does the same; set outbox.payload_format = \"expanded\" for JSON".to_owned());
     }
     if form == Form::Bytes && enveloped {
-        ledger.differs("value.converter", "it has no bytes for an envelope: here it is JSON");
+        ledger.differs("value.converter", "a byte converter cannot write an envelope; outbox-tailer writes it as JSON");
     }
     let schema = form == Form::Json { schema: true };
     outbox.payload_format = match form {
@@ -233,10 +234,10 @@ fn payload(ledger: &mut Ledger, router: &str, form: Form, outbox: &mut Outbox) {
         }
     }
     if enveloped && schema {
-        ledger.lines.push(format!("  the schema in the value is named after each event's own {}; Debezium keeps the name that the first event since its start gave it", outbox.routed_by));
+        ledger.lines.push(format!("  outbox-tailer names the value schema after each event's {}; Debezium keeps the name from the first event after it starts", outbox.routed_by));
     }
     let version = format!("{router}table.field.event.schema.version");
     if ledger.left.contains_key(&version) && enveloped && schema {
-        ledger.differs(&version, "the schema in the value has no \"version\" here; all else is the same");
+        ledger.differs(&version, "outbox-tailer omits \"version\" from the value schema; the rest is identical");
     }
 }

@@ -39,7 +39,7 @@ pub(crate) fn read(path: &Path, worker: Option<&Path>) -> Result<Connector> {
     let Some(path) = worker else { return Ok(connector) };
     let bytes = bytes(path)?;
     let worker = parse_worker(&config::decode(&bytes).unwrap_or_else(|_| latin1(&bytes)))
-        .ok_or_else(|| Error::mistake(format!("{}: it holds no key.converter: is it the Connect worker's file, such as connect-distributed.properties?", path.display())))?;
+        .ok_or_else(|| Error::mistake(format!("{}: key.converter is not set in this file; pass the Kafka Connect worker's configuration, such as connect-distributed.properties", path.display())))?;
     Ok(Connector {
         brokers: worker.get("bootstrap.servers").cloned().or(connector.brokers),
         worker,
@@ -49,7 +49,7 @@ pub(crate) fn read(path: &Path, worker: Option<&Path>) -> Result<Connector> {
 
 fn bytes(path: &Path) -> Result<Vec<u8>> {
     config::read_limited(path)
-        .map_err(|e| Error::mistake(format!("cannot read {}", path.display())).because(e))
+        .map_err(|e| Error::mistake(format!("could not read {}", path.display())).because(e))
 }
 
 fn read_connector(path: &Path) -> Result<Connector> {
@@ -114,7 +114,7 @@ fn is_json(text: &str) -> bool {
 pub(crate) fn parse(text: &str) -> Result<Connector, String> {
     let other = |why| match other_format(text) {
         Some(format) => format!(
-            "this is {format}, which adopt does not read: save the JSON that Kafka Connect returns for GET /connectors/NAME, and use that file"
+            "the file is {format}, which is not supported; save the JSON that Kafka Connect returns for GET /connectors/NAME, and use that file"
         ),
         None => why,
     };
@@ -126,7 +126,7 @@ fn parse_connector(text: &str) -> Result<Connector, String> {
     if is_json(text) {
         // serde's message names a place, never a value.
         let json: Value = serde_json::from_str(text)
-            .map_err(|e| format!("it is no JSON, which has no comments and no comma before a }}: {e}"))?;
+            .map_err(|e| format!("invalid JSON (comments and trailing commas are not allowed): {e}"))?;
         collect(&json, &mut found);
     } else {
         // Properties with colons look much like YAML, where quotes do not belong to a value. With = they are none.
@@ -134,7 +134,7 @@ fn parse_connector(text: &str) -> Result<Connector, String> {
         documents.iter().for_each(|document| collect(document, &mut found));
         let settings = properties(text);
         if found.is_empty() && !settings.keys().any(|name| names_class(name)) {
-            return Err("it holds no connector.class: a connector is JSON as Kafka Connect takes it, a KafkaConnector of Strimzi, or properties (JSON has no comments, YAML no tabs)".to_owned());
+            return Err("connector.class was not found; provide Kafka Connect JSON (without comments), a Strimzi KafkaConnector (YAML without tabs), or a properties file".to_owned());
         }
         if found.is_empty() {
             found.push(settings);
@@ -147,14 +147,14 @@ fn parse_connector(text: &str) -> Result<Connector, String> {
         connectors.retain(|connector| is_connector(&connector.settings));
     }
     match connectors.len() {
-        0 => Err("it holds no connector of Debezium for PostgreSQL".to_owned()),
+        0 => Err("the file defines no Debezium PostgreSQL connector".to_owned()),
         1 if workers.len() == 1 => {
             let worker = workers.remove(0);
             let brokers = worker.get("bootstrap.servers").cloned();
             Ok(Connector { worker, brokers, ..connectors.remove(0) })
         }
         1 => Ok(connectors.remove(0)),
-        _ => Err("it holds several connectors of Debezium for PostgreSQL: adopt them one by one, each from a file of its own".to_owned()),
+        _ => Err("the file defines several Debezium PostgreSQL connectors; put each into its own file and adopt them one at a time".to_owned()),
     }
 }
 
@@ -312,10 +312,10 @@ fn connector(settings: Settings) -> Result<Connector, String> {
     }
     let sink = theirs.get("debezium.sink.type").map_or("kafka", |sink| sink.trim());
     if sink != "kafka" {
-        return Err("debezium.sink.type is not kafka: the worker publishes to Kafka only".to_owned());
+        return Err("debezium.sink.type is not kafka, and outbox-tailer publishes to Kafka only".to_owned());
     }
     let brokers = theirs.remove("debezium.sink.kafka.producer.bootstrap.servers");
-    let mut settings = Settings::from([("name".to_owned(), "of Debezium Server".to_owned())]);
+    let mut settings = Settings::from([("name".to_owned(), "in Debezium Server".to_owned())]);
     for part in ["key", "value", "header"] {
         format(&mut theirs, part, &mut settings)?;
     }
@@ -437,7 +437,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn properties_are_read_as_java_does() {
+    fn properties_are_parsed_as_in_java() {
         let settings = properties("# a comment\na\\ b = \\u0061\\tc\\=d\nlist: one,\\\n   two\n");
         assert_eq!(settings["a b"], "a\tc=d");
         assert_eq!(settings["list"], "one,two");
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connector_is_found_in_what_people_keep_it_in() {
+    fn a_connector_is_found_in_every_supported_file_format() {
         let strimzi = format!(
             "# ours\n---\nkind: ConfigMap\ndata: {{ a: b }}\n---\napiVersion: kafka.strimzi.io/v1beta2\nkind: KafkaConnector\nmetadata:\n  name: shop\n  labels: {{ strimzi.io/cluster: c }}\nspec:\n  class: {CLASS}\n  tasksMax: 1\n  config:\n    database.port: 5432\n    slot.drop.on.stop: false\n    slot.name: \"s\"\n"
         );
@@ -480,11 +480,11 @@ mod tests {
         let two = format!(
             "name: a\nconfig: {{ connector.class: {CLASS} }}\n---\nname: b\nconfig: {{ connector.class: {CLASS} }}\n"
         );
-        assert!(parse(&two).err().unwrap().contains("several connectors"));
+        assert!(parse(&two).err().unwrap().contains("several Debezium PostgreSQL connectors"));
     }
 
     #[test]
-    fn a_connect_worker_is_found_beside_the_connector_or_in_its_own_file() {
+    fn connect_worker_settings_are_found_in_the_connector_file_or_their_own() {
         let worker = "kind: KafkaConnect\nspec:\n  bootstrapServers: k:9092\n  config:\n    key.converter: a.StringConverter\n";
         let both = format!("{worker}---\nkind: KafkaConnector\nspec:\n  class: {CLASS}\n  config: {{}}\n");
         let found = parse(&both).unwrap();
@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn debezium_servers_properties_become_those_of_a_connector() {
+    fn debezium_server_properties_are_mapped_to_connector_settings() {
         let file = format!(
             "debezium.sink.type=kafka\ndebezium.sink.kafka.producer.bootstrap.servers=k:9092\ndebezium.sink.kafka.producer.linger.ms=5\n\
              debezium.source.connector.class={CLASS}\ndebezium.source.database.hostname=${{DB_HOST:db}}\n%prod.debezium.source.slot.name=live\n\
@@ -541,14 +541,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_escaped_is_left_to_debezium() {
+    fn escaped_placeholders_are_kept() {
         for escaped in ["$${x}", "\\${x}", "\\$${x}"] {
             assert_eq!(written_out(&format!("a.{escaped}.{escaped}")), "a.${x}.${x}", "{escaped}");
         }
     }
 
     #[test]
-    fn containers_have_the_same_in_their_variables() {
+    fn settings_are_read_from_container_environment_variables() {
         let variables = [
             ("DEBEZIUM_SINK_TYPE", "kafka"),
             ("DEBEZIUM_SOURCE_CONNECTOR_CLASS", CLASS),
@@ -581,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn the_operators_resource_is_what_it_makes_of_it() {
+    fn a_debezium_server_resource_is_mapped_as_the_operator_does() {
         let text = format!(
             "apiVersion: debezium.io/v1alpha1
 kind: DebeziumServer
@@ -621,7 +621,8 @@ spec:
         std::fs::write(&path, file(b"slot.name=b\xfccher\n")).unwrap();
         assert_eq!(read(&path, None).unwrap().settings["slot.name"], "bücher");
         std::fs::write(&path, b"{\"name\": \"b\xfccher\"}").unwrap();
-        assert!(read(&path, None).err().unwrap().line().contains("line 1: this is not UTF-8"));
+        let error = read(&path, None).err().unwrap().line();
+        assert!(error.contains("line 1") && error.contains("UTF-8"), "{error}");
         std::fs::write(&path, format!("\u{feff}{{\"config\": {{\"connector.class\": \"{CLASS}\"}}}}"))
             .unwrap();
         assert_eq!(read(&path, None).unwrap().settings["connector.class"], CLASS);

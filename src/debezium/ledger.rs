@@ -17,12 +17,19 @@ impl Ledger {
         Ledger { left, lines: Vec::new(), differences: Vec::new() }
     }
 
-    /// A setting that becomes `ours`. The value is trimmed, as by Kafka Connect (`ConfigDef.parseType`).
+    /// Removes a setting, reports that it maps to the configuration key `ours`, and returns its
+    /// value.
     pub(crate) fn becomes(&mut self, name: &str, ours: &str) -> Option<String> {
+        self.explain(name, &format!("becomes {ours}"))
+    }
+
+    /// Removes a setting, reports it with its value and `outcome`, and returns the value, trimmed
+    /// as by Kafka Connect (`ConfigDef.parseType`).
+    pub(crate) fn explain(&mut self, name: &str, outcome: &str) -> Option<String> {
         let value = self.left.remove(name)?;
         let note = if trimmed(&value) == value { "" } else { " (without the surrounding white space)" };
         let value = trimmed(&value).to_owned();
-        self.lines.push(format!("  {name} = {}: {ours}{note}", visible(&value)));
+        self.lines.push(format!("  {name} = {}: {outcome}{note}", visible(&value)));
         Some(value)
     }
 

@@ -21,7 +21,7 @@ pub(crate) fn read(ledger: &mut Ledger, topics: &[&str]) -> String {
         // Connect creates no topics then, but its producer lets the brokers create them. Ours never does.
         ledger.note(
             "topic.creation.*",
-            "not set. If the brokers create your topics (auto.create.topics.enable), add [kafka.new_topics] to the configuration: without it, the stream waits at the first event for a missing topic",
+            "not set. If the brokers create your topics (auto.create.topics.enable), add [kafka.new_topics] to the configuration; without it, publishing waits at the first event whose topic does not exist",
         );
         section = COMMENTED_OUT.to_owned();
     }
@@ -33,7 +33,7 @@ pub(crate) fn read(ledger: &mut Ledger, topics: &[&str]) -> String {
             Ok(-1) => {} // the brokers' default is ours
             Ok(count) => drop(writeln!(section, "{ours} = {count}")),
             Err(_) => {
-                ledger.lines.push(format!("  {name} is filled in elsewhere: write its value into the file"))
+                ledger.lines.push(format!("  {name} is a placeholder, not a number; write its actual value into the generated configuration"))
             }
         }
     }
@@ -42,7 +42,7 @@ pub(crate) fn read(ledger: &mut Ledger, topics: &[&str]) -> String {
     if !settings.is_empty() {
         let settings: Vec<String> =
             settings.iter().map(|(name, value)| format!("{} = {}", text(name), text(value))).collect();
-        ledger.lines.push(format!("  {group}*: kafka.new_topics.settings"));
+        ledger.lines.push(format!("  {group}*: becomes kafka.new_topics.settings"));
         let _ = writeln!(section, "settings = {{ {} }}", settings.join(", "));
     }
     ledger.take(BEFORE);
@@ -65,11 +65,11 @@ fn group(ledger: &mut Ledger, topics: &[&str]) -> String {
         ledger.take(&before);
         let name = format!("{before}*");
         if means == Some(false) {
-            ledger.note(&name, "not needed: no topic of the events is made by it");
+            ledger.note(&name, "not needed: this group applies to no outbox topic");
         } else {
             ledger.differs(
                 &name,
-                "it may mean some topics of the events, and the worker makes all alike: make those by hand",
+                "this group might match only some outbox topics, but outbox-tailer creates all topics with the same settings; create the group's topics manually",
             );
         }
     }
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn topics_are_made_as_by_the_group_that_they_are_in() {
+    fn topics_are_created_with_the_settings_of_their_group() {
         let of = |settings: &str| read(settings, TOPICS);
         let default = "default.partitions=12 default.replication.factor=-1 default.cleanup.policy=compact";
         let as_default =
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn all_topics_of_the_events_have_to_be_in_one_group() {
+    fn a_group_applies_only_if_it_matches_all_outbox_topics() {
         let group = "default.partitions=1 groups=g g.include=a.* g.partitions=2";
         assert!(read(group, &["a1", "a2"]).0.contains("partitions = 2"));
         let (section, named) = read(group, &["a1", "b"]);

@@ -135,7 +135,7 @@ impl Outbox {
                 let _ = writeln!(file, "{key} = {value}");
             }
             if !self.headers.iter().any(|header| header.name == "revision") {
-                file.push_str("# a column that grows with each event of a key, for recover, backfill and handover\n# order = \"\"\n");
+                file.push_str("# A column that increases with each event of a key. recover, backfill and handover sort stored rows by it.\n# order = \"\"\n");
             }
         }
         file

@@ -42,7 +42,7 @@ pub(crate) fn share(
             Some(at) if are_named && gets(&routers[at]).is_some() => shares[at].push(table),
             Some(_) => {
                 return Err(format!(
-                    "transforms {} are outbox event routers, and which of them gets the events of {table} is not clear: in a copy of the file name each table in table.include.list, and give each router a predicate TopicNameMatches",
+                    "transforms {} are outbox event routers, and it is unclear which one receives the events of table {table}; in a copy of the file, name each table in table.include.list and give each router a TopicNameMatches predicate",
                     routers.join(" and ")
                 ));
             }

@@ -41,12 +41,12 @@ pub(crate) fn server(ledger: &mut Ledger, file: &mut String, other_plugin: Optio
         if let Some(value) = ledger.becomes(theirs, "postgres.url")
             && value.contains("${")
         {
-            ledger.lines.push(format!("  {theirs} is filled in elsewhere: write its value into the file"));
+            ledger.lines.push(format!("  {theirs} contains a placeholder; write its actual value into the generated configuration"));
         }
     }
     if ledger.left.contains_key("database.password") {
         ledger
-            .note("database.password", "not copied: put it into the file that postgres.password_file names");
+            .note("database.password", "not copied; store it in a file and set postgres.password_file to that file");
         file.push_str("# password_file = \"/run/secrets/postgres\"\n");
     }
     let tls = [
@@ -61,7 +61,7 @@ pub(crate) fn server(ledger: &mut Ledger, file: &mut String, other_plugin: Optio
         }
     }
     let slot = match other_plugin {
-        Some(_) => ledger.becomes("slot.name", "stays Debezium's: the worker has one of its own"),
+        Some(_) => ledger.explain("slot.name", "not taken over; outbox-tailer creates its own replication slot"),
         None => ledger.becomes("slot.name", "postgres.slot"),
     };
     let slot = slot.unwrap_or_else(|| "debezium".to_owned());

@@ -77,7 +77,7 @@ fn alternatives(pattern: &str) -> Vec<String> {
     }
 }
 
-pub(crate) const UNKNOWN: &str = "table.include.list does not name the outbox table: replace the pattern by schema.table in a copy of the file";
+pub(crate) const UNKNOWN: &str = "could not determine the outbox table from table.include.list; in a copy of the file, replace the pattern with schema.table";
 
 /// The tables that the connector's expressions mean, and that have the columns of its events.
 ///
@@ -95,7 +95,7 @@ pub(crate) fn find(settings: &Settings, all: &[Captured]) -> Result<Tables, Stri
     let meant: Vec<&Captured> =
         meant.filter(|table| events.iter().all(|column| has(table, column))).collect();
     if meant.is_empty() {
-        return Err(format!("{UNKNOWN}; no table that it means has columns {}", events.join(" and ")));
+        return Err(format!("{UNKNOWN} (no matching table has the columns {})", events.join(" and ")));
     }
     let names: BTreeSet<String> = meant.iter().map(|table| table.root.clone()).collect();
     Ok(Tables {
@@ -109,10 +109,10 @@ pub(crate) fn later(ledger: &mut Ledger) {
     const LIST: &str = "table.include.list";
     let Some(list) = ledger.left.get(LIST).filter(|_| named(&ledger.left).is_none()).cloned() else { return };
     if listed(&list).all(names_schema) {
-        let why = "an expression: here are the tables that it means today; name later ones and run `init`";
+        let why = "the pattern was resolved to the tables that match now; add future tables to [[outbox]] and run `outbox-tailer init`";
         ledger.note(LIST, why);
     } else {
-        let why = "the outboxes of schemas that are still to come are not published: name each in the configuration and run `init` before its first event";
+        let why = "the pattern also matches outbox tables in future schemas, which outbox-tailer will not publish automatically; add each to [[outbox]] and run `outbox-tailer init` before its first event";
         ledger.differs(LIST, why);
     }
 }
@@ -123,7 +123,7 @@ pub(crate) fn excluded(ledger: &mut Ledger) {
     for name in named(&ledger.left).map(|tables| tables.names).unwrap_or_default() {
         if name.split_once('.').is_some_and(|(schema, table)| !rule.takes(schema, table)) {
             let why = format!(
-                "the schema and table lists exclude {name}, but the worker would publish it: remove it from [[outbox]]"
+                "the connector's schema and table lists exclude {name}, but outbox-tailer would publish it; remove it from [[outbox]]"
             );
             ledger.differs("table.include.list", &why);
         }
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_taken_out_of_simple_expressions() {
+    fn names_are_extracted_from_simple_patterns() {
         for (list, names) in [
             ("public.outbox", Some(vec!["public.outbox"])),
             (r"public\.outbox, sales[.]events", Some(vec!["public.outbox", "sales.events"])),
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expression_for_the_schema_means_outboxes_that_are_still_to_come() {
+    fn a_schema_pattern_is_reported_because_it_matches_future_outboxes() {
         for (list, named) in [
             ("public.outbox_.*", false),
             (r"^shop\.(outbox|events)_\d+$, public.outbox", false),
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn what_heartbeats_and_signals_are_written_into_is_no_outbox() {
+    fn heartbeat_and_signal_tables_are_not_outboxes() {
         for (setting, value, own) in [
             ("heartbeat.action.query", "UPDATE \"public\".\"Beats\" SET at = now()", &["public.beats"][..]),
             (
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_take_whole_names_in_any_case() {
+    fn lists_match_whole_names_case_insensitively() {
         let rule =
             Rule::of(&settings(&[("table.include.list", "public.OutBox.*"), ("schema.exclude.list", "old")]));
         assert!(rule.takes("public", "outbox_2024") && !rule.takes("public", "an_outbox"));

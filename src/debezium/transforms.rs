@@ -34,7 +34,7 @@ pub(crate) fn find(ledger: &mut Ledger) -> Result<Chain, String> {
     let mut transforms: Vec<String> = listed(&names).map(|name| format!("transforms.{name}.")).collect();
     let is_router = |prefix: &String| ledger.is(&format!("{prefix}type"), ROUTER);
     let at = transforms.iter().position(is_router).ok_or_else(|| {
-        format!("no transform is {ROUTER}: it publishes changes of rows, not events of an outbox")
+        format!("the connector has no {ROUTER} transform, so it publishes row changes and not outbox events")
     })?;
     let after = transforms.split_off(at + 1);
     let router = transforms.pop().unwrap_or_default();
@@ -58,11 +58,11 @@ pub(crate) fn read(
     let name = format!("{}predicate", chain.router);
     let is_there = ledger.left.contains_key(&name);
     match gets(ledger, &chain.router, Some(sources)) {
-        Gets::All if is_there => ledger.note(&name, "it picks all events of the outbox"),
+        Gets::All if is_there => ledger.note(&name, "not needed: it selects all outbox events"),
         Gets::All => {}
         _ => ledger.differs(
             &name,
-            "it leaves events of the outbox to Debezium's own topics: here all of them are published as events",
+            "some outbox rows might bypass the event router and go to Debezium's change topics; outbox-tailer publishes all of them as events",
         ),
     }
     for prefix in &chain.before {
@@ -124,32 +124,32 @@ fn transform(ledger: &mut Ledger, prefix: &str, gets: Gets, before: bool, forms:
     let class = of("type").trim();
     let kind = class.rsplit('.').next().unwrap_or_default().trim_end_matches("$Value").to_owned();
     match (kind.as_str(), gets) {
-        (_, Gets::None) => ledger.note(setting, "not needed: it gets no events of the outbox"),
+        (_, Gets::None) => ledger.note(setting, "not needed: its predicate selects no outbox events"),
         ("InsertHeader", Gets::All) => {
             // Connect trims every setting (`ConfigDef.parseType`).
             let (name, literal) = (of("header").trim().to_owned(), of("value.literal").trim());
-            ledger.note(setting, "outbox.headers");
+            ledger.note(setting, "becomes outbox.headers");
             let value = constant(literal, forms.header).unwrap_or_else(|| {
-                ledger.differs(setting, &format!("Connect may print {} in another way", visible(literal)));
+                ledger.differs(setting, &format!("Kafka Connect might format the literal {} differently from outbox-tailer", visible(literal)));
                 literal.to_owned()
             });
             event_router::header(ledger, setting, Header { name, from: From::Constant(value) }, outbox);
             if before {
-                ledger.differs(setting, "its header comes before the id there, behind it here");
+                ledger.differs(setting, "Debezium writes this header before the id header, but outbox-tailer writes it after");
             }
         }
-        ("DropHeaders", Gets::All) if before => ledger.note(setting, "not needed: there are none yet"),
+        ("DropHeaders", Gets::All) if before => ledger.note(setting, "not needed: records have no headers before the event router"),
         ("DropHeaders", Gets::All) => {
             let dropped: Vec<&str> = listed(of("headers")).collect();
             outbox.headers.retain(|header| !dropped.contains(&header.name.as_str()));
             if dropped.contains(&"id") {
-                ledger.differs(setting, "the header with the id stays: recover knows events by it");
+                ledger.differs(setting, "outbox-tailer keeps the id header, because `outbox-tailer recover` identifies events by it");
             } else {
-                ledger.note(setting, "outbox.headers");
+                ledger.note(setting, "the dropped headers are left out of outbox.headers");
             }
         }
         ("RegexRouter", Gets::All) if !before && outbox.rewrite.is_none() => {
-            ledger.note(setting, "outbox.topic_regex");
+            ledger.note(setting, "becomes outbox.topic_regex");
             let (regex, replacement) =
                 (trimmed(of("regex")).to_owned(), trimmed(of("replacement")).to_owned());
             event_router::rewrite(ledger, setting, regex, replacement, outbox);
@@ -162,12 +162,12 @@ fn transform(ledger: &mut Ledger, prefix: &str, gets: Gets, before: bool, forms:
             ledger.note(setting, "not needed: it does not change events")
         }
         ("SetSchemaMetadata" | "SetSchemaMetadata$Key", _) if !has_schema(class, forms) => {
-            ledger.note(setting, "not needed: the messages have no schemas")
+            ledger.note(setting, "not needed: the records have no schemas")
         }
         _ if class.is_empty() => {
-            ledger.differs(setting, "the file does not say what it is: its type is missing")
+            ledger.differs(setting, "this transform has no type setting, so its effect is unknown")
         }
-        _ => ledger.differs(setting, &format!("{} has no counterpart", visible(class))),
+        _ => ledger.differs(setting, &format!("transform {} is not supported", visible(class))),
     }
 }
 
@@ -239,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn constants_are_printed_as_connect_prints_what_it_has_read_out_of_them() {
+    fn header_literals_are_parsed_and_formatted_as_in_connect() {
         for (literal, printed) in [
             ("plant-service", "plant-service"),
             ("1", "1"),
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_predicate_picks_all_events_none_or_some() {
+    fn a_predicate_selects_all_some_or_no_events() {
         let topics = ["grid.public.outbox".to_owned(), "grid.public.returns".to_owned()];
         let by = |pattern, negated| {
             picked(

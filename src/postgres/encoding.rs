@@ -38,7 +38,7 @@ impl Encoding {
     pub(crate) async fn of(settings: &Postgres) -> Result<Option<Self>> {
         let sql = postgres::connect(settings).await?;
         let row = sql.client.query_one("SELECT current_setting('server_encoding')", &[]).await;
-        let name: String = row.map_err(|e| sql_error("cannot read the database's encoding", e))?.get(0);
+        let name: String = row.map_err(|e| sql_error("could not read the database encoding", e))?.get(0);
         Ok((name != "UTF8").then_some(Encoding { name, sql }))
     }
 
@@ -49,7 +49,7 @@ impl Encoding {
     /// Lets a session send what is stored, from its next command on.
     pub(crate) async fn as_stored(session: &mut Session) -> Result<()> {
         session
-            .query("does not send texts as they are stored", "SET client_encoding = 'SQL_ASCII'")
+            .query("could not set client_encoding to SQL_ASCII", "SET client_encoding = 'SQL_ASCII'")
             .await
             .map(drop)
     }
@@ -93,7 +93,7 @@ impl Encoding {
         match self.sql.client.query_one(convert, &[&stored, &self.name]).await {
             Ok(row) => Ok(Some(row.get(0))),
             Err(e) if e.code().is_some_and(|code| NO_SUCH_CHARACTER.contains(&code.code())) => Ok(None),
-            Err(e) => Err(sql_error("cannot turn a text into UTF-8", e)),
+            Err(e) => Err(sql_error("could not convert a value to UTF-8", e)),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use tokio_postgres::error::SqlState;
 
+use crate::core::Diagnostic;
 use crate::core::quote;
 use crate::error::{Error, Kind};
 
@@ -42,14 +43,12 @@ pub(crate) fn sql_error(what: &str, e: tokio_postgres::Error) -> Error {
         }
         None => Kind::Wait,
     };
-    let hint = match e.code().map(SqlState::code) {
-        Some("42501") => {
-            " (`outbox-tailer check --for COMMAND` names every right that is missing; OUTBOX_TAILER_DATABASE_URL may name the table's owner)"
-        }
-        Some("42P01" | "3F000") => {
-            " (has `outbox-tailer init`, or `cutover` beside pollers, been run in this database?)"
-        }
-        _ => "",
+    let with_hint = |problem: Diagnostic| match e.code().map(SqlState::code) {
+        Some("42501") => problem
+            .with_hint("grant the missing privileges, which `outbox-tailer check --for COMMAND` lists, or set OUTBOX_TAILER_DATABASE_URL to connect as the table's owner"),
+        Some("42P01" | "3F000") => problem
+            .with_hint("check that this database has been set up, by `outbox-tailer init` or, when migrating from a poller, by `outbox-tailer cutover`"),
+        _ => problem,
     };
     let detail = e.as_db_error().map(|db| {
         let detail = db.detail().map_or(String::new(), |d| format!(" ({d})"));
@@ -57,7 +56,7 @@ pub(crate) fn sql_error(what: &str, e: tokio_postgres::Error) -> Error {
     });
     match (detail, e.code()) {
         (Some(detail), Some(code)) => {
-            Error::new(kind, format!("{what}: {detail}{hint}")).with_sqlstate(code.code())
+            Error::new(kind, with_hint(Diagnostic::new(what).with_detail(detail))).with_sqlstate(code.code())
         }
         _ => Error::new(kind, what).because(e),
     }

@@ -91,7 +91,7 @@ fn name_empty_file(settings: &Postgres, e: Error) -> Error {
     }
     let Some(file) = settings.empty_password_file() else { return e };
     let line = format!(
-        "{}; postgres.password_file {} is empty: write the password into it",
+        "{}; postgres.password_file {} is empty, so write the password into it",
         e.line(),
         file.display()
     );

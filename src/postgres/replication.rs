@@ -92,12 +92,12 @@ impl Session {
                 backend_pid: 0,
             };
             session.start_up(settings).await?;
-            session.query("does not take our settings", AFTER_LOGIN).await?;
+            session.query("could not apply the session settings", AFTER_LOGIN).await?;
             Ok(session)
         };
         timeout(limit, opening).await.map_err(|_| {
             Error::wait(format!(
-                "cannot open a replication connection to {endpoint}: no answer in {} s",
+                "could not open a replication connection to {endpoint}: no response within {} s",
                 limit.as_secs()
             ))
         })?
@@ -125,13 +125,13 @@ impl Session {
                 b'E' => {
                     let fields = ErrorFields::parse(&body);
                     let code = fields.code.as_deref().unwrap_or_default();
-                    let mut error = self.refused("refuses the replication connection", &body);
+                    let mut error = self.refused("rejected the replication connection", &body);
                     error.kind = login_kind(code, fields.message.as_deref().unwrap_or_default());
                     return Err(error);
                 }
                 b'K' => self.backend_pid = (&body[..]).try_get_i32().unwrap_or_default(),
                 b'Z' if matches!(login, Login::Accepted) => return Ok(()),
-                b'Z' => return Err(self.broken("the login was skipped")),
+                b'Z' => return Err(self.broken("it reported ready before authentication had finished")),
                 _ => {} // parameters, notices
             }
         }
@@ -148,9 +148,9 @@ impl Session {
         let (kind, data) = parse_auth_request(body).map_err(|e| self.broken(&e.to_string()))?;
         let endpoint = self.endpoint.to_string();
         let needed =
-            || Error::mistake(format!("PostgreSQL at {endpoint} asks for a password and none is configured"));
-        let broken = |e| Error::wait(format!("authentication at {endpoint} failed")).because(e);
-        let authentication = |e| Error::mistake(format!("authentication at {endpoint} failed")).because(e);
+            || Error::mistake(format!("PostgreSQL at {endpoint} requires a password, but none is configured"));
+        let broken = |e| Error::wait(format!("SCRAM authentication with PostgreSQL at {endpoint} failed")).because(e);
+        let authentication = |e| Error::mistake(format!("SCRAM authentication with PostgreSQL at {endpoint} failed")).because(e);
         // As in libpq (`check_expected_areq` in `fe-auth.c`), no other method gets an answer then.
         let bound = settings.url.get_channel_binding() == tokio_postgres::config::ChannelBinding::Require;
         let unbound = |what: &str| {
@@ -163,21 +163,21 @@ impl Session {
             Login::Accepted => false,
         };
         if !in_turn {
-            return Err(self.broken("an authentication message out of turn"));
+            return Err(self.broken("an authentication message arrived out of order"));
         }
         match kind {
             auth::OK if bound && matches!(login, Login::Started) => {
-                Err(unbound("accepts the replication connection without SCRAM authentication"))
+                Err(unbound("accepted the replication connection without SCRAM authentication"))
             }
             auth::OK => {
                 *login = Login::Accepted;
                 Ok(())
             }
             auth::CLEARTEXT_PASSWORD if bound => {
-                Err(unbound("asks the replication connection for a cleartext password"))
+                Err(unbound("requested a cleartext password for the replication connection"))
             }
             auth::MD5_PASSWORD if bound => {
-                Err(unbound("asks the replication connection for an MD5 password"))
+                Err(unbound("requested an MD5 password for the replication connection"))
             }
             auth::CLEARTEXT_PASSWORD => {
                 let password = password.ok_or_else(needed)?;
@@ -185,7 +185,7 @@ impl Session {
             }
             auth::MD5_PASSWORD => {
                 let salt: [u8; 4] =
-                    data.try_into().map_err(|_| self.broken("a salt of four bytes was expected"))?;
+                    data.try_into().map_err(|_| self.broken("the MD5 salt is not four bytes long"))?;
                 let hash = md5_hash(user.as_bytes(), password.ok_or_else(needed)?, salt);
                 self.write(|out| frontend::password_message(hash.as_bytes(), out)).await
             }
@@ -203,7 +203,7 @@ impl Session {
                     return Err(unbound("does not offer channel binding on the replication connection"));
                 }
                 if !offers(mechanism) {
-                    return Err(Error::mistake(format!("PostgreSQL at {endpoint} offers no SCRAM-SHA-256")));
+                    return Err(Error::mistake(format!("PostgreSQL at {endpoint} does not offer SCRAM-SHA-256 authentication")));
                 }
                 let state = ScramSha256::new(password.ok_or_else(needed)?, binding);
                 let first = state.message().to_vec();
@@ -211,20 +211,20 @@ impl Session {
                 self.write(|out| frontend::sasl_initial_response(mechanism, &first, out)).await
             }
             auth::SASL_CONTINUE => {
-                let Login::Scram(state) = login else { return Err(self.broken("SASL out of turn")) };
+                let Login::Scram(state) = login else { return Err(self.broken("a SASL message arrived out of order")) };
                 state.update(data).map_err(authentication)?;
                 let next = state.message().to_vec();
                 self.write(|out| frontend::sasl_response(&next, out)).await
             }
             // Proves that the server knows the password, too.
             auth::SASL_FINAL => {
-                let Login::Scram(state) = login else { return Err(self.broken("SASL out of turn")) };
+                let Login::Scram(state) = login else { return Err(self.broken("a SASL message arrived out of order")) };
                 state.finish(data).map_err(broken)?;
                 *login = Login::ServerVerified;
                 Ok(())
             }
             other => Err(Error::mistake(format!(
-                "PostgreSQL at {endpoint} wants authentication method {other}, which is not supported"
+                "PostgreSQL at {endpoint} requested authentication method {other}, which is not supported"
             ))),
         }
     }
@@ -243,7 +243,7 @@ impl Session {
                 Err(lost) => return Err(error.unwrap_or(lost)), // a FATAL is the last message
             };
             match tag {
-                b'D' => rows.push(data_row(&body).ok_or_else(|| self.broken("a malformed row"))?),
+                b'D' => rows.push(data_row(&body).ok_or_else(|| self.broken("it sent a malformed data row"))?),
                 b'E' => error = Some(self.refused(what, &body)),
                 b'Z' => return error.map_or(Ok(rows), Err),
                 _ => {}
@@ -263,7 +263,7 @@ impl Session {
                 wal_end: field(2)?.parse().ok()?,
             })
         };
-        system().ok_or_else(|| self.broken("an unexpected answer to IDENTIFY_SYSTEM"))
+        system().ok_or_else(|| self.broken("it sent an unexpected response to IDENTIFY_SYSTEM"))
     }
 
     /// The history file of a timeline: (timeline, LSN at which it was left), oldest first.
@@ -289,16 +289,16 @@ impl Session {
     /// When the server does not answer.
     pub(crate) async fn wal_sender_timeout(&mut self) -> Result<Option<Duration>> {
         let sql = "SELECT setting FROM pg_settings WHERE name = 'wal_sender_timeout'"; // milliseconds
-        let rows = self.bounded("reading wal_sender_timeout", sql).await?;
+        let rows = self.bounded("the query for wal_sender_timeout", sql).await?;
         let ms = rows.first().and_then(|row| row.first()?.as_ref()?.parse().ok()).unwrap_or(60_000);
         Ok((ms > 0).then(|| Duration::from_millis(ms)))
     }
 
     async fn bounded(&mut self, what: &str, command: &str) -> Result<Vec<Row>> {
         let limit = self.connect_timeout;
-        timeout(limit, self.query(what, command))
+        timeout(limit, self.query(&format!("could not run {what}"), command))
             .await
-            .map_err(|_| Error::wait(format!("{what}: PostgreSQL does not answer")))?
+            .map_err(|_| Error::wait(format!("PostgreSQL did not respond to {what} in time")))?
     }
 
     /// `START_REPLICATION` of a pgoutput slot, text format, protocol version 1: only committed
@@ -321,21 +321,21 @@ impl Session {
                 match tag {
                     b'W' => return Ok(restart),
                     b'N' => restart = restart.or_else(|| notices::restart_lsn(&body)),
-                    b'E' => return Err(self.refused(&format!("does not start slot {slot}"), &body)),
+                    b'E' => return Err(self.refused(&format!("could not start streaming from replication slot {slot}"), &body)),
                     _ => {}
                 }
             }
         };
         let restart = timeout(limit, starting)
             .await
-            .map_err(|_| Error::wait(format!("slot {slot} does not start: no answer")))??;
+            .map_err(|_| Error::wait(format!("could not start streaming from replication slot {slot}: PostgreSQL did not respond in time")))??;
         Ok(Stream::new(self.socket, self.buffer, self.backend_pid, restart))
     }
 
     async fn write(&mut self, message: impl FnOnce(&mut BytesMut) -> std::io::Result<()>) -> Result<()> {
         let mut out = BytesMut::new();
         message(&mut out)
-            .map_err(|e| Error::mistake("a name or password cannot be sent to PostgreSQL").because(e))?;
+            .map_err(|e| Error::mistake("could not encode a name or password for PostgreSQL").because(e))?;
         self.socket.write_all(&out).await.map_err(|e| lost(&self.endpoint, e))
     }
 
@@ -354,7 +354,7 @@ impl Session {
     }
 
     fn broken(&self, what: &str) -> Error {
-        Error::wait(format!("PostgreSQL at {} broke the protocol: {what}", self.endpoint))
+        Error::wait(format!("PostgreSQL at {} violated the protocol: {what}", self.endpoint))
     }
 }
 
@@ -365,7 +365,7 @@ fn option_value(text: &str) -> String {
 
 fn lost(endpoint: &Endpoint, e: std::io::Error) -> Error {
     let hint = match e.kind() {
-        std::io::ErrorKind::UnexpectedEof => " (a pooler that does not speak the replication protocol?)",
+        std::io::ErrorKind::UnexpectedEof => " (it might be a connection pooler that does not support the replication protocol)",
         _ => "",
     };
     Error::wait(format!("lost the connection to PostgreSQL at {endpoint}{hint}")).because(e)

@@ -24,6 +24,7 @@ use tokio::time::{Instant, timeout};
 use tokio_postgres::config::Host;
 
 use crate::config::{Postgres, TlsMode};
+use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 use crate::postgres::{Endpoint, tls};
 
@@ -84,7 +85,7 @@ impl Socket {
     /// # Errors
     /// A wait when nobody answers, a mistake when TLS is asked for and not to be had.
     pub(crate) async fn open(settings: &Postgres, endpoint: &Endpoint, mode: TlsMode) -> Result<Self> {
-        let unreachable = |e| Error::wait(format!("cannot connect to PostgreSQL at {endpoint}")).because(e);
+        let unreachable = |e| Error::wait(format!("could not connect to PostgreSQL at {endpoint}")).because(e);
         let transport = match &endpoint.host {
             Host::Unix(directory) => {
                 let path = directory.join(format!(".s.PGSQL.{}", endpoint.port));
@@ -179,7 +180,7 @@ impl Socket {
 
 /// Tries each address of the name; the name is resolved anew at every connect.
 async fn connect_tcp(settings: &Postgres, name: &str, port: u16) -> io::Result<TcpStream> {
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name has no address");
+    let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address");
     for address in tokio::net::lookup_host((name, port)).await? {
         match connect_address(settings, address).await {
             Ok(stream) => return Ok(stream),
@@ -225,7 +226,7 @@ async fn connect_with(
 
 /// PostgreSQL manual, "SSL Session Encryption": SSLRequest, answered by one byte.
 async fn ask_for_tls(endpoint: &Endpoint, tcp: &mut TcpStream) -> Result<u8> {
-    let lost = |e| Error::wait(format!("cannot negotiate TLS with {endpoint}")).because(e);
+    let lost = |e| Error::wait(format!("could not negotiate TLS with {endpoint}")).because(e);
     let mut request = BytesMut::new();
     postgres_protocol::message::frontend::ssl_request(&mut request);
     tcp.write_all(&request).await.map_err(lost)?;
@@ -233,9 +234,10 @@ async fn ask_for_tls(endpoint: &Endpoint, tcp: &mut TcpStream) -> Result<u8> {
 }
 
 fn no_tls(endpoint: &Endpoint) -> Error {
-    Error::mistake(format!(
-        "PostgreSQL at {endpoint} has no TLS, and postgres.tls_mode (sslmode) asks for it: turn `ssl` on there; on a network where nobody can listen, tls_mode = \"disable\" does without"
-    ))
+    Error::mistake(
+        Diagnostic::new(format!("PostgreSQL at {endpoint} does not support TLS, but postgres.tls_mode (sslmode) requires it"))
+            .with_hint("set ssl = on on the server or, on a trusted network only, set tls_mode = \"disable\""),
+    )
 }
 
 /// Why there can be no session with whoever serves this port: it is not PostgreSQL, or has no TLS. `None` where that
@@ -254,9 +256,11 @@ pub(crate) async fn no_postgres(settings: &Postgres, endpoint: &Endpoint) -> Opt
             _ => {
                 let said = answer.utf8_chunks().next().map_or("", |chunk| chunk.valid());
                 let said: String = said.chars().take_while(|c| !c.is_control()).take(40).collect();
-                Some(Error::mistake(format!(
-                    "{endpoint} is not PostgreSQL: it answers {said:?}; correct host and port in postgres.url"
-                )))
+                Some(Error::mistake(
+                    Diagnostic::new(format!("{endpoint} is not a PostgreSQL server"))
+                        .with_detail(format!("it responded with {said:?}"))
+                        .with_hint("correct the host and port in postgres.url"),
+                ))
             }
         }
     };
@@ -278,13 +282,13 @@ async fn negotiate(
         b'N' if mode == TlsMode::Prefer => return Ok(Transport::Tcp(tcp)),
         b'N' => return Err(no_tls(endpoint)),
         _ => {
-            return Err(Error::wait(format!("PostgreSQL at {endpoint} does not answer the request for TLS")));
+            return Err(Error::wait(format!("PostgreSQL at {endpoint} sent an invalid response to the TLS request")));
         }
     }
     let stream = tls::connector(&settings.tls, mode)?.handshake(name, tcp).await.map_err(|e| {
-        let what = format!("cannot connect to PostgreSQL at {endpoint}");
+        let what = format!("could not connect to PostgreSQL at {endpoint}");
         tls::mistake(&what, &e)
-            .unwrap_or_else(|| Error::wait(format!("{what}: the TLS handshake was broken off")).because(e))
+            .unwrap_or_else(|| Error::wait(format!("{what}: the TLS handshake was interrupted")).because(e))
     })?;
     Ok(Transport::Tls(Box::new(stream)))
 }

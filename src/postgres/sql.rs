@@ -33,8 +33,8 @@ impl Sql {
     /// Resolves when the session has ended; cancel-safe.
     pub(crate) async fn closed(&mut self) -> Error {
         match (&mut self.driver).await {
-            Ok(Err(e)) => sql_error("the SQL session ended", e),
-            _ => Error::wait("the server ended the SQL session"),
+            Ok(Err(e)) => sql_error("lost the SQL connection to PostgreSQL", e),
+            _ => Error::wait("PostgreSQL closed the SQL connection"),
         }
     }
 }
@@ -55,7 +55,7 @@ pub(crate) async fn connect(settings: &Postgres) -> Result<Sql> {
     for endpoint in endpoints(settings) {
         match connect_to(settings, &endpoint).await {
             Ok((sql, false)) => return Ok(sql),
-            Ok((_, true)) => said.push(Error::wait(format!("{endpoint} is in recovery (a standby)"))),
+            Ok((_, true)) => said.push(Error::wait(format!("PostgreSQL at {endpoint} is a standby server (in recovery)"))),
             Err(e) => said.push(e),
         }
     }
@@ -123,7 +123,7 @@ async fn connect_with(settings: &Postgres, endpoint: &Endpoint, mode: TlsMode) -
             Ok((client, tokio::spawn(connection)))
         }
     };
-    let timed_out = |_| Error::wait(format!("cannot connect to PostgreSQL at {endpoint}: no answer in time"));
+    let timed_out = |_| Error::wait(format!("could not connect to PostgreSQL at {endpoint}: timed out"));
     // connect_timeout covers the TCP handshake only.
     let (client, driver) =
         tokio::time::timeout(settings.connect_timeout, connecting).await.map_err(timed_out)??;
@@ -138,7 +138,7 @@ async fn connect_with(settings: &Postgres, endpoint: &Endpoint, mode: TlsMode) -
     sql.version = row.get(0);
     if sql.version < 140_000 {
         return Err(Error::mistake(format!(
-            "PostgreSQL at {endpoint} is version {}, 14 or newer is needed",
+            "PostgreSQL at {endpoint} has server_version_num {}, but version 14 or newer is required",
             sql.version
         )));
     }
@@ -147,7 +147,7 @@ async fn connect_with(settings: &Postgres, endpoint: &Endpoint, mode: TlsMode) -
 
 /// What is told who has not got a session, and whether another try may bring one.
 fn refused(settings: &Postgres, endpoint: &Endpoint, e: tokio_postgres::Error) -> Error {
-    let mut what = format!("cannot connect to PostgreSQL at {endpoint}");
+    let mut what = format!("could not connect to PostgreSQL at {endpoint}");
     if let Some(db) = e.as_db_error() {
         let kind = login_kind(db.code().code(), db.message());
         if let Some(file) = settings.password_file().filter(|_| *db.code() == SqlState::INVALID_PASSWORD) {

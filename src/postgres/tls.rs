@@ -12,6 +12,7 @@ use openssl::x509::X509;
 use openssl::x509::verify::X509VerifyFlags;
 
 use crate::config::{Tls, TlsMode, check_size, read_limited};
+use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 
 pub(crate) use stream::{Connector, Stream, mistake};
@@ -38,7 +39,9 @@ pub(crate) fn connector(tls: &Tls, mode: TlsMode) -> Result<Connector> {
     if tls.ca_file.is_some() && file.is_none() && mode != TlsMode::VerifyFull {
         // Anybody may have a certificate of theirs, for a name of his own.
         return Err(Error::mistake(
-            "the system's authorities (sslrootcert=system) say something only about a name: postgres.tls_mode must be verify-full, or not be set",
+            Diagnostic::new("sslrootcert=system requires TLS mode verify-full")
+                .with_detail("anyone can obtain a certificate from a public CA, so the host name must be verified")
+                .with_hint("set postgres.tls_mode to verify-full, or leave it unset"),
         ));
     }
     let authorities = match (mode, file) {
@@ -47,7 +50,7 @@ pub(crate) fn connector(tls: &Tls, mode: TlsMode) -> Result<Connector> {
         }
         (TlsMode::Disable | TlsMode::Prefer | TlsMode::Require, _) => None,
     };
-    let mut context = context(authorities).map_err(|e| Error::mistake("cannot set up OpenSSL").because(e))?;
+    let mut context = context(authorities).map_err(|e| Error::mistake("could not initialize OpenSSL").because(e))?;
     if let (Some(certificate), Some(key)) = (&tls.certificate_file, &tls.key_file) {
         set_identity(&mut context, certificate, key)?;
     }
@@ -82,7 +85,7 @@ fn set_identity(context: &mut SslContextBuilder, certificate: &Path, key: &Path)
     // Without a passphrase, OpenSSL would ask for one on the terminal.
     let private = PKey::private_key_from_pem_passphrase(&pem, b"").map_err(bad_key)?;
     if !own.public_key().map_err(bad_certificate)?.public_eq(&private) {
-        return Err(Error::mistake(format!("{} does not fit {}", key.display(), certificate.display())));
+        return Err(Error::mistake(format!("private key {} does not match certificate {}", key.display(), certificate.display())));
     }
     context.set_certificate(&own).map_err(bad_certificate)?;
     chain.into_iter().try_for_each(|issuer| context.add_extra_chain_cert(issuer)).map_err(bad_certificate)?;
@@ -103,7 +106,8 @@ fn authorities(file: Option<&Path>) -> Result<Vec<X509>> {
         system.iter().filter_map(|certificate| X509::from_der(certificate).ok()).collect();
     if system.is_empty() {
         return Err(Error::mistake(
-            "no certificate authority to verify the server with: set postgres.tls_ca_file, or install the system's",
+            Diagnostic::new("found no CA certificate to verify the server with")
+                .with_hint("set postgres.tls_ca_file, or install the system's CA certificates"),
         ));
     }
     Ok(system)
@@ -113,11 +117,11 @@ fn certificates(path: &Path) -> Result<Vec<X509>> {
     let pem = read_limited(path).map_err(|e| unreadable(path, "certificate", e))?;
     let certificates = X509::stack_from_pem(&pem).map_err(|e| unreadable(path, "certificate", e))?;
     if certificates.is_empty() {
-        return Err(Error::mistake(format!("{} holds no PEM certificate", path.display())));
+        return Err(Error::mistake(format!("{} contains no PEM certificate", path.display())));
     }
     Ok(certificates)
 }
 
 fn unreadable(path: &Path, what: &str, e: impl std::error::Error + Send + Sync + 'static) -> Error {
-    Error::mistake(format!("cannot read the {what} in {}", path.display())).because(e)
+    Error::mistake(format!("could not read the {what} in {}", path.display())).because(e)
 }

@@ -35,13 +35,13 @@ impl Descriptor {
             match self.leaves.get(leaf) {
                 _ if !found.is_logged() => {
                     return Difference::Changed(
-                        format!("partition {leaf} is not logged, its rows are not in the stream").into(),
+                        format!("partition {leaf} is not WAL-logged, so its rows are not replicated").into(),
                     );
                 }
                 Some(accepted) if accepted.is_same(found) => {}
                 Some(_) => {
                     return Difference::Changed(format!(
-                        "partition {leaf} was detached and attached again; what was written to it between is not in the stream"
+                        "partition {leaf} was detached and attached again, so rows inserted while it was detached were not replicated"
                     ).into());
                 }
                 None => {
@@ -61,19 +61,19 @@ impl Descriptor {
         };
         let new = others(now, self);
         let (old, new) = others(self, now).into_iter().find_map(|(oid, old)| Some((old, new.get(&oid)?)))?;
-        Some(format!("table {old} is {new} now"))
+        Some(format!("table {old} was renamed to {new}"))
     }
 
     fn publication_change(&self, now: &Descriptor, name: &str) -> Option<String> {
         match (&self.publication, &now.publication) {
-            (_, None) => Some(format!("publication {name} does not exist any more")),
+            (_, None) => Some(format!("publication {name} no longer exists")),
             (Some(was), Some(is)) if was.oid != is.oid => {
-                Some(format!("publication {name} was dropped and made again"))
+                Some(format!("publication {name} was dropped and recreated"))
             }
             (Some(was), Some(is)) if was.xmin != is.xmin => {
-                Some(format!("publication {name} was altered (it publishes {} now)", is.operations()))
+                Some(format!("publication {name} was altered (it now publishes {})", is.operations()))
             }
-            (was, is) if was != is => Some(format!("publication {name} is not the one that was accepted")),
+            (was, is) if was != is => Some(format!("publication {name} differs from the definition recorded at setup")),
             _ => None,
         }
     }
@@ -82,16 +82,16 @@ impl Descriptor {
         for (name, was) in &self.tables {
             let Some(is) = now.tables.get(name) else {
                 return Some(format!(
-                    "table {name} is published but not in this worker's configuration (was it added by `init`?)"
+                    "table {name} is set up for this slot but missing from this worker's configuration (it might have been added with another configuration file)"
                 ));
             };
             let (Some(was), Some(is)) = (was, is) else {
                 return Some(format!(
-                    "table {name} does not exist any more (if it was renamed, put its new name into [[outbox]] and restart)"
+                    "table {name} no longer exists (if it was renamed, put its new name into [[outbox]] and restart the worker)"
                 ));
             };
             if was.oid != is.oid {
-                return Some(format!("{name} is another table now (OID {}, it was {})", is.oid, was.oid));
+                return Some(format!("table {name} was replaced by another table of the same name (OID {}, previously {})", is.oid, was.oid));
             }
             if let Some(problem) = is.unsuitable(name) {
                 return Some(problem);
@@ -103,11 +103,11 @@ impl Descriptor {
                     ));
                 }
                 (Some(_), None) => {
-                    return Some(format!("table {name} was taken out of publication {publication}"));
+                    return Some(format!("table {name} was removed from publication {publication}"));
                 }
                 (Some(was), Some(is)) if was.oid != is.oid => {
                     return Some(format!(
-                        "table {name} was taken out of publication {publication} and put in again"
+                        "table {name} was removed from publication {publication} and added again"
                     ));
                 }
                 (was, is) if was != is => {
@@ -120,7 +120,7 @@ impl Descriptor {
         }
         let added = now.tables.keys().find(|name| !self.tables.contains_key(*name));
         added.map(|name| {
-            format!("table {name} is configured but not part of what `init` set up; run `init` again")
+            format!("table {name} is in the configuration but has not been set up for this slot (`outbox-tailer init` adds it)")
         })
     }
 }
@@ -154,39 +154,39 @@ mod tests {
     }
 
     #[test]
-    fn every_change_that_may_have_left_rows_out_is_named() {
+    fn every_change_that_can_lose_rows_is_reported() {
         assert_eq!(changed(|_| {}), Difference::None);
-        check(|d| d.publication = None, "does not exist any more");
-        check(|d| d.publication.as_mut().unwrap().oid = 9, "dropped and made again");
+        check(|d| d.publication = None, "publication p no longer exists");
+        check(|d| d.publication.as_mut().unwrap().oid = 9, "dropped and recreated");
         check(|d| d.publication.as_mut().unwrap().xmin = "701".into(), "was altered");
         let member = |d: &mut Descriptor, m: Option<Member>| {
             d.tables.get_mut("public.o").unwrap().as_mut().unwrap().member = m
         };
-        check(|d| member(d, None), "taken out of publication");
+        check(|d| member(d, None), "removed from publication");
         let again = Member { oid: 5, xmin: "701".into(), filter: None, columns: None, excluded: false };
-        check(|d| member(d, Some(again)), "put in again");
+        check(|d| member(d, Some(again)), "added again");
         let filtered =
             Member { oid: 2, xmin: "701".into(), filter: Some("x".into()), columns: None, excluded: false };
         check(|d| member(d, Some(filtered)), "row filter");
-        check(|d| d.tables.get_mut("public.o").unwrap().as_mut().unwrap().oid = 8, "another table now");
-        check(|d| *d.tables.get_mut("public.o").unwrap() = None, "does not exist any more");
-        check(|d| drop(d.tables.insert("public.new".into(), None)), "is configured but not");
-        check(|d| d.tables.clear(), "not in this worker's configuration");
+        check(|d| d.tables.get_mut("public.o").unwrap().as_mut().unwrap().oid = 8, "replaced by another table");
+        check(|d| *d.tables.get_mut("public.o").unwrap() = None, "table public.o no longer exists");
+        check(|d| drop(d.tables.insert("public.new".into(), None)), "has not been set up");
+        check(|d| d.tables.clear(), "missing from this worker's configuration");
         check(|d| d.leaves.get_mut("public.o/4").unwrap().xmin = "702".into(), "attached again");
-        check(|d| d.leaves.get_mut("public.o/4").unwrap().persistence = "u".into(), "not logged");
+        check(|d| d.leaves.get_mut("public.o/4").unwrap().persistence = "u".into(), "not WAL-logged");
     }
 
     #[test]
-    fn a_change_that_a_statement_puts_right_is_told_with_it() {
+    fn a_change_is_reported_with_the_statement_that_fixes_it() {
         check(
             |d| d.tables.get_mut("public.o").unwrap().as_mut().unwrap().member = None,
-            r#"(`ALTER PUBLICATION "p" ADD TABLE "public"."o";` puts that right)"#,
+            r#"`ALTER PUBLICATION "p" ADD TABLE "public"."o";`"#,
         );
-        check(|d| d.publication.as_mut().unwrap().xmin = "701".into(), "it publishes insert now)");
+        check(|d| d.publication.as_mut().unwrap().xmin = "701".into(), "it now publishes insert)");
     }
 
     #[test]
-    fn what_is_known_of_a_partitions_rows_is_no_change_of_it() {
+    fn the_traced_flag_of_a_partition_is_not_compared() {
         assert_eq!(changed(|d| d.leaves.get_mut("public.o/4").unwrap().traced = false), Difference::None);
         let mut accepted = descriptor();
         accepted.leaves.get_mut("public.o/4").unwrap().traced = false;
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn new_partitions_are_accepted_and_gone_ones_are_no_change() {
+    fn new_partitions_are_accepted_and_dropped_ones_are_ignored() {
         let leaf = Leaf { kind: "r".into(), persistence: "p".into(), xmin: "705".into(), traced: false };
         let new = leaf.clone();
         assert_eq!(

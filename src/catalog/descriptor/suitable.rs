@@ -17,7 +17,7 @@ impl Descriptor {
     pub fn unsuitable(&self, publication: &str) -> Option<String> {
         let Problem { what, fix } = self.problem(publication)?;
         Some(match fix {
-            Some(fix) => format!("{what}: `{fix}`"),
+            Some(fix) => format!("{what}; to fix it, run `{fix}`"),
             None => what,
         })
     }
@@ -26,7 +26,7 @@ impl Descriptor {
     pub fn problem(&self, publication: &str) -> Option<Problem> {
         let without_fix = |what| Some(Problem { what, fix: None });
         let Some(p) = &self.publication else {
-            let by_hand = "with postgres.row_filter it is made by hand (docs/scaling.md)";
+            let by_hand = "with postgres.row_filter you must create it yourself (see docs/scaling.md)";
             let by_hand = if self.filtered { format!(", and {by_hand}") } else { String::new() };
             return without_fix(format!("publication {publication} does not exist{by_hand}"));
         };
@@ -49,7 +49,7 @@ impl Descriptor {
             let member = table.member.as_ref();
             if member.is_some_and(|member| member.excluded) {
                 return without_fix(format!(
-                    "table {name} is in the EXCEPT list of publication {publication}, so its rows are not published: remove it from that list"
+                    "table {name} is in the EXCEPT list of publication {publication}, so its rows are not published; remove it from that list"
                 ));
             }
             let has_filter = member.is_some_and(|member| member.filter.is_some());
@@ -57,22 +57,22 @@ impl Descriptor {
                 (format!("table {name} is not in publication {publication}"), add)
             } else if has_filter && !self.filtered {
                 let what = format!(
-                    "publication {publication} has a row filter on {name}: rows outside it would never come, unless other slots carry them (postgres.row_filter)"
+                    "publication {publication} has a row filter on table {name}, so other rows would never be published (set postgres.row_filter if other slots publish them)"
                 );
                 (what, anew)
             } else if self.filtered && !has_filter {
                 let what = format!(
-                    "publication {publication} has no row filter on {name}, and by postgres.row_filter other slots carry a part of its rows"
+                    "publication {publication} has no row filter on table {name}, although postgres.row_filter declares that other slots publish some of its rows"
                 );
                 (what, anew)
             } else if member.is_some_and(|member| member.columns.is_some()) {
                 let what = format!(
-                    "publication {publication} has a column list on {name}: a column may be missing from the stream"
+                    "publication {publication} has a column list on table {name}, so a required column might not be replicated"
                 );
                 (what, anew)
             } else if table.kind == "p" && !p.via_root {
                 let what = format!(
-                    "publication {publication} sends the rows of the partitioned table {name} under its partitions' names"
+                    "publication {publication} publishes the rows of partitioned table {name} under the names of its partitions"
                 );
                 (what, format!("{alter} SET (publish_via_partition_root = true);"))
             } else {
@@ -81,7 +81,7 @@ impl Descriptor {
             return Some(Problem { what, fix: Some(fix) });
         }
         let (name, _) = self.leaves.iter().find(|(_, leaf)| !leaf.is_logged())?;
-        without_fix(format!("partition {name} is not logged, its rows are not in the stream"))
+        without_fix(format!("partition {name} is not WAL-logged, so its rows are not replicated"))
     }
 
     pub(super) fn has_filters(&self) -> bool {
@@ -94,8 +94,8 @@ impl Descriptor {
         let p = self.publication.as_ref()?;
         let operations = p.update || p.delete || p.truncate;
         match (p.all_tables, operations) {
-            (true, _) => Some("it publishes every table of the database".to_owned()),
-            (false, true) => Some(format!("it publishes {}, only inserts are needed", p.operations())),
+            (true, _) => Some("the publication includes every table of the database".to_owned()),
+            (false, true) => Some(format!("the publication publishes {}, but only inserts are needed", p.operations())),
             _ => None,
         }
     }
@@ -105,17 +105,17 @@ impl Table {
     pub fn unsuitable(&self, name: &str) -> Option<String> {
         match (self.kind.as_str(), self.persistence.as_str()) {
             ("r", "p") if self.children => Some(format!(
-                "table {name} has child tables (INHERITS), whose rows come under their own names and would be missed: publish them as outbox tables of their own, or make {name} a partitioned table"
+                "table {name} has child tables (INHERITS), whose rows are replicated under their own names and would be missed; configure them as separate outbox tables, or convert {name} to a partitioned table"
             )),
             ("r" | "p", "p") if self.child => Some(format!(
-                "table {name} is a partition or child of another table, under whose name its rows may come: configure that one"
+                "table {name} is a partition or child of another table, so its rows might be replicated under the parent's name; configure the parent table instead"
             )),
             ("r" | "p", "p") => None,
             ("r" | "p", _) => Some(format!(
-                "table {name} is not logged (UNLOGGED or temporary), its rows are not in the WAL"
+                "table {name} is not WAL-logged (it is UNLOGGED or temporary), so its rows cannot be replicated"
             )),
             _ => Some(format!(
-                "{name} is not a table (relkind {}): put the table with the events into [[outbox]]",
+                "{name} is not a table (relkind {}); name the table that stores the events in [[outbox]]",
                 self.kind
             )),
         }
@@ -141,7 +141,7 @@ mod tests {
     use crate::catalog::descriptor::tests::descriptor;
 
     #[test]
-    fn a_row_filter_is_right_only_where_it_is_meant() {
+    fn a_row_filter_must_match_the_row_filter_setting() {
         let says = |filter: Option<&str>, filtered, expected: Option<&str>| {
             let mut now = Descriptor { filtered, ..descriptor() };
             let member = now.tables.get_mut("public.o").unwrap().as_mut().unwrap().member.as_mut().unwrap();

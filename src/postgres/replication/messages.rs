@@ -18,7 +18,7 @@ pub(crate) fn take_message(buffer: &mut BytesMut) -> Result<Option<(u8, Bytes)>>
     let tag = header[0];
     let len = u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize;
     if !(4..=MAX_MESSAGE_BYTES).contains(&len) {
-        return Err(Error::wait(format!("the server sent a message of impossible length {len}")));
+        return Err(Error::wait(format!("PostgreSQL sent a message with invalid length {len}")));
     }
     if buffer.len() < 1 + len {
         return Ok(None);
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_cut_only_when_complete() {
+    fn a_message_is_taken_only_when_complete() {
         let mut buffer = BytesMut::from(&b"Z\0\0\0\x05"[..]);
         assert!(take_message(&mut buffer).unwrap().is_none());
         buffer.extend_from_slice(b"Id");
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn an_impossible_length_is_an_error_and_reserves_nothing() {
+    fn an_invalid_length_is_an_error() {
         for length in [&b"d\0\0\0\x03"[..], b"d\xff\xff\xff\xff"] {
             let mut buffer = BytesMut::from(length);
             assert!(take_message(&mut buffer).is_err());

@@ -104,7 +104,7 @@ impl Stream {
                     Preamble::Signal { signal: Signal::ReadUpTo(wal_end), reply_requested }
                 }
                 Some(Received::Notice { text, .. }) => Preamble::Warning(text),
-                Some(Received::Wal { .. }) => return Err(Error::bug("a pgoutput message in the preamble")),
+                Some(Received::Wal { .. }) => return Err(Error::bug("received a pgoutput message while waiting for the slot's consistent point")),
             }));
         }
     }
@@ -220,7 +220,7 @@ impl Stream {
         match timeout(WRITE_TIMEOUT, self.socket.write_all(bytes)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(e)) => Err(gone(e)),
-            Err(_) => Err(Error::wait("the replication connection takes no status update")),
+            Err(_) => Err(Error::wait("timed out sending a status update on the replication connection")),
         }
     }
 }
@@ -261,7 +261,7 @@ fn parse(tag: u8, body: Bytes) -> Result<Option<Received>> {
             Ok(Some(Received::Notice { rows_skipped, text: fields.to_error_string() }))
         }
         b'E' => {
-            let error = server_error("the server ended the replication stream", &body);
+            let error = server_error("PostgreSQL ended the replication stream", &body);
             // undefined_object, before version 18: decoding looks the publication up as of
             // the row, where there was none.
             match ErrorFields::parse(&body).code.as_deref() {
@@ -269,7 +269,7 @@ fn parse(tag: u8, body: Bytes) -> Result<Option<Received>> {
                 _ => Err(error),
             }
         }
-        b'c' => Err(Error::wait("the server ended the replication stream")),
+        b'c' => Err(Error::wait("PostgreSQL ended the replication stream")),
         b'S' => Ok(None), // a setting was changed by reload
         other => {
             Err(Error::wait(format!("unexpected message {:?} in the replication stream", char::from(other))))
@@ -283,7 +283,7 @@ fn unix_micros() -> i64 {
 }
 
 fn gone(e: std::io::Error) -> Error {
-    Error::wait("the replication connection is gone").because(e)
+    Error::wait("lost the replication connection").because(e)
 }
 
 #[cfg(test)]
@@ -298,7 +298,7 @@ mod tests {
 
     /// The last words come with the end, and a reader that is behind reads on after them.
     #[tokio::test]
-    async fn why_the_server_ends_the_stream_is_told_to_a_reader_that_is_behind() {
+    async fn a_lagging_reader_receives_the_error_that_ended_the_stream() {
         let directory = std::env::temp_dir().join(format!("outbox-tailer-end-{}", std::process::id()));
         std::fs::create_dir_all(&directory).unwrap();
         let server = std::os::unix::net::UnixListener::bind(directory.join(".s.PGSQL.5432")).unwrap();
@@ -320,6 +320,6 @@ mod tests {
         stream.fill(true).await.unwrap();
         let error = stream.take().unwrap_err().line();
         assert!(error.contains("the server is shutting down"), "{error}");
-        assert!(stream.fill(true).await.is_err(), "the end is told, too");
+        assert!(stream.fill(true).await.is_err(), "the closed connection is reported too");
     }
 }

@@ -31,7 +31,7 @@ struct Refused(String);
 pub(crate) fn mistake(what: &str, error: &io::Error) -> Option<Error> {
     let cause = error.get_ref()?;
     if let Some(refused) = cause.downcast_ref::<Refused>() {
-        return Some(Error::mistake(format!("{what} by TLS: {refused}")));
+        return Some(Error::mistake(format!("{what} over TLS: {refused}")));
     }
     let errors =
         cause.downcast_ref::<ssl::Error>().filter(|e| e.code() == ErrorCode::SSL)?.ssl_error()?.errors();
@@ -39,7 +39,7 @@ pub(crate) fn mistake(what: &str, error: &io::Error) -> Option<Error> {
         return None;
     }
     let reason = errors.iter().find_map(|e| e.reason()).unwrap_or("protocol error");
-    Some(Error::mistake(format!("{what} by TLS")).because(io::Error::other(reason)))
+    Some(Error::mistake(format!("{what} over TLS")).because(io::Error::other(reason)))
 }
 
 #[derive(Clone)]
@@ -68,8 +68,8 @@ impl Connector {
         if self.context.verify_mode() == SslVerifyMode::PEER && verdict != X509VerifyResult::OK {
             let remedy = match verdict.as_raw() {
                 // X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_CERT_HAS_EXPIRED (openssl/x509_vfy.h)
-                9 | 10 => "renew it, or the authority's, or see to this machine's clock",
-                _ => "postgres.tls_ca_file (sslrootcert) must hold the authority that has signed it",
+                9 | 10 => "renew the server's or the CA's certificate, or check this machine's clock",
+                _ => "set postgres.tls_ca_file (sslrootcert) to the certificate of the CA that signed it",
             };
             let why =
                 format!("the server's certificate is not trusted: {}; {remedy}", verdict.error_string());
@@ -79,7 +79,7 @@ impl Connector {
         let names = stream.ssl().peer_certificate().as_ref().map(Names::of).unwrap_or_default();
         if self.checks_name && !names.hold(host) {
             return Err(io::Error::other(Refused(format!(
-                "the server's certificate is for {} and not for {host}: put a name of the certificate into postgres.url, or have one made for this name",
+                "the server's certificate is for {}, not for {host}; use one of the certificate's names in postgres.url, or issue a certificate for this host",
                 names.list()
             ))));
         }
