@@ -367,6 +367,7 @@ impl Line {
     /// acknowledged get until the deadline.
     pub fn end(&mut self, now: Duration, in_flight: bool) {
         let deadline = now + self.bounds.shutdown_timeout;
+        let in_flight = in_flight && !self.relay.driver.has_failed();
         let new = Ending { deadline, in_flight, amid_events: now, position: true };
         self.ending = Some(match &self.ending {
             Some(before) => Ending { deadline: before.deadline, position: before.position, ..new },
@@ -378,7 +379,7 @@ impl Line {
     /// refused, nothing more may come into the topic.
     pub fn end_without_position(&mut self, now: Duration) {
         // An open Kafka transaction is aborted instead.
-        self.end(now, !self.relay.driver.has_failed() && !self.window().is_transactional());
+        self.end(now, !self.window().is_transactional());
         if let Some(ending) = &mut self.ending {
             ending.position = false;
         }

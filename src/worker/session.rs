@@ -116,6 +116,7 @@ struct Course {
     batch_limit: Option<(String, usize)>,
     /// The last event in a committed Kafka transaction.
     committed: Option<Place>,
+    last_dispatch: Duration,
     /// Events that the status page may still show before the next tick.
     shown: usize,
     stuck: bool,
@@ -152,13 +153,16 @@ impl Course {
         }
     }
 
-    /// Records an error that ends the session. A pending refusal prevails, because the next session might not find its cause
-    /// again. That of an unpublishable event does not: the events before it have to be delivered first.
     fn fail(&mut self, error: Error) {
-        if !matches!(self.why, Err(Error { kind: Kind::Refusal(refusal), .. }) if refusal != Refusal::Poison)
-        {
-            self.why = Err(error);
-        }
+        record_failure(&mut self.why, error);
+    }
+}
+
+/// Records an error that ends the session. A pending refusal prevails, because the next session might not find its cause
+/// again. That of an unpublishable event does not: the events before it have to be delivered first.
+fn record_failure(result: &mut Result<()>, error: Error) {
+    if !matches!(result, Err(Error { kind: Kind::Refusal(refusal), .. }) if *refusal != Refusal::Poison) {
+        *result = Err(error);
     }
 }
 
@@ -175,6 +179,7 @@ impl Session {
             last_sent: None,
             unacknowledged: Unacknowledged::default(),
             batch_limit: None,
+            last_dispatch: Duration::ZERO,
             shown: 0,
             stuck: false,
             stuck_told: false,
@@ -269,7 +274,7 @@ impl Session {
             if is_full && self.line.progress().in_flight_events() == 0 {
                 self.keeper.stage(self.line.relay.asides());
             }
-            if is_full || self.meeting.is_asking() {
+            if self.is_paused() {
                 reads = false;
                 self.heard(course); // silence of our own making
             }
@@ -329,6 +334,11 @@ impl Session {
                 Act::End => return Ok(None),
             }
         }
+    }
+
+    /// Returns whether decoding has to wait, for topic metadata or until quarantined events are written to the database.
+    fn is_paused(&self) -> bool {
+        self.meeting.is_asking() || self.keeper.is_full(self.line.relay.asides())
     }
 
     fn stop(&mut self, course: &Course) {
@@ -422,6 +432,21 @@ async fn written(notary: &mut Option<Notary>) -> Result<Lsn> {
         Some(notary) => {
             let gone = || Err(Error::bug("the witness task ended without a word"));
             notary.results.recv().await.unwrap_or_else(gone)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_delivery_replaces_no_pending_refusal_except_that_of_an_event() {
+        for refusal in Refusal::ALL {
+            let mut result = Err(Error::refusal(refusal, "pending"));
+            record_failure(&mut result, Error::wait("delivery failed"));
+            let expected = if refusal == Refusal::Poison { Kind::Wait } else { Kind::Refusal(refusal) };
+            assert_eq!(result.unwrap_err().kind, expected);
         }
     }
 }

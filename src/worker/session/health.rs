@@ -86,8 +86,7 @@ impl Session {
         })?;
         if let Some(status) = status {
             self.status(status).await?;
-            let is_paused = self.meeting.is_asking() || self.keeper.is_full(self.line.relay.asides());
-            if !self.line.is_ending() && (is_paused || !self.line.has_room(course.now())) {
+            if !self.line.is_ending() && (self.is_paused() || !self.line.has_room(course.now())) {
                 self.stream.breathe().await?;
             }
         }

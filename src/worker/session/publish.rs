@@ -25,13 +25,18 @@ const SHOWN_CHARACTERS: usize = 100;
 /// So many messages are decoded at most before everything else has its turn: a status that is late by
 /// half of `wal_sender_timeout` ends the connection.
 const MESSAGES_AT_ONCE: usize = 1000;
+/// Queued records are dispatched after this time even if there is more to decode. A backlog of rows that need no record
+/// never fills the window, and would otherwise delay them until its end.
+const DISPATCH_DELAY_MAX: Duration = Duration::from_millis(100);
 
 impl Session {
     /// Publishes what is there; gives whether more of it is left for the next turn.
     pub(super) async fn publish(&mut self, course: &mut Course, reports: &mut Vec<Report>) -> Result<bool> {
         let published = self.publish_buffered(course).await;
         // Each dispatch costs a round trip to librdkafka's main thread, so it waits until no more can be decoded.
-        if !matches!(published, Ok(true)) {
+        let now = course.now();
+        if !matches!(published, Ok(true)) || now >= course.last_dispatch + DISPATCH_DELAY_MAX {
+            course.last_dispatch = now;
             self.take_reports(course, reports);
             self.producer.dispatch(true);
         }
@@ -79,7 +84,7 @@ impl Session {
     async fn publish_buffered(&mut self, course: &mut Course) -> Result<bool> {
         let now = course.now();
         for _ in 0..MESSAGES_AT_ONCE {
-            if !self.line.has_room(now) || self.meeting.is_asking() {
+            if !self.line.has_room(now) || self.is_paused() {
                 return Ok(false);
             }
             let message;
