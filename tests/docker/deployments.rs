@@ -1,4 +1,5 @@
-//! The example for Kubernetes and the systemd unit: does what they name exist, and do they agree?
+//! Checks that the Kubernetes example and the systemd unit are consistent with the program and its
+//! configuration.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -28,7 +29,7 @@ fn texts(value: &Value) -> Vec<String> {
     value.as_array().unwrap().iter().map(|text| text.as_str().unwrap().to_owned()).collect()
 }
 
-/// The value of an entry of a list, found by another one.
+/// Returns the list entry that has this `name` field.
 fn named<'a>(list: &'a Value, name: &str) -> &'a Value {
     let found = list.as_array().unwrap().iter().find(|entry| entry["name"] == name);
     found.unwrap_or_else(|| panic!("no {name}"))
@@ -40,7 +41,7 @@ fn load(text: &str) -> Config {
 }
 
 #[test]
-fn the_pods_run_the_program_on_the_configuration_that_is_mounted() {
+fn pods_run_the_worker_with_the_mounted_configuration() {
     let deployment = manifest("Deployment");
     let pod = at(&deployment, "/spec/template/spec");
     let container = at(pod, "/containers/0");
@@ -55,7 +56,7 @@ fn the_pods_run_the_program_on_the_configuration_that_is_mounted() {
     let text = map["data"][file.file_name().unwrap().to_str().unwrap()].as_str().expect("the file");
     let config = load(text);
 
-    // The port that is listened on is the one that probes and Prometheus ask.
+    // The probes and Prometheus must use the port that the worker listens on.
     let listen = text.lines().find_map(|line| line.strip_prefix("listen = \"0.0.0.0:")).unwrap();
     let port = listen.trim_end_matches('"').parse::<u64>().unwrap();
     assert_eq!(*named(&container["ports"], "http"), json!({ "name": "http", "containerPort": port }));
@@ -65,7 +66,7 @@ fn the_pods_run_the_program_on_the_configuration_that_is_mounted() {
     let service = manifest("Service");
     assert_eq!(*at(&service, "/spec/ports/0"), json!({ "name": "http", "port": port, "targetPort": "http" }));
 
-    // Every secret is one of those that the comment makes.
+    // The `kubectl create secret` command in the manifest's comment must create every secret file.
     let folder = named(mounts, "secrets")["mountPath"].as_str().unwrap();
     let secrets: BTreeSet<&str> =
         text.split(&format!("\"{folder}/")).skip(1).map(|rest| rest.split('"').next().unwrap()).collect();
@@ -82,7 +83,7 @@ fn the_pods_run_the_program_on_the_configuration_that_is_mounted() {
 }
 
 #[test]
-fn two_pods_are_told_by_the_same_labels_and_may_do_little() {
+fn both_pods_match_the_selectors_and_run_unprivileged() {
     let deployment = manifest("Deployment");
     assert_eq!(at(&deployment, "/spec/replicas"), 2);
     let labels = at(&deployment, "/spec/template/metadata/labels");
@@ -106,7 +107,7 @@ fn two_pods_are_told_by_the_same_labels_and_may_do_little() {
     assert_eq!(*at(pod, "/containers/0/securityContext"), expected);
 }
 
-/// `Key=value` lines of the unit, without comments.
+/// Returns the `Key=value` lines of the systemd unit.
 fn unit() -> Vec<(String, String)> {
     let text = read("packaging/outbox-tailer.service");
     let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with(['#', '[']));
@@ -140,7 +141,7 @@ fn the_package_has_a_configuration_where_the_unit_looks_for_it() {
     let file = Cli::try_parse_from(command.split(' ')).unwrap().common.config.unwrap();
     assert!(read("scripts/dist.sh").lines().any(|line| line.contains(&format!("{} >", file.display()))));
     let config = load(&read("packaging/outbox-tailer.toml"));
-    // The user that the package makes reads it, below the folder of the configuration.
+    // The password file must be in the configuration directory, which the package's user can read.
     let line = config.postgres.password().expect_err("no secret is here").line();
     assert!(line.contains(file.parent().unwrap().to_str().unwrap()), "{line}");
 }

@@ -1,4 +1,5 @@
-//! Reads the files: no more of each format than they use, and what is not known here is refused.
+//! Parsers for the deployment files. They support only the syntax that the files use, and reject
+//! anything else.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -14,14 +15,14 @@ pub fn read(path: &str) -> String {
     std::fs::read_to_string(root(path)).unwrap_or_else(|e| panic!("{path}: {e}"))
 }
 
-/// The part of a Markdown file below a heading, up to the next one.
+/// Returns the text of a Markdown file from a heading to the next heading.
 pub fn stanza(path: &str, heading: &str) -> String {
     let text = read(path);
     let rest = text.split_once(&format!("{heading}\n")).unwrap_or_else(|| panic!("{path}: {heading}")).1;
     rest.split("\n#").next().unwrap().to_owned()
 }
 
-/// GitHub's anchor of a heading.
+/// Returns the anchor that GitHub generates for a heading.
 pub fn anchor(heading: &str) -> String {
     let kept = heading.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
     kept.collect::<String>().to_lowercase().replace(' ', "-")
@@ -39,7 +40,7 @@ pub fn version(text: &str) -> Vec<u32> {
     text.split('.').map(|part| part.parse().unwrap_or_else(|_| panic!("{text} is no version"))).collect()
 }
 
-/// Every file below a folder.
+/// Lists all files in a directory, recursively.
 pub fn below(folder: &Path) -> Vec<PathBuf> {
     let (mut found, mut folders) = (Vec::new(), vec![folder.to_owned()]);
     while let Some(folder) = folders.pop() {
@@ -122,7 +123,7 @@ pub struct SecretFile {
     pub file: String,
 }
 
-/// Compose takes numbers for texts in an environment, but no booleans.
+/// An environment value in a Compose file, which can be a number or a string but not a boolean.
 #[derive(Deserialize)]
 #[serde(untagged)]
 pub enum Scalar {
@@ -162,7 +163,7 @@ impl Compose {
     }
 }
 
-/// Instructions with their arguments, continued lines joined.
+/// The instructions of the Dockerfile and their arguments, with continuation lines joined.
 pub struct Dockerfile(Vec<(String, String)>);
 
 impl Dockerfile {
@@ -187,19 +188,19 @@ impl Dockerfile {
         self.all("FROM").map(|from| from.split(' ').next().unwrap().to_owned()).collect()
     }
 
-    /// What is copied from the build context.
+    /// Returns the paths that are copied from the build context.
     pub fn copied(&self) -> Vec<String> {
         let mut found = Vec::new();
         for copy in self.all("COPY") {
             let mut words: Vec<&str> = copy.split_whitespace().collect();
             let target = words.pop().unwrap();
             if let Some(stage) = words.iter().find_map(|word| word.strip_prefix("--from=")) {
-                // From a stage: something in it must have made the file.
+                // A file that is copied from another stage must be built by a RUN instruction.
                 assert!(self.all("FROM").any(|from| from.ends_with(&format!(" AS {stage}"))), "{stage}");
-                assert!(self.all("RUN").any(|run| run.ends_with(words[1])), "nothing makes {}", words[1]);
+                assert!(self.all("RUN").any(|run| run.ends_with(words[1])), "no RUN instruction builds {}", words[1]);
                 assert_eq!(self.words("ENTRYPOINT"), [target]);
             } else {
-                // Into the working directory, under the same name.
+                // Files from the context must keep their names in the working directory.
                 assert!(target == "./" || words == [target], "COPY {copy}");
                 found.extend(words.into_iter().map(str::to_owned));
             }
@@ -207,20 +208,21 @@ impl Dockerfile {
         found
     }
 
-    /// The one instruction of that name in the last stage, which the image ends up with.
+    /// Returns the arguments of an instruction in the final stage, which must occur there exactly
+    /// once.
     pub fn words(&self, name: &str) -> Vec<String> {
         let last = self.0.iter().rposition(|(n, _)| n == "FROM").unwrap();
         let mut found = self.0[last..].iter().filter(|(n, _)| n == name);
         let (_, arguments) = found.next().unwrap_or_else(|| panic!("Dockerfile: no {name}"));
         assert!(found.next().is_none(), "Dockerfile: two {name}");
-        // With brackets it is JSON and goes to the program; without, a shell would be needed.
+        // ENTRYPOINT and CMD must use the JSON syntax, because the image has no shell.
         match name {
             "ENTRYPOINT" | "CMD" => serde_json::from_str(arguments).unwrap_or_else(|e| panic!("{name}: {e}")),
             _ => arguments.split_whitespace().map(str::to_owned).collect(),
         }
     }
 
-    /// The words of the `cargo build`.
+    /// Returns the words of the `cargo build` command.
     pub fn cargo_build(&self) -> Vec<String> {
         let command = self.all("RUN").flat_map(|run| run.split("&&")).find_map(|part| {
             let at = part.find("cargo build")?;
@@ -230,7 +232,7 @@ impl Dockerfile {
     }
 }
 
-/// Whether `.dockerignore` keeps a path out of the build: the last pattern that matches decides.
+/// Returns whether `.dockerignore` excludes a path. The last matching pattern wins.
 pub fn ignored(path: &str) -> bool {
     let mut out = false;
     for line in read(".dockerignore").lines().filter(|l| !l.is_empty() && !l.starts_with('#')) {

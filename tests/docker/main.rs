@@ -1,5 +1,5 @@
-//! The files in `docker/`, as far as they can be checked without a container engine: against each
-//! other, the repository, the command line and the configuration. They are read at run time.
+//! Checks the files in `docker/` against each other, the repository, the command line and the
+//! configuration, without a container engine. The files are read at run time.
 
 mod deployments;
 mod files;
@@ -18,7 +18,7 @@ use files::{Compose, Dockerfile, Service, ignored, names, read, root, stanza};
 use outbox_tailer::internal::cli::{self, Cli};
 use outbox_tailer::internal::config::{self, Config, Overrides};
 
-/// The services that run our image.
+/// The services that run the outbox-tailer image.
 const OURS: [&str; 2] = ["init", "worker"];
 const CONFIG: &str = "docker/outbox-tailer.toml";
 
@@ -34,7 +34,8 @@ fn our_variables(service: &Service) -> BTreeMap<String, String> {
     all.filter(|(name, _)| name.starts_with("OUTBOX_TAILER_")).collect()
 }
 
-/// As the program loads it: the command line says which mounted file.
+/// Loads a service's configuration as the program would, from the mounted file that its command
+/// line names.
 fn configuration(service: &Service) -> Config {
     let cli = Cli::try_parse_from(arguments(service)).unwrap_or_else(|e| panic!("{e}"));
     let target = cli.common.config.as_ref().expect("--config is given").display().to_string();
@@ -46,7 +47,7 @@ fn configuration(service: &Service) -> Config {
 }
 
 #[test]
-fn what_compose_builds_from_and_mounts_exists() {
+fn compose_build_contexts_and_mounts_exist() {
     let compose = Compose::read();
     for (name, service) in &compose.services {
         if let Some(build) = &service.build {
@@ -63,7 +64,7 @@ fn what_compose_builds_from_and_mounts_exists() {
             }
         }
     }
-    // What psql includes is mounted, too.
+    // The files that `roles.sql` includes must be mounted too.
     let postgres = &compose.services["postgres"];
     for included in read("docker/roles.sql").lines().filter_map(|l| l.strip_prefix("\\i ")) {
         let there = postgres.mounts().into_iter().find_map(|m| {
@@ -74,7 +75,7 @@ fn what_compose_builds_from_and_mounts_exists() {
 }
 
 #[test]
-fn who_is_waited_for_is_there_and_can_be_waited_for() {
+fn service_dependencies_exist_and_can_be_satisfied() {
     let compose = Compose::read();
     for (name, service) in &compose.services {
         for (target, how) in &service.depends_on {
@@ -82,7 +83,7 @@ fn who_is_waited_for_is_there_and_can_be_waited_for() {
             match how.condition.as_str() {
                 "service_healthy" => assert!(target.healthcheck.is_some(), "{name}: no healthcheck"),
                 "service_completed_successfully" => {
-                    assert!(target.restart.is_none(), "{name} waits for the end of what never ends");
+                    assert!(target.restart.is_none(), "{name} waits for the completion of a service that restarts");
                 }
                 other => panic!("{name}: {other}"),
             }
@@ -94,7 +95,7 @@ fn who_is_waited_for_is_there_and_can_be_waited_for() {
 }
 
 #[test]
-fn what_the_image_is_built_from_exists_and_is_not_ignored() {
+fn image_sources_exist_and_are_not_ignored() {
     for source in Dockerfile::read().copied() {
         assert!(root(&source).exists(), "COPY {source}");
         assert!(!ignored(&source), "COPY {source}: .dockerignore keeps it out");
@@ -104,9 +105,9 @@ fn what_the_image_is_built_from_exists_and_is_not_ignored() {
     }
 }
 
-/// The build command with cargo's own eyes, without the compiling.
+/// Has cargo validate the Dockerfile's build command, without compiling.
 #[test]
-fn cargo_accepts_the_build_command_on_what_is_copied() {
+fn cargo_accepts_the_build_command_with_the_copied_files() {
     let image = Dockerfile::read();
     let build = image.cargo_build();
     for flag in ["--release", "--locked"] {
@@ -119,7 +120,7 @@ fn cargo_accepts_the_build_command_on_what_is_copied() {
         assert!(copied.success());
     }
     let features = build.iter().skip_while(|word| *word != "--features").nth(1).expect("--features");
-    // `metadata` alone would not look into the lock file; `tree` resolves it for this platform.
+    // `metadata` alone does not read the lock file; `tree` resolves it for this platform.
     for arguments in [&["metadata", "--no-deps", "--format-version=1"][..], &["tree", "--edges=normal,build"]]
     {
         let output = Command::new(env!("CARGO"))
@@ -134,7 +135,7 @@ fn cargo_accepts_the_build_command_on_what_is_copied() {
             assert!(tree.contains("openssl-src"), "the final image has no OpenSSL to link with");
         }
     }
-    // What the sources include by path, cargo does not know.
+    // Cargo does not check files that the sources include with `include_str!`.
     let mut included = 0;
     for path in files::below(&place.join("src")) {
         let text = std::fs::read_to_string(&path).unwrap();
@@ -151,7 +152,7 @@ fn cargo_accepts_the_build_command_on_what_is_copied() {
 }
 
 #[test]
-fn the_base_images_fit() {
+fn base_images_have_compatible_versions() {
     let [build, last] = &Dockerfile::read().stages()[..] else { panic!("two stages") };
     let manifest: toml::Table = read("Cargo.toml").parse().unwrap();
     let needed = manifest["package"]["rust-version"].as_str().unwrap();
@@ -162,7 +163,7 @@ fn the_base_images_fit() {
     let debian = ["bookworm", "trixie", "forky"].into_iter().zip(12..);
     let debian = debian.into_iter().find(|(name, _)| tag.ends_with(name)).expect("a named Debian").1;
     assert!(last.contains(&format!("cc-debian{debian}")), "{last} is not Debian {debian}, as {build} is");
-    // The servers are the ones that the tests run on.
+    // The stack must use the server versions that the tests run against.
     let compose = Compose::read();
     let kafka = read("scripts/kafka-pom.xml");
     let kafka = kafka.split("<dependency>").find(|d| d.contains("<groupId>org.apache.kafka<")).unwrap();
@@ -175,7 +176,7 @@ fn the_base_images_fit() {
 }
 
 #[test]
-fn the_worker_is_not_root_and_may_do_little() {
+fn the_worker_runs_unprivileged() {
     let image = Dockerfile::read();
     let user = image.words("USER");
     let ids: Vec<u32> = user[0].split(':').map(|id| id.parse().expect("a number")).collect();
@@ -191,7 +192,7 @@ fn the_worker_is_not_root_and_may_do_little() {
 }
 
 #[test]
-fn the_commands_are_the_programs() {
+fn container_commands_parse() {
     let compose = Compose::read();
     let parsed = |arguments: Vec<String>| {
         Cli::try_parse_from(&arguments).unwrap_or_else(|e| panic!("{arguments:?}: {e}")).command
@@ -200,7 +201,7 @@ fn the_commands_are_the_programs() {
     assert!(matches!(parsed([image.words("ENTRYPOINT"), image.words("CMD")].concat()), cli::Command::Run(_)));
     assert!(matches!(parsed(arguments(&compose.services["worker"])), cli::Command::Run(_)));
     assert!(matches!(parsed(arguments(&compose.services["init"])), cli::Command::Init(_)));
-    // And the program that was built says the same as the library.
+    // The built binary must accept the same arguments as the library's parser.
     for name in OURS {
         let words = &arguments(&compose.services[name])[1..];
         let help =
@@ -230,7 +231,7 @@ fn the_configuration_knows_every_variable_and_key() {
         configuration(service);
         for (variable, value) in our_variables(service) {
             if flags.contains(&variable) {
-                // Taken by the command line, so that the missing file is what it complains about.
+                // The command line accepts the variable, so the error is about the missing file.
                 let taken = Command::new(env!("CARGO_BIN_EXE_outbox-tailer"))
                     .args(["--config", "/nowhere", "run"])
                     .env_clear()
@@ -240,8 +241,8 @@ fn the_configuration_knows_every_variable_and_key() {
                 let said = String::from_utf8_lossy(&taken.stderr);
                 assert!(said.contains("/nowhere"), "{variable}={value}: {said}");
             } else {
-                // An unknown name outside the sections is not ours to refuse; one letter more shows
-                // that this one is known.
+                // Unknown variables outside the sections are ignored, so successful loading proves
+                // nothing. The suggestion for a misspelling shows that this variable is known.
                 refused(&text, &[(format!("{variable}X"), value)], &variable);
             }
         }
@@ -306,15 +307,16 @@ fn addresses_ports_and_names_agree() {
     assert!(command.contains(&"wal_level=logical".to_owned()), "{command:?}");
 }
 
-/// A secret is a file that git and the builder never see, given to those who read it and no others.
+/// Secret files are hidden from git and the image builder, and mounted only into the services that
+/// read them.
 #[test]
-fn secrets_are_given_to_who_reads_them() {
+fn secrets_are_mounted_only_where_they_are_read() {
     let compose = Compose::read();
     let read_by = |name: &str, service: &Service| {
         let mut texts: Vec<String> = service.environment.values().map(files::Scalar::text).collect();
         if OURS.contains(&name) {
             let config = configuration(service);
-            // The file is not here: the complaint names the one that would be read.
+            // The secret does not exist here, so the error names the file that would be read.
             texts = vec![config.postgres.password().expect_err("no secret is here").line()];
         } else {
             let scripts =
@@ -345,11 +347,11 @@ fn the_worker_is_granted_what_the_manual_says() {
         text.lines().filter(|line| line.starts_with("GRANT ")).map(str::to_owned).collect()
     };
     let given = grants(&read("docker/roles.sql"));
-    let manual = stanza("docs/setup.md", "### Rights of the worker");
+    let manual = stanza("docs/setup.md", "### Worker privileges");
     assert_eq!(given, grants(manual.split("```").nth(1).unwrap()));
     assert!(!given.is_empty());
     let migrations = std::fs::read_dir(root("migrations/worker")).unwrap();
-    // Only a worker that sets events aside needs the third, and that needs a right more.
+    // The third migration is only needed with `on_poison`, which also needs another privilege.
     let all = migrations.filter(|file| file.as_ref().unwrap().file_name() != "V3__set_aside.sql");
     for file in all.map(|f| f.unwrap().file_name().into_string().unwrap()) {
         assert!(read("docker/roles.sql").contains(&file), "roles.sql does not apply {file}");

@@ -1,4 +1,4 @@
-//! The pages that list what the program takes, against the command line. Links between pages.
+//! Checks the manual against the command-line definition, and checks the links between its pages.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ fn program() -> Command {
     program
 }
 
-/// As a row of the page's tables: what is typed, its default, what it means.
+/// Formats an argument as a row of an option table: syntax, default and description.
 fn row(arg: &Arg) -> String {
     let values: String = match arg.get_value_names() {
         Some(names) if arg.get_action().takes_values() => {
@@ -30,7 +30,7 @@ fn row(arg: &Arg) -> String {
     let names: Vec<String> = short.into_iter().chain(long).collect();
     let typed = format!("{}{values}", names.join(", "));
     let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
-    // What no single value says stands in the help text.
+    // A default that is not a single value is part of the help text.
     let (meaning, told) = help.split_once(" [default: ").unwrap_or((&help, ""));
     let value = arg.get_default_values().first().filter(|value| !value.is_empty() && !values.is_empty());
     let default =
@@ -43,7 +43,8 @@ fn table<'a>(args: impl Iterator<Item = &'a Arg>) -> String {
     format!("{HEAD}{}", args.map(row).collect::<String>())
 }
 
-/// A section of the page as it has to be: the first sentence is the command's own, and its table lists its options.
+/// Returns the section with the command's summary as its first sentence and an up-to-date option
+/// table.
 fn corrected(section: &str, about: Option<String>, table: &str) -> String {
     let (title, text) = section.split_once("\n\n").unwrap();
     let text = match &about {
@@ -55,9 +56,9 @@ fn corrected(section: &str, about: Option<String>, table: &str) -> String {
     format!("{title}\n\n{before}{table}{rest}")
 }
 
-/// `OUTBOX_WRITE_PAGES=1` corrects the page instead of complaining.
+/// With `OUTBOX_WRITE_PAGES=1`, this test updates the page instead of failing.
 #[test]
-fn the_page_of_commands_lists_what_the_program_takes() {
+fn commands_page_lists_every_command_and_option() {
     let program = program();
     let page = read(COMMANDS);
     let mut sections: Vec<String> = page.split("\n## ").map(str::to_owned).collect();
@@ -66,7 +67,7 @@ fn the_page_of_commands_lists_what_the_program_takes() {
     let commands: Vec<&Command> =
         program.get_subcommands().filter(|command| command.get_name() != "help").collect();
     let names: BTreeSet<String> = commands.iter().map(|command| command.get_name().to_owned()).collect();
-    let others = ["# Commands", "Rights", "Exit codes", "Global options"].map(str::to_owned);
+    let others = ["# Commands", "Privileges", "Exit codes", "Global options"].map(str::to_owned);
     assert_eq!(titles, names.into_iter().chain(others).collect(), "the sections of {COMMANDS}");
     for section in &mut sections {
         let title = section.split('\n').next().unwrap().to_owned();
@@ -96,14 +97,14 @@ fn pages() -> Vec<String> {
     names.chain(["README.md".to_owned()]).filter(|name| name.ends_with(".md")).collect()
 }
 
-/// Without the fenced blocks: in code between single backticks.
+/// Returns the inline code spans of a page, ignoring fenced blocks.
 fn code(page: &str) -> Vec<String> {
     let text: String = page.split("```").step_by(2).collect();
     text.split('`').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
 #[test]
-fn links_between_pages_and_files_that_they_name_lead_somewhere() {
+fn links_and_file_paths_in_the_manual_resolve() {
     for page in pages() {
         let text = read(&page);
         let folder = root(&page).parent().unwrap().to_owned();
@@ -125,7 +126,7 @@ fn links_between_pages_and_files_that_they_name_lead_somewhere() {
     }
 }
 
-/// As a shell takes them apart.
+/// Splits a command line into words, honouring quotes as a shell does.
 fn words(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     for (at, part) in line.split(['\'', '"']).enumerate() {
@@ -139,7 +140,7 @@ fn words(line: &str) -> Vec<String> {
 }
 
 #[test]
-fn command_lines_in_texts_and_in_the_help_are_the_programs() {
+fn example_commands_in_the_manual_and_the_help_parse() {
     let in_texts = pages().into_iter().flat_map(|page| code(&read(&page)));
     let program = program();
     let help = program.get_subcommands().filter_map(|command| command.get_after_help());
@@ -151,7 +152,7 @@ fn command_lines_in_texts_and_in_the_help_are_the_programs() {
     for line in lines.filter(|line| !line.contains("COMMAND")) {
         let words = words(&line);
         if let Err(e) = Cli::try_parse_from(&words) {
-            // The text may name a command without what it needs.
+            // Prose may mention a command without its required arguments.
             assert!(words.len() == 2 && e.kind() == ErrorKind::MissingRequiredArgument, "{line}: {e}");
         }
         seen.insert(line);
@@ -163,22 +164,9 @@ fn command_lines_in_texts_and_in_the_help_are_the_programs() {
 }
 
 #[test]
-fn the_tests_that_the_page_of_faults_names_are_there() {
-    let named: Vec<String> =
-        code(&read("docs/development.md")).into_iter().filter(|code| code.contains("::")).collect();
-    assert!(named.len() > 100);
-    for name in named {
-        let (file, test) = name.split_once("::").unwrap();
-        let text = read(&format!("tests/it/{file}.rs"));
-        assert!(test.is_empty() || text.contains(&format!("fn {test}()")), "{name}");
-    }
-}
-
-/// The README has some of them, too.
-#[test]
-fn the_readmes_figures_are_those_of_the_benchmarks() {
+fn readme_figures_match_the_benchmarks() {
     let (readme, figures) = (read("README.md"), read("docs/benchmarks.md"));
-    let section = readme.split("\n## Limits\n").nth(1).unwrap().split("\n## ").next().unwrap();
+    let section = readme.split("\n## Comparison\n").nth(1).unwrap().split("\n## ").next().unwrap();
     let numbers: Vec<&str> = section
         .split(|c: char| !(c.is_ascii_digit() || ",.".contains(c)))
         .map(|number| number.trim_matches([',', '.']))

@@ -1,6 +1,7 @@
-//! Every command of the README and of `docs/`, run as it is shown, with what it prints.
+//! Runs the commands in the README and `docs/`, and compares their output with what the pages show.
 //!
-//! The pages say how things stand when a command is typed; [`set`] has it so. What cannot be run here is counted.
+//! [`prepare_section`] creates the state that each section assumes. Commands that cannot run here
+//! are only counted.
 
 mod blocks;
 mod compare;
@@ -17,25 +18,25 @@ use self::stage::{Cue, Stage, TABLE};
 use crate::support::eventually;
 use crate::support::servers::{Postgres, ROOT};
 
-/// Commands for another machine: of each page so many with this program.
+/// The commands that this test does not run, as (page, program, count).
 const ELSEWHERE: &[(&str, &str, usize)] = &[
-    ("README.md", "cargo", 1), // against a clone, by the tests of the packages
+    ("README.md", "cargo", 1), // run by scripts/check-install.sh
     ("docs/setup.md", "alias", 1),
     ("docs/setup.md", "docker", 2),
-    ("docs/setup.md", "kubectl", 2), // these and the next by scripts/check-deployments.sh
+    ("docs/setup.md", "kubectl", 2), // `kubectl`, `mkdir` and `stack` are run by scripts/check-deployments.sh
     ("docs/setup.md", "mkdir", 1),
     ("docs/setup.md", "stack", 4),
-    ("docs/setup.md", "sudo", 8), // these and the next by scripts/check-service.sh
+    ("docs/setup.md", "sudo", 8), // `sudo` and `sudoedit` are run by scripts/check-service.sh
     ("docs/setup.md", "sudoedit", 1),
 ];
 
-/// With pollers, which have left some events.
+/// Adds the pollers' column and 30 pending events.
 const POLLED: &str = "CREATE ROLE tailer LOGIN; ALTER TABLE outbox ADD published_at timestamptz; INSERT INTO outbox (order_id, type, payload)
     SELECT n % 5, 'OrderPaid', '{}' FROM generate_series(1, 30) n";
 const MARK: &str = "UPDATE outbox SET published_at = now() WHERE published_at IS NULL";
 
 #[apply(test)]
-fn every_command_of_the_manual_does_what_it_shows() {
+fn every_command_in_the_manual_prints_what_the_page_shows() {
     let began = Instant::now();
     let mut stage = Stage::new();
     println!("{:5.1} s  until the servers are there", began.elapsed().as_secs_f64());
@@ -56,7 +57,7 @@ fn every_command_of_the_manual_does_what_it_shows() {
                 }
                 Part::Sql(sql) => {
                     if sql.contains("pg_replication_slot_advance") {
-                        stage.stop(); // the text says so
+                        stage.stop(); // the page tells the reader to stop the worker
                     }
                     psql(&stage, &sql);
                     run += 1;
@@ -72,7 +73,7 @@ fn every_command_of_the_manual_does_what_it_shows() {
                     for step in steps {
                         let began = Instant::now();
                         if ["--for-good", "drop"].iter().any(|word| step.command.contains(word)) {
-                            stage.stop(); // the same
+                            stage.stop(); // the page tells the reader to stop the worker
                         }
                         let mut polls = |client: &mut postgres::Client| client.batch_execute(MARK).unwrap();
                         let mut stops = |_: &mut postgres::Client| drop(debezium.take());
@@ -113,16 +114,16 @@ fn pages() -> Vec<String> {
     pages
 }
 
-/// How things stand where a section begins.
+/// Creates the state that the section under this heading assumes.
 fn set(stage: &mut Stage, page: &str, heading: &str, debezium: &mut Option<StandIn>) {
     if page == "docs/commands.md" {
-        *debezium = None; // each of its sections has a scene of its own
+        *debezium = None; // the sections of this page are independent
     }
     match (page, heading) {
         ("README.md", "outbox-tailer") => stage.set(TABLE),
         ("docs/setup.md", "Setup") => {
             stage.set(TABLE);
-            stage.sql("ALTER SYSTEM RESET max_slot_wal_keep_size"); // which the runbook has set
+            stage.sql("ALTER SYSTEM RESET max_slot_wal_keep_size"); // the runbook's example changed it
             stage.sql("SELECT pg_reload_conf()");
         }
         ("docs/commands.md", "init" | "check") => {
@@ -199,12 +200,12 @@ fn set(stage: &mut Stage, page: &str, heading: &str, debezium: &mut Option<Stand
             *debezium = Some(StandIn::start(stage));
         }
         ("docs/migration.md", "Back to the pollers") => stage.insert(20),
-        ("docs/migration.md", "For good") => {
+        ("docs/migration.md", "Make the cutover permanent") => {
             stage.run("outbox-tailer cutover");
-            stage.insert(1); // on a quiet server the position would follow much later
+            stage.insert(1); // on an idle server the position would advance much later
             stage.passes_the_pollers();
         }
-        ("docs/migration.md", "Pollers that keep the highest id") => {
+        ("docs/migration.md", "Pollers that track the highest id") => {
             stage.set(TABLE);
             stage.topic();
             stage.insert(30);
@@ -214,7 +215,7 @@ fn set(stage: &mut Stage, page: &str, heading: &str, debezium: &mut Option<Stand
             stage.work();
             stage.insert(3);
         }
-        ("docs/scaling.md", "To take over from one worker") => {
+        ("docs/scaling.md", "Migrating from a single worker") => {
             stage.copy("outbox_1.toml", "outbox_0.toml", &[("_1", "_0"), ("9465", "9464")])
         }
         ("docs/operations.md", "Operations") => {
@@ -243,7 +244,7 @@ const CONNECTOR: &str = r#"{ "name": "shop-outbox", "config": {
     "value.converter": "org.apache.kafka.connect.storage.StringConverter",
     "transforms": "outbox", "transforms.outbox.type": "io.debezium.transforms.outbox.EventRouter" } }"#;
 
-/// Has Debezium's slot, and confirms what it has read.
+/// A `pg_recvlogical` process that holds Debezium's slot and confirms what it reads.
 struct StandIn(Child);
 
 impl StandIn {
@@ -269,7 +270,7 @@ impl StandIn {
             .unwrap();
         let mut client = stage.connect();
         let active = "SELECT FROM pg_replication_slots WHERE slot_name = 'debezium' AND active";
-        eventually("it has the slot", || client.query_opt(active, &[]).unwrap());
+        eventually("pg_recvlogical holds the slot", || client.query_opt(active, &[]).unwrap());
         StandIn(child)
     }
 }
@@ -284,7 +285,7 @@ impl Drop for StandIn {
 fn psql(stage: &Stage, sql: &str) {
     let mut psql = Command::new(Postgres::programs().join("psql"));
     psql.args(["-X", "-q", "-v", "ON_ERROR_STOP=1", "-d", &stage.postgres.url("shop")]);
-    // One by one, as they are typed.
+    // With a script file, psql runs each statement separately, as it does interactively.
     let script = std::env::temp_dir().join(format!("outbox-tailer-manual-{}.sql", std::process::id()));
     std::fs::write(&script, sql).unwrap();
     let ended = psql.arg("-f").arg(&script).stdin(Stdio::null()).output().unwrap();
@@ -292,14 +293,14 @@ fn psql(stage: &Stage, sql: &str) {
     assert!(ended.status.success(), "{sql}\n{}", String::from_utf8_lossy(&ended.stderr));
 }
 
-/// The packages bring the configuration that the page shows.
+/// Asserts that the packages ship the configuration that the page shows.
 fn is_the_packages(shown: &str) {
     let text = std::fs::read_to_string(format!("{ROOT}/packaging/outbox-tailer.toml")).unwrap();
     let (_, configuration) = text.split_once("\n\n").unwrap();
     assert_eq!(configuration.trim_end(), shown, "packaging/outbox-tailer.toml");
 }
 
-/// A part of a configuration.
+/// Asserts that a configuration fragment is valid.
 fn loads(text: &str) {
     let flags = Overrides {
         url: Some("postgres://tailer@localhost/shop".to_owned()),

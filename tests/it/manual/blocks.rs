@@ -1,15 +1,15 @@
-//! What stands in the fenced blocks of a page.
+//! Parses the headings and fenced blocks of a manual page.
 
-/// A block, or the heading that comes before some.
+/// A heading or a fenced block.
 #[derive(Debug)]
 pub enum Part {
     Heading(String),
-    /// Commands with what they print.
+    /// Commands and their expected output.
     Console(Vec<Step>),
     Sql(String),
-    /// A configuration, and the file that the text before it names.
+    /// A file name, taken from the preceding text, and the configuration to write to it.
     Toml(String, String),
-    /// Commands for another machine.
+    /// Shell commands that the test does not run.
     Elsewhere(Vec<String>),
 }
 
@@ -19,7 +19,7 @@ pub struct Step {
     pub prints: Vec<String>,
 }
 
-/// Where no name is given, the configuration is this one.
+/// The configuration file to write if the page names none.
 const CONFIGURATION: &str = "outbox-tailer.toml";
 
 pub fn parts(page: &str) -> Vec<Part> {
@@ -27,7 +27,7 @@ pub fn parts(page: &str) -> Vec<Part> {
     let mut text = String::new();
     let mut lines = page.lines();
     while let Some(line) = lines.next() {
-        if let Some(language) = line.strip_prefix("```") {
+                if let Some(language) = line.strip_prefix("```") {
             let block: Vec<String> =
                 lines.by_ref().take_while(|line| *line != "```").map(str::to_owned).collect();
             parts.push(match language {
@@ -35,6 +35,7 @@ pub fn parts(page: &str) -> Vec<Part> {
                 "sql" => Part::Sql(block.join("\n")),
                 "toml" => Part::Toml(file_named(&text), block.join("\n")),
                 "sh" => Part::Elsewhere(block),
+                "text" | "mermaid" => continue,
                 other => panic!("a block of {other:?}, which this test does not know: {block:#?}"),
             });
             text.clear();
@@ -54,7 +55,7 @@ fn steps(block: &[String]) -> Vec<Step> {
         match (line.strip_prefix("$ "), steps.last_mut()) {
             (Some(command), _) => steps.push(Step { command: command.to_owned(), prints: Vec::new() }),
             (None, Some(step)) => step.prints.push(line.clone()),
-            (None, None) => panic!("what prints {line:?}?"),
+            (None, None) => panic!("output {line:?} has no command before it"),
         }
     }
     steps

@@ -1,10 +1,10 @@
-//! What a command printed against what the page shows, as far as it is the same each time.
+//! Compares a command's output with a manual page, ignoring values that change between runs.
 
 use std::sync::LazyLock;
 
 use regex::Regex;
 
-/// What differs from run to run, and what stands for it.
+/// Patterns for values that change between runs, and their placeholders.
 static VARIES: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
     let all = [
         (r"\b[0-9A-F]{1,8}/[0-9A-F]{4,8}\b", "LSN"),
@@ -21,7 +21,8 @@ fn without_what_varies(line: &str) -> String {
     VARIES.iter().fold(line, |line, (pattern, name)| pattern.replace_all(&line, *name).into_owned())
 }
 
-/// Whether the lines are those that are shown; `...` stands for anything, alone for any lines. `more` may follow.
+/// Returns whether `printed` matches `shown`, in which `...` matches any text or, on its own line,
+/// any number of lines. If `more` is set, extra lines may follow.
 pub fn agrees(shown: &[String], printed: &[&str], more: bool) -> bool {
     let Some((first, rest)) = shown.split_first() else { return more || printed.is_empty() };
     if first == "..." {
@@ -34,7 +35,7 @@ pub fn agrees(shown: &[String], printed: &[&str], more: bool) -> bool {
 fn is_line(shown: &str, printed: &str) -> bool {
     let parts: Vec<String> =
         shown.split("...").map(|part| regex::escape(&without_what_varies(part))).collect();
-    // A part was trimmed at its end.
+    // Normalizing trimmed the trailing whitespace of each part.
     let pattern = Regex::new(&format!("^{}$", parts.join(r"\s*.*"))).unwrap();
     pattern.is_match(&without_what_varies(printed))
 }

@@ -1,4 +1,5 @@
-//! Where the pages' commands are run: one PostgreSQL, one Kafka, a folder, and the programs that the pages name.
+//! The environment for the manual's commands: PostgreSQL, Kafka, a working directory and the
+//! programs that the pages use.
 
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt as _;
@@ -19,14 +20,14 @@ pub const TABLE: &str =
     "CREATE TABLE outbox (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, order_id bigint NOT NULL,
     type text NOT NULL, payload jsonb NOT NULL); ALTER TABLE outbox OWNER TO shop_owner";
 
-/// What is done as soon as a command has printed something.
+/// An action to run once a command's output contains the given text.
 pub type Cue<'a> = (&'static str, &'a mut dyn FnMut(&mut Client));
 
 pub struct Stage {
     pub postgres: Postgres,
     kafka: Guarded,
     folder: PathBuf,
-    /// What the pages name, and what it is here.
+    /// Addresses and paths used in the pages, each with its replacement in this test.
     names: Vec<(&'static str, String)>,
     /// Variables that a page has exported.
     exported: Vec<(String, String)>,
@@ -69,12 +70,13 @@ impl Stage {
         self.connect().batch_execute(sql).unwrap_or_else(|e| panic!("{sql}: {e:?}"));
     }
 
-    /// A database with these tables, and nothing that an earlier page has left.
+    /// Recreates the database with these tables, and removes the slots and topics of earlier
+    /// sections.
     pub fn set(&mut self, tables: &str) {
         self.stop();
         self.exported.clear();
         let mut server = self.postgres.connect("postgres");
-        eventually("the slots are let go", || {
+        eventually("the slots are released", || {
             server.batch_execute("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots").ok()
         });
         let anew = [
@@ -101,14 +103,14 @@ impl Stage {
         Topic::create(&self.kafka.kafka.brokers(), "orders", 6, &[]);
     }
 
-    /// All that comes before the first event.
+    /// Resets the environment, creates the topic and runs `init`.
     pub fn set_up(&mut self, tables: &str) {
         self.set(tables);
         self.topic();
         self.run("outbox-tailer init");
     }
 
-    /// Orders 1 to n, one event each.
+    /// Inserts one event for each of the orders 1 to `events`.
     pub fn insert(&self, events: u32) {
         self.sql(&format!(
             "INSERT INTO outbox (order_id, type, payload)
@@ -116,19 +118,19 @@ impl Stage {
         ));
     }
 
-    /// The worker has met an event that cannot be published.
+    /// Waits until the worker has halted.
     pub fn refuses(&self) {
         self.holds("EXISTS (SELECT FROM outbox_tailer.position WHERE refusal IS NOT NULL)");
     }
 
-    /// The worker has parked so many events.
+    /// Waits until the worker has parked this many events.
     pub fn parks(&self, events: u32) {
         self.holds(&format!("(SELECT count(*) = {events} FROM outbox_tailer.set_aside)"));
     }
 
-    /// What is published is old, as far as anybody knows.
+    /// Backdates the watermarks, so that the published events count as more than a week old.
     pub fn a_week_passes(&self) {
-        self.sql("SELECT pg_logical_emit_message(false, 'manual', repeat(' ', 100000))"); // or it takes half a minute
+        self.sql("SELECT pg_logical_emit_message(false, 'manual', repeat(' ', 100000))"); // without more WAL, the watermark takes half a minute
         self.holds(
             "EXISTS (SELECT FROM outbox_tailer.watermark w JOIN pg_replication_slots ON slot_name = slot
              WHERE lsn <= confirmed_flush_lsn AND pg_snapshot_xmin(snapshot)::text::bigint > (SELECT max(xmin::text::bigint) FROM outbox))",
@@ -136,7 +138,7 @@ impl Stage {
         self.sql("UPDATE outbox_tailer.watermark SET taken_at = taken_at - interval '8 days'");
     }
 
-    /// The stream is where every event is its own.
+    /// Waits until the position has passed the cutover LSN.
     pub fn passes_the_pollers(&self) {
         self.holds("(SELECT bool_and(confirmed_lsn >= fence_lsn) FROM outbox_tailer.position, outbox_tailer.ownership)");
     }
@@ -148,13 +150,13 @@ impl Stage {
         });
     }
 
-    /// A file like another one, with some words changed.
+    /// Copies a file, replacing the given strings.
     pub fn copy(&self, from: &str, to: &str, changes: &[(&str, &str)]) {
         let text = self.as_shown(&fs::read_to_string(self.folder.join(from)).unwrap());
         self.write(to, &changes.iter().fold(text, |text, (was, is)| text.replace(was, is)));
     }
 
-    /// A file in the folder of the commands.
+    /// Writes a file in the commands' working directory.
     pub fn write(&self, file: &str, text: &str) {
         fs::write(self.folder.join(file), self.here(text)).unwrap();
     }
@@ -181,7 +183,7 @@ impl Stage {
         for name in ["OUTBOX_DEV_DIR", "HOME", "JAVA_HOME"] {
             command.envs(std::env::var_os(name).map(|value| (name, value)));
         }
-        // Nobody waits here for what is rare.
+        // Short intervals keep the test from waiting for periodic writes.
         for (name, ms) in [("IDLE", 200), ("WATERMARK", 100), ("POSITION", 50)] {
             command.env(format!("OUTBOX_TAILER_WORKER_{name}_INTERVAL_MS"), ms.to_string());
         }
@@ -193,7 +195,7 @@ impl Stage {
         command
     }
 
-    /// What is printed so far, without what only some runs say.
+    /// Returns the output so far, without progress lines and notices that the pages omit.
     fn printed(&self, output: &str) -> String {
         let text = fs::read_to_string(self.folder.join(output)).unwrap_or_default();
         let of_no_page = ["the configuration is outbox-tailer.toml", "The consumer rebalance protocol"];
@@ -202,13 +204,13 @@ impl Stage {
         self.as_shown(&text.lines().filter(passing).map(|line| format!("{line}\n")).collect::<String>())
     }
 
-    /// Runs a command that no page shows here.
+    /// Runs a setup command that the page does not show.
     pub fn run(&self, line: &str) {
         let status = self.command(line, "output").status().unwrap();
         assert!(status.success(), "{line}: {}", self.printed("output"));
     }
 
-    /// Runs a command as a page shows it, and compares.
+    /// Runs a command from a page, and compares its output with the page.
     pub fn play(&mut self, step: &Step, cues: &mut [Cue<'_>]) {
         let line = &step.command;
         if let Some((name, value)) = line.strip_prefix("export ").and_then(|set| set.split_once('=')) {
@@ -237,12 +239,12 @@ impl Stage {
             "{line} is shown with {:#?}\nand prints\n{printed}",
             step.prints
         );
-        // These two tell by it what they have found.
+        // `check` and `status` report their findings through the exit code.
         let tells = ["check", "status"].iter().any(|name| line.contains(&format!(" {name}")));
         assert!(status.success() || tells, "{line}: {status}");
     }
 
-    /// A worker goes on while the page does.
+    /// Starts a worker, which keeps running during the following steps.
     fn start(&mut self, step: &Step) {
         let output = format!("worker-{}", self.workers.len());
         self.workers.push(self.command(&step.command, &output).spawn().unwrap());
@@ -257,7 +259,7 @@ impl Stage {
         self.start(&Step { command: "outbox-tailer run".to_owned(), prints });
     }
 
-    /// Ends the workers as Ctrl-C does.
+    /// Stops the workers with SIGINT, as Ctrl-C does.
     pub fn stop(&mut self) {
         for (at, mut worker) in std::mem::take(&mut self.workers).into_iter().enumerate() {
             let sent = Command::new("kill").args(["-s", "INT", &worker.id().to_string()]).status().unwrap();
