@@ -1,5 +1,5 @@
-//! Looks at every precondition, and says of each that does not hold what was found, what is needed, and the statement or
-//! setting that mends it. It changes nothing.
+//! Read-only checks of the worker's preconditions. Each problem becomes a [`Finding`] that says
+//! what was found, what is needed, and which statement or setting fixes it.
 
 mod brokers;
 pub(crate) mod default_partition;

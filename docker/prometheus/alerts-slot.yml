@@ -1,4 +1,4 @@
-# Alerts on the slot as the server sees it (slot-queries.yaml): they hold when every worker is dead.
+# Alerts on slot metrics queried from PostgreSQL (slot-queries.yaml). They also work while no worker is running.
 
 groups:
   - name: outbox-slot
@@ -8,11 +8,11 @@ groups:
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: "No worker reads slot {{ $labels.slot }}; events wait in the database"
+          summary: "No worker is reading replication slot {{ $labels.slot }}; events are accumulating in PostgreSQL"
           runbook: docs/operations.md#outboxtailerabsent-outboxslotunread
 
-      # Seconds without a clock: is what was the end of the WAL then confirmed by now? While the database
-      # is idle, up to 64 KiB stay unconfirmed.
+      # Measures lag in time by comparing the confirmed LSN with the end of WAL five minutes ago. While the
+      # database is idle, up to 64 KiB stay unconfirmed.
       - alert: OutboxSlotLag
         expr: |
           outbox_slot_wal_end_lsn offset 5m - outbox_slot_confirmed_lsn > 131072
@@ -20,21 +20,21 @@ groups:
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: "Slot {{ $labels.slot }} has not confirmed what was written five minutes ago"
+          summary: "Replication slot {{ $labels.slot }} has not confirmed WAL that was written five minutes ago"
           runbook: docs/operations.md#outboxtailerlag-outboxslotlag
 
       - alert: OutboxSlotLost
         expr: outbox_slot_lost == 1
         labels: { severity: page }
         annotations:
-          summary: "Slot {{ $labels.slot }} is lost or missing: events that it had not streamed will not come by themselves"
+          summary: "Replication slot {{ $labels.slot }} is lost or missing: unstreamed events will not be published without a recovery"
           runbook: docs/operations.md#outboxtailerslotlost-outboxslotlost
 
       - alert: OutboxSlotUnreserved
         expr: outbox_slot_unreserved == 1
         labels: { severity: page }
         annotations:
-          summary: "Slot {{ $labels.slot }} is over its limit; the next checkpoint may end it"
+          summary: "Replication slot {{ $labels.slot }} exceeds max_slot_wal_keep_size; the next checkpoint may invalidate it"
           runbook: docs/operations.md#outboxtailerslotunreserved-outboxslotunreserved
 
       - alert: OutboxSlotHeadroom
@@ -49,7 +49,7 @@ groups:
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: "At this rate slot {{ $labels.slot }} is lost within an hour"
+          summary: "At the current rate, replication slot {{ $labels.slot }} will be invalidated within an hour"
           runbook: docs/operations.md#outboxtailerheadroom-outboxslotheadroom
 
       - alert: OutboxSlotUnseen
@@ -57,5 +57,5 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: Nobody tells how the slot is; the alerts on it are blind
+          summary: The exporter reports no replication slot metrics, so the slot alerts cannot fire
           runbook: docs/operations.md#outboxtailerslotunseen-outboxslotunseen

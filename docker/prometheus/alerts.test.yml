@@ -1,4 +1,4 @@
-# promtool test rules alerts.test.yml. A minute a sample; `tests/it/alerts.rs` runs it.
+# promtool test rules alerts.test.yml. Samples are one minute apart. `tests/it/alerts.rs` runs this file.
 
 rule_files:
   - alerts.yml
@@ -7,7 +7,7 @@ rule_files:
 evaluation_interval: 1m
 
 tests:
-  - name: a worker that streams and its standby are left alone
+  - name: a streaming worker and its standby worker raise no alert
     interval: 1m
     input_series:
       - { series: 'up{job="outbox-tailer", instance="a"}', values: "1+0x60" }
@@ -15,7 +15,7 @@ tests:
       - { series: 'outbox_tailer_ready{job="outbox-tailer", instance="a"}', values: "1+0x60" }
       - { series: 'outbox_tailer_ready{job="outbox-tailer", instance="b"}', values: "0+0x60" }
       - { series: 'outbox_tailer_refusal{job="outbox-tailer", instance="a", refusal="gap"}', values: "0+0x60" }
-      # The standby has not heard yet what was confirmed.
+      # The standby worker does not know the confirmed LSN yet.
       - { series: 'outbox_tailer_slot_lag_seconds{job="outbox-tailer", instance="a"}', values: "0+0x60" }
       - { series: 'outbox_tailer_slot_lag_seconds{job="outbox-tailer", instance="b"}', values: "0+60x60" }
       - { series: 'outbox_tailer_position_lsn{job="outbox-tailer", instance="a", position="received"}', values: "70000+0x60" }
@@ -39,7 +39,7 @@ tests:
       - { expr: ALERTS, eval_time: 10m }
       - { expr: ALERTS, eval_time: 60m }
 
-  - name: no worker answers, and nobody is asked either
+  - name: workers are down, and then no longer scraped
     interval: 1m
     input_series:
       - { series: 'up{job="outbox-tailer", instance="a"}', values: "1 1 0+0x20" }
@@ -51,7 +51,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: outbox-tailer }
             exp_annotations:
-              summary: No worker answers; events wait in the database
+              summary: No worker is reachable; events are accumulating in PostgreSQL
               runbook: docs/operations.md#outboxtailerabsent-outboxslotunread
       # The targets are gone.
       - alertname: OutboxTailerAbsent
@@ -59,14 +59,14 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page }
             exp_annotations:
-              summary: No worker answers; events wait in the database
+              summary: No worker is reachable; events are accumulating in PostgreSQL
               runbook: docs/operations.md#outboxtailerabsent-outboxslotunread
       - alertname: OutboxSlotUnseen
         eval_time: 5m
         exp_alerts:
           - exp_labels: { severity: warning }
             exp_annotations:
-              summary: Nobody tells how the slot is; the alerts on it are blind
+              summary: The exporter reports no replication slot metrics, so the slot alerts cannot fire
               runbook: docs/operations.md#outboxtailerslotunseen-outboxslotunseen
 
   - name: a refusal pages at once, with its reason, and only once
@@ -83,11 +83,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: outbox-tailer, refusal: poison }
             exp_annotations:
-              summary: The worker refuses to publish (poison) until somebody decides
+              summary: The worker has halted (refusal poison) and needs an operator
               runbook: docs/operations.md#outboxtailerrefused
       - { alertname: OutboxTailerNotReady, eval_time: 20m }
 
-  - name: the lag pages above five minutes, and ends
+  - name: lag above five minutes pages until it clears
     interval: 1m
     input_series:
       - { series: 'outbox_tailer_slot_lag_seconds{job="outbox-tailer", instance="a"}', values: "0+60x10 0+0x10" }
@@ -110,7 +110,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, slot: outbox_tailer }
             exp_annotations:
-              summary: Slot outbox_tailer has not confirmed what was written five minutes ago
+              summary: Replication slot outbox_tailer has not confirmed WAL that was written five minutes ago
               runbook: docs/operations.md#outboxtailerlag-outboxslotlag
       - { alertname: OutboxSlotLag, eval_time: 11m }
 
@@ -130,14 +130,14 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: outbox-tailer }
             exp_annotations:
-              summary: The slot is over its limit; the next checkpoint may end it
+              summary: The replication slot exceeds max_slot_wal_keep_size; the next checkpoint may invalidate it
               runbook: docs/operations.md#outboxtailerslotunreserved-outboxslotunreserved
       - alertname: OutboxSlotUnreserved
         eval_time: 1m
         exp_alerts:
           - exp_labels: { severity: page, slot: outbox_tailer }
             exp_annotations:
-              summary: Slot outbox_tailer is over its limit; the next checkpoint may end it
+              summary: Replication slot outbox_tailer exceeds max_slot_wal_keep_size; the next checkpoint may invalidate it
               runbook: docs/operations.md#outboxtailerslotunreserved-outboxslotunreserved
       - { alertname: OutboxTailerHeadroom, eval_time: 9m }
       - { alertname: OutboxSlotHeadroom, eval_time: 9m }
@@ -146,14 +146,14 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: outbox-tailer, wal_status: lost }
             exp_annotations:
-              summary: "The slot is lost: events that it had not streamed will not come by themselves"
+              summary: "The replication slot is lost: unstreamed events will not be published without a recovery"
               runbook: docs/operations.md#outboxtailerslotlost-outboxslotlost
       - alertname: OutboxSlotLost
         eval_time: 11m
         exp_alerts:
           - exp_labels: { severity: page, slot: outbox_tailer }
             exp_annotations:
-              summary: "Slot outbox_tailer is lost or missing: events that it had not streamed will not come by themselves"
+              summary: "Replication slot outbox_tailer is lost or missing: unstreamed events will not be published without a recovery"
               runbook: docs/operations.md#outboxtailerslotlost-outboxslotlost
       - { alertname: OutboxTailerSlotUnreserved, eval_time: 11m }
       - { alertname: OutboxTailerHeadroom, eval_time: 30m }
@@ -165,7 +165,7 @@ tests:
     input_series:
       - { series: 'outbox_tailer_slot_seconds_until_lost{job="outbox-tailer", instance="a"}', values: "7200-60x100" }
       - { series: 'outbox_tailer_slot_seconds_until_idle_timeout{job="outbox-tailer", instance="a"}', values: "Inf+0x100" }
-      # 100 MB a minute.
+      # 100 MB per minute.
       - { series: 'outbox_slot_headroom_bytes{slot="outbox_tailer"}', values: "12000000000-100000000x100" }
       - { series: 'outbox_slot_seconds_until_idle_timeout{slot="outbox_tailer"}', values: "Inf+0x100" }
       - { series: 'outbox_slot_headroom_bytes{slot="idle"}', values: "Inf+0x100" }
@@ -178,21 +178,21 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: outbox-tailer }
             exp_annotations:
-              summary: At this rate the slot is lost in 50m 0s
+              summary: At the current rate, the replication slot will be invalidated in 50m 0s
               runbook: docs/operations.md#outboxtailerheadroom-outboxslotheadroom
       - alertname: OutboxSlotHeadroom
         eval_time: 70m
         exp_alerts:
           - exp_labels: { severity: page, slot: outbox_tailer }
             exp_annotations:
-              summary: At this rate slot outbox_tailer is lost within an hour
+              summary: At the current rate, replication slot outbox_tailer will be invalidated within an hour
               runbook: docs/operations.md#outboxtailerheadroom-outboxslotheadroom
           - exp_labels: { severity: page, slot: idle }
             exp_annotations:
-              summary: At this rate slot idle is lost within an hour
+              summary: At the current rate, replication slot idle will be invalidated within an hour
               runbook: docs/operations.md#outboxtailerheadroom-outboxslotheadroom
 
-  - name: nobody reads the slot
+  - name: the slot is inactive
     interval: 1m
     input_series:
       - { series: 'outbox_slot_active{slot="outbox_tailer"}', values: "1 1 0+0x20" }
@@ -204,10 +204,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, slot: outbox_tailer }
             exp_annotations:
-              summary: No worker reads slot outbox_tailer; events wait in the database
+              summary: No worker is reading replication slot outbox_tailer; events are accumulating in PostgreSQL
               runbook: docs/operations.md#outboxtailerabsent-outboxslotunread
 
-  - name: a worker that says it streams, and does not move
+  - name: a ready worker whose confirmed LSN does not advance
     interval: 1m
     input_series:
       - { series: 'outbox_tailer_ready{job="outbox-tailer", instance="a"}', values: "1+0x60" }
@@ -220,10 +220,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: outbox-tailer }
             exp_annotations:
-              summary: The worker says that it streams, and the slot does not move
+              summary: The worker reports that it is streaming, but its confirmed LSN is not advancing
               runbook: docs/operations.md#outboxtailernoprogress
 
-  - name: what can wait for the morning
+  - name: alerts with severity warning
     interval: 1m
     input_series:
       - { series: 'outbox_tailer_ready{job="outbox-tailer", instance="a"}', values: "0+0x20" }
@@ -239,7 +239,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: outbox-tailer }
             exp_annotations:
-              summary: Workers are there, and none of them streams
+              summary: Workers are running, but none of them is publishing
               runbook: docs/operations.md#outboxtailernotready
       - { alertname: OutboxTailerOldEvent, eval_time: 3m }
       - alertname: OutboxTailerOldEvent
@@ -254,7 +254,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: outbox-tailer, topic: orders }
             exp_annotations:
-              summary: Topic orders has 12 partitions; keys stay on those that it had before
+              summary: Topic orders has 12 partitions, but the worker still uses the earlier partition count
               runbook: docs/operations.md#outboxtailerpartitionsgrown
       - { alertname: OutboxTailerSlotUnseen, eval_time: 7m }
       - alertname: OutboxTailerSlotUnseen
@@ -262,10 +262,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: outbox-tailer }
             exp_annotations:
-              summary: No worker can look at the slot; the alerts on it are blind
+              summary: No worker can query the replication slot, so the slot alerts cannot fire
               runbook: docs/operations.md#outboxtailerslotunseen-outboxslotunseen
 
-  - name: one dead letter is told for an hour, and what is parked for as long as it waits
+  - name: a dead letter alerts for an hour, and a parked event for as long as it is parked
     interval: 1m
     input_series:
       - { series: 'outbox_tailer_parked_events{job="a", instance="x"}', values: "0 1+0x20 0+0x100" }
@@ -276,7 +276,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: a }
             exp_annotations: &set_aside
-              summary: "Events cannot be published and were set aside; the others go on"
+              summary: "Unpublishable events were parked or dead-lettered; other events are still being published"
               runbook: docs/operations.md#outboxtailersetaside
           - exp_labels: { severity: warning, job: b }
             exp_annotations: *set_aside

@@ -1,7 +1,7 @@
-# Alerts on what the workers say of themselves. Those on the slot while no worker runs: alerts-slot.yml.
+# Alerts on the workers' own metrics. alerts-slot.yml has the slot alerts that also work while no worker is running.
 #
-# page: events are late or about to be lost. warning: can wait for the morning.
-# All workers of one slot are one job; one of them streams, the others stand by.
+# page: events are late or about to be lost. warning: can wait for working hours.
+# All workers of one slot share a job; one of them streams, and the others are standby workers.
 # `runbook` is a path in the repository.
 
 groups:
@@ -12,17 +12,17 @@ groups:
         for: 2m
         labels: { severity: page }
         annotations:
-          summary: No worker answers; events wait in the database
+          summary: No worker is reachable; events are accumulating in PostgreSQL
           runbook: docs/operations.md#outboxtailerabsent-outboxslotunread
 
       - alert: OutboxTailerRefused
         expr: max by (job, refusal) (outbox_tailer_refusal) == 1
         labels: { severity: page }
         annotations:
-          summary: "The worker refuses to publish ({{ $labels.refusal }}) until somebody decides"
+          summary: "The worker has halted (refusal {{ $labels.refusal }}) and needs an operator"
           runbook: docs/operations.md#outboxtailerrefused
 
-      # The worker that streams knows best how far Kafka is.
+      # The minimum selects the streaming worker, the only one that knows what Kafka has acknowledged.
       - alert: OutboxTailerLag
         expr: min by (job) (outbox_tailer_slot_lag_seconds) > 300
         for: 1m
@@ -35,17 +35,17 @@ groups:
         expr: max by (job, wal_status) (outbox_tailer_slot_wal_status{wal_status=~"lost|missing"}) == 1
         labels: { severity: page }
         annotations:
-          summary: "The slot is {{ $labels.wal_status }}: events that it had not streamed will not come by themselves"
+          summary: "The replication slot is {{ $labels.wal_status }}: unstreamed events will not be published without a recovery"
           runbook: docs/operations.md#outboxtailerslotlost-outboxslotlost
 
       - alert: OutboxTailerSlotUnreserved
         expr: max by (job) (outbox_tailer_slot_wal_status{wal_status="unreserved"}) == 1
         labels: { severity: page }
         annotations:
-          summary: The slot is over its limit; the next checkpoint may end it
+          summary: The replication slot exceeds max_slot_wal_keep_size; the next checkpoint may invalidate it
           runbook: docs/operations.md#outboxtailerslotunreserved-outboxslotunreserved
 
-      # What is over its limit already has an alert of its own.
+      # A slot that already exceeds its limit has its own alert.
       - alert: OutboxTailerHeadroom
         expr: |
           (
@@ -58,7 +58,7 @@ groups:
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: "At this rate the slot is lost in {{ $value | humanizeDuration }}"
+          summary: "At the current rate, the replication slot will be invalidated in {{ $value | humanizeDuration }}"
           runbook: docs/operations.md#outboxtailerheadroom-outboxslotheadroom
 
       # While the database is idle, up to 64 KiB of WAL stay unconfirmed.
@@ -73,7 +73,7 @@ groups:
         for: 10m
         labels: { severity: page }
         annotations:
-          summary: The worker says that it streams, and the slot does not move
+          summary: The worker reports that it is streaming, but its confirmed LSN is not advancing
           runbook: docs/operations.md#outboxtailernoprogress
 
       - alert: OutboxTailerNotReady
@@ -84,7 +84,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: Workers are there, and none of them streams
+          summary: Workers are running, but none of them is publishing
           runbook: docs/operations.md#outboxtailernotready
 
       - alert: OutboxTailerOldEvent
@@ -101,7 +101,7 @@ groups:
           or sum by (job) (increase(outbox_tailer_set_aside_total{way="dead_letter"}[1h])) > 0
         labels: { severity: warning }
         annotations:
-          summary: "Events cannot be published and were set aside; the others go on"
+          summary: "Unpublishable events were parked or dead-lettered; other events are still being published"
           runbook: docs/operations.md#outboxtailersetaside
 
       - alert: OutboxTailerPartitionsGrown
@@ -111,7 +111,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "Topic {{ $labels.topic }} has {{ $value }} partitions; keys stay on those that it had before"
+          summary: "Topic {{ $labels.topic }} has {{ $value }} partitions, but the worker still uses the earlier partition count"
           runbook: docs/operations.md#outboxtailerpartitionsgrown
 
       - alert: OutboxTailerTopicLost
@@ -126,5 +126,5 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: No worker can look at the slot; the alerts on it are blind
+          summary: No worker can query the replication slot, so the slot alerts cannot fire
           runbook: docs/operations.md#outboxtailerslotunseen-outboxslotunseen

@@ -1,4 +1,4 @@
-# Prometheus in compose.yaml. One job for each slot: the rules put its workers together by `job`.
+# Prometheus configuration for compose.yaml. Use one job per slot, because the rules group workers by `job`.
 
 global:
   scrape_interval: 15s
@@ -12,7 +12,7 @@ scrape_configs:
   - job_name: outbox-tailer
     static_configs:
       - targets: ["worker:9464"]
-  # The slot as the server sees it, also while no worker runs.
+  # Slot metrics from PostgreSQL, which are available while no worker is running.
   - job_name: postgres
     static_configs:
       - targets: ["postgres-exporter:9187"]

@@ -1,13 +1,13 @@
-# The slot as the server sees it, for when no worker runs: custom queries of postgres_exporter
-# (--extend.query-path). Any other exporter of SQL can run the same statement. PostgreSQL 14 to 18; any role may.
+# Replication slot metrics that are available while no worker is running, as a custom query for postgres_exporter
+# (--extend.query-path). Any other SQL exporter can run it too. It works on PostgreSQL 14 to 18 and needs no privileges.
 
 outbox_slot:
-  # Once a server, not once a database.
+  # Run once per server, not once per database.
   master: true
   query: |
     SELECT ours.slot,
            coalesce(s.active AND (SELECT a.application_name = 'outbox-tailer' FROM pg_stat_activity a WHERE a.pid = s.active_pid),
-                    false)::int AS active, -- somebody else would take the events away
+                    false)::int AS active, -- any other client would consume the events
            state.lost::int AS lost,
            coalesce(s.wal_status = 'unreserved', false)::int AS unreserved,
            pg_wal_lsn_diff(pg_current_wal_lsn(), '0/0')::float8 AS wal_end_lsn,
@@ -28,11 +28,11 @@ outbox_slot:
   metrics:
     - slot: { usage: LABEL, description: "Name of the slot" }
     - active: { usage: GAUGE, description: "1 while a worker reads the slot" }
-    - lost: { usage: GAUGE, description: "1 when the slot is lost, or there is none" }
-    - unreserved: { usage: GAUGE, description: "1 when the next checkpoint may end the slot" }
+    - lost: { usage: GAUGE, description: "1 when the slot is invalidated or does not exist" }
+    - unreserved: { usage: GAUGE, description: "1 when the next checkpoint may invalidate the slot" }
     - wal_end_lsn: { usage: GAUGE, description: "End of the WAL, in bytes" }
-    - confirmed_lsn: { usage: GAUGE, description: "What the worker has confirmed, in bytes" }
-    - unconfirmed_bytes: { usage: GAUGE, description: "WAL that is not confirmed" }
-    - retained_bytes: { usage: GAUGE, description: "WAL that is kept for the slot" }
-    - headroom_bytes: { usage: GAUGE, description: "WAL that may be written before the slot is over max_slot_wal_keep_size" }
-    - seconds_until_idle_timeout: { usage: GAUGE, description: "Until idle_replication_slot_timeout ends the slot" }
+    - confirmed_lsn: { usage: GAUGE, description: "The slot's confirmed_flush_lsn, in bytes" }
+    - unconfirmed_bytes: { usage: GAUGE, description: "WAL after confirmed_flush_lsn" }
+    - retained_bytes: { usage: GAUGE, description: "WAL retained for the slot" }
+    - headroom_bytes: { usage: GAUGE, description: "WAL that can be written before the slot exceeds max_slot_wal_keep_size" }
+    - seconds_until_idle_timeout: { usage: GAUGE, description: "Time until idle_replication_slot_timeout invalidates the slot" }

@@ -1,4 +1,4 @@
-//! `check`: every precondition in one go.
+//! The `check` command, which verifies every precondition and reports all problems at once.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -17,10 +17,7 @@ use crate::kafka::topics::is_other_cluster;
 use crate::output::print;
 use crate::state::problem::NOT_SET_UP;
 
-/// Prints what was found, and gives the exit code that the worst of it asks for.
-///
-/// # Errors
-/// When the output cannot be written.
+/// Runs all checks, prints the findings, and returns the exit code for the most severe one.
 pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
     let (mut findings, mut of_kafka) = (Vec::new(), Vec::new());
     let led = topics::led(config, &mut of_kafka).await;
@@ -55,7 +52,7 @@ pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
     if let Some(brokers) = &brokers {
         findings.extend(missing_topics::missing(config, &led, brokers, row.is_some()).await);
         findings.extend(kafka::compare(config, &brokers.now, row.as_ref(), args.purpose).await);
-        // Offsets of another cluster prove nothing.
+        // Recorded offsets cannot be compared with those of a different cluster.
         let cluster = row.as_ref().map(|row| row.kafka_cluster.as_deref().unwrap_or_default());
         if cluster.is_some_and(|cluster| !is_other_cluster(cluster, &brokers.now.cluster)) {
             findings.extend(lost_topics::check(config).await);
@@ -64,7 +61,7 @@ pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
     if !findings.iter().any(|finding| finding.severity == Severity::Fault) {
         findings.extend(worker::blocked(config).await);
     }
-    // `init` comes last: the other faults are what it would stumble over.
+    // List the advice to run `init` last, because `init` would fail on the other faults.
     findings.sort_by_key(|finding| (Reverse(finding.severity), finding.name == NOT_SET_UP));
     let notes = findings.split_off(findings.partition_point(|finding| finding.severity > Severity::Note));
     let text = if args.json {
@@ -95,7 +92,7 @@ fn report(config: &Config, findings: &[Finding], notes: &[Finding]) -> String {
     text
 }
 
-/// As `docs/commands.md` lists them.
+/// Returns the exit code for the findings, as documented in `docs/commands.md`.
 fn exit_code(findings: &[Finding]) -> u8 {
     let faults = || findings.iter().filter(|finding| finding.severity == Severity::Fault);
     match (faults().count(), findings.len()) {
@@ -106,7 +103,8 @@ fn exit_code(findings: &[Finding]) -> u8 {
     }
 }
 
-/// Nobody answered, so nothing is known to be wrong.
+/// Returns whether the finding only says that a server is unreachable, which does not prove a
+/// misconfiguration.
 fn is_silence(finding: &Finding) -> bool {
     [postgres::UNREACHABLE, kafka::UNREACHABLE].contains(&finding.name)
 }

@@ -1,8 +1,9 @@
-//! `peek`: the next messages as they would be published, without consuming them.
+//! The `peek` command, which prints the next records as they would be published, without consuming
+//! them.
 //!
-//! They come from a temporary copy of the slot, through the worker's own decoder, relay and tables. The
-//! copy belongs to its connection and goes with it, however this ends. Slot and position stay where
-//! they are, and a worker that streams meanwhile does not notice.
+//! It streams a temporary copy of the replication slot through the same decoder and relay as the
+//! worker. PostgreSQL drops the copy when the connection ends. The real slot and the position row
+//! do not change, so a running worker is unaffected.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -39,16 +40,16 @@ use crate::state::problem::Problem;
 use crate::state::snapshot::Snapshot;
 use crate::state::{aside, audit, position};
 
-/// A server that says nothing for so long is asked whether it is still there.
+/// After this long without a message, `peek` requests a keepalive from the server.
 const ASK_AFTER: Duration = Duration::from_secs(1);
-/// Decoding a large transaction, the server answers only after half of `wal_sender_timeout`.
+/// The minimum read timeout. While it decodes a large transaction, the server replies only after
+/// half of `wal_sender_timeout`.
 const SILENCE_MIN: Duration = Duration::from_secs(60);
 
-/// Prints what comes after the persisted position, up to the limit or to where the log ends now.
+/// Prints the records after the persisted position, up to `--limit` or the current end of WAL.
 ///
-/// # Errors
-/// A refusal when the slot is lost or the next event cannot be published, a wait when a server does not
-/// answer or no replication slot is free.
+/// Fails with a refusal if the slot is lost or the next event is unpublishable, and with a
+/// transient error if a server is unreachable or no replication slot is free.
 pub(crate) async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
     let topics = config.topics();
     let (sql, kafka) =
@@ -74,7 +75,7 @@ pub(crate) async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
         let of_key = args.key.as_ref().map_or(String::new(), |key| format!(" with key {}", visible(key)));
                 let shown = counted(preview.shown, "record");
         let last = match preview.shown {
-            0 if more => return Ok(()), // nobody reads
+            0 if more => return Ok(()), // stdout is closed
             0 => format!("no pending records{of_key} up to the current end of WAL ({end})\n"),
                         _ if more => format!("{shown} shown; there may be more, raise --limit to see them\n"),
                         _ => format!("{shown} shown; no more records{of_key} up to the current end of WAL ({end})\n"),
@@ -84,12 +85,13 @@ pub(crate) async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
     Ok(())
 }
 
-/// Said beside the messages, which may go into a file.
+/// Prints a note to standard error, so that it stays out of redirected records.
 fn note(text: &str) {
     crate::output::note(&format!("note: {text}"));
 }
 
-/// The position row of a slot that can be read; why nothing is published, if so, is told.
+/// Returns the position row, or fails if the slot cannot be streamed. Prints a note if the worker
+/// could not publish.
 async fn usable(client: &Client, config: &Config) -> Result<position::Row> {
     let name = &config.postgres.slot;
     let snapshot = Snapshot::of(client, config, None).await?;
@@ -97,7 +99,8 @@ async fn usable(client: &Client, config: &Config) -> Result<position::Row> {
     let is_readable = snapshot.row.is_some() && snapshot.slot.as_ref().is_some_and(is_usable);
     match snapshot.problems().into_iter().next() {
         Some(problem) if !is_readable => return Err(problem.error()),
-        // An event that cannot be published comes first, and says so itself.
+        // The unpublishable event is the next one in the stream, so decoding it reports the
+        // problem.
         Some(Problem::Recorded(record)) if record.is(Refusal::Poison) => {}
         None => {}
         Some(problem) => note(&format!("the worker cannot publish: {}", problem.error().line())),
@@ -105,8 +108,8 @@ async fn usable(client: &Client, config: &Config) -> Result<position::Row> {
     snapshot.row.ok_or_else(|| Error::wait(format!("replication slot {name} has no position row")))
 }
 
-/// The tables as the worker binds them. Without Kafka the recorded partitions do; only what is too large
-/// is not known then.
+/// Resolves the outbox tables and their topics as the worker does. If Kafka is unreachable, uses
+/// the recorded partition counts and does not check record sizes.
 async fn bind(
     client: &Client,
     config: &Config,
@@ -130,7 +133,7 @@ async fn bind(
                 table.topic.fixed().is_some_and(|topic| !row.partitions.contains_key(topic))
             }) =>
         {
-            return Err(e); // nobody knows the partitions
+            return Err(e); // a topic has no recorded partition count
         }
         Err(e) => {
             note(&format!("using the recorded partition counts and not checking record sizes: {}", e.line()));
@@ -143,7 +146,7 @@ async fn bind(
     };
     let mut kafka = kafka;
     for (topic, &partitions) in &row.partitions {
-        // Those that the rows have led to so far.
+        // Include the topics that column values have selected so far.
         let facts = TopicFacts { partitions, max_message_bytes: None, keeps_middle: false };
         kafka.topics.entry(topic.clone()).or_insert(facts);
     }
@@ -151,7 +154,8 @@ async fn bind(
     tables(client, config, &row.descriptor, &kafka, &placement, client_limit_bytes).await
 }
 
-/// Streams a temporary copy of the slot from the persisted position on. Gives the end of the log, too.
+/// Starts streaming a temporary copy of the slot from the persisted position. Also returns the
+/// current end of WAL.
 async fn copy(sql: &postgres::Sql, config: &Config, as_stored: bool) -> Result<(Stream, Lsn)> {
     let name = &config.postgres.slot;
     let mut replication = replication::Session::connect(&config.postgres, &sql.endpoint).await?;
@@ -163,10 +167,10 @@ async fn copy(sql: &postgres::Sql, config: &Config, as_stored: bool) -> Result<(
     );
     let what = format!("could not create a temporary copy of replication slot {name} (this needs a free slot under max_replication_slots)");
     replication.query(&what, &command).await?;
-    // After the copy, which the position is never behind.
+    // Read the position after copying the slot, so that it cannot be behind the copy.
     let row = position::read(&sql.client, name).await?;
     let row = row.ok_or_else(|| Error::wait("the position row was deleted while the slot was being copied"))?;
-    // A slot that was advanced by hand starts later.
+    // A slot that was advanced manually starts after the position.
     let from = read_slot(&sql.client, &copy)
         .await?
         .and_then(|slot| slot.confirmed)
@@ -188,18 +192,19 @@ async fn copy(sql: &postgres::Sql, config: &Config, as_stored: bool) -> Result<(
 
 struct Preview<'a> {
     relay: Relay,
-    /// Where texts come as they are stored.
+    /// Converts text to UTF-8 if the server sends it in the database's own encoding.
     encoding: Option<Encoding>,
-    /// Where they answer.
+    /// The Kafka settings, or `None` if the brokers are unreachable.
     brokers: Option<&'a Kafka>,
     args: &'a PeekArgs,
     shown: u64,
 }
 
 impl Preview<'_> {
-    /// Prints until all that was committed before `end` is through. Gives whether it stopped earlier.
+    /// Prints the records committed before `end`. Returns `true` if it stopped early at `--limit`.
     async fn read(&mut self, stream: &mut Stream, end: Lsn, silence_max: Duration) -> Result<bool> {
-        // Nothing is ever confirmed, not even to the copy; so this is no synchronous standby, either.
+        // Always report LSN 0, so that the copy does not advance and this connection cannot count
+        // as a synchronous standby.
         let nothing = Lsn::from(0);
         let mut silence = Duration::ZERO;
         loop {
@@ -242,7 +247,8 @@ impl Preview<'_> {
         }
     }
 
-    /// A topic that no event has gone to yet: the worker will place keys over the partitions that it finds.
+    /// Adds a topic that has had no event yet, with its current partition count, which the worker
+    /// would also use.
     async fn meet(&mut self, name: String) {
         let found = match self.brokers {
             Some(brokers) => {
@@ -258,7 +264,7 @@ impl Preview<'_> {
         self.relay.driver.router.add_topic(TopicName { name, partitions: partitions.unwrap_or(1), limits });
     }
 
-    /// Takes one message of the stream; gives whether to go on.
+    /// Processes one pgoutput message and prints its record, if any. Returns whether to continue.
     async fn message(&mut self, data: &[u8]) -> Result<bool> {
         let Some(mut outcome) = self.relay.read(data, Duration::ZERO).map_err(stopped)? else {
             return Ok(true);
@@ -286,7 +292,7 @@ impl Preview<'_> {
         let event = driver.progress().in_flight(seq).expect("the event was just submitted");
         message.commit_lsn = event.place.commit_lsn.to_string();
         let unexpanded = driver.unexpanded.take_reports();
-        // Otherwise memory would grow with every event.
+        // Acknowledge the record at once, or the in-flight window would grow with every event.
         driver.report(Report::Acked(seq)).expect("reporting an acknowledgement cannot fail");
         self.relay.persisted(self.relay.published());
         if self
@@ -328,17 +334,17 @@ fn why_set_aside(event: &Aside) -> String {
     format!("{}; the worker will park it or send it to the dead-letter topic", RelayError::Poison(Box::new(poison)))
 }
 
-/// A record as text. PostgreSQL sends UTF-8 unless the database has no encoding; what is none is replaced.
+/// A Kafka record as text. Invalid UTF-8, which only an SQL_ASCII database can send, is replaced.
 #[derive(Serialize)]
 struct Message {
     topic: String,
     partition: i32,
-    /// `None`: the event has no key.
+    /// The record key, or `None` if the event has no key.
     key: Option<String>,
     #[serde(serialize_with = "in_order")]
     headers: Vec<(String, Option<String>)>,
     value: Option<String>,
-    /// `None`: the time of producing.
+    /// The record timestamp, or `None` if the producer sets it when sending.
     timestamp_ms: Option<i64>,
     id: String,
     commit_lsn: String,
@@ -399,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn people_see_every_part_and_no_control_character() {
+    fn text_output_shows_every_field_and_escapes_control_characters() {
         let text = message("k\x1b]0;", Some(b"{\"a\": 1}\x07")).to_string();
         assert_eq!(
             text,
@@ -409,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn machines_get_the_headers_in_their_order() {
+    fn json_output_keeps_the_header_order() {
         let json = serde_json::to_string(&message("k", Some(b"v"))).unwrap();
         assert!(json.contains(r#""headers":{"id":"x","eventType":null},"value":"v""#), "{json}");
     }

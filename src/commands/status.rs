@@ -1,7 +1,7 @@
-//! `status`: one look at everything, for a person in a hurry. The first line says it all.
+//! The `status` command, which prints a one-screen overview whose first line summarizes the state.
 //!
-//! PostgreSQL, Kafka and the worker are asked at the same time and only read from. Who does not answer is
-//! named, not waited for.
+//! It queries PostgreSQL, Kafka and the worker concurrently and changes nothing. Each has a short
+//! timeout, after which it is reported as unreachable.
 
 pub(crate) mod ask;
 mod progress;
@@ -29,21 +29,20 @@ use crate::kafka::topics::is_other_cluster;
 use crate::output::{bytes, print_verbatim, seconds, visible};
 use crate::ownership::{HELD_BACK, Phase};
 
-/// The worker's own look at the slot counts up to this age.
+/// The worker's sample of the slot is ignored if it is older than this.
 const FRESH_SECONDS: f64 = 15.0;
 
-/// A healthy worker confirms an event within this, plus `worker.position_interval_ms`.
+/// A healthy worker confirms an event within this time plus `worker.position_interval_ms`.
 const STALLED_AFTER: Duration = Duration::from_secs(10);
 
-/// A slot that is lost within this is not fine, however quick its worker is.
+/// A slot that will be invalidated within this time is reported as lagging, even if the lag is
+/// small.
 const LOST_SOON_SECONDS: f64 = 3600.0;
-/// A rate that was low for a moment says nothing of the weeks to come.
+/// Longer estimates are left out of the summary, because a short sample of the WAL rate cannot
+/// predict weeks.
 const WORTH_SAYING_SECONDS: f64 = 7.0 * 86_400.0;
 
-/// Prints one look, or one after the other until Ctrl-C. Gives the exit code.
-///
-/// # Errors
-/// When the output cannot be written.
+/// Prints the status once, or repeatedly until Ctrl-C with `--watch`. Returns the exit code.
 pub(crate) async fn status(config: &Config, args: &StatusArgs) -> Result<u8> {
     let Some(pause) = args.watch else {
         let look = Look::take(config, args).await;
@@ -55,7 +54,8 @@ pub(crate) async fn status(config: &Config, args: &StatusArgs) -> Result<u8> {
         loop {
             let mut text = Look::take(config, args).await.text(args.json);
             if in_place {
-                // From the top; clearing each line's rest, and then what is below, does not flicker.
+                // Overwrite from the top and erase the leftovers, because clearing the screen first
+                // would flicker.
                 text = format!("\x1b[H{}\x1b[J", text.replace('\n', "\x1b[K\n"));
             }
             if !print_verbatim(&text)? {
@@ -70,16 +70,17 @@ pub(crate) async fn status(config: &Config, args: &StatusArgs) -> Result<u8> {
     }
 }
 
-/// How things stand, in one word.
+/// The overall state, which is the first word of the output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Level {
     Fine,
-    /// Events do not flow, or are not known to, but not for long yet; or the worker has yet to check an altered publication.
+    /// Publishing has stalled or cannot be verified, but not for long yet; or the worker has yet to
+    /// check an altered publication.
     Waiting,
     Lagging,
-    /// PostgreSQL, Kafka or a topic is not there, or nothing gets through.
+    /// PostgreSQL, Kafka or a topic is unavailable, or the worker is blocked.
     Unreachable,
-    /// Nothing is published until somebody decides; the slot may be lost.
+    /// The worker has halted until an operator intervenes, for example because the slot is lost.
     Refused,
     Mistake,
 }
@@ -107,7 +108,7 @@ impl Level {
     }
 }
 
-/// What each of them said.
+/// The responses of PostgreSQL, Kafka and the worker, from which the status is derived.
 struct Look<'a> {
     config: &'a Config,
     lag_seconds_max: f64,
@@ -115,11 +116,12 @@ struct Look<'a> {
     kafka: Result<Preflight>,
     worker: Result<WorkerStatus>,
     worker_is_frozen: bool,
-    /// An error if it is not known.
+    /// Whether the slot is advancing, or the error that prevented finding out.
     progress: Result<Progress>,
-    /// As the worker itself tells it, which may not be allowed to write it into the position row.
+    /// The refusal that the worker reports over HTTP. The worker may have been unable to record it
+    /// in the position row.
     told: Option<Error>,
-    /// What a failover would lose.
+    /// The standby servers on which the slot would not survive a failover.
     dangers: Vec<Danger>,
     /// The witness topic, if it does not exist.
     missing_witness: Option<&'a str>,
@@ -141,7 +143,7 @@ impl<'a> Look<'a> {
             ask::standbys(config),
             ask::missing_witness(config)
         );
-        // Offsets of another cluster prove nothing.
+        // Recorded offsets cannot be compared with those of a different cluster.
         if let (Ok(server), Ok(kafka)) = (&server, &kafka)
             && is_other_cluster(server.cluster.as_deref().unwrap_or_default(), &kafka.cluster)
         {
@@ -156,7 +158,8 @@ impl<'a> Look<'a> {
             lost_topics,
             ..Self::new(config, lag_seconds_max, server, kafka, worker)
         };
-        // A stream that is refused or blocked needs no proof, nor does one whose worker reports that it keeps up.
+        // Probing decodes WAL, so skip it if the worker is known to be halted, blocked or caught
+        // up.
         let keeps_up = look.worker.as_ref().is_ok_and(|worker| worker.ready)
             && look
                 .watched()
@@ -182,7 +185,7 @@ impl<'a> Look<'a> {
         reply: Reply,
     ) -> Self {
         let worker = reply.status.and_then(|worker| match &server {
-            // Two databases may have slots of one name, and their workers one machine.
+            // Workers of two databases may run on one machine and use the same slot name.
             Ok(server) if worker.ready && !server.was_taken_by(&worker.instance) => {
                 Err(Error::wait("the worker at observe.listen belongs to another database"))
             }
@@ -211,12 +214,13 @@ impl<'a> Look<'a> {
         if as_json { format!("{}\n", quote::lines(&self.document().to_string())) } else { self.screen() }
     }
 
-    /// The worker's own figure of the slot, if it is fresh: it has watched the server and knows rates. One
-    /// that stands by does not know what is acknowledged.
+    /// Returns the worker's slot metrics if they are recent. They are preferred because the worker
+    /// has measured rates over time. A standby worker's are ignored, because it does not know what
+    /// Kafka has acknowledged.
     fn watched(&self) -> Option<&SlotFigures> {
         let worker = self.worker.as_ref().ok().filter(|worker| worker.state != State::Standby)?;
         let sample = worker.slot_sample.as_ref().filter(|sample| sample.age_seconds < FRESH_SECONDS)?;
-        // A command may have made the slot anew since.
+        // Discard the sample if the slot was dropped or recreated after it was taken.
         let is_gone = |wal_status: &str| ["lost", "missing"].contains(&wal_status);
         let now = self.server.as_ref().ok().map(|server| server.sample.wal_status().is_none_or(is_gone));
         let then = sample.wal_status.as_deref().map(is_gone);
@@ -237,7 +241,8 @@ impl<'a> Look<'a> {
         }
     }
 
-    /// `None`: not at all, as long as it keeps up.
+    /// Estimates the time until the slot's WAL headroom is used up. Returns `None` if there is no
+    /// risk or no reliable estimate.
     fn seconds_until_lost(&self) -> Option<f64> {
         let at_a_glance = || {
             let server = self.server.as_ref().ok()?;
@@ -250,7 +255,7 @@ impl<'a> Look<'a> {
             let left = left.filter(|left| !advances || left.is_zero())?;
             self.lag_seconds().is_none_or(|lag| lag >= self.lag_seconds_max).then_some(left.as_secs_f64())
         };
-        // What was used up then may have room again.
+        // Ignore the worker's report of exhausted headroom if the slot has headroom again.
         let budget = self.config.observe.wal_budget_bytes;
         let headroom = self.server.as_ref().ok().and_then(|server| server.sample.headroom_bytes(budget));
         let is_over = |seconds: &f64| *seconds > 0.0 || headroom.is_none_or(|bytes| bytes == 0);
@@ -260,22 +265,24 @@ impl<'a> Look<'a> {
     fn refusal(&self) -> Option<&Error> {
         match &self.server {
             Ok(server) if server.refusal.is_some() => server.refusal.as_ref(),
-            // It has not noticed yet that it may wait for the pollers now.
+            // After a handback, the worker may still report a refusal until it notices that it is
+            // on standby.
             Ok(server) if server.phase == Some(Phase::Returned) => None,
             Ok(server) if !server.sample.is_active() => self.told.as_ref(),
-            Ok(_) => None, // another worker does publish
+            Ok(_) => None, // another worker is publishing
             Err(e) => matches!(e.kind, Kind::Refusal(_)).then_some(e),
         }
     }
 
-    /// What happens where the retained WAL comes to its limit; without one in the server there is only the budget.
+    /// Describes what happens when the headroom is used up. Without a server-side limit, only the
+    /// configured budget is exceeded.
     fn end(&self) -> &'static str {
         let slot = self.server.as_ref().ok().and_then(|server| server.sample.slot.as_ref());
         let has_limit = slot.is_none_or(|slot| slot.safe_wal_bytes.is_some());
                 if has_limit { "the slot is invalidated" } else { "observe.wal_budget_bytes is exceeded" }
     }
 
-    /// What the first line says.
+    /// Returns the level and the summary for the first line of the output.
     fn verdict(&self) -> (Level, String) {
         let (level, mut line) = self.flow();
         if let Some(topic) = self.lost_topics.first() {
@@ -286,7 +293,7 @@ impl<'a> Look<'a> {
         (level, line)
     }
 
-    /// Returns whether events flow, and if not, why.
+    /// Returns the level and a summary of whether events are being published, and if not, why.
     fn flow(&self) -> (Level, String) {
         if let Some(refusal) = self.refusal() {
             let streams = self.server.as_ref().is_ok_and(|server| server.sample.is_active());
@@ -297,7 +304,7 @@ impl<'a> Look<'a> {
                 let lost = lost.map_or(String::new(), |s| format!(", {} until {} at the current WAL rate", seconds(s), self.end()));
         let server = match (&self.server, &self.kafka) {
             (Err(e), _) | (_, Err(e)) if e.kind == Kind::Mistake => return (Level::Mistake, e.line()),
-            // The rest of the line stands below.
+            // The error's causes are printed in the details below the summary.
             (Err(e), _) | (_, Err(e)) => {
                 return (Level::Unreachable, format!("{}; events are delayed{lost}", visible(&e.to_string())));
             }
@@ -313,7 +320,7 @@ impl<'a> Look<'a> {
         }
     }
 
-    /// Why nothing gets through, although both servers answer.
+    /// Returns why publishing is blocked although PostgreSQL and Kafka both respond.
     fn obstacle(&self, server: &Server) -> Option<String> {
         if let Some(topic) = self.missing_witness {
             return Some(format!("witness topic {topic} does not exist; run `outbox-tailer init`"));
@@ -329,7 +336,8 @@ impl<'a> Look<'a> {
         sample.is_held_by_others().map(|other| format!("the replication slot is in use by {}, which is not an outbox-tailer worker", visible(other)))
     }
 
-    /// Whether the stream keeps up. `lost`: what is said of the slot's end.
+    /// Returns the level and summary based on lag and on the slot's limits. `lost` is the formatted
+    /// time to invalidation.
     fn pace(&self, server: &Server, lost: &str) -> (Level, String) {
         let sample = &server.sample;
         let away = server.away();
@@ -351,7 +359,8 @@ impl<'a> Look<'a> {
                                 format!("{} until {} at the current WAL rate; {behind}, {holder}", seconds(left), self.end()),
             );
         }
-        // Every restart leaves the slot alone for a moment.
+        // Every worker restart leaves the slot inactive briefly, so warn only after half of the
+        // timeout.
         let half = sample.idle_timeout.map_or(0.0, |timeout| timeout.as_secs_f64() / 2.0);
         if let Some(left) = sample.until_idle_timeout().map(|left| left.as_secs_f64())
             && left < half.min(LOST_SOON_SECONDS)
@@ -364,7 +373,8 @@ impl<'a> Look<'a> {
             let why = "because it is inactive (idle_replication_slot_timeout)";
             return (Level::Lagging, format!("PostgreSQL will invalidate the slot {when} {why}; start a worker"));
         }
-        // While no worker is there, the lag tells nothing until something is written.
+        // Without a worker, the lag stays zero until WAL is written, so the time of inactivity
+        // counts too.
         let late = |seconds: f64| seconds >= self.lag_seconds_max;
         if lag.is_none_or(late) || away.is_some_and(|away| !away.at_most && late(away.since.as_secs_f64())) {
             let left = bytes(sample.unconfirmed_bytes().unwrap_or(0));
@@ -380,7 +390,8 @@ impl<'a> Look<'a> {
         }
     }
 
-    /// Returns why events do not flow, or are not known to.
+    /// Returns why publishing has stalled or cannot be verified, or `None` if the slot is
+    /// advancing.
     fn stalled(&self, server: &Server) -> Option<String> {
         match server.away() {
             Some(_) if server.phase == Some(Phase::Draining) => {
@@ -417,7 +428,7 @@ impl<'a> Look<'a> {
         }
     }
 
-    /// What is worth knowing of a stream that is fine.
+    /// Returns notes on parked events and failover risks, to append to the summary.
     fn remarks(&self, server: &Server) -> String {
         let mut line = String::new();
         if server.parked > 0 {
@@ -461,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn the_worker_knows_its_lag_unless_it_stands_by_or_has_not_looked() {
+    fn the_workers_lag_is_ignored_if_it_is_stale_or_from_a_standby_worker() {
         let level = |worker| judged(ask::tests::server(KEEPS_UP, Some(1)), worker).0;
         assert_eq!(level(sampled("streaming", 3, 61)), Level::Lagging);
         assert_eq!(level(sampled("streaming", 60, 61)), Level::Fine);
@@ -469,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_that_gets_nothing_through_says_why() {
+    fn the_reason_of_a_blocked_worker_is_shown() {
         let blocked = json!({ "state": "blocked", "reason": "the position row is locked" });
         let (level, line) = judged(ask::tests::server(KEEPS_UP, Some(1)), blocked);
         assert_eq!(level, Level::Unreachable);
@@ -477,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_the_slot_must_be_a_worker_and_who_answers_that_of_this_database() {
+    fn a_foreign_slot_consumer_is_reported_and_another_databases_worker_is_ignored() {
         let holds = |holder: &str| {
             let mut server = ask::tests::server(KEEPS_UP, Some(1));
             server.sample.slot.as_mut().unwrap().holder = Some(holder.to_owned());
@@ -491,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_that_is_lost_soon_is_not_fine() {
+    fn a_slot_close_to_invalidation_is_lagging() {
         let mut soon = sampled("streaming", 3, 0);
         soon["slot_sample"]["seconds_until_lost"] = json!(52.0);
         let (level, line) = judged(ask::tests::server(KEEPS_UP, Some(1)), soon);
@@ -514,12 +525,12 @@ mod tests {
     }
 
     #[test]
-    fn what_was_seen_before_a_repair_does_not_count() {
+    fn a_sample_from_before_the_slot_was_recreated_is_ignored() {
         let mut before = sampled("streaming", 3, 600);
         before["slot_sample"]["wal_status"] = json!("missing");
         before["slot_sample"]["seconds_until_lost"] = json!(0.0);
         assert_eq!(judged(ask::tests::server(KEEPS_UP, Some(1)), before).0, Level::Fine);
-        // The budget was used up, and the slot that is there now has room.
+        // The old slot had exhausted the WAL budget, but the new one has headroom.
         let mut before = sampled("streaming", 3, 0);
         before["slot_sample"]["wal_status"] = json!("reserved");
         before["slot_sample"]["seconds_until_lost"] = json!(0.0);
@@ -527,7 +538,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outbox_that_was_given_back_is_as_it_was_wanted() {
+    fn a_missing_slot_is_fine_after_a_handback() {
         let mut server = ask::tests::server(KEEPS_UP, None);
         (server.sample.slot, server.phase) = (None, Some(Phase::Returned));
         let refused = json!({ "state": "refused", "refusal": "gap", "reason": "the slot is gone" });
@@ -536,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_fine_only_while_events_flow() {
+    fn the_status_is_fine_only_while_events_are_published() {
         let level = |pid, worker, progress| probed(ask::tests::server(KEEPS_UP, pid), worker, progress).0;
         let pending = |age| Ok(Progress::Pending(Duration::from_secs(age)));
         assert_eq!(level(None, Value::Null, Ok(Progress::Idle)), Level::Waiting);

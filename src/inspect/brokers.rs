@@ -1,4 +1,4 @@
-//! What the brokers tell a producer like the worker's.
+//! Queries the brokers through a producer that is configured like the worker's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,10 +18,10 @@ use crate::kafka::heard::Cause;
 use crate::kafka::topics::has_silent_leader;
 
 pub(crate) const ASK_TIMEOUT: Duration = Duration::from_secs(5);
-/// librdkafka needs half a second for it.
+/// How long to wait for a producer id. librdkafka normally obtains one in half a second.
 const PRODUCER_ID_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What is heard of librdkafka beside the answers.
+/// A client context that collects librdkafka's errors and notes whether a producer id was assigned.
 pub(crate) struct Watched {
     ears: Ears,
     producer_id: AtomicBool,
@@ -54,13 +54,13 @@ impl ProducerContext for Watched {
     fn delivery(&self, _: &DeliveryResult<'_>, (): ()) {}
 }
 
-/// What the brokers have told.
+/// The cluster and topic metadata that the brokers returned.
 pub(crate) struct Metadata {
     pub cluster: String,
-    /// How many there are.
+    /// The number of brokers in the cluster.
     pub brokers: usize,
     pub topics: BTreeMap<String, Result<Topic, RDKafkaErrorCode>>,
-    /// Why the user gets no producer id.
+    /// Why no producer id was assigned, if none was.
     pub barred: Option<Barred>,
 }
 
@@ -71,12 +71,13 @@ pub(crate) enum Barred {
 
 pub(crate) struct Topic {
     pub partitions: i32,
-    /// Of the partition that has the fewest.
+    /// The smallest number of replicas of any partition.
     pub replicas: usize,
     pub in_sync: usize,
 }
 
-/// As idempotent as the worker's: it gets its id only where the user may write.
+/// Creates an idempotent producer. It obtains a producer id only if the user may write, which tests
+/// the ACLs.
 pub(crate) fn producer(kafka: &Kafka) -> Result<ThreadedProducer<Watched>> {
     producer_with(kafka, &[("statistics.interval.ms", "100")])
 }
@@ -91,7 +92,7 @@ pub(crate) fn producer_with(kafka: &Kafka, settings: &[(&str, &str)]) -> Result<
     client.create_with_context(watched).map_err(kafka::property_error)
 }
 
-/// Blocks.
+/// Fetches the metadata of the topics and waits for a producer id. Blocks the calling thread.
 pub(crate) fn ask(producer: &ThreadedProducer<Watched>, names: &[String]) -> Result<Metadata, Cause> {
     let (client, heard) = (producer.client(), &producer.context().ears.heard);
     let mut leaders = BTreeSet::new();
@@ -125,7 +126,8 @@ pub(crate) fn ask(producer: &ThreadedProducer<Watched>, names: &[String]) -> Res
         if producer.context().producer_id.load(Ordering::Relaxed) {
             break None;
         }
-        // What a denied id ends in (librdkafka, `rd_kafka_idemp_check_error`).
+        // An authorization failure for the producer id is a fatal error (librdkafka,
+        // `rd_kafka_idemp_check_error`).
         if let Some((_, reason)) = client.fatal_error() {
             break Some(Barred::Denied(reason));
         }

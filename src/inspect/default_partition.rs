@@ -1,5 +1,5 @@
-//! Events in the DEFAULT partition of an outbox. Partition managers move them later, once there is a partition for them:
-//! that writes them once more, and whatever is written to the outbox is published.
+//! Detects events in the DEFAULT partition of an outbox table. Partition managers later move such
+//! rows to their proper partition, which inserts them again and so publishes duplicates.
 
 use tokio_postgres::GenericClient;
 
@@ -8,7 +8,7 @@ use crate::error::Result;
 use crate::inspect::finding::{Finding, Severity};
 use crate::postgres::sql_error;
 
-/// Warns of an outbox table, by its OID, whose DEFAULT partition holds rows.
+/// Returns a warning if a DEFAULT partition of the table with OID `table` contains rows.
 pub async fn default_partition(client: &impl GenericClient, table: u32) -> Result<Option<Finding>> {
     let failed = |e| sql_error("could not read the partitions of the outbox table", e);
     let sql = "SELECT p.partdefid::regclass::text, p.partrelid::regclass::text, has_table_privilege(p.partdefid, 'SELECT')
@@ -18,7 +18,8 @@ pub async fn default_partition(client: &impl GenericClient, table: u32) -> Resul
     for row in client.query(sql, &[&table]).await.map_err(failed)? {
         let (name, parent): (String, String) = (row.get(0), row.get(1));
         let holds = format!("SELECT EXISTS (SELECT FROM {name})");
-        // Without the right its size has to do: there may be nothing but dead rows.
+        // Without the SELECT privilege, rely on the partition's size, although it may consist of
+        // dead rows only.
         if !row.get::<_, bool>(2) || client.query_one(&holds, &[]).await.map_err(failed)?.get(0) {
             let (name, parent) = (quote::sql(&name), quote::sql(&parent));
             return Ok(Some(Finding {

@@ -1,4 +1,4 @@
-//! What is found: each with what is needed, and what mends it.
+//! The result of a failed check: what was found, what is needed, and how to fix it.
 
 use std::fmt;
 
@@ -31,24 +31,24 @@ pub(crate) fn error_text(error: &Error) -> String {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// Nothing is known to be wrong: it cannot be seen from here, and is no part of the exit code.
+    /// Information, or something that could not be verified. A note does not affect the exit code.
     Note,
-    /// The worker runs, and one day this may hurt.
+    /// The worker can run, but the condition may cause trouble later.
     Warning,
     /// The worker would not start, or would stop or lose events, or the application's own statements fail.
     Fault,
 }
 
-/// One precondition that does not hold.
+/// A precondition that is not met.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
     pub severity: Severity,
-    /// For machines: the same from version to version.
+    /// A machine-readable name that is stable across releases.
     pub name: &'static str,
     pub found: String,
     pub needed: String,
     pub fix: String,
-    /// The commands of the diagnostic that the finding was made from.
+    /// The commands suggested by the diagnostic that this finding was created from.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub commands: Vec<Command>,
 }

@@ -1,4 +1,5 @@
-//! What the role may not do, and a command needs: each right with the statement that gives it.
+//! Finds the privileges that a command needs and the role lacks, with the statements that grant
+//! them.
 
 use tokio_postgres::types::ToSql;
 
@@ -10,26 +11,27 @@ use crate::inspect::purpose::Purpose;
 use crate::inspect::server::Server;
 use crate::postgres::sql_error;
 
-/// What a command does beside reading the catalogs.
+/// The privileges that a command needs in addition to reading the system catalogs.
 struct Needs {
     command: &'static str,
-    /// To the worker's own tables: name, and privileges as in a GRANT.
+    /// The tables in schema `outbox_tailer`, each with its privileges in GRANT syntax.
     own: &'static [(&'static str, &'static str)],
     outbox: &'static [&'static str],
-    /// It goes to each partition by its own name.
+    /// Whether the command accesses each partition directly, and so needs the `outbox` privileges
+    /// on each.
     partitions: bool,
-    /// Makes the publication, and the schema, where they are missing.
+    /// Whether the command creates the publication and the schema if they are missing.
     makes: bool,
-    /// Makes triggers.
+    /// Whether the command creates the cutover trigger.
     stamps: bool,
-    /// Keeps what the slot brings in a table of its session.
+    /// Whether the command stores decoded changes in a temporary table.
     temporary: bool,
 }
 
-/// `SELECT ... FOR KEY SHARE` asks for UPDATE, too (PostgreSQL manual, "SELECT").
+/// `SELECT ... FOR KEY SHARE` on this table also requires UPDATE (PostgreSQL manual, "SELECT").
 const FLUSHES: (&str, &str) = ("schema_version", "SELECT, UPDATE");
 
-/// Only some databases have it.
+/// The table of quarantined events, which exists only if `on_poison` has required it.
 const SET_ASIDE: (&str, &str) = ("set_aside", "SELECT, INSERT, UPDATE, DELETE");
 
 const RUN: Needs = Needs {
@@ -49,7 +51,7 @@ const RUN: Needs = Needs {
     temporary: false,
 };
 
-/// With `prune.retention`.
+/// The privileges of `run` when `prune.retention` is set.
 const RUN_AND_PRUNE: Needs = Needs {
     own: &[
         ("audit", "SELECT"),
@@ -130,7 +132,7 @@ const RECOVER: Needs = Needs {
     ..INIT
 };
 
-/// `handover --seal` takes a watermark.
+/// Includes INSERT on `watermark`, because `handover --seal` records one.
 const CUTOVER: Needs = Needs {
     command: "cutover",
     own: &[
@@ -161,12 +163,13 @@ impl Needs {
     }
 }
 
-/// Whether the command has a replication connection, or reads a slot.
+/// Returns whether the command opens a replication connection or reads a slot.
 pub(crate) fn replicates(purpose: Purpose) -> bool {
     !matches!(purpose, Purpose::Skip | Purpose::Prune | Purpose::Backfill)
 }
 
-/// `$1` and `$2`: names and privileges of the worker's own tables. Before there is a schema, all of them are to come.
+/// Lists the missing privileges on the worker's tables, given their names (`$1`) and privileges
+/// (`$2`). If the schema does not exist yet, all are missing.
 const OWN: &str = "
 SELECT 'USAGE ON SCHEMA outbox_tailer' FROM (VALUES (to_regnamespace('outbox_tailer'))) s(oid)
 WHERE s.oid IS NULL OR NOT has_schema_privilege(s.oid, 'USAGE')
@@ -179,10 +182,12 @@ WHERE CASE WHEN c.oid IS NULL THEN to_regnamespace('outbox_tailer') IS NULL
            ELSE NOT has_table_privilege(c.oid, p.privilege) END
 GROUP BY w.name";
 
-/// `$1` and `$2`: schemas and names of the outbox tables, `$3` privileges, `$4` whether to each partition, too.
+/// Lists the missing privileges on the outbox tables. `$1` and `$2` are their schemas and names,
+/// `$3` the privileges, `$4` whether to include partitions, and `$5` whether UPDATE is needed on
+/// tables with a cutover trigger.
 ///
-/// Where a cutover's trigger stamps the rows, `recover` marks some of them; and a worker that may read the column counts
-/// what is pending.
+/// On such a table `recover` updates the ownership column, and a worker that may read that column
+/// counts the pending rows.
 const OUTBOX: &str = "
 WITH tree AS (
   SELECT t.oid, t.relnamespace, stamped.stamped
@@ -202,8 +207,9 @@ UNION ALL
 SELECT string_agg(wanted.privilege, ', ') || ' ON ' || wanted.oid::regclass FROM wanted
 WHERE NOT has_table_privilege(wanted.oid, wanted.privilege) GROUP BY wanted.oid";
 
-/// `$1`: whether publication and schema are made, `$2` whether triggers are, `$3` whether temporary tables; `$4` the
-/// publication.
+/// Lists the missing privileges on the database and on schema `outbox_tailer`. `$1` is whether the
+/// command creates the publication and schema, `$2` triggers, and `$3` temporary tables; `$4` is
+/// the publication's name.
 const DATABASE: &str = "
 SELECT string_agg(w.privilege, ', ') || ' ON DATABASE ' || quote_ident(current_database())
 FROM (VALUES ('CREATE', $1 AND NOT (EXISTS (SELECT FROM pg_publication WHERE pubname = $4)
@@ -215,14 +221,15 @@ UNION ALL
 SELECT 'CREATE ON SCHEMA outbox_tailer' FROM pg_namespace n
 WHERE $2 AND n.nspname = 'outbox_tailer' AND NOT has_schema_privilege(n.oid, 'CREATE')
 UNION ALL
--- `handover --accept` goes on with the numbers of the old server's records.
+-- `handover --accept` continues the old server's audit ids.
 SELECT 'SELECT, UPDATE ON SEQUENCE outbox_tailer.' || c.relname FROM pg_class c
 WHERE $2 AND c.relnamespace = to_regnamespace('outbox_tailer') AND c.relname = 'audit_id_seq'
   AND CASE c.relkind WHEN 'S' THEN NOT (has_sequence_privilege(c.oid, 'SELECT') AND has_sequence_privilege(c.oid, 'UPDATE')) END";
 
-/// What only an owner may do: a table comes into a publication, or gets a trigger. `$1` and `$2`: schemas and names of
-/// the outbox tables, `$3` the publication, `$4` whether triggers are made. Gives the object, how to say in a statement
-/// whose it is, its owner, and whether that is a superuser.
+/// Lists the objects that the role must own, to add a table to the publication or create a trigger,
+/// but does not. `$1` and `$2` are the outbox tables' schemas and names, `$3` the publication, and
+/// `$4` whether triggers are created. Each row has the object, a fragment for ALTER, the owner, and
+/// whether the owner is a superuser.
 const OWNED: &str = "
 WITH wanted AS (
   SELECT c.oid, c.relowner AS owner, EXISTS (SELECT FROM pg_publication p LEFT JOIN pg_publication_rel r ON r.prpubid = p.oid AND r.prrelid = c.oid
@@ -243,12 +250,14 @@ SELECT owned.object, owned.object || ' OWNER TO', r.rolname::text, r.rolsuper FR
 JOIN pg_roles r ON r.oid = owned.owner
 WHERE NOT pg_has_role(owned.owner, 'USAGE') ORDER BY 1 DESC";
 
-/// What the role lacks for a command. `asked`: somebody wants to know of this command, which may not be the next one.
+/// Returns findings for the privileges that the role lacks for a command. `asked` means that the
+/// command was named explicitly, so it may not be the next one to run.
 pub(crate) async fn missing(server: &Server<'_>, purpose: Purpose, asked: bool) -> Result<Vec<Finding>> {
     let needs = Needs::of(server, purpose);
     let (schemas, tables) = table_parameters(&server.config.tables);
     let publication = &server.config.postgres.publication;
-    // Where it is there, it is looked at; where nothing is there yet, it is made only for whoever asks for it.
+    // Check `set_aside` if the schema exists. Otherwise the table will be created only if
+    // `on_poison` requires it.
     let is_made = server.has_schema().await? || server.config.sets_aside();
     let own = needs.own.iter().copied().filter(|(name, _)| is_made || *name != SET_ASIDE.0);
     let (names, wanted): (Vec<&str>, Vec<&str>) = own.unzip();
@@ -267,7 +276,7 @@ pub(crate) async fn missing(server: &Server<'_>, purpose: Purpose, asked: bool) 
     lacks.extend(outbox);
     let of_others = if needs.makes { owned(server, needs).await? } else { Vec::new() };
     if !lacks.is_empty() {
-        // Most likely this is the worker's role, which should not get the owner's rights.
+        // This is probably the worker's role, which should not be given the owner's privileges.
         let rather = if of_others.is_empty() { "" } else { "/* log in as the table's owner, or */ " };
         findings.push(Finding::fault(
             "privileges",
@@ -295,7 +304,8 @@ fn grants(server: &Server<'_>, lacks: &[String]) -> String {
     grants.join(" ")
 }
 
-/// Nothing can be granted on what is not there.
+/// Returns a warning with the grants to run after `init`, since privileges cannot be granted before
+/// the schema exists.
 fn later(server: &Server<'_>, needs: &Needs, own: &[String]) -> Finding {
     Finding::warning(
         "privileges_after_init",
@@ -310,7 +320,8 @@ fn later(server: &Server<'_>, needs: &Needs, own: &[String]) -> Finding {
     )
 }
 
-/// Ownership cannot be granted; being a member of the owner does as well.
+/// Returns a fault for each object that the role must own but does not. Membership in the owning
+/// role is sufficient.
 async fn owned(server: &Server<'_>, needs: &Needs) -> Result<Vec<Finding>> {
     let (schemas, tables) = table_parameters(&server.config.tables);
     let publication = &server.config.postgres.publication;
@@ -335,7 +346,8 @@ async fn owned(server: &Server<'_>, needs: &Needs) -> Result<Vec<Finding>> {
     Ok(rows.iter().map(finding).collect())
 }
 
-/// Our sessions want an error where a policy hides rows: what is not seen would count as delivered.
+/// Returns a fault if row-level security applies to an outbox table. Hidden rows would count as
+/// delivered, so this program's sessions make such queries fail.
 async fn hidden_rows(server: &Server<'_>, needs: &Needs) -> Result<Option<Finding>> {
     let sql = "SELECT c.oid::regclass::text FROM unnest($1::text[], $2::text[]) AS w(schema, name)
                JOIN pg_namespace n ON n.nspname = w.schema

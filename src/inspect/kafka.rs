@@ -1,4 +1,5 @@
-//! The brokers: who answers, what the role may do there, and the topics with their settings.
+//! Checks Kafka: whether the brokers are reachable, the user's ACLs, and the topics with their
+//! configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,20 +22,20 @@ use crate::kafka::{self, Preflight, TopicFacts, tools};
 use crate::state::position::Row;
 
 pub(crate) const UNREACHABLE: &str = "kafka_unreachable";
-/// Each takes up to two seconds.
+/// The maximum number of topics sampled for a different partitioner. Each takes up to two seconds.
 const READ_TOPICS: usize = 10;
-/// `max.message.bytes` of a broker that was told nothing else.
+/// The broker default of `max.message.bytes`.
 const USUAL_LIMIT_BYTES: usize = 1_048_588;
 
-/// What they have told.
+/// The metadata that later checks need from the brokers.
 pub(crate) struct Brokers {
-    /// Cluster and topics, the witness's among them.
+    /// The cluster id and the existing topics, including the witness topic.
     pub now: Preflight,
     pub missing: Vec<String>,
     pub count: usize,
 }
 
-/// Gives something when there is an answer.
+/// Checks the brokers, ACLs and topic settings. Returns `None` if no metadata could be fetched.
 pub(crate) async fn check(
     config: &Config,
     led: &Led,
@@ -81,7 +82,8 @@ pub(crate) async fn check(
                 );
                 readable.push((name.as_str(), topic));
             }
-            // Judged when it is known whether `init` has been run.
+            // How serious a missing topic is depends on whether `init` has been run, which is not
+            // known yet.
             Err(RDKafkaErrorCode::UnknownTopicOrPartition) => missing.push(name.clone()),
             Err(code) => findings.push(no_topic(config, name, *code, purpose)),
         }
@@ -101,7 +103,8 @@ pub(crate) async fn check(
     Some(Brokers { now: Preflight { cluster: told.cluster, topics }, missing, count: told.brokers })
 }
 
-/// By what is to be done about it.
+/// Returns the finding for a failed request, distinguishing a rejected connection from an
+/// unreachable broker.
 fn unanswered(config: &Config, cause: &Cause) -> Finding {
     let found = format!("no response from Kafka at {}: {}", config.kafka.brokers, cause.found);
     let (name, needed) = match cause.kind {
@@ -144,7 +147,7 @@ fn no_topic(config: &Config, name: &str, code: RDKafkaErrorCode, purpose: Option
     }
 }
 
-/// Only some commands read what was published.
+/// Returns whether the command consumes the event topics, and so needs the Read ACL.
 fn reads(purpose: Option<Purpose>) -> bool {
     matches!(purpose, Some(Purpose::Cutover | Purpose::Recover))
 }
@@ -157,7 +160,7 @@ fn allow(config: &Config, topic: &str, purpose: Option<Purpose>) -> String {
     tools::allow(&config.kafka, &rights).option("--topic", topic).to_string()
 }
 
-/// For the topics of every table, and the witness.
+/// Returns a shell command that adds the ACLs for every table's topics and for the witness topic.
 fn allow_all(config: &Config, purpose: Option<Purpose>) -> String {
     let of_table = |table: &TableConfig| match (table.topic.fixed(), table.topic.prefix()) {
         (Some(topic), _) => allow(config, topic, purpose),
@@ -174,7 +177,7 @@ fn alter(config: &Config, topic: &str, setting: &str) -> String {
     alter.option("--topic", topic).option("--add-config", setting).to_string()
 }
 
-/// What the topics' settings say.
+/// Reads the configuration of the topics and returns the findings about it.
 async fn settings(config: &Config, topics: &[(&str, &Topic)]) -> Vec<Finding> {
     let unknown = |topic: &str, why: &dyn std::fmt::Display| {
         let follows = if witness_topic(config) == Some(topic) {
@@ -212,7 +215,7 @@ async fn settings(config: &Config, topics: &[(&str, &Topic)]) -> Vec<Finding> {
         Err(e) => return vec![unknown(topics[0].0, &e)],
     };
     let judge = |(&(name, topic), described): (&(&str, &Topic), Result<ConfigResource, _>)| match described {
-        // What a user without the right is answered.
+        // This is the response to a user without the DescribeConfigs ACL.
         Ok(settings) if settings.entries.is_empty() => vec![unknown(name, &"the broker returns no settings to this user")],
         Ok(settings) => judge(config, name, topic, &settings),
         Err(e) => vec![unknown(name, &e)],
@@ -265,8 +268,8 @@ fn judge(config: &Config, name: &str, topic: &Topic, settings: &ConfigResource) 
     findings
 }
 
-/// Returns why the witness can lose its last record. With `compact,delete`, retention applies to compacted segments too
-/// (Kafka, "Topic Configs", `cleanup.policy`).
+/// Returns why the witness topic can lose its last record. With `compact,delete`, retention applies
+/// to compacted segments too (Kafka, "Topic Configs", `cleanup.policy`).
 fn witness_expires(name: &str, policy: &str) -> Option<String> {
     if !policy.contains("compact") {
         return Some(format!("witness topic {name} is not compacted: its last record can expire, and a restored database then goes unnoticed"));
@@ -276,7 +279,8 @@ fn witness_expires(name: &str, policy: &str) -> Option<String> {
     })
 }
 
-/// Nobody may have looked at a dead letter when its time is over.
+/// Warns if a dead-letter topic has limited retention, because a dead letter could expire before
+/// anyone handles it.
 fn letters<'a>(config: &Config, name: &str, text: &dyn Fn(&str) -> &'a str) -> Option<Finding> {
     let limit = ["retention.ms", "retention.bytes"].into_iter().find(|setting| text(setting) != "-1")?;
     let found = format!("dead-letter topic {name} deletes old records ({limit} is {}), possibly before anyone has handled them", text(limit));
@@ -284,7 +288,7 @@ fn letters<'a>(config: &Config, name: &str, text: &dyn Fn(&str) -> &'a str) -> O
     Some(Finding::warning("dead_letter_retention", found, "unlimited retention, or enough time to handle every dead letter", fix))
 }
 
-/// `least`: `min.insync.replicas`.
+/// Checks the topic's replication factor and in-sync replicas against `min.insync.replicas`.
 fn replicas(config: &Config, name: &str, topic: &Topic, least: usize) -> Option<Finding> {
     let Topic { replicas, in_sync, .. } = *topic;
     if least > replicas {
@@ -331,7 +335,7 @@ fn replicas(config: &Config, name: &str, topic: &Topic, least: usize) -> Option<
     ))
 }
 
-/// What becomes of an event that is larger than that.
+/// Describes what happens to an event that exceeds the size limit of `topic`.
 fn larger(config: &Config, topic: &str) -> &'static str {
     let stops = |table: &TableConfig| table.topic.may_be(topic) && table.on_poison == OnPoison::Stop;
     if config.tables.iter().any(stops) {
@@ -356,7 +360,8 @@ fn client_limit(config: &Config, name: &str, limit: usize) -> Option<Finding> {
     })
 }
 
-/// Commit times are as old as the events that wait, for as long as the worker is away.
+/// Warns if the topic rejects old timestamps. After an outage, records that carry their commit time
+/// are as old as the outage.
 fn time_limit(config: &Config, name: &str, limit: &str) -> Option<Finding> {
     const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
     let of_commit =
@@ -397,7 +402,8 @@ fn unreadable(
     })
 }
 
-/// Cluster and topics against what the position row says of them.
+/// Compares the cluster id and partition counts with those in the position row, and samples topics
+/// for a different partitioner.
 pub(crate) async fn compare(
     config: &Config,
     now: &Preflight,

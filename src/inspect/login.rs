@@ -1,4 +1,4 @@
-//! Who answers at the hosts of `postgres.url`, and lets us in.
+//! Checks that the hosts of `postgres.url` are reachable and accept the login.
 
 use tokio_postgres::error::SqlState;
 
@@ -11,7 +11,8 @@ use crate::postgres::{self, Endpoint, Sql, tls};
 
 pub(crate) const UNREACHABLE: &str = "postgres_unreachable";
 
-/// Asks every host at once, and gives a session on the primary and those on its standbys.
+/// Connects to all hosts concurrently. Returns the connection to the primary and those to the
+/// standby servers.
 pub(crate) async fn connect(settings: &Postgres, findings: &mut Vec<Finding>) -> Option<(Sql, Vec<Sql>)> {
     if tls::accepts_any_public_certificate(&settings.tls) {
         // A warning would change the exit code for a deployment that has not changed.
@@ -48,7 +49,8 @@ pub(crate) async fn connect(settings: &Postgres, findings: &mut Vec<Finding>) ->
         }
     }
     if !primaries.is_empty() {
-        // A standby beside the primary is as it should be, and another host may be away for a while.
+        // Once a primary is found, standby servers are expected, and an unreachable host is only a
+        // warning.
         others.retain(|finding| finding.name != "standby_endpoint");
         others.iter_mut().for_each(|finding| finding.severity = Severity::Warning);
     }
@@ -56,7 +58,7 @@ pub(crate) async fn connect(settings: &Postgres, findings: &mut Vec<Finding>) ->
     let mut primaries = primaries.into_iter();
     let first = primaries.next()?;
     for other in primaries {
-        // Two addresses may lead to one server.
+        // Two addresses may belong to the same server.
         if started(&first).await.ok() != started(&other).await.ok() {
             findings.push(Finding::fault(
                 "several_primaries",
@@ -98,7 +100,8 @@ pub(crate) fn silent(found: impl Into<String>) -> Finding {
     Finding::fault(UNREACHABLE, found, "a reachable PostgreSQL server", fix)
 }
 
-/// What a pooler says to a start-up parameter that it does not know.
+/// Returns whether the error is the one with which a connection pooler rejects an unknown startup
+/// parameter.
 pub(crate) fn is_pooler(e: &Error) -> bool {
     e.sqlstate() == Some(SqlState::PROTOCOL_VIOLATION.code())
 }

@@ -1,4 +1,4 @@
-//! Topics that have lost acknowledged events.
+//! Reports topics that have lost acknowledged events.
 
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use crate::state::lost_topics::{TopicNotes, describe};
 
 const TIME_LIMIT: Duration = Duration::from_secs(10);
 
-/// Returns a warning for each lost topic. Other checks report a server that does not answer.
+/// Returns a warning for each topic that has lost events. Other checks report an unreachable
+/// server.
 pub(crate) async fn check(config: &Config) -> Vec<Finding> {
     let read = async {
         let sql = postgres::connect(&config.postgres).await?;

@@ -1,4 +1,4 @@
-//! Topics that are missing: who makes them, and whether Kafka lets them.
+//! Reports missing topics, taking into account whether `init` or the worker can create them.
 
 use crate::config::{Config, TableConfig};
 use crate::core::event::OnPoison;
@@ -8,10 +8,12 @@ use crate::inspect::kafka::{Brokers, witness_topic};
 use crate::inspect::topics::Led;
 use crate::kafka::{self, tools, witness};
 
-/// `set_up`: `init` has been run, and would have made what it makes.
+/// Returns the findings for missing topics. `set_up` means that `init` has been run, so the topics
+/// that it creates should exist.
 pub(crate) async fn missing(config: &Config, led: &Led, brokers: &Brokers, set_up: bool) -> Vec<Finding> {
     let mut findings = Vec::new();
-    // One that this user may not see may be still to be made.
+    // Kafka does not reveal whether a topic exists to a user who may not describe it, so it may
+    // still have to be created.
     let is_hidden = |topic: &&str| {
         !brokers.now.topics.contains_key(*topic) && !brokers.missing.iter().any(|missing| missing == topic)
     };
@@ -38,7 +40,7 @@ pub(crate) async fn missing(config: &Config, led: &Led, brokers: &Brokers, set_u
     findings
 }
 
-/// No more replicas than there are brokers.
+/// Returns the shell command that creates a topic, with no more replicas than there are brokers.
 fn create(config: &Config, brokers: usize, topic: &str, partitions: u32, settings: &[&str]) -> String {
     let create = tools::command(&config.kafka, "kafka-topics.sh").flag("--create").option("--topic", topic);
     let create =
@@ -51,7 +53,8 @@ fn create(config: &Config, brokers: usize, topic: &str, partitions: u32, setting
         .to_string()
 }
 
-/// `tried`: whether Kafka would make it.
+/// Returns the finding for a missing topic that `init` creates. `tried` is the result of a
+/// validate-only creation request.
 fn made_by_init(topic: &str, tried: Result<()>, set_up: bool, by_hand: String) -> Option<Finding> {
     let fault = |found, fix| Finding::fault("topic_missing", found, "an existing topic", fix);
     match tried {
@@ -67,7 +70,8 @@ fn refused(why: &Error) -> String {
     format!("the topic does not exist and cannot be created: {}", why.cause())
 }
 
-/// A topic that rows lead to is made by the worker, where somebody is to make it.
+/// Returns the finding for a missing event topic. If `kafka.new_topics` is set, the worker creates
+/// those that column values select.
 async fn of_events(config: &Config, led: &Led, brokers: usize, topic: &str, set_up: bool) -> Option<Finding> {
     let by_hand = create(config, brokers, topic, 6, &[]);
     let (stored, before) = (led.stored.contains(topic), led.before.contains(topic));
@@ -103,7 +107,7 @@ async fn of_witness(config: &Config, topic: &str, set_up: bool) -> Option<Findin
         return Some(Finding::fault("witness_topic", found, needed, "run `outbox-tailer init`"));
     }
     if config.kafka.tokens.is_some() {
-        return None; // `init` says it
+        return None; // the admin client cannot use these tokens, which `init` reports
     }
     let code = witness::refused(config, topic).await.ok()??;
     Some(Finding::fault(

@@ -1,4 +1,4 @@
-//! Whether others who write to a topic place keys as the worker does.
+//! Checks that other producers of a topic assign keys to the same partitions as the worker.
 
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
@@ -14,14 +14,12 @@ use crate::inspect::finding::Finding;
 use crate::kafka::{self, Reader};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// How many records of each partition are looked at.
+/// The number of most recent records sampled from each partition.
 const NEWEST: i64 = 3;
 
-/// Others who write to the topic must place keys as the worker does, or a key's events are in two
-/// partitions. Shows only to a user who may read.
-///
-/// # Errors
-/// What the brokers say to whoever reads the topic.
+/// Returns a warning if a recent record is not in the partition that the worker would choose, since
+/// the events of its key would then be split across two partitions. Needs the Read ACL, and fails
+/// with the broker's error code.
 pub(crate) async fn other_partitioner(
     config: &Config,
     topic: &str,
@@ -29,7 +27,7 @@ pub(crate) async fn other_partitioner(
     placed: i32,
 ) -> Result<Option<Finding>, RDKafkaErrorCode> {
     if config.tables.iter().any(|table| table.partition.is_some() && table.topic.may_be(topic)) {
-        return Ok(None); // a column places them
+        return Ok(None); // a column chooses the partition
     }
     let (kafka, name) = (config.kafka.clone(), topic.to_owned());
     let looked = spawn_blocking(move || {
@@ -49,7 +47,8 @@ pub(crate) async fn other_partitioner(
     )))
 }
 
-/// One of the newest records whose key belongs elsewhere. Blocks.
+/// Describes a recent record whose key maps to a different partition, if there is one. Blocks the
+/// calling thread.
 fn misplaced(reader: &Reader, topic: &str, there: i32, placed: i32) -> Result<Option<String>, KafkaError> {
     let mut newest = TopicPartitionList::new();
     for partition in 0..there {
@@ -60,7 +59,7 @@ fn misplaced(reader: &Reader, topic: &str, there: i32, placed: i32) -> Result<Op
         let (at, offset) = (message.partition(), message.offset());
         let belongs = message.key().map_or(at, |key| partition(key, placed));
         if belongs == at {
-            // A topic that is written to all the time may have no end.
+            // Stop at the deadline, because reading a busy topic might never reach its end.
             return if Instant::now() < until { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
         }
         found = Some(format!(

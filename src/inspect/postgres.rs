@@ -1,4 +1,4 @@
-//! PostgreSQL's half of a check: what is looked at, and in which order.
+//! Runs the PostgreSQL checks in order.
 
 use std::time::Duration;
 
@@ -21,28 +21,30 @@ use crate::setup::fresh::open_transactions;
 use crate::state::position::{self, Row};
 use crate::state::snapshot::{self, Snapshot};
 
-/// A batch job may take so long.
+/// The default age above which an open transaction is reported. It leaves room for batch jobs.
 pub(crate) const OLD_TRANSACTION_SECONDS: u64 = 300;
 
 pub(crate) use crate::inspect::login::{UNREACHABLE, silent};
 
-/// For all questions to one server; each has a shorter limit of its own.
+/// The timeout for all checks of one server together. Each request also has its own, shorter
+/// timeout.
 pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(30);
 
-/// What is looked at.
+/// The options of the PostgreSQL checks.
 pub(crate) struct Scope {
-    /// The command whose privileges the role needs; `None`: the one that comes next.
+    /// The command whose privileges to check, or `None` for the command that should be run next.
     pub purpose: Option<Purpose>,
-    /// In which pollers mark a row, for a cutover; `None`: the usual one.
+    /// The column in which the pollers mark delivered rows, for a cutover. `None` selects the
+    /// default.
     pub column: Option<String>,
     pub flag: Option<Flag>,
-    /// Transactions that have been open for so long are told.
+    /// Transactions that have been open for at least this long are reported.
     pub open_for: Duration,
-    /// Whether the witness can be asked.
+    /// Whether the witness is available to be read.
     pub witness: bool,
 }
 
-/// Gives the position row, if there is one that can be read.
+/// Runs the PostgreSQL checks. Returns the position row if it exists and can be read.
 pub(crate) async fn check(config: &Config, scope: &Scope, findings: &mut Vec<Finding>) -> Option<Row> {
     let (sql, standbys) = connect(&config.postgres, findings).await?;
     look(config, sql, &standbys, scope, findings).await.unwrap_or_else(|e| {
@@ -111,9 +113,9 @@ async fn look(
     };
     findings.extend(snapshot.witness_error.as_ref().map(|e| unusable_witness(error_text(e))));
     findings.extend(publication::publication(config, &now, snapshot.slot.is_some(), snapshot.row.as_ref()));
-    // Pollers that have the outbox back need no slot.
+    // After a handback, the pollers deliver and no slot is needed.
     if snapshot.slot.is_some() || snapshot.phase != Some(Phase::Returned) {
-        // What has stopped the stream comes before what is lacking to repair it.
+        // List what has stopped the stream before anything that is needed to repair it.
         findings.splice(
             0..0,
             snapshot.problems().into_iter().filter_map(|problem| slot::finding(problem, purpose)),
@@ -153,7 +155,8 @@ pub(crate) async fn require_replication(config: &Config) -> Result<()> {
     replication::Session::connect(&config.postgres, &server.sql.endpoint).await.map(drop)
 }
 
-/// Fails if the role lacks a privilege that the command would miss half-way.
+/// Fails if the role lacks a privilege for the command, so that the command does not fail halfway
+/// through.
 pub(crate) async fn require_privileges(config: &Config, purpose: Purpose) -> Result<()> {
     let server = Server::new(config, crate::postgres::connect(&config.postgres).await?).await?;
     require(grants::missing(&server, purpose, true).await?)
@@ -165,7 +168,7 @@ fn require(findings: impl IntoIterator<Item = Finding>) -> Result<()> {
     if faults.is_empty() { Ok(()) } else { Err(Error::mistake(faults.join("; "))) }
 }
 
-/// PostgreSQL's half, for the status page of a worker.
+/// Returns the faults and warnings of the PostgreSQL checks, for the worker's status page.
 pub(crate) async fn for_worker(config: &Config) -> Vec<Finding> {
     let mut findings = Vec::new();
     let open_for = Duration::from_secs(OLD_TRANSACTION_SECONDS);
@@ -176,7 +179,7 @@ pub(crate) async fn for_worker(config: &Config) -> Vec<Finding> {
     findings
 }
 
-/// What is found, and the position row; a server that does not answer in time is a finding, too.
+/// Runs [`check`] with a timeout, and reports a timeout as a finding.
 pub(crate) async fn check_in_time(
     config: &Config,
     scope: &Scope,

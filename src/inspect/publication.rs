@@ -1,4 +1,4 @@
-//! The publication and its tables: what the worker needs of them, and what has changed since `init`.
+//! Checks that the publication and its tables meet the worker's requirements.
 
 use crate::catalog::descriptor::{Descriptor, Member, Problem, table_parameters};
 use crate::config::{Config, TableConfig, qualified};
@@ -12,7 +12,7 @@ use crate::state::position::Row;
 
 const NOT_PUBLISHED: &str = "publication_without_table";
 
-/// The publication, and each table in it, as `init` and the worker want them.
+/// Returns the findings about the publication and about each outbox table in it.
 pub(crate) fn publication(
     config: &Config,
     now: &Descriptor,
@@ -22,7 +22,7 @@ pub(crate) fn publication(
     let name = &config.postgres.publication;
     let alter = format!("ALTER PUBLICATION {}", quote::quoted_identifier(name));
     let mut findings = Vec::new();
-    // Another one than the slot's is told as that.
+    // Another check reports a configured publication that differs from the recorded one.
     let is_its_own = row.is_none_or(|row| row.publication == *name);
     if has_slot && is_its_own && now.publication.is_none() {
         let found = format!("publication {name} does not exist, although replication slot {} does", config.postgres.slot);
@@ -34,9 +34,10 @@ pub(crate) fn publication(
         let found = format!("publication {name} does not publish inserts");
         let fix = format!("{alter} SET (publish = 'insert');");
         findings.push(Finding::fault("publication_without_inserts", found, "publish = 'insert'", fix));
-        publication.insert = true; // the rest is judged as if it did
+        publication.insert = true; // so that the remaining checks do not repeat this finding
     }
-    // A table that was configured since is added by `init`, which locks it; by hand, rows would be lost.
+    // Do not suggest adding a newly configured table manually, which could lose rows. `init` adds
+    // it under a lock.
     let set_up = |table: &&TableConfig| {
         !has_slot || row.is_some_and(|row| row.descriptor.table(&table.name()).is_some())
     };
@@ -100,8 +101,9 @@ fn one_table(now: &Descriptor, table: &TableConfig, publication: &str) -> Option
     Some(Finding::fault(kind, what, needed, fix))
 }
 
-/// Tables whose rows the application can neither update nor delete, because a publication wants to know
-/// which row it was: those of our publication, and the outbox tables in any other.
+/// Reports tables on which UPDATE and DELETE fail because they are published without a replica
+/// identity. Covers the tables of the worker's publication, and the outbox tables in any
+/// publication.
 pub(crate) async fn replica_identity(server: &Server<'_>) -> Result<Vec<Finding>> {
     let sql = "WITH published AS (
                  SELECT t.pubname, c.oid, n.nspname::text AS schema, c.relname::text AS name
@@ -137,7 +139,8 @@ pub(crate) async fn replica_identity(server: &Server<'_>) -> Result<Vec<Finding>
     Ok(rows.iter().map(finding).collect())
 }
 
-/// A logical copy gets rows that were published where they were written.
+/// Warns if a subscription writes into an outbox table, because those events were already published
+/// from the source database.
 pub(crate) async fn subscription(server: &Server<'_>, now: &Descriptor) -> Result<Option<Finding>> {
     let found = subscription::subscription(&server.sql.client, now).await?;
     Ok(found.map(|name| {

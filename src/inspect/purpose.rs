@@ -1,7 +1,8 @@
 //! The command for which privileges are checked.
 
-/// The commands that need privileges of their own. `status` and `peek` need those of `run`; `handback`, `accept-gap`,
-/// `adopt` and `handover` those of `cutover`; `drop` is for the role that has run `init`.
+/// A command with its own set of required privileges. `status` and `peek` need those of `run`.
+/// `handback`, `accept-gap`, `adopt` and `handover` need those of `cutover`. `drop` needs the role
+/// that ran `init`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     Init,

@@ -1,4 +1,5 @@
-//! Whether the role gets a replication connection, and to the same server.
+//! Checks that the role can open a replication connection, and that it reaches the same server as
+//! an SQL connection.
 
 use crate::core::start_check::Slot;
 use crate::error::{Error, Result};
@@ -12,7 +13,8 @@ use crate::postgres::{replication, sql_error};
 const ROLE_REPLICATION: &str = "role_replication";
 
 impl Server<'_> {
-    /// A session, or a finding where the command would miss it.
+    /// Opens a replication connection. On failure returns `None`, and adds a finding if the failure
+    /// matters for `purpose`.
     pub(crate) async fn replication(
         &self,
         slot: Option<&Slot>,
@@ -25,7 +27,7 @@ impl Server<'_> {
         }
         match self.replicate().await {
             Ok(session) => return Ok(Some(session)),
-            // A pooler shows twice.
+            // A connection pooler may already have been detected on the SQL connection.
             Err(finding) if findings.iter().any(|other| other.name == finding.name) => {}
             Err(finding) if finding.name == ROLE_REPLICATION && !grants::replicates(purpose) => {}
             Err(finding) => findings.push(finding),
@@ -33,7 +35,8 @@ impl Server<'_> {
         Ok(None)
     }
 
-    /// A real replication connection: the only sure way to know whether this role may have one.
+    /// Opens and verifies a replication connection, which is the only reliable test of whether the
+    /// role may have one.
     async fn replicate(&self) -> Result<replication::Session, Finding> {
         let unusable = |e: Error| {
             let fix = "allow the role in the server's pg_hba.conf, and connect without a connection pooler";
@@ -45,7 +48,7 @@ impl Server<'_> {
             Err(e) if is_pooler(&e) => return Err(pooler(e.line())),
             Err(e) if self.may_replicate().await.map_err(unusable)? => return Err(unusable(e)),
             Err(e) => {
-                // Neither can be granted like a privilege.
+                // REPLICATION and SUPERUSER are role attributes, so GRANT cannot give them.
                 let fix = format!(
                     "ALTER ROLE {} REPLICATION; -- requires a superuser or the managed service's admin role; on RDS and Aurora, GRANT rds_replication to the role instead",
                     self.role

@@ -1,4 +1,4 @@
-//! What the rows of the outbox tables are like: their encoding, their order, where they lie.
+//! Checks the rows of the outbox tables: their encoding, ids, order, retention and partition.
 
 use crate::catalog::columns::described;
 use crate::catalog::descriptor::Descriptor;
@@ -17,7 +17,7 @@ pub(crate) async fn look(server: &Server<'_>, now: &Descriptor, purpose: Purpose
         let Some(oid) = now.table(&table.name()).map(|found| found.oid) else { continue };
         findings.extend(default_partition(&server.sql.client, oid).await?);
         findings.extend(deleted_at_once(server, &table.name(), oid).await?);
-        // A column that is missing was told already.
+        // Another check reports a missing column.
         if !table.has_ids(&described(&server.sql.client, table).await.unwrap_or_default()) {
             findings.push(no_ids(&table.name()));
         }
@@ -30,7 +30,7 @@ pub(crate) async fn look(server: &Server<'_>, now: &Descriptor, purpose: Purpose
     Ok(findings)
 }
 
-/// No fault, and no reason to move a database.
+/// Returns a note if the database encoding is not UTF-8. That is too minor to justify a warning.
 fn encoding(name: &str) -> Option<Finding> {
     (name != "UTF8").then(|| {
         Finding::new(
@@ -54,7 +54,8 @@ fn no_ids(table: &str) -> Finding {
     )
 }
 
-/// Some frameworks delete each event in the transaction that writes it. The stream has it all the same.
+/// Returns a note if every inserted row has been deleted. Some frameworks delete each event in the
+/// transaction that inserts it; such events are streamed, but cannot be recovered.
 async fn deleted_at_once(server: &Server<'_>, table: &str, oid: u32) -> Result<Option<Finding>> {
     let sql = "SELECT n_tup_ins FROM pg_stat_all_tables
                WHERE relid = $1 AND n_tup_ins > 0 AND n_tup_del >= n_tup_ins AND n_live_tup = 0";

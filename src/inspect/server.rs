@@ -1,4 +1,4 @@
-//! The session that everything is asked on.
+//! The SQL connection that the PostgreSQL checks share.
 
 use std::collections::BTreeMap;
 
@@ -7,15 +7,16 @@ use crate::core::quote;
 use crate::error::Result;
 use crate::postgres::{Sql, sql_error};
 
-/// The session that everything is asked on.
+/// A connection to the primary, together with its role, database and settings.
 pub(crate) struct Server<'a> {
     pub config: &'a Config,
     pub sql: Sql,
-    /// For a statement.
+    /// The current role, quoted for use in an SQL statement.
     pub role: String,
     pub database: String,
     pub started: String,
-    /// In their base units (`pg_settings`); a version has not all of them.
+    /// The values from `pg_settings`, in their base units. Which settings exist depends on the
+    /// PostgreSQL version.
     pub settings: BTreeMap<String, String>,
 }
 
@@ -39,7 +40,8 @@ impl<'a> Server<'a> {
         self.holds("to_regnamespace('outbox_tailer') IS NOT NULL").await
     }
 
-    /// Then it is its owner, and needs no grant.
+    /// Returns whether the role can create schema `outbox_tailer`. It would then own the schema and
+    /// need no grants.
     pub(crate) async fn may_make_schema(&self) -> Result<bool> {
         self.holds("has_database_privilege(current_database(), 'CREATE')").await
     }
@@ -58,7 +60,7 @@ impl<'a> Server<'a> {
     }
 }
 
-/// When the server was started, to the microsecond: no two have that in common.
+/// Returns the server's start time, which is precise enough to tell two servers apart.
 pub(crate) async fn started(sql: &Sql) -> Result<String> {
     let row = sql.client.query_one("SELECT pg_postmaster_start_time()::text", &[]).await;
     Ok(row.map_err(|e| sql_error("could not read the server's start time", e))?.get(0))

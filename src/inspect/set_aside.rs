@@ -1,4 +1,4 @@
-//! Events that wait for an operator, and the table that holds them.
+//! Checks that the table for quarantined events exists, and reports parked events.
 
 use crate::core::plural::counted_as;
 use crate::error::Result;

@@ -1,4 +1,5 @@
-//! The server's settings: whether a slot can be made, read and kept under them.
+//! Checks that the server's settings allow a logical replication slot to be created, streamed and
+//! retained.
 
 use crate::catalog::synchronous_standby::counts_us;
 use crate::core::plural::counted_as;
@@ -9,7 +10,7 @@ use crate::inspect::server::Server;
 use crate::inspect::{Finding, Severity};
 use crate::postgres::sql_error;
 
-/// A worker may be down over a weekend.
+/// The shortest `idle_replication_slot_timeout` that lets a worker be down over a weekend.
 const IDLE_TIMEOUT_MIN_SECONDS: i64 = 3 * 24 * 3600;
 
 /// The newest major version of PostgreSQL that the tests run on.
@@ -43,7 +44,8 @@ impl Server<'_> {
         })
     }
 
-    /// Every session of ours asks for this path when it starts.
+    /// Detects a connection pooler that drops startup parameters: every connection of this program
+    /// sets `search_path` with one.
     fn lost_options(&self) -> Option<Finding> {
         let path = self.text("search_path");
         (path != "pg_catalog").then(|| {
@@ -78,7 +80,8 @@ impl Server<'_> {
         } else {
             return Ok(None);
         };
-        // A limit below what a slot retains now would cost it its log.
+        // Suggest a limit well above what any slot retains now, or applying it would invalidate
+        // that slot.
         let sql = "SELECT coalesce(max(pg_current_wal_lsn() - restart_lsn), 0)::bigint / 1048576 FROM pg_replication_slots";
         let retained = self.sql.client.query_one(sql, &[]).await;
         let retained: i64 = retained.map_err(|e| sql_error("could not read how much WAL the replication slots retain", e))?.get(0);
@@ -121,7 +124,8 @@ impl Server<'_> {
         })
     }
 
-    /// With one of them away the server sends nothing of a slot that is kept on standbys.
+    /// Reports inactive slots in `synchronized_standby_slots`. PostgreSQL sends no changes from a
+    /// failover slot while one is inactive.
     async fn synchronized_standbys(&self) -> Result<Option<Finding>> {
         let listed: Vec<&str> = self.text("synchronized_standby_slots").split(',').map(str::trim).collect();
         if listed == [""] || self.config.postgres.failover == Some(false) {
@@ -171,13 +175,13 @@ impl Server<'_> {
         let row = self.sql.client.query_one("SELECT count(*) FROM pg_stat_replication", &[]).await;
         let taken: i64 = row.map_err(|e| sql_error("could not count the walsenders", e))?.get(0);
         let Some(max) = self.number("max_wal_senders") else { return Ok(None) };
-        // A worker at work has one.
+        // A running worker already has its walsender, so the shortage is only a warning.
         let works = slot.is_some_and(|slot| slot.active_pid.is_some());
         let severity = if works { Severity::Warning } else { Severity::Fault };
         Ok((taken >= max).then(|| {
                         let found = format!("max_wal_senders is {max}, and {} in use", counted_as(taken, "walsender is", "walsenders are"));
             let needed = "one free walsender, for a worker that starts or takes over";
-            // A hot standby with less than the primary stops to replay.
+            // A hot standby stops replaying WAL if its max_wal_senders is below the primary's.
             let fix = format!(
                 "ALTER SYSTEM SET max_wal_senders = {}; -- then restart the server; do this on every standby server first",
                 (taken + 2).max(10)

@@ -1,4 +1,5 @@
-//! What `init` makes and needs: tables, publication, slot and position, and who may do what with them.
+//! Checks the preconditions of `init` and `cutover`: columns, the cutover trigger, row filters and
+//! existing rows.
 
 use crate::catalog::columns::check_columns;
 use crate::catalog::descriptor::Descriptor;
@@ -18,7 +19,8 @@ use crate::setup::fence::{Flag, is_stamped, look};
 use crate::setup::init::publication_may_be_younger;
 use crate::state::position;
 
-/// Columns that are missing, cannot be published, or may hold a NULL that stops the worker.
+/// Reports columns that are missing, have an unpublishable type, or may contain a NULL that halts
+/// the worker.
 pub(crate) async fn columns(server: &Server<'_>, now: &Descriptor) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     for table in server.config.tables.iter().filter(|table| now.table(&table.name()).is_some()) {
@@ -57,8 +59,9 @@ pub(crate) async fn columns(server: &Server<'_>, now: &Descriptor) -> Result<Vec
     Ok(findings)
 }
 
-/// What keeps a cutover's trigger from stamping every row, where pollers share a table or may until the
-/// set-up. `column`, `flag`: theirs, if somebody names them.
+/// Reports anything that keeps the cutover trigger from setting the ownership column of every new
+/// row, on tables that pollers use or may use. `column` and `flag` describe the pollers' column if
+/// the user specified it.
 pub(crate) async fn fence(
     server: &Server<'_>,
     now: &Descriptor,
@@ -88,7 +91,7 @@ pub(crate) async fn fence(
         let marks = "SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = $1 AND attname::text = $2 AND NOT attisdropped)";
         let marks: bool = client.query_one(marks, &[&oid, &column]).await.map_err(failed)?.get(0);
         if shared.is_none() && (has_slot || (!marks && purpose != Purpose::Cutover)) {
-            continue; // no pollers, as far as one can see
+            continue; // there is no sign of pollers
         }
         if let Err(obstacle) = look(client, oid, column, flag).await? {
             let fix = if shared.is_some() && !marks {
@@ -123,7 +126,8 @@ pub(crate) async fn fence(
     Ok(findings)
 }
 
-/// The worker may see by itself when the pollers have finished.
+/// Warns if the role cannot read the ownership column, which the worker needs to detect that the
+/// pollers have finished.
 async fn unseen_pollers(
     server: &Server<'_>,
     table: &TableConfig,
@@ -151,7 +155,8 @@ async fn unseen_pollers(
     )))
 }
 
-/// The worker's own tables are of another version.
+/// Returns the finding for a schema `outbox_tailer` that belongs to another version of this
+/// program.
 pub(crate) fn unreadable_row(e: &Error) -> Finding {
     let fix = match e.kind {
         Kind::Mistake => "run `outbox-tailer init`",
@@ -160,7 +165,7 @@ pub(crate) fn unreadable_row(e: &Error) -> Finding {
         Finding::fault("schema_version", error_text(e), "a schema outbox_tailer that matches this version of the program", fix)
 }
 
-/// The outbox tables that the role may look into, with their OIDs.
+/// Returns the outbox tables that the role can read, with their OIDs.
 async fn readable<'a>(server: &Server<'a>, now: &Descriptor) -> Result<Vec<(&'a TableConfig, u32)>> {
     let mut readable = Vec::new();
     for table in &server.config.tables {
@@ -178,7 +183,7 @@ async fn readable<'a>(server: &Server<'a>, now: &Descriptor) -> Result<Vec<(&'a 
     Ok(readable)
 }
 
-/// Stored rows that are in the row filter of no slot: nobody has published them, and nobody will.
+/// Reports stored rows that match no slot's row filter, and are therefore never published.
 pub(crate) async fn left_out(server: &Server<'_>, now: &Descriptor) -> Result<Vec<Finding>> {
     if !now.filtered {
         return Ok(Vec::new());
@@ -189,7 +194,7 @@ pub(crate) async fn left_out(server: &Server<'_>, now: &Descriptor) -> Result<Ve
     let filters = RowFilters::read(client, &publications).await?;
     let mut findings = Vec::new();
     for (table, oid) in readable(server, now).await? {
-        // Where a part is missing, some rows are enough to show it.
+        // A sample of rows is enough to reveal a gap between the filters.
         let sql = format!(
             "SELECT count(*), count(*) FILTER (WHERE NOT {}) FROM (SELECT * FROM {} LIMIT 10000) r",
             filters.condition(oid),
@@ -210,7 +215,7 @@ pub(crate) async fn left_out(server: &Server<'_>, now: &Descriptor) -> Result<Ve
     Ok(findings)
 }
 
-/// What `init` would stop at, or leave out.
+/// Reports conditions under which `init` would refuse to run or would miss events.
 pub(crate) async fn before_init(
     server: &Server<'_>,
     now: &Descriptor,
@@ -228,9 +233,9 @@ pub(crate) async fn before_init(
         ));
     }
     if slot.is_some() || purpose == Purpose::Cutover {
-        return Ok(findings); // which is there for the rows before it
+        return Ok(findings); // `cutover` handles the rows that predate the slot
     }
-    // They deliver what is there, and `init` makes no slot beside them.
+    // After a handback the pollers deliver the stored rows, and `init` refuses to create a slot.
     if let Ok(Some(ownership)) = Ownership::read(client, &settings.slot).await
         && ownership.phase == Phase::Returned
     {

@@ -1,4 +1,4 @@
-//! The slot's settings, and the problems of the start check as findings.
+//! Checks the replication slot, and converts the problems found by the start check into findings.
 
 use crate::core::quote::{self, Command};
 use crate::core::start_check::Slot;
@@ -10,7 +10,7 @@ use crate::postgres::sql_error;
 use crate::state::diagnosis;
 use crate::state::problem::{Explanation, NOT_SET_UP, Problem};
 
-/// Returns what endangers a slot that is usable now.
+/// Returns the risks to a slot that is currently usable.
 pub(crate) async fn slot(server: &Server<'_>, slot: Option<&Slot>) -> Result<Vec<Finding>> {
     let settings = &server.config.postgres;
     let name = &settings.slot;
@@ -60,7 +60,7 @@ pub(crate) fn finding(problem: Problem, purpose: Purpose) -> Option<Finding> {
     let severity = match &problem {
         Problem::TableMissing(_) => return None,
         Problem::PublicationAltered(_) => Severity::Warning,
-        // The other refusals may be those of an earlier configuration.
+        // Recorded refusals of other kinds may stem from an earlier configuration.
         Problem::Recorded(record) => {
             let is_current = matches!(record.kind(), Some(Refusal::Poison | Refusal::Fence | Refusal::Gap));
             (is_current || record.is_unmet() || record.renamed_at().is_some()).then_some(Severity::Fault)?

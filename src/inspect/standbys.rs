@@ -1,8 +1,9 @@
-//! Whether the slot outlives a failover: what each standby of postgres.url has of it.
+//! Checks on each standby server in `postgres.url` whether the replication slot would survive a
+//! failover.
 //!
-//! From PostgreSQL 17 on a standby keeps the primary's slots in step. After a switchover the old primary has a slot of
-//! its own by that name, and does not touch it ("exiting from slot synchronization because same name slot already exists
-//! on the standby", slotsync.c).
+//! From PostgreSQL 17 on, a standby can synchronize the primary's slots. After a switchover the old
+//! primary still has its own slot of that name, and does not synchronize it ("exiting from slot
+//! synchronization because same name slot already exists on the standby", slotsync.c).
 
 use std::fmt;
 use std::time::Duration;
@@ -16,10 +17,10 @@ use crate::inspect::finding::{Finding, Severity};
 use crate::inspect::server::Server;
 use crate::postgres::{self, APPLICATION_NAME, Endpoint, Sql, sql_error};
 
-/// The first version that keeps slots in step.
+/// The first PostgreSQL version that synchronizes slots to standby servers.
 const SYNCHRONIZES: i32 = 170_000;
 
-/// Why a failover to this standby would lose the slot, and what mends that.
+/// The reason why a failover to one standby server would lose the slot, and the fix.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Danger {
     pub host: String,
@@ -33,7 +34,8 @@ impl fmt::Display for Danger {
     }
 }
 
-/// A superuser's setting is not shown to everybody.
+/// Reads the standby's copy of the slot and its synchronization settings. A setting that the role
+/// may not see is NULL.
 const SQL: &str = "
 WITH setting AS (SELECT name, setting FROM pg_settings)
 SELECT s.slot_name IS NOT NULL, coalesce((to_jsonb(s)->>'synced')::boolean, false), coalesce(s.temporary, false),
@@ -44,7 +46,8 @@ SELECT s.slot_name IS NOT NULL, coalesce((to_jsonb(s)->>'synced')::boolean, fals
        (SELECT setting ~ '(^|\\s)dbname\\s*=|^postgres(ql)?://[^/]*/[^?]' FROM setting WHERE name = 'primary_conninfo')
 FROM (VALUES ($1::text)) wanted(name) LEFT JOIN pg_replication_slots s ON s.slot_name = wanted.name";
 
-/// `None`: it has the slot, or is of a version that could not.
+/// Returns the risk on one standby, or `None` if it has a synchronized slot or its version cannot
+/// synchronize slots.
 pub(crate) async fn ask(standby: &Sql, slot: &str) -> Result<Option<Danger>> {
     if standby.version < SYNCHRONIZES {
         return Ok(None);
@@ -94,7 +97,8 @@ pub(crate) async fn ask(standby: &Sql, slot: &str) -> Result<Option<Danger>> {
     Ok(Some(Danger { host, what, fix }))
 }
 
-/// Asks every standby among the hosts, each within this time; who does not answer says nothing.
+/// Checks all standby servers in `postgres.url` concurrently. Hosts that do not respond within
+/// `limit` are ignored.
 pub(crate) async fn ask_all(settings: &Postgres, limit: Duration) -> Vec<Danger> {
     let endpoints = postgres::endpoints(settings);
     if endpoints.len() < 2 || settings.failover == Some(false) {
@@ -118,7 +122,8 @@ pub(crate) async fn ask_all(settings: &Postgres, limit: Duration) -> Vec<Danger>
     dangers
 }
 
-/// What the standbys say, and how many there are that were not asked.
+/// Returns the findings for the connected standby servers, and a note if the primary has further
+/// standbys.
 pub(crate) async fn look(server: &Server<'_>, standbys: &[Sql]) -> Result<Vec<Finding>> {
     let (settings, client) = (&server.config.postgres, &server.sql.client);
     let slot = &settings.slot;
@@ -126,7 +131,7 @@ pub(crate) async fn look(server: &Server<'_>, standbys: &[Sql]) -> Result<Vec<Fi
     let failed = |e| sql_error("could not read the replication slots and the connected standby servers", e);
     let is_kept: bool = client.query_one(kept, &[slot]).await.map_err(failed)?.get(0);
     if settings.failover == Some(false) || !is_kept {
-        return Ok(Vec::new()); // that it is not kept anywhere is told apart
+        return Ok(Vec::new()); // another check reports a slot without the failover option
     }
     let mut findings = Vec::new();
     for standby in standbys {
@@ -135,7 +140,7 @@ pub(crate) async fn look(server: &Server<'_>, standbys: &[Sql]) -> Result<Vec<Fi
             Finding::warning("standby_slot", danger.to_string(), needed, danger.fix)
         }));
     }
-    // Others than standbys stream like that, too: pg_receivewal, for one.
+    // This is an upper bound, because tools such as pg_receivewal also use physical replication.
     let attached = "SELECT greatest(
                       (SELECT count(*) FROM pg_stat_replication r LEFT JOIN pg_replication_slots s ON s.active_pid = r.pid
                        WHERE s.slot_type IS DISTINCT FROM 'logical' AND r.application_name <> $1 AND coalesce(r.state, 'streaming') IN ('streaming', 'catchup')),

@@ -1,4 +1,4 @@
-//! Subscriptions that write into an outbox.
+//! Detects logical replication subscriptions that write into an outbox table.
 
 use tokio_postgres::Client;
 
@@ -6,7 +6,8 @@ use crate::catalog::descriptor::Descriptor;
 use crate::error::Result;
 use crate::postgres::sql_error;
 
-/// The subscription that writes into one of the tables, if there is one.
+/// Returns the name of an enabled subscription that writes into one of the outbox tables, if there
+/// is one.
 pub(crate) async fn subscription(client: &Client, now: &Descriptor) -> Result<Option<String>> {
     let sql = "SELECT s.subname::text FROM pg_subscription s JOIN pg_subscription_rel r ON r.srsubid = s.oid
                WHERE s.subenabled AND r.srrelid = ANY ($1::oid[]) LIMIT 1";

@@ -1,33 +1,37 @@
-//! The topics that the configuration does not name: those that rows lead to.
+//! Finds the topics that are selected by column values rather than named in the configuration.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use postgres_protocol::escape::escape_identifier;
+use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio::time::timeout;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
+use crate::catalog::columns::described;
 use crate::config::{Config, qualified};
 use crate::core::plural::counted;
 use crate::core::quote;
 use crate::error::Result;
 use crate::inspect::finding::{Finding, Severity};
 use crate::postgres;
-use crate::state::position;
-use crate::stored::topics::{too_many, topic_columns, topics_of_rows};
+use crate::state::{audit, position};
+use crate::stored::topics::{led_to, too_many, topic_columns, topics_of_rows};
 
 const TIME_LIMIT: Duration = Duration::from_secs(10);
+/// The number of rows sampled from each table, as in `stored::topics`.
+const ROWS: u32 = 100_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Led {
-    /// Of rows that are stored.
+    /// The topics of the rows that are stored in the outbox.
     pub stored: BTreeSet<String>,
-    /// Of events that were published.
+    /// The topics that events have already been published to.
     pub before: BTreeSet<String>,
 }
 
-/// What keeps PostgreSQL from answering is found by others.
+/// Returns the topics that column values select. Connection errors are ignored, because other
+/// checks report them.
 pub(crate) async fn led(config: &Config, findings: &mut Vec<Finding>) -> Led {
     if !config.kafka.meets_topics {
         return Led::default();
@@ -52,10 +56,35 @@ async fn ask(config: &Config, findings: &mut Vec<Finding>) -> Result<Led> {
     }
     let row = position::read(&sql.client, &config.postgres.slot).await.ok().flatten();
     let before = row.map_or(BTreeSet::new(), |row| row.met(config).into_iter().collect());
-    Ok(Led { stored: stored.unwrap_or_default(), before })
+    let mut stored = stored.unwrap_or_default();
+    // A role that cannot read the ids gets the topics of all rows.
+    if let Ok(Some(needed)) = topics_of_unskipped_rows(&sql.client, config).await {
+        stored.retain(|topic| needed.contains(topic));
+    }
+    Ok(Led { stored, before })
 }
 
-/// The worker needs no right to the outbox, so this is no fault.
+/// Returns the topics of the stored rows that no operator has skipped, or `None` if no event was ever skipped.
+async fn topics_of_unskipped_rows(client: &Client, config: &Config) -> Result<Option<BTreeSet<String>>> {
+    let slot = &config.postgres.slot;
+    if audit::skips(client, slot).await?.is_empty() {
+        return Ok(None);
+    }
+    let unskipped = format!("NOT {}", audit::is_skipped(&escape_literal(slot), "r.outbox_tailer_id"));
+    let mut topics = BTreeSet::new();
+    for table in config.tables.iter().filter(|table| table.topic.fixed().is_none()) {
+        let columns = described(client, table).await?;
+        let id = table.id.0.iter().find(|id| columns.iter().any(|column| column.name == **id));
+        let Some(id) = id.map(|id| escape_identifier(id)) else { return Ok(None) };
+        let (columns, name) = (topic_columns(table), qualified(table));
+        let from = format!("(SELECT {columns}, {id} AS outbox_tailer_id FROM {name} LIMIT {ROWS}) r");
+        topics.extend(led_to(client, config, &table.topic, &from, &unskipped).await?);
+    }
+    Ok(Some(topics))
+}
+
+/// Returns a note that the role cannot read the topic columns. It is not a fault, because the
+/// worker does not read the table.
 async fn unread(client: &Client, config: &Config) -> Option<Finding> {
     let role: String = client.query_one("SELECT quote_ident(current_user)", &[]).await.ok()?.get(0);
     let grants = config.tables.iter().filter(|table| table.topic.fixed().is_none()).map(|table| {

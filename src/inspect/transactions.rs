@@ -1,4 +1,5 @@
-//! With `delivery = "exactly_once"`: whether the user may use the worker's transactional ids.
+//! Checks that the Kafka user may use the worker's transactional ids, which `delivery =
+//! "exactly_once"` requires.
 
 use std::time::Duration;
 
@@ -15,14 +16,17 @@ use crate::kafka::transactions::transactional_id;
 use crate::postgres::{self, replication};
 use crate::state::facts::identify_by_sql;
 
-/// More than any broker allows: it answers so before it gives out a producer id, and after it has seen to the rights (Kafka,
-/// `KafkaApis.handleInitProducerIdRequest` and `TransactionCoordinator.handleInitProducerId`).
+/// A transaction timeout that no broker accepts. The broker rejects it after checking the ACLs and
+/// before assigning a producer id (Kafka, `KafkaApis.handleInitProducerIdRequest` and
+/// `TransactionCoordinator.handleInitProducerId`).
 const TOO_LONG_MS: &str = "2147483647";
 
-/// The first one of a cluster waits until the topic `__transaction_state` and the leaders of its partitions are there.
+/// The timeout for the request. A cluster's first one has to wait until `__transaction_state`
+/// exists and has leaders.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Returns the server's identifier, which is part of the transactional id. Other checks report a server that does not answer.
+/// Returns PostgreSQL's system identifier, which is part of the transactional id. Other checks
+/// report an unreachable server.
 async fn system_identifier(config: &Config) -> Option<String> {
     let sql = postgres::connect(&config.postgres).await.ok()?;
     if let Ok(server) = identify_by_sql(&sql.client).await {
@@ -32,14 +36,15 @@ async fn system_identifier(config: &Config) -> Option<String> {
     Some(replication.identify_system().await.ok()?.identifier)
 }
 
-/// Fences nobody off: this id is no worker's. Kafka may take long, so this must not count against PostgreSQL's time limit.
+/// Tests the ACLs with a transactional id that no worker uses, so that no producer is fenced. Kafka
+/// may be slow to respond, so call this outside the timeout of the PostgreSQL checks.
 pub(crate) async fn look(config: &Config) -> Option<Finding> {
     let system_identifier = timeout(FIRST_TIMEOUT, system_identifier(config)).await.ok()??;
     let id = transactional_id(&system_identifier, &config.postgres.slot) + "/check";
     let settings = [("transactional.id", &*id), ("transaction.timeout.ms", TOO_LONG_MS)];
     let producer = producer_with(&config.kafka, &settings).ok()?;
     let asked = spawn_blocking(move || {
-        // Brokers that do not answer at all are told elsewhere.
+        // Another check reports unreachable brokers.
         let is_there = producer.client().fetch_cluster_id(ASK_TIMEOUT).is_some();
         let said = if is_there { producer.init_transactions(FIRST_TIMEOUT) } else { Ok(()) };
         spawn_blocking(move || drop(producer)); // destroying a client blocks

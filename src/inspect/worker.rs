@@ -1,4 +1,4 @@
-//! What the running worker says of itself.
+//! Reads the status that a running worker serves over HTTP.
 
 pub(crate) mod document;
 
@@ -19,11 +19,13 @@ const WORKER_ANSWER_MAX_BYTES: u64 = 8 << 20;
 
 pub(crate) struct Reply {
     pub status: Result<WorkerStatus>,
-    /// The connection was accepted and not answered, as when the process is stopped.
+    /// Whether the connection was accepted but not answered, as happens when the process is
+    /// suspended.
     pub is_frozen: bool,
 }
 
-/// Why nothing gets through, where that shows only to whoever writes.
+/// Returns a fault if the running worker reports that it is blocked. Some causes appear only on
+/// writing, which `check` never does.
 pub(crate) async fn blocked(config: &Config) -> Option<Finding> {
     let WorkerStatus { state, diagnostic, refusal, .. } = ask(config).await.status.ok()?;
     // Only the WAL shows which columns a row had, so no other check finds this.
@@ -35,7 +37,7 @@ pub(crate) async fn blocked(config: &Config) -> Option<Finding> {
             "rows that have the configured columns",
         ));
     }
-    // A disconnected worker without a remedy is only waiting for a server.
+    // A disconnected worker that suggests no command is only waiting for a server.
         let needed = "a worker that can publish; it retries automatically";
         let finding = Finding::of(Severity::Fault, "worker_blocked", &diagnostic, needed);
         let is_blocked = state == State::Blocked || (state == State::Disconnected && !finding.commands.is_empty());
@@ -67,7 +69,7 @@ pub(crate) async fn ask(config: &Config) -> Reply {
 }
 
 async fn get(mut stream: TcpStream, address: &str) -> std::io::Result<Vec<u8>> {
-    // With 1.0 the body comes in one piece, up to the end of the connection.
+    // With HTTP/1.0 the body is not chunked, and ends when the connection closes.
     let request = format!("GET /status.json HTTP/1.0\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut answer = Vec::new();

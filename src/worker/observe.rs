@@ -1,13 +1,14 @@
-//! What the worker tells of itself: metrics, health and a status page.
+//! The worker's monitoring endpoints: metrics, health checks and a status page.
 //!
 //! ```text
-//! run, session ──▶ board ──▶ /metrics  /healthz  /readyz  /  /status.json
-//!                              ▲
-//!                     sampler ─┘ the slot as the server sees it, every 5 s, on a session of its own
+//! run, session ──▶ SharedStatus ──▶ /metrics  /healthz  /readyz  /  /status.json
+//!                                     ▲
+//!                            sampler ─┘ queries the slot every 5 s on its own connection
 //! ```
 //!
-//! The stream leaves its figures on the [`Board`] and waits for nobody; the observer has a thread of
-//! its own, so it goes on while Kafka is stuck, PostgreSQL is away or the stream refuses.
+//! The streaming session writes to [`SharedStatus`] and never waits for a reader. The endpoints run
+//! on their own thread, so they keep working while Kafka is stalled, PostgreSQL is down or the
+//! worker has halted.
 
 pub(crate) mod http;
 pub(crate) mod latency;
@@ -31,23 +32,23 @@ use crate::kafka::figures::KafkaFigures;
 use crate::postgres::time::system_time;
 use crate::worker::observe::latency::Latency;
 
-/// Events that the status page shows at most.
+/// The maximum number of recent events on the status page.
 const LAST_EVENTS: usize = 20;
 /// A session reports its state every second. A ready state that it has not renewed for this long has expired.
 const READY_LEASE: Duration = Duration::from_secs(8);
 
-/// Counts since the process began.
+/// Cumulative event counters, for one streaming session or for the whole process.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Counts {
-    /// Handed to the producer, repeats included.
+    /// Events sent to the producer, including duplicates.
     pub published: u64,
     pub acknowledged: u64,
-    /// Published by an earlier session of this process already.
+    /// Events that an earlier session of this process had already published.
     pub repeated: u64,
     pub ignored: Ignored,
     pub set_aside: aside::Counts,
     pub unexpanded: ByReason,
-    /// From commit to acknowledgement.
+    /// The time from each event's commit to its acknowledgement.
     pub latency: Latency,
 }
 
@@ -67,24 +68,23 @@ impl Add for Counts {
     }
 }
 
-/// Where a session is.
+/// The LSNs and in-flight totals of a streaming session.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Flow {
-    /// The newest WAL position that has arrived.
+    /// The highest LSN received from PostgreSQL.
     pub received: Lsn,
-    /// Everything before it was handed to the producer.
+    /// Every event before this LSN has been sent to the producer.
     pub published: Lsn,
-    /// Everything before it is acknowledged by Kafka.
+    /// Every event before this LSN has been acknowledged by Kafka.
     pub acknowledged: Lsn,
-    /// What the slot may be told.
+    /// The highest LSN that may be confirmed to the slot.
     pub confirmed: Lsn,
     pub in_flight_events: usize,
     pub in_flight_bytes: usize,
-    /// Events that wait for an operator.
     pub parked_events: u64,
-    /// Commit of the oldest event in flight, in microseconds since 2000-01-01 UTC.
+    /// The commit time of the oldest event in flight, in microseconds since 2000-01-01 UTC.
     pub oldest_commit_micros: Option<i64>,
-    /// Of this session.
+    /// The counters of the current session only.
     pub counts: Counts,
 }
 
@@ -105,7 +105,7 @@ impl Default for Flow {
     }
 }
 
-/// Of a published event, never its payload.
+/// Identifies a published event on the status page. It never includes the payload.
 #[derive(Debug, Clone)]
 pub(crate) struct LastEvent {
     pub at: SystemTime,
@@ -114,38 +114,39 @@ pub(crate) struct LastEvent {
     pub key: String,
 }
 
-/// One of the last events, and whether Kafka has it for certain.
+/// A recently published event, and whether Kafka is known to have acknowledged it.
 #[derive(Debug, Clone)]
 pub(crate) struct Shown {
     pub event: LastEvent,
     pub acknowledged: bool,
-    /// Which stream has published it.
+    /// The number of the streaming session that published the event.
     session: u64,
-    /// Where the stream was after it, once that is told.
+    /// The first published LSN reported after the event. An acknowledgement beyond it covers the
+    /// event.
     until: Option<Lsn>,
 }
 
-/// Partitions that a topic has, and over how many of them keys are placed.
+/// A topic's current partition count, and the count that the partitioner uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Partitions {
     pub there: i32,
     pub placed: i32,
 }
 
-/// What the worker has last said of itself.
+/// The status that the worker last reported.
 #[derive(Debug, Clone)]
 pub(crate) struct Snapshot {
     pub state: State,
-    /// Why, where the state needs a reason.
+    /// The reason for the state. It is empty for states that need none.
     pub reason: Diagnostic,
     pub since: Instant,
     /// When the state was last reported.
     renewed: Instant,
     pub refusal: Option<Refusal>,
-    /// When PostgreSQL last sent something to the stream.
+    /// When the stream last received data from PostgreSQL.
     pub heard: Instant,
     pub flow: Flow,
-    /// Of the sessions before.
+    /// The summed counters of all earlier sessions.
     before: Counts,
     pub sessions: u64,
     pub refusals: BTreeMap<&'static str, u64>,
@@ -153,7 +154,7 @@ pub(crate) struct Snapshot {
     /// The number of topics that have lost acknowledged events.
     pub lost_topics: usize,
     pub kafka: KafkaFigures,
-    /// Newest first.
+    /// The most recently published events, newest first.
     pub last_events: VecDeque<Shown>,
 }
 
@@ -162,7 +163,8 @@ impl Snapshot {
         self.before + self.flow.counts
     }
 
-    /// Since the commit of the oldest event in flight; 0 without one, and when the clocks differ.
+    /// Returns the age of the oldest event in flight. It is 0 if there is none, or if clock skew
+    /// would make it negative.
     pub(crate) fn oldest_seconds(&self) -> f64 {
         let committed = self.flow.oldest_commit_micros.map(system_time);
         let age = committed.and_then(|at| SystemTime::now().duration_since(at).ok());
@@ -170,12 +172,12 @@ impl Snapshot {
     }
 }
 
-/// Written by the worker, read by whoever asks. Nobody holds it for long.
+/// The status that the worker writes and the HTTP endpoints read. Its locks are held only briefly.
 #[derive(Debug)]
 pub(crate) struct Board {
     pub began: Instant,
     snapshot: Mutex<Snapshot>,
-    /// When the worker's thread last had a turn.
+    /// When the worker's thread last showed that it is responsive.
     turn: Mutex<Instant>,
 }
 
@@ -216,7 +218,7 @@ impl Board {
         self.snapshot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Says what the worker is doing from now on.
+    /// Sets the worker's state and the reason for it, and renews the lease of a ready state.
     pub(crate) fn enter(&self, state: State, reason: impl Into<Diagnostic>) {
         let mut snapshot = self.lock();
         snapshot.renewed = Instant::now();
@@ -230,10 +232,10 @@ impl Board {
         }
     }
 
-    /// Why there is no stream.
+    /// Sets the state that corresponds to the error which ended or prevented a streaming session.
     pub(crate) fn failed(&self, error: &Error) {
         let mut snapshot = self.lock();
-        // What was in flight ended with the session.
+        // The in-flight window ended with the session.
         snapshot.flow =
             Flow { in_flight_events: 0, in_flight_bytes: 0, oldest_commit_micros: None, ..snapshot.flow };
         drop(snapshot);
@@ -246,13 +248,13 @@ impl Board {
             }
             Kind::Standby => {
                 self.enter(State::Standby, error.diagnostic());
-                self.lock().flow.parked_events = 0; // the other one knows
+                self.lock().flow.parked_events = 0; // the active worker reports them
             }
             Kind::Mistake | Kind::Wait | Kind::Bug => self.enter(State::Disconnected, error.diagnostic()),
         }
     }
 
-    /// A stream begins.
+    /// Records the start of a streaming session, keeping the counters of the previous ones.
     pub(crate) fn session(&self, topics: BTreeMap<String, Partitions>) {
         let mut snapshot = self.lock();
         snapshot.before = snapshot.counts();
@@ -266,19 +268,20 @@ impl Board {
         let session = snapshot.sessions;
         for shown in snapshot.last_events.iter_mut().filter(|shown| !shown.acknowledged) {
             let until = *shown.until.get_or_insert(flow.published);
-            // What an earlier stream had in flight comes again.
+            // An empty window proves nothing about an earlier session's events, which will be
+            // published again.
             let nothing_left = shown.session == session && flow.in_flight_events == 0;
             shown.acknowledged = nothing_left || flow.acknowledged > until;
         }
         snapshot.flow = flow;
     }
 
-    /// It was not published after all.
+    /// Removes an event from the recent events because the broker rejected it.
     pub(crate) fn refused(&self, event_id: &str) {
         self.lock().last_events.retain(|shown| shown.event.id != event_id);
     }
 
-    /// PostgreSQL has sent something.
+    /// Records that the stream has received data from PostgreSQL.
     pub(crate) fn heard(&self) {
         self.lock().heard = Instant::now();
     }
@@ -291,12 +294,12 @@ impl Board {
         self.lock().kafka = figures;
     }
 
-    /// An event has led to a topic for the first time.
+    /// Adds a topic that an event has been routed to for the first time.
     pub(crate) fn topic(&self, topic: &str, partitions: Partitions) {
         self.lock().topics.insert(topic.to_owned(), partitions);
     }
 
-    /// The topic has so many partitions now.
+    /// Updates the current partition count of a known topic.
     pub(crate) fn partitions(&self, topic: &str, there: i32) {
         if let Some(partitions) = self.lock().topics.get_mut(topic) {
             partitions.there = there;
@@ -310,7 +313,7 @@ impl Board {
         snapshot.last_events.push_front(Shown { event, acknowledged: false, session, until: None });
     }
 
-    /// The worker's thread has a turn.
+    /// Records that the worker's thread is responsive, for `/healthz`.
     pub(crate) fn turn(&self) {
         *self.turn.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
@@ -320,11 +323,10 @@ impl Board {
     }
 }
 
-/// Starts the observer's thread, if one is wanted.
+/// Starts the monitoring thread, unless `observe.listen` is off.
 ///
-/// # Errors
-/// A mistake when nobody could listen on the address. One that is taken is waited for, beside the
-/// stream: events matter more than their metrics.
+/// Fails with a configuration error if the address cannot be bound. An address that is merely in
+/// use is retried in the background, because publishing matters more than metrics.
 pub(crate) fn start(config: &Config, board: &Arc<Board>) -> Result<()> {
     let Some(address) = config.observe.listen.clone() else { return Ok(()) };
     let listener = match TcpListener::bind(&address) {
@@ -391,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_counts_as_acknowledged_only_once_it_is() {
+    fn a_recent_event_is_shown_as_acknowledged_only_after_its_acknowledgement() {
         let board = Board::new();
         board.session(BTreeMap::new());
         publish(&board, "1");
@@ -400,7 +402,8 @@ mod tests {
         publish(&board, "2");
         flow(&board, 200, 150, 1);
         assert_eq!(acknowledged(&board), [("2".to_owned(), false), ("1".to_owned(), true)]);
-        // The stream ends: what was in flight comes again, and is not acknowledged by an empty one.
+        // The session ends. The new session's empty window must not mark the old in-flight event as
+        // acknowledged.
         board.session(BTreeMap::new());
         flow(&board, 150, 150, 0);
         assert!(!acknowledged(&board)[0].1);

@@ -1,4 +1,4 @@
-//! The three that are asked, each within a few seconds.
+//! Queries PostgreSQL and Kafka for `status`, each with a timeout of a few seconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -20,35 +20,38 @@ use crate::worker::observe::slot::{self, IDLE_BYTES, Sample};
 use crate::worker::observe::trend::OBSERVATION_MIN;
 use crate::{inspect, postgres};
 
-/// Whole, and the part that is for connecting.
+/// The timeout for all PostgreSQL queries together, including `CONNECT_LIMIT`.
 const POSTGRES_LIMIT: Duration = Duration::from_secs(4);
 const CONNECT_LIMIT: Duration = Duration::from_secs(3);
-/// Whole, and the part after which librdkafka says why nobody answers.
+/// The overall Kafka timeout. `KAFKA_ASK_LIMIT` is shorter, so that librdkafka can report why a
+/// request failed.
 const KAFKA_LIMIT: Duration = Duration::from_secs(4);
 const KAFKA_ASK_LIMIT: Duration = Duration::from_secs(3);
 
-/// What PostgreSQL said.
+/// The state of the slot and of the worker's tables, as read from PostgreSQL.
 pub(crate) struct Server {
     pub sample: Sample,
-    /// When the last checkpoint began, and where the log was then.
+    /// The time and redo LSN of the last checkpoint.
     pub checkpoint: Option<(SystemTime, Lsn)>,
-    /// Events that wait for an operator.
+    /// The number of parked events.
     pub parked: i64,
-    /// `None` if the count has failed.
+    /// The number of events in `outbox_tailer.not_streamed`, or `None` if counting failed.
     pub not_streamed: Option<not_streamed::Count>,
-    /// By topic: over how many partitions keys are placed.
+    /// The partition count that the partitioner uses for each topic.
     pub placed: BTreeMap<String, i32>,
-    /// The id of the Kafka cluster that the events went to.
+    /// The id of the Kafka cluster that is recorded in the position row.
     pub cluster: Option<String>,
     pub topic_notes: TopicNotes,
     pub refusal: Option<Error>,
-    /// The publication was altered and is what it was: the worker looks into it by itself.
+    /// Set if the publication was altered but matches its recorded definition again. The worker
+    /// verifies that automatically.
     pub altered: Option<Error>,
-    /// Where pollers have had a part in the outbox.
+    /// The phase of the cutover or handback, if pollers have ever delivered this outbox.
     pub phase: Option<Phase>,
 }
 
-/// Before PostgreSQL 17 only the last position write is known, which a worker outlives.
+/// How long the slot has been inactive. Before PostgreSQL 17 only an upper bound is known: the time
+/// since the last position write.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Away {
     pub since: Duration,
@@ -63,15 +66,16 @@ impl std::fmt::Display for Away {
 }
 
 impl Server {
-    /// How long ago the server was where the slot is, as far as one look can tell.
+    /// Estimates the lag in time from a single sample.
     ///
-    /// Of a worker that streams, the time of the last position write says little: it writes while it is
-    /// behind, too. The last checkpoint is the one earlier place in the log whose time is known.
+    /// The age of the position row is not enough, because a worker also updates it while it is
+    /// behind. So this interpolates from the last checkpoint, which is the only earlier LSN whose
+    /// time is known.
     pub(crate) fn lag(&self) -> Option<Duration> {
         let glance = self.sample.lag_at_a_glance()?;
         let unconfirmed = self.sample.unconfirmed_bytes()?;
         let Some((since, written)) = self.since_checkpoint() else { return Some(glance) };
-        // 1: there, or even further back.
+        // The fraction is 1 if the slot is at or before the checkpoint.
         let part = (unconfirmed as f64 / written.max(1) as f64).min(1.0);
         if unconfirmed < IDLE_BYTES || (part < 1.0 && !self.sample.is_active()) {
             return Some(glance);
@@ -79,13 +83,13 @@ impl Server {
         Some(glance.max(since.mul_f64(part)))
     }
 
-    /// Whether that worker was the last to take the slot.
+    /// Returns whether the worker named `instance` was the last one to acquire the slot.
     pub(crate) fn was_taken_by(&self, instance: &str) -> bool {
         let last = self.sample.row.as_ref().and_then(|row| row.instance.as_deref()).unwrap_or_default();
         last.strip_prefix(instance).is_some_and(|rest| rest.starts_with('/'))
     }
 
-    /// Since when no worker has the slot; `None` while one has it.
+    /// Returns how long the slot has been inactive, or `None` while it is active.
     pub(crate) fn away(&self) -> Option<Away> {
         let written = || self.sample.at.duration_since(self.sample.row.as_ref()?.updated_at).ok();
         let inactive = self.sample.slot.as_ref().and_then(|slot| slot.inactive);
@@ -94,7 +98,8 @@ impl Server {
         (!self.sample.is_active()).then(since)
     }
 
-    /// Until the slot is lost if it stays where it is, at the rate since the last checkpoint.
+    /// Estimates the time until a slot that does not advance is invalidated, at the WAL rate since
+    /// the last checkpoint. Returns `None` if that checkpoint is too recent.
     pub(crate) fn until_lost(&self, budget_bytes: Option<u64>) -> Option<Duration> {
         let (since, written) = self.since_checkpoint()?;
         // Full-page writes inflate the rate just after a checkpoint.
@@ -102,7 +107,7 @@ impl Server {
             .filter(|_| since >= OBSERVATION_MIN || self.sample.headroom_bytes(budget_bytes) == Some(0))
     }
 
-    /// How long ago it was, and how much was written since.
+    /// Returns the time since the last checkpoint and the bytes of WAL written since then.
     fn since_checkpoint(&self) -> Option<(Duration, u64)> {
         let (at, end) = self.checkpoint?;
         let since = self.sample.at.duration_since(at).unwrap_or_default();
@@ -110,11 +115,11 @@ impl Server {
     }
 }
 
-/// # Errors
-/// A mistake when `init` was not run, or in what is configured; a wait when there is no answer.
+/// Reads the state from PostgreSQL. Fails with a configuration error if `init` has not been run or
+/// the configuration is wrong, and with a transient error on timeout.
 pub(crate) async fn postgres(config: &Config) -> Result<Server> {
     let mut settings = config.postgres.clone();
-    // One dead host must not use up the time of the others.
+    // Divide the timeout, so that one unreachable host leaves time for the others.
     let hosts = u32::try_from(settings.url.get_hosts().len()).unwrap_or(u32::MAX).max(1);
     settings.connect_timeout = settings.connect_timeout.min(CONNECT_LIMIT / hosts);
     let asked = async {
@@ -138,7 +143,7 @@ pub(crate) async fn postgres(config: &Config) -> Result<Server> {
             topic_notes: TopicNotes::read(client, config, name).await.unwrap_or_default(),
         };
         if phase == Some(Phase::Returned) {
-            return Ok(server); // the worker has left, as it was wanted
+            return Ok(server); // a missing slot is expected after a handback
         }
         match snapshot.problems().into_iter().next() {
             None | Some(Problem::NotReady(_)) => {}
@@ -156,16 +161,16 @@ pub(crate) async fn postgres(config: &Config) -> Result<Server> {
     timeout(POSTGRES_LIMIT, asked).await.map_err(silent)?
 }
 
-/// What a failover would lose, by those who would take over.
+/// Returns the standby servers on which the slot would not survive a failover.
 pub(crate) async fn standbys(config: &Config) -> Vec<Danger> {
     inspect::standbys::ask_all(&config.postgres, CONNECT_LIMIT).await
 }
 
-/// # Errors
-/// A wait when Kafka does not answer or a topic is missing.
+/// Fetches the metadata of the configured topics. Fails with a transient error if Kafka is
+/// unreachable or a topic is missing.
 pub(crate) async fn kafka(config: &Config) -> Result<Preflight> {
     let mut kafka = config.kafka.clone();
-    kafka.knows_limits = false; // and need not tell them now
+    kafka.knows_limits = false; // `status` does not need the topics' size limits
     let topics = config.topics();
     let asked = kafka::preflight_within(KAFKA_ASK_LIMIT, &kafka, topics);
     let silent = |_| Error::wait(format!("no response from Kafka at {}", kafka.brokers));
@@ -191,7 +196,8 @@ pub(crate) mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    /// A checkpoint 100 s ago at 1 MB, the log's end at 3 MB, the last position write a second ago.
+    /// Returns a server with a checkpoint 100 s ago at 1 MB, the end of WAL at 3 MB, and a position
+    /// written a second ago.
     pub(crate) fn server(confirmed: u64, active_pid: Option<i32>) -> Server {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
         let confirmed = Lsn::from(confirmed);
@@ -236,18 +242,18 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_worker_that_streams_far_behind_is_not_taken_for_one_that_keeps_up() {
+    fn lag_is_interpolated_from_the_last_checkpoint() {
         let lag = |confirmed, active_pid| server(confirmed, active_pid).lag().unwrap().as_secs();
         assert_eq!(lag(2_000_000, Some(1)), 50);
         assert_eq!(lag(500_000, Some(1)), 100);
         assert_eq!(lag(2_990_000, Some(1)), 0);
-        // Nobody has the slot since the last write, unless it is further back than the checkpoint.
+        // An inactive slot lags since the last position write, unless it is behind the checkpoint.
         assert_eq!(lag(2_000_000, None), 1);
         assert_eq!(lag(500_000, None), 100);
     }
 
     #[test]
-    fn a_slot_that_stands_is_lost_at_the_rate_at_which_the_log_grows() {
+    fn time_to_invalidation_follows_from_the_wal_rate() {
         assert_eq!(server(2_000_000, None).until_lost(None), Some(MINUTE + Duration::from_secs(40)));
     }
 

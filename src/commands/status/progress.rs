@@ -1,7 +1,8 @@
-//! Finds out from PostgreSQL alone whether events flow, for when no worker reports that they do.
+//! Determines from PostgreSQL alone whether events are being published, for when no worker reports
+//! that.
 //!
-//! The slot's distance from the end of the WAL proves nothing: a few events take no more room than the WAL of other tables,
-//! which a healthy worker leaves unconfirmed.
+//! The slot's distance from the end of WAL is not enough: a few pending events are no larger than
+//! the WAL of other tables, which a healthy worker also leaves unconfirmed.
 
 use std::time::{Duration, SystemTime};
 
@@ -17,7 +18,8 @@ use crate::worker::observe::slot::{self, Sample};
 
 const TIME_LIMIT: Duration = Duration::from_secs(4);
 const DECODE_LIMIT: Duration = Duration::from_secs(1);
-/// Three times the default of `worker.position_interval_ms`.
+/// How long to wait for the slot to advance: three times the default of
+/// `worker.position_interval_ms`.
 const WATCH_FOR: Duration = Duration::from_millis(300);
 /// Decoding stops after the transaction that reaches this number of messages.
 const MESSAGES_MAX: i32 = 1000;
@@ -32,7 +34,7 @@ pub(super) enum Progress {
     Pending(Duration),
 }
 
-/// Watches the slot for a moment, and looks for events in it unless it advances.
+/// Waits briefly for the slot to advance. If it does not, searches it for unconfirmed events.
 pub(super) async fn probe(config: &Config, before: &Sample) -> Result<Progress> {
     let confirmed = |sample: &Sample| sample.slot.as_ref().and_then(|slot| slot.confirmed);
     let probed = async {
@@ -53,7 +55,8 @@ pub(super) async fn probe(config: &Config, before: &Sample) -> Result<Progress> 
     timeout(TIME_LIMIT, probed).await.map_err(|_| Error::wait("timed out while checking the slot for pending events"))?
 }
 
-/// Decodes a temporary copy of the slot, so that the slot itself stays available.
+/// Finds the oldest unconfirmed event by decoding a temporary copy of the slot, so that the slot
+/// itself stays available.
 async fn oldest_event(client: &Client, config: &Config) -> Result<Progress> {
     let failed = |e| sql_error("could not read a temporary copy of the replication slot", e);
     let copy = format!("outbox_tailer_status_{:016x}", fastrand::u64(..));

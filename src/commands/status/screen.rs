@@ -1,4 +1,4 @@
-//! The look as one screen for people, and as JSON.
+//! Formats the status as text and as JSON.
 
 use std::fmt::{Display, Write as _};
 use std::io::IsTerminal as _;
@@ -16,7 +16,7 @@ use crate::kafka::Preflight;
 use crate::output::{bytes, seconds, visible};
 use crate::state::{lost_topics, not_streamed};
 
-/// Topics that the configuration does not name.
+/// The maximum number of names listed for topics that column values have selected.
 const MET_SHOWN: usize = 5;
 
 impl Look<'_> {
@@ -61,7 +61,7 @@ impl Look<'_> {
             self.kafka.as_ref().ok().map(|kafka| self.topics(kafka).map(topic).collect::<Map<_, _>>());
         let mut worker = self.worker.as_ref().ok().map(|worker| json!(worker));
         if let Some(Value::Object(worker)) = &mut worker {
-            worker.retain(|name, _| name != "history" && name != "last_events"); // for the status page
+            worker.retain(|name, _| name != "history" && name != "last_events"); // only the status page needs these
         }
         let danger =
             |danger: &Danger| json!({ "host": danger.host, "found": danger.what, "fix": danger.fix });
@@ -89,7 +89,8 @@ impl Look<'_> {
         })
     }
 
-    /// Name, partitions that there are, and over how many of them keys are placed.
+    /// Returns each topic's name, its current partition count, and the count that the partitioner
+    /// uses.
     fn topics<'a>(&'a self, kafka: &'a Preflight) -> impl Iterator<Item = (&'a str, i32, i32)> {
         let placed = self.server.as_ref().ok().map(|server| &server.placed);
         kafka.topics.iter().map(move |(name, facts)| {
@@ -101,7 +102,7 @@ impl Look<'_> {
     pub(super) fn screen(&self) -> String {
         let (level, summary) = self.verdict();
         let mut screen = Screen(format!("{}: {}\n\n", painted(level), visible(&summary)));
-        // An earlier release has recorded this refusal, perhaps without the command in its line.
+        // A refusal recorded by an earlier release has no hint, so print its commands separately.
         if let Some(refusal) =
             self.refusal().map(Error::diagnostic).filter(|refusal| refusal.hint().is_none())
         {
@@ -163,7 +164,7 @@ impl Look<'_> {
         }
     }
 
-    /// The WAL that the server keeps for the slot.
+    /// Adds the lines about lag, retained WAL and headroom.
     fn show_retained(&self, server: &Server, screen: &mut Screen) {
         let sample = &server.sample;
         let size = |n: Option<u64>| n.map_or("?".to_owned(), bytes);
@@ -214,7 +215,8 @@ fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
     let last = worker.history.iter().skip(1).next_back();
     let rate = last.map_or(String::new(), |point| format!("{:.1} events/s, ", point.events_per_second));
     let time = |ms: f64| if ms < 1000.0 { format!("{ms:.1} ms") } else { seconds(ms / 1000.0) };
-    // Older workers tell of their whole life only, which says nothing of now.
+    // Workers of earlier releases report latency only since their start, which is not shown because
+    // it may be outdated.
     let recent = &worker.recent_latency_ms;
     let from_commit = match (recent.p50.map(time), recent.p99.map(time), recent.seconds.map(seconds)) {
         (Some(p50), Some(p99), Some(within)) => {

@@ -1,4 +1,4 @@
-//! `/status.json`: the worker writes it, and `status` and `check` read it.
+//! The format of `/status.json`, which the worker serves and `status` and `check` read.
 
 use std::collections::VecDeque;
 
@@ -6,19 +6,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::core::Diagnostic;
 
-/// What the worker is doing, in one word.
+/// The current activity of a worker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum State {
     #[default]
     Starting,
-    /// Another worker has the slot.
+    /// Another worker is using the slot, or pollers deliver the events.
     Standby,
     CatchingUp,
     Streaming,
-    /// The stream stands, but nothing gets through: Kafka, the position or the witness.
+    /// The stream is connected, but writes to Kafka, the position row or the witness are not
+    /// succeeding.
     Blocked,
-    /// PostgreSQL or Kafka is not there, or not as it is needed.
+    /// PostgreSQL or Kafka is unreachable or misconfigured.
     Disconnected,
     Refused,
     Stopping,
@@ -36,7 +37,7 @@ impl State {
         State::Stopping,
     ];
 
-    /// As metrics, `/readyz` and `/status.json` name it.
+    /// Returns the name used in the metrics, `/readyz` and `/status.json`.
     pub(crate) fn name(self) -> &'static str {
         match self {
             State::Starting => "starting",
@@ -55,7 +56,8 @@ impl State {
     }
 }
 
-/// A key that an earlier release does not send is read as `None`, or as empty.
+/// The `/status.json` document. A key that an earlier release does not send is read as `None` or as
+/// empty.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct WorkerStatus {
@@ -88,7 +90,7 @@ pub(crate) struct WorkerStatus {
     pub slot_sample: Option<SlotFigures>,
     pub slot_sample_failure: String,
     pub history: VecDeque<Point>,
-    /// Only the status page reads these two.
+    /// Only the status page reads `last_events` and `findings`.
     pub last_events: Vec<serde_json::Value>,
     pub findings: Vec<serde_json::Value>,
 }
@@ -105,7 +107,7 @@ pub(crate) struct Positions {
 pub(crate) struct Quantiles {
     pub p50: Option<f64>,
     pub p99: Option<f64>,
-    /// The length of the period that they cover.
+    /// The length of the period that the quantiles cover.
     pub seconds: Option<f64>,
 }
 
@@ -131,7 +133,7 @@ pub(crate) struct SlotFigures {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Point {
-    /// Seconds since 1970.
+    /// The Unix time of the sample, in seconds.
     pub at: f64,
     pub lag_seconds: Option<f64>,
     pub unconfirmed_bytes: Option<u64>,

@@ -1,4 +1,4 @@
-//! `/metrics`, `/healthz`, `/readyz`, the status page and the JSON behind it.
+//! Serves `/metrics`, `/healthz`, `/readyz`, the status page and `/status.json`.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -22,14 +22,16 @@ use crate::worker::observe::latency::Latency;
 use crate::worker::observe::sampler::Sampler;
 use crate::worker::observe::{Board, Shown, Snapshot, State};
 
-/// The worker's thread waits for nothing but what comes next: without a turn for so long it hangs.
+/// The worker's thread never blocks, so it is considered hung after this long without a heartbeat.
 const HANGS_AFTER: Duration = Duration::from_secs(60);
-/// Open connections at most: those who watch must not use up the files that the stream needs.
+/// The maximum number of open connections, so that HTTP clients cannot use up the file descriptors
+/// that streaming needs.
 const CONNECTIONS_MAX: usize = 32;
-/// For a request to come, and for all of it to be over.
+/// The timeout for receiving the request headers. `CONNECTION_TIMEOUT` limits the whole exchange.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// Everything is in the page itself, and it may ask only us.
+/// The status page's Content-Security-Policy. The page is self-contained and may connect only to
+/// this server.
 const PAGE_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; \
      connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
@@ -39,10 +41,7 @@ struct Observer {
     config: Config,
 }
 
-/// Serves and samples until the process ends.
-///
-/// # Errors
-/// When it cannot begin.
+/// Serves HTTP and samples the slot until the process exits. Returns only if it cannot start.
 pub(crate) fn run(listener: TcpListener, config: Config, board: Arc<Board>) -> std::io::Result<()> {
     listener.set_nonblocking(true)?;
     let address = format!("http://{}/", listener.local_addr()?);
@@ -71,13 +70,13 @@ async fn serve(listener: TcpListener, config: Config, board: Arc<Board>) -> std:
     Ok(())
 }
 
-/// One request a connection; who is slow is cut off.
+/// Accepts connections, serves one request on each, and disconnects slow clients.
 async fn accept(listener: tokio::net::TcpListener, router: Router) {
     let free = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
         let place = Arc::clone(&free).acquire_owned().await;
         let Ok((stream, _)) = listener.accept().await else {
-            tokio::time::sleep(Duration::from_millis(100)).await; // no file is free for it
+            tokio::time::sleep(Duration::from_millis(100)).await; // probably out of file descriptors
             continue;
         };
         let answering = http1::Builder::new()
@@ -106,7 +105,7 @@ async fn metrics(Shared(observer): Shared<Arc<Observer>>) -> impl IntoResponse {
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text)
 }
 
-/// Fails only when a restart could help: waiting, refusing and standing by are fine.
+/// Fails only if a restart could help. A worker that is retrying, halted or on standby is alive.
 async fn healthz(Shared(observer): Shared<Arc<Observer>>) -> (StatusCode, String) {
     let silent = observer.board.last_turn().elapsed();
     if silent < HANGS_AFTER {
@@ -135,7 +134,8 @@ async fn status(Shared(observer): Shared<Arc<Observer>>) -> impl IntoResponse {
 }
 
 impl Observer {
-    /// What the worker says, unless PostgreSQL is silent towards the sampler, too.
+    /// Returns the worker's status, changed to `Disconnected` if neither the stream nor the sampler
+    /// gets a response from PostgreSQL.
     fn snapshot(&self) -> Snapshot {
         let mut snapshot = self.board.snapshot();
         if let Some(silence) = self.sampler.seen().silence(&snapshot) {

@@ -1,8 +1,8 @@
-//! How long events take from their commit to Kafka's acknowledgement, as a histogram.
+//! A histogram of the time from an event's commit to its acknowledgement by Kafka.
 
 use std::ops::{Add, Sub};
 
-/// Upper bounds in seconds; what is longer is in none of them.
+/// The buckets' upper bounds in seconds. Longer latencies go into an overflow bucket.
 pub(crate) const BOUNDS_S: [f64; 19] = [
     0.000_5, 0.001, 0.002, 0.003, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0,
     300.0, 1800.0,
@@ -10,15 +10,16 @@ pub(crate) const BOUNDS_S: [f64; 19] = [
 
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Latency {
-    /// One for each bound, and one for what is longer.
+    /// The count for each bound, followed by the overflow bucket.
     pub buckets: [u64; BOUNDS_S.len() + 1],
-    /// In microseconds, the longest of each that was ever noted: a bucket may be minutes wide.
+    /// The longest latency ever recorded in each bucket, in microseconds. It caps the
+    /// interpolation, since a bucket may be minutes wide.
     longest: [u64; BOUNDS_S.len() + 1],
     pub sum_micros: u64,
 }
 
 impl Latency {
-    /// `micros` below 0 (the clocks of the two machines differ) counts as 0.
+    /// Records a latency. A negative one, which clock skew can cause, counts as 0.
     pub(crate) fn note(&mut self, micros: i64) {
         let micros = micros.max(0).unsigned_abs();
         let bucket = BOUNDS_S.partition_point(|bound| (bound * 1e6) < micros as f64);
@@ -31,7 +32,8 @@ impl Latency {
         self.buckets.iter().sum()
     }
 
-    /// In milliseconds, interpolated within a bucket; `None` without events.
+    /// Returns a quantile in milliseconds, interpolated within its bucket, or `None` if the
+    /// histogram is empty.
     pub(crate) fn quantile_ms(&self, quantile: f64) -> Option<f64> {
         let (count, mut below) = (self.count(), 0);
         let rank = quantile * count as f64;
@@ -61,7 +63,7 @@ impl Add for Latency {
 impl Sub for Latency {
     type Output = Latency;
 
-    /// What came after `earlier`.
+    /// Returns the latencies recorded since `earlier`, a previous copy of this histogram.
     fn sub(mut self, earlier: Latency) -> Latency {
         self.buckets.iter_mut().zip(earlier.buckets).for_each(|(a, b)| *a -= b);
         self.sum_micros = self.sum_micros.saturating_sub(earlier.sum_micros);
@@ -86,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_of_the_future_took_no_time() {
+    fn a_negative_latency_counts_as_zero() {
         let mut latency = Latency::default();
         latency.note(-3_600_000_000);
         assert_eq!((latency.buckets[0], latency.sum_micros), (1, 0));

@@ -1,5 +1,6 @@
-//! The figures as Prometheus reads them. Each is there at every scrape: what cannot be known is NaN,
-//! what has no limit is +Inf, and a lost slot is a state.
+//! Encodes the metrics in Prometheus's text format. Every metric is present in every scrape: an
+//! unknown value is NaN, an unlimited one is +Inf, and a lost slot is reported through its
+//! `wal_status`.
 
 use std::fmt;
 use std::time::SystemTime;
@@ -19,7 +20,7 @@ use crate::worker::observe::{Snapshot, State};
 
 const WAL_STATUS: [&str; 5] = ["reserved", "extended", "unreserved", "lost", "missing"];
 
-/// What one scrape tells.
+/// The values for one scrape.
 #[derive(Debug)]
 struct Scrape {
     snapshot: Snapshot,
@@ -32,7 +33,7 @@ struct Scrape {
     slot: Option<SlotFigures>,
 }
 
-/// The whole text.
+/// Returns the response body for `/metrics`.
 pub(crate) fn text(snapshot: Snapshot, seen: &Seen, budget_bytes: Option<u64>) -> String {
     let sample = seen.sample.as_ref();
     let scrape = Scrape {
@@ -66,7 +67,7 @@ fn gauge(to: &mut DescriptorEncoder<'_>, name: &str, help: &str, value: f64) -> 
     to.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&value)
 }
 
-/// One gauge for each label value.
+/// Encodes one gauge for each label value.
 fn gauges<'a>(
     to: &mut DescriptorEncoder<'_>,
     (name, label): (&str, &'static str),
@@ -77,7 +78,7 @@ fn gauges<'a>(
     values.into_iter().try_for_each(|(of, value)| metric.encode_family(&[(label, of)])?.encode_gauge(&value))
 }
 
-/// 1 for the state that holds, 0 for the others.
+/// Encodes one gauge for each state, with 1 for the current state and 0 for the others.
 fn states<'a>(
     to: &mut DescriptorEncoder<'_>,
     name: (&str, &'static str),
@@ -93,7 +94,7 @@ fn counter(to: &mut DescriptorEncoder<'_>, name: &str, help: &str, value: u64) -
     metric.encode_counter(&value, None::<&Exemplar<NoLabelSet, f64>>)
 }
 
-/// One counter for each label value.
+/// Encodes one counter for each label value.
 fn counters<'a>(
     to: &mut DescriptorEncoder<'_>,
     (name, label): (&str, &'static str),
@@ -136,7 +137,7 @@ impl Scrape {
     fn slot(&self, to: &mut DescriptorEncoder<'_>) -> Encoded {
         let unknown = SlotFigures::default();
         let slot = self.slot.as_ref().unwrap_or(&unknown);
-        // Without a sample nothing is known; without a limit there is no end.
+        // A missing value is NaN if there is no sample, and otherwise means that there is no limit.
         let limit = |n: Option<f64>| n.unwrap_or(if self.slot.is_some() { f64::INFINITY } else { f64::NAN });
         for (name, help, value) in [
             (
@@ -272,7 +273,7 @@ mod tests {
     use crate::worker::observe::Board;
 
     #[test]
-    fn every_figure_is_there_before_anything_is_known_and_none_is_negative() {
+    fn every_metric_is_present_and_not_negative_before_the_first_sample() {
         let text = text(Board::new().snapshot(), &Seen::default(), None);
         for line in ["slot_lag_seconds NaN", "slot_sampled_timestamp_seconds 0.0", "events_published_total 0"]
         {

@@ -1,4 +1,5 @@
-//! Looks at the slot every few seconds, on a SQL session of its own, whatever the stream does.
+//! Samples the replication slot every few seconds on its own SQL connection, independently of the
+//! stream.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,47 +19,49 @@ use crate::worker::observe::trend::steady_rate;
 use crate::worker::observe::{Board, Snapshot, State};
 
 const INTERVAL: Duration = Duration::from_secs(5);
-/// Whole, and the part that is for connecting.
+/// The timeout for taking one sample, including `CONNECT_TIMEOUT`.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A stream and a sampler that both hear nothing for so long are cut off.
+/// PostgreSQL counts as unreachable once neither the stream nor the sampler has had a response for
+/// this long.
 const SILENT_AFTER: Duration = Duration::from_secs(7);
-/// A look that is older says how late we are at least, unless the stream flows.
+/// Once the latest sample is older than this, its age is a lower bound of the lag, unless the
+/// worker is publishing.
 const STALE_AFTER: Duration = Duration::from_secs(15);
-/// What the status page draws: an hour.
+/// The number of points in the status page's charts, which is one hour.
 const POINTS: usize = 720;
-/// The growth of retained WAL is judged over so many samples: two minutes.
+/// The number of samples over which growth rates are measured, which is two minutes.
 const GROWTH_SAMPLES: usize = 24;
-/// Latency is told of so many samples: five minutes.
+/// The number of samples that the recent latency covers, which is five minutes.
 const RECENT_SAMPLES: usize = 60;
 /// `not_streamed` is counted again after this many times the duration of the previous count, which bounds the load.
 const RECOUNT_FACTOR: u32 = 1000;
 const FINDINGS_INTERVAL: Duration = Duration::from_secs(600);
 
-/// What was seen, and what follows from it.
+/// The latest slot sample, and the history derived from the earlier ones.
 #[derive(Debug, Default)]
 pub(crate) struct Seen {
     pub sample: Option<Sample>,
     pub failures: u64,
-    /// Why the last look failed; empty when it did not.
+    /// The error of the latest attempt to sample the slot, or empty if it succeeded.
     pub failure: String,
-    /// When the server last answered.
+    /// When PostgreSQL last responded to the sampler.
     pub answered: Option<Instant>,
     track: Track,
-    /// (time, retained bytes).
+    /// The recent samples of retained WAL, as time and bytes.
     retained: VecDeque<(SystemTime, u64)>,
     pub history: VecDeque<Point>,
-    /// What the points were made from last.
+    /// The latency histogram and acknowledged count at the previous chart point.
     counted: (Latency, u64),
-    /// All latencies until then, the oldest first.
+    /// Copies of the cumulative latency histogram at the recent samples, oldest first.
     latencies: VecDeque<(SystemTime, Latency)>,
     pub findings: Vec<Finding>,
     pub not_streamed: Option<Count>,
 }
 
 impl Seen {
-    /// Why a worker that streams is not ready: PostgreSQL is silent towards it and us. The stream itself has to wait for
-    /// longer before it knows.
+    /// Returns a reason if the worker reports being ready although PostgreSQL responds to neither
+    /// the stream nor the sampler. This detects an outage sooner than the stream's own timeout.
     pub(crate) fn silence(&self, snapshot: &Snapshot) -> Option<String> {
         let is_silent = snapshot.state.is_ready()
             && !self.failure.is_empty()
@@ -67,17 +70,20 @@ impl Seen {
         is_silent.then(|| format!("PostgreSQL has stopped responding: {}", self.failure))
     }
 
-    /// How long ago the server was where everything is acknowledged.
+    /// Returns how long ago the end of WAL was at the LSN up to which Kafka has acknowledged
+    /// everything.
     pub(crate) fn lag(&self, snapshot: &Snapshot) -> Option<Duration> {
         let sample = self.sample.as_ref()?;
         let slot = sample.slot.as_ref()?;
-        // What somebody else has taken out of the slot is not published.
+        // Events that another client has consumed from the slot were not published, so use the
+        // position row instead.
         let ours = sample.row.as_ref().filter(|_| sample.is_held_by_others().is_some());
         let confirmed = ours.map_or(slot.confirmed, |row| Some(row.confirmed))?;
         if snapshot.state == State::Standby && sample.may_be_idle() {
-            return None; // only the worker that streams knows
+            return None; // only the streaming worker knows whether that WAL contains events
         }
-        // The slot is told later than the worker knows; after a failover it may know of more.
+        // The slot is confirmed some time after an acknowledgement. After a failover, the
+        // acknowledged LSN may exceed the end of WAL.
         let acknowledged = snapshot.flow.acknowledged.min(sample.wal_end);
         let now = SystemTime::now();
         let lag = self.track.since(confirmed.max(acknowledged), now);
@@ -87,7 +93,7 @@ impl Seen {
         Some(lag.max(unseen).max(Duration::from_secs_f64(snapshot.oldest_seconds())))
     }
 
-    /// Returns the figures of the latest sample, for the metrics and `/status.json`.
+    /// Returns the values derived from the latest sample, for the metrics and `/status.json`.
     pub(crate) fn figures(&self, snapshot: &Snapshot, budget_bytes: Option<u64>) -> Option<SlotFigures> {
         let sample = self.sample.as_ref()?;
         let is_growing = self.trend(|point| point.retained_bytes).is_some_and(|rate| rate > 0.0);
@@ -112,7 +118,8 @@ impl Seen {
         steady_rate(&recent.map(|point| Some((point.at, bytes(point)?))).collect::<Option<Vec<_>>>()?)
     }
 
-    /// See [`until_lost`].
+    /// Estimates the time until the headroom is used up from the recent growth of retained WAL,
+    /// however brief or uneven.
     pub(crate) fn until_lost(&self, budget_bytes: Option<u64>) -> Option<Duration> {
         let headroom = self.sample.as_ref()?.headroom_bytes(budget_bytes);
         let (first, last) = (self.retained.front()?, self.retained.back()?);
@@ -120,7 +127,8 @@ impl Seen {
         until_lost(headroom, last.1.cast_signed() - first.1.cast_signed(), within)
     }
 
-    /// Of the last minutes, and how long these are.
+    /// Returns the latencies of the last five minutes, and the length of the period that they
+    /// actually cover.
     pub(crate) fn recent_latency(&self, snapshot: &Snapshot) -> (Latency, Duration) {
         let (since, before) =
             self.latencies.front().copied().unwrap_or((SystemTime::now(), Latency::default()));
@@ -129,7 +137,8 @@ impl Seen {
 
     fn note(&mut self, sample: Sample, snapshot: &Snapshot) {
         if let (true, Some(row)) = (self.track.is_empty(), &sample.row) {
-            // What an earlier process left. One that was behind has written the position until its end.
+            // Seed the history from the position row of the previous process. If that process was
+            // behind, the row's update time is too recent, so use the commit time.
             let idle = sample.unconfirmed_bytes().is_none_or(|bytes| bytes < IDLE_BYTES);
             let then = if idle { row.updated_at } else { row.committed_at.unwrap_or(row.updated_at) };
             self.track.note(then.min(sample.at), row.confirmed.min(sample.wal_end));
@@ -171,7 +180,7 @@ impl Seen {
     }
 }
 
-/// Shared with the HTTP server, on the same thread.
+/// The sampler's state, shared with the HTTP server on the same thread.
 #[derive(Debug, Default)]
 pub(crate) struct Sampler(Mutex<Seen>);
 
@@ -180,7 +189,7 @@ impl Sampler {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Samples until the thread ends.
+    /// Samples the slot until the thread ends.
     pub(crate) async fn run(self: Arc<Self>, config: Config, board: Arc<Board>) {
         let (mut session, mut was_silent) = (None, false);
         let mut next_count = Instant::now();
@@ -199,7 +208,7 @@ impl Sampler {
                     seen.failures += 1;
                     seen.failure = error.line();
                     if error.sqlstate().is_some() {
-                        seen.answered = Some(Instant::now()); // such as: too many clients
+                        seen.answered = Some(Instant::now()); // an error such as "too many clients" is still a response
                     }
                 }
             }
@@ -225,12 +234,12 @@ impl Sampler {
         }
     }
 
-    /// What `check` has to say of PostgreSQL, now and then, for the status page.
+    /// Periodically runs the PostgreSQL checks of `check`, for the status page.
     pub(crate) async fn find(self: Arc<Self>, config: Config) {
-        sleep(INTERVAL).await; // a start has enough to ask
+        sleep(INTERVAL).await; // do not compete with the startup queries
         loop {
             let findings = inspect::postgres::for_worker(&config).await;
-            // Somebody may be mending them.
+            // Recheck sooner while there are findings, because an operator may be fixing them.
             let pause = if findings.is_empty() { FINDINGS_INTERVAL } else { FINDINGS_INTERVAL / 10 };
             self.seen().findings = findings;
             sleep(pause).await;
@@ -244,7 +253,8 @@ async fn look(config: &Config, session: &mut Option<Sql>, failures: u64) -> Resu
             Some(sql) => sql,
             None => {
                 let mut settings = config.postgres.clone();
-                // One dead host must not use up the time of the others; on a long way all of it may be needed.
+                // Divide the timeout, so that one unreachable host leaves time for the others.
+                // Every other failure, allow the full timeout in case the network is slow.
                 let hosts = u32::try_from(settings.url.get_hosts().len()).unwrap_or(u32::MAX).max(1);
                 let hosts = if failures % 2 == 1 { 1 } else { hosts };
                 settings.connect_timeout = settings.connect_timeout.min(CONNECT_TIMEOUT / hosts);
@@ -265,7 +275,7 @@ mod tests {
     use crate::worker::observe::{Counts, Flow};
 
     #[test]
-    fn latency_is_told_of_the_last_minutes_only() {
+    fn recent_latency_excludes_older_events() {
         let (board, mut latency) = (Board::new(), Latency::default());
         (0..1000).for_each(|_| latency.note(20_000_000)); // a backlog, hours ago
         let mut seen = Seen::default();

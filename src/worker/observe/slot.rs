@@ -1,4 +1,4 @@
-//! The slot as the server sees it, and what follows for the person who watches it.
+//! Reads the replication slot's state from PostgreSQL, and derives lag and headroom from it.
 
 use std::collections::VecDeque;
 use std::time::{Duration, SystemTime};
@@ -12,43 +12,45 @@ use crate::ownership::{Ownership, Phase};
 use crate::postgres::sql_error;
 use crate::state::position::{self, Seen};
 
-/// WAL of others below this is not confirmed at once ([`crate::core::line`]).
+/// The worker does not immediately confirm less than this much WAL that contains no events.
 pub(crate) const IDLE_BYTES: u64 = 64 << 10;
-/// The position row may be locked, which is no reason not to know the slot.
+/// Keeps a locked position row from delaying the sample of the slot.
 const ROW_LOCK_TIMEOUT: &str = "SET lock_timeout = '500ms'";
-/// Samples of the track; the older they are, the fewer of them are kept.
+/// The maximum number of samples in [`WalHistory`], which thins out the older ones.
 const TRACK_SAMPLES: usize = 2_000;
 
-/// One look at `pg_replication_slots` and what belongs to it.
+/// One reading of `pg_replication_slots`, the related settings and the position row.
 #[derive(Debug, Clone)]
 pub(crate) struct Sample {
-    /// By our clock, as all times here.
+    /// When the sample was taken. All times in a sample use this machine's clock.
     pub at: SystemTime,
-    /// How far the server has written its log.
+    /// The server's current WAL write position.
     pub wal_end: Lsn,
-    /// `None`: there is no such slot.
+    /// The slot, or `None` if it does not exist.
     pub slot: Option<Slot>,
-    /// There is none because pollers deliver the outbox: nothing is lost.
+    /// Whether the slot is absent because pollers deliver the outbox, in which case nothing is
+    /// lost.
     pub pollers_deliver: bool,
-    /// `max_slot_wal_keep_size`; `None` without a limit.
+    /// The value of `max_slot_wal_keep_size`, or `None` if it is unlimited.
     pub keep_bytes: Option<u64>,
-    /// `idle_replication_slot_timeout` (PostgreSQL 18); `None` where it is off or unknown.
+    /// The value of `idle_replication_slot_timeout` (PostgreSQL 18), or `None` if it is off or
+    /// unsupported.
     pub idle_timeout: Option<Duration>,
-    /// The position row, where it may be read.
+    /// The position row, if it exists and could be read.
     pub row: Option<Seen>,
 }
 
 #[derive(Debug, Clone)]
 pub(crate) struct Slot {
     pub active_pid: Option<i32>,
-    /// `application_name` of whoever has it.
+    /// The `application_name` of the connection that is using the slot.
     pub holder: Option<String>,
-    /// reserved, extended, unreserved or lost (PostgreSQL manual, "pg_replication_slots").
+    /// One of reserved, extended, unreserved and lost (PostgreSQL manual, "pg_replication_slots").
     pub wal_status: Option<String>,
     pub safe_wal_bytes: Option<i64>,
     pub restart: Option<Lsn>,
     pub confirmed: Option<Lsn>,
-    /// Since when nobody has it (PostgreSQL 17).
+    /// How long the slot has been inactive (PostgreSQL 17 and later).
     pub inactive: Option<Duration>,
 }
 
@@ -62,10 +64,8 @@ SELECT pg_current_wal_lsn(), now(), s.slot_name IS NOT NULL, s.active_pid,
        (SELECT application_name FROM pg_stat_activity WHERE pid = s.active_pid)
 FROM (VALUES ($1::text)) wanted(name) LEFT JOIN pg_replication_slots s ON s.slot_name = wanted.name";
 
-/// Reads all of it. The worker's role may.
-///
-/// # Errors
-/// By SQLSTATE; a position row that cannot be read is none.
+/// Takes a sample of the slot, which needs only the worker's privileges. An unreadable position row
+/// is treated as absent.
 pub(crate) async fn read(client: &Client, name: &str) -> Result<Sample> {
     let found =
         client.query_one(SLOT_SQL, &[&name]).await.map_err(|e| sql_error("could not read the replication slot", e))?;
@@ -87,7 +87,7 @@ pub(crate) async fn read(client: &Client, name: &str) -> Result<Sample> {
         confirmed: found.get(7),
         inactive: seconds(found.get(8)),
     });
-    // After the slot: a handback writes this down first, and drops the slot then.
+    // Read the ownership after the slot, because a handback records it before dropping the slot.
     let pollers_deliver = slot.is_none() && pollers_deliver(client, name).await;
     Ok(Sample {
         wal_end: found.get(0),
@@ -100,14 +100,16 @@ pub(crate) async fn read(client: &Client, name: &str) -> Result<Sample> {
     })
 }
 
-/// Also while a cutover has stamped nothing for the stream yet. What cannot be read is not known to be so.
+/// Returns whether pollers deliver all rows: after a handback, or before a cutover has recorded its
+/// LSN. Returns `false` if the ownership cannot be read.
 async fn pollers_deliver(client: &Client, slot: &str) -> bool {
     let ownership = Ownership::read(client, slot).await.ok().flatten();
     ownership.is_some_and(|ownership| ownership.phase == Phase::Returned || ownership.fence.is_none())
 }
 
 impl Sample {
-    /// reserved, extended, unreserved, lost or missing; `None` where pollers deliver and no slot is needed.
+    /// Returns reserved, extended, unreserved, lost or missing, or `None` if pollers deliver and no
+    /// slot is needed.
     pub(crate) fn wal_status(&self) -> Option<&str> {
         match &self.slot {
             None => (!self.pollers_deliver).then_some("missing"),
@@ -125,12 +127,14 @@ impl Sample {
         self.slot.as_ref().is_some_and(|slot| slot.active_pid.is_some())
     }
 
-    /// WAL that the slot was not told to be done with; `None` without a slot.
+    /// Returns the bytes of WAL after the slot's `confirmed_flush_lsn`, or `None` if there is no
+    /// slot.
     pub(crate) fn unconfirmed_bytes(&self) -> Option<u64> {
         self.behind(self.slot.as_ref()?.confirmed)
     }
 
-    /// WAL that the server keeps for the slot; `None` when it keeps none, as for a lost one.
+    /// Returns the bytes of WAL that the server retains for the slot, or `None` if it retains none,
+    /// as for a lost slot.
     pub(crate) fn retained_bytes(&self) -> Option<u64> {
         self.behind(self.slot.as_ref()?.restart)
     }
@@ -139,8 +143,9 @@ impl Sample {
         Some(u64::from(self.wal_end).saturating_sub(lsn?.into()))
     }
 
-    /// WAL that may still be written before the slot is lost, or over `budget_bytes` where the server
-    /// has no limit. `None` without either.
+    /// Returns how much more WAL can be written before the slot is invalidated or, if the server
+    /// has no limit, exceeds `budget_bytes`. Returns `None` if there is neither a limit nor a
+    /// budget.
     pub(crate) fn headroom_bytes(&self, budget_bytes: Option<u64>) -> Option<u64> {
         if self.is_gone() {
             return Some(0);
@@ -153,30 +158,32 @@ impl Sample {
         }
     }
 
-    /// Until PostgreSQL 18 gives up a slot that nobody uses. `None`: never.
+    /// Returns the time until PostgreSQL 18 invalidates the inactive slot, or `None` if the slot is
+    /// active or has no timeout.
     pub(crate) fn until_idle_timeout(&self) -> Option<Duration> {
         let inactive = self.slot.as_ref()?.inactive?;
         if self.is_active() { None } else { Some(self.idle_timeout?.saturating_sub(inactive)) }
     }
 
-    /// Whoever has the slot is no worker.
+    /// Returns the `application_name` of the client that is using the slot, if that client is not a
+    /// worker.
     pub(crate) fn is_held_by_others(&self) -> Option<&str> {
         let holder = self.slot.as_ref()?.holder.as_deref()?;
         (self.is_active() && holder != WORKER_NAME).then_some(holder)
     }
 
-    /// A worker has the slot, and what it has not confirmed is so little that it may be the WAL of
-    /// others, which it confirms lazily.
+    /// Returns whether a worker is using the slot and so little is unconfirmed that it may be only
+    /// the WAL of other tables, which the worker confirms lazily.
     pub(crate) fn may_be_idle(&self) -> bool {
         self.is_active()
             && self.is_held_by_others().is_none()
             && self.unconfirmed_bytes().is_some_and(|bytes| bytes < IDLE_BYTES)
     }
 
-    /// How long ago the server was where the slot is, as far as one look can tell: since the position
-    /// was last written.
+    /// Estimates the lag from this sample alone, as the time since the position row was last
+    /// updated.
     pub(crate) fn lag_at_a_glance(&self) -> Option<Duration> {
-        // What another client has confirmed is not published.
+        // Events that another client has confirmed were not published, so they still count as lag.
         if (self.unconfirmed_bytes()? == 0 && self.is_held_by_others().is_none()) || self.may_be_idle() {
             return Some(Duration::ZERO);
         }
@@ -184,18 +191,18 @@ impl Sample {
     }
 }
 
-/// When the server's log was how long: what turns bytes into seconds.
+/// The end of WAL over time, which is used to convert a lag in bytes into a lag in seconds.
 #[derive(Debug, Default)]
 pub(crate) struct Track {
     samples: VecDeque<(SystemTime, u64)>,
 }
 
 impl Track {
-    /// Notes the end of the log at that time.
+    /// Records that the WAL ended at `wal_end` at time `at`.
     pub(crate) fn note(&mut self, at: SystemTime, wal_end: Lsn) {
         let wal_end = u64::from(wal_end);
         if self.samples.back().is_some_and(|(last, end)| *last > at || *end > wal_end) {
-            self.samples.clear(); // a clock that was set back, or another history after a failover
+            self.samples.clear(); // the clock was set back, or a failover started a new timeline
         }
         self.samples.push_back((at, wal_end));
         if self.samples.len() > TRACK_SAMPLES {
@@ -208,8 +215,8 @@ impl Track {
         }
     }
 
-    /// How long ago the log ended at `position`, from `now` on; zero when it ends there still. `None`:
-    /// longer ago than is remembered.
+    /// Returns how long before `now` the WAL ended at `position`. Returns zero if it still ends
+    /// there, and `None` if that was before the oldest sample.
     pub(crate) fn since(&self, position: Lsn, now: SystemTime) -> Option<Duration> {
         let position = u64::from(position);
         let next = self.samples.iter().position(|(_, end)| *end > position);
@@ -224,14 +231,14 @@ impl Track {
         self.samples.is_empty()
     }
 
-    /// The oldest time that is remembered.
+    /// Returns the time of the oldest sample.
     pub(crate) fn began(&self) -> Option<SystemTime> {
         self.samples.front().map(|(at, _)| *at)
     }
 }
 
-/// Until the headroom is used up, at the rate at which retained WAL grew between two looks. `None`: it
-/// does not grow, or there is no limit.
+/// Returns the time until the headroom is used up if retained WAL keeps growing by `grown_bytes`
+/// per `within`. Returns `None` if it is not growing or there is no limit.
 pub(crate) fn until_lost(
     headroom_bytes: Option<u64>,
     grown_bytes: i64,
@@ -258,11 +265,11 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_lag_is_how_long_ago_the_server_was_where_we_are() {
+    fn lag_is_the_time_since_the_wal_ended_at_the_position() {
         let mut track = Track::default();
         track.note(at(0), lsn(1_000));
         track.note(at(10), lsn(2_000));
-        track.note(at(20), lsn(2_000)); // an idle server does not make us late
+        track.note(at(20), lsn(2_000)); // time without writes adds no lag
         track.note(at(30), lsn(9_000));
         let lag = |position| track.since(lsn(position), at(31));
         assert_eq!(lag(9_000), Some(Duration::ZERO));
@@ -272,7 +279,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_track_keeps_old_times_and_stays_small() {
+    fn the_history_is_bounded_and_keeps_its_oldest_sample() {
         let mut track = Track::default();
         for n in 0..100_000 {
             track.note(at(n), lsn(n * 100));
@@ -284,7 +291,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_history_that_went_back_begins_anew() {
+    fn the_history_is_cleared_when_the_lsn_decreases() {
         let mut track = Track::default();
         track.note(at(0), lsn(1_000));
         track.note(at(10), lsn(500));
@@ -342,7 +349,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn at_a_glance_a_slot_that_nobody_has_lags_since_the_last_write_of_its_position() {
+    fn the_lag_of_an_inactive_slot_is_the_age_of_its_position_row() {
         let mut sample = sample();
         assert_eq!(sample.lag_at_a_glance(), Some(Duration::from_secs(30)));
         sample.slot.as_mut().unwrap().active_pid = Some(1);
