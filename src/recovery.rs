@@ -1,18 +1,20 @@
-//! A new slot for a lost one, or for a poller that was stopped: what is missing in the topic is published first.
+//! Replaces a lost replication slot, or creates the first one after a poller has stopped, and first
+//! publishes the events that Kafka lacks.
 //!
-//! An outbox can do what other change streams cannot: the rows are still there.
+//! This is possible because the outbox table still has the rows. There are three steps:
 //!
-//! 1. What the tables hold and nothing proves delivered is published, key by key and in order. No slot
-//!    holds the server's log back meanwhile, however long that takes.
-//! 2. A temporary slot with an exported snapshot: what was committed since and is in the snapshot is
-//!    published, too. The slot will stream everything that is not in it.
-//! 3. The old slot goes, the new one gets its name, and one transaction writes the new position.
+//! 1. Publish the stored rows that are not known to be in Kafka, key by key and in order. This can
+//!    take long, so no new slot retains WAL yet.
+//! 2. Create a temporary slot with an exported snapshot, and publish the snapshot's rows that were
+//!    committed since step 1. The slot will stream all rows that are not in the snapshot.
+//! 3. Drop the old slot, give its name to the new one, and write the new position in one
+//!    transaction.
 //!
-//! Up to the end of the third step the worker goes on refusing: first for what it refuses now, then
-//! because the slot is gone, then because it is ahead of the position. A kill at any moment leaves nothing
-//! behind but events in the topic, where the next run finds them. The order of a key holds through all of
-//! this, because every run goes through its events in order and leaves out only what is in the topic.
-//! A record of a history that the database has lost does not count: see [`crate::core::fork`].
+//! The worker stays halted until step 3 ends: first for the original cause, then because the slot
+//! is missing, then because the slot is ahead of the position. A killed run leaves only events in
+//! the topics, where the next run finds them. Each key keeps its order, because every run publishes
+//! in order and skips only events that are already in the topic. Records from a history that the
+//! database has lost do not count: see [`crate::core::fork`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -60,19 +62,17 @@ mod topics;
 pub(crate) use ground::Ground;
 pub(crate) use options::RecoverOptions;
 
-/// Rows that a poller has not published, and nobody else before a certain time.
+/// The rows that a stopped poller has not published.
 pub(crate) struct Behind {
-    /// The condition for them.
+    /// An SQL condition that selects the rows.
     pub rows: String,
+    /// None of the rows was published before this time.
     pub since: SystemTime,
-    /// Greater than any that the witness knows.
+    /// The epoch for the new position row, greater than any in the witness record.
     pub epoch: i64,
 }
 
-/// The first start behind a poller that was stopped: the same as to recover what it has not published.
-///
-/// # Errors
-/// As [`bring_back`].
+/// Publishes the backlog of a stopped poller, then creates the first slot and position row.
 pub(crate) async fn begin_behind(init: &mut Init<'_>, args: &RecoverOptions, behind: Behind) -> Result<()> {
     // This text is stored in the audit record and is not printed.
     let why = Error::wait("what the poller has not published yet comes first");
@@ -80,11 +80,11 @@ pub(crate) async fn begin_behind(init: &mut Init<'_>, args: &RecoverOptions, beh
     bring_back(init, args, &ground, Some(behind), false).await
 }
 
-/// Publishes what is missing, and lets the stream go on after it.
+/// Publishes the missing events, then replaces the slot and the position row so that the worker can
+/// resume.
 ///
-/// # Errors
-/// A mistake when a decision is needed first; a refusal for an event that cannot be published; a wait when a server does
-/// not answer. It can be run again after any of them.
+/// It is safe to call again after any error. A usage error means that the operator must decide
+/// something first.
 pub(crate) async fn bring_back(
     init: &mut Init<'_>,
     args: &RecoverOptions,
@@ -112,7 +112,7 @@ pub(crate) async fn bring_back(
     interruptible(recovery.find_forks(&init.sql, ground)).await?;
     let transaction = in_one_snapshot(&mut reader.client).start().await.map_err(reading::unreadable)?;
     without_limits(&transaction).await?;
-    // First, because a key or an id that is not UTF-8 would end the other reads.
+    // This runs first, because a key or an id that is not UTF-8 would make the other reads fail.
     interruptible(recovery.check_texts()).await?;
     interruptible(recovery.look_for_missing(&transaction)).await?;
     interruptible(recovery.check_order(&transaction)).await?;
@@ -144,10 +144,10 @@ pub(crate) async fn bring_back(
     if let Some(problem) = descriptor.unsuitable(&config.postgres.publication) {
         return Err(Error::mistake(problem));
     }
-    // The snapshot is ours now; this ends the transaction that has exported it.
+    // The snapshot has been imported, so this command may end the transaction that exported it.
     let system = replication.identify_system().await?;
     let history = replication.timeline_history(system.timeline).await?;
-    interruptible(recovery.check_order(&transaction)).await?; // of what has come meanwhile
+    interruptible(recovery.check_order(&transaction)).await?; // covers the rows that were committed since the first pass
     interruptible(recovery.publish(&transaction)).await?;
     recovery.mark_astray(&transaction).await?;
     transaction.commit().await.map_err(reading::unreadable)?;
@@ -166,7 +166,7 @@ fn in_one_snapshot(client: &mut Client) -> TransactionBuilder<'_> {
     client.build_transaction().isolation_level(IsolationLevel::RepeatableRead)
 }
 
-/// Where the stream goes on.
+/// The server and the LSN at which streaming resumes.
 struct Start {
     system: System,
     history: Vec<(u32, Lsn)>,
@@ -178,26 +178,28 @@ struct Recovery<'a> {
     config: &'a Config,
     args: &'a RecoverOptions,
     tables: Vec<Stored>,
-    /// Of each table.
+    /// For each table, how to recognize its events in a topic.
     labels: Vec<Labels>,
     passed: Option<Passed>,
-    /// At the first start.
+    /// Set only for the first start after a poller.
     behind: Option<Behind>,
-    /// Whether what is pending was written past the trigger of a cutover, and nobody else delivers it.
+    /// Whether to publish pending poller-owned rows too. After a completed cutover, such rows have
+    /// bypassed the cutover trigger and no poller will deliver them.
     astray: bool,
-    /// What each table held when the position was sealed was delivered.
+    /// The handover seal. A complete seal proves that the rows stored at that time were published.
     seal: Option<Seal>,
     forks: Forks,
     events: Events,
-    /// Those that the events lead to.
+    /// The topics to which the unproven events are routed.
     topics: BTreeSet<String>,
     publisher: Publisher,
     /// `None` if the database stores UTF-8.
     encoding: Option<Encoding>,
-    /// The events that `on_poison` does not get past, by the name that `--skip` takes.
+    /// The unpublishable events that `on_poison` does not quarantine, by the name that `--skip`
+    /// takes.
     unpublishable: BTreeMap<String, Error>,
     cluster: String,
-    /// Over how many partitions keys were placed so far, by topic.
+    /// The partition count that the partitioner has used so far, by topic.
     recorded: BTreeMap<String, i32>,
     placement: BTreeMap<String, i32>,
     report: Report,
@@ -254,14 +256,17 @@ impl<'a> Recovery<'a> {
         })
     }
 
-    /// In the transaction whose snapshot was published: what is written past the trigger later, the stream
-    /// refuses.
+    /// Marks the rows that bypassed the cutover trigger as delivered.
+    ///
+    /// This must run in the transaction whose snapshot was published, so that it marks no later
+    /// row. The worker halts at those.
     async fn mark_astray(&self, transaction: &Transaction<'_>) -> Result<()> {
         let columns = self.tables.iter().zip(&self.config.tables).filter(|_| self.astray);
         for (stored, table) in columns {
             let Some(column) = &stored.shared else { continue };
             let (table, name, pending) = (qualified(table), column.quoted(), column.is_pending());
-            // Those that were published: the rows of other slots are not in there.
+            // The subquery selects the rows that were published, which excludes those of other
+            // slots.
             let Stored { id, from, on_record, .. } = stored;
             let mark = format!(
                 "UPDATE {table} r SET {name} = now() WHERE {pending} AND {id} IN
@@ -273,13 +278,14 @@ impl<'a> Recovery<'a> {
         Ok(())
     }
 
-    /// Writes down where the stream goes on; from then on the worker does.
+    /// Writes the new position row and the audit records in one transaction. The worker resumes
+    /// once that commits.
     async fn go_on_from(&self, client: &mut Client, ground: &Ground, start: Start) -> Result<()> {
         let slot = &self.config.postgres.slot;
         let failed = |e| sql_error("could not write the position row", e);
         let Start { system, history, descriptor, point } = start;
         let transaction = client.transaction().await.map_err(failed)?;
-        // A worker may have tried again meanwhile.
+        // A worker might have tried to start, and raised the epoch, during the recovery.
         let row = position::read(&transaction, slot).await?;
         let epochs = [row.as_ref(), ground.row.as_ref()].map(|row| row.map(|row| row.epoch));
         let epochs = epochs.into_iter().chain([ground.witness.as_ref().map(|witness| witness.epoch)]);
@@ -293,10 +299,11 @@ impl<'a> Recovery<'a> {
             if let Some(row) = ground.row.as_ref().filter(|row| row.seal.is_some()) {
                 tell_old_server(self.config, &row.system_identifier, &system.identifier, epoch).await;
             }
-            // The witness may hold more than this history has.
+            // The witness record might be ahead of this server's history, so it is overwritten too.
             make_row(self.config, &transaction, &system, history, &descriptor, point, epoch).await?;
         } else {
-            // What the witness holds is older; the worker writes it before it tells the slot anything.
+            // The witness record is older. The worker updates it before it confirms anything to the
+            // slot.
             position::insert(&transaction, self.config, &system, &descriptor, point, epoch).await?;
         }
         position::record_kafka(&transaction, slot, &self.cluster, &self.placed()).await?;
@@ -304,7 +311,7 @@ impl<'a> Recovery<'a> {
         position::accept(&transaction, slot, &descriptor).await.map_err(failed)?;
         aside::keep(&transaction, slot, self.publisher.set_aside()).await?;
         for (table, id) in &self.report.left_out {
-            // As `skip` does, at a place that no stream has.
+            // The same record as `skip` writes, with an LSN that no streamed event can have.
             let detail = json!({ "table": table, "event_id": id, "commit_lsn": "0/0", "ordinal": 0, "reason": "recover --skip" });
             Action::Skip.record(&transaction, slot, &detail).await?;
         }
@@ -319,14 +326,17 @@ impl<'a> Recovery<'a> {
         transaction.commit().await.map_err(failed)
     }
 
-    /// Keys stay where they are, also in the topics that were met on the way.
+    /// Returns the partition count of each topic, including the topics that this run discovered, so
+    /// that no key changes partition.
     fn placed(&self) -> BTreeMap<String, i32> {
         let all = [&self.recorded, &self.placement, self.publisher.placed()];
         all.into_iter().flatten().map(|(topic, partitions)| (topic.clone(), *partitions)).collect()
     }
 
-    /// A watermark says nothing about rows that were in a partition before it was attached: what is not
-    /// known of one stays unknown.
+    /// Returns the publication definition to store, in which a partition that was not traced stays
+    /// so.
+    ///
+    /// A watermark proves nothing about rows that a partition held before it was attached.
     fn traced(&self, ground: &Ground, descriptor: Descriptor) -> Descriptor {
         let mut descriptor = descriptor.trace();
         if self.passed.is_some() {

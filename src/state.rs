@@ -1,4 +1,5 @@
-//! The worker's own tables in schema `outbox_tailer`, and what follows from them.
+//! Reads and writes the worker's own tables in schema `outbox_tailer`, and diagnoses their
+//! contents.
 
 pub(crate) mod acknowledged;
 pub(crate) mod aside;

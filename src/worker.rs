@@ -1,11 +1,15 @@
-//! The worker: one stream after another, until it is stopped.
+//! The worker, which runs one streaming session after another until it is stopped.
 //!
-//! - [`run`]: the loop around all of it. `refused`: waiting for an operator's decision.
-//! - `start`: the way to a stream. `publication` and `settle`: has a change of the publication left rows out?
-//!   `destination`: the producer, and where the keys are placed. `parked`: what is delivered first, `retried` what was. `standby`: could this worker take over?
-//!   `reused_ids`: warns when a sequence repeats published ids.
-//! - [`session`]: one stream, from its first byte to its end. `keeper`: the task that stores its position. `memory`: what outlives it.
-//! - [`observe`]: metrics, health, the status page.
+//! - [`run`] is the main loop. `refused` waits for an operator after the worker has halted.
+//! - `start` prepares a session. `publication` and `missed_rows` check for publication changes,
+//!   `destination` creates the
+//!   producer, `parked` and `retried` retry parked events, `standby` checks that a standby worker
+//!   could take over, and
+//!   `reused_ids` warns when a sequence repeats published ids.
+//! - [`session`] streams. `position_writer` stores its position, `new_topic` resolves new topics,
+//!   and `memory` keeps state
+//!   between sessions.
+//! - [`observe`] serves the metrics, the health checks and the status page.
 
 mod destination;
 mod keeper;

@@ -1,4 +1,4 @@
-//! Whether what is missing can be had, and published in its order.
+//! Checks that the missing events can be read from the tables and published in order.
 
 use std::time::Duration;
 
@@ -24,7 +24,8 @@ use crate::stored::slot_changes;
 use crate::stored::topic_events::Name;
 
 impl Recovery<'_> {
-    /// Producers may delete what they have written: then only the slot has it.
+    /// Fails if the slot has events whose rows the application has deleted, because replacing the
+    /// slot would lose them.
     pub(super) async fn look_into_slot(
         &self,
         client: &mut Client,
@@ -38,12 +39,13 @@ impl Recovery<'_> {
         consistent_point::locate(self.config, &looker, Duration::from_secs(self.args.wait)).await?;
         let transaction = looker.client.transaction().await.map_err(reading::unreadable)?;
         match slot_changes::keep(&transaction, client, self.config, now, position).await {
-            // After a publication was made anew, versions before 18 cannot decode what came before it.
+            // After a publication was recreated, PostgreSQL before version 18 cannot decode the
+            // earlier WAL.
             Err(e) if e.sqlstate() == Some(SqlState::UNDEFINED_OBJECT.code()) => {
                 note(&format!("could not decode replication slot {slot}, so unpublished events that were deleted from the outbox table cannot be recovered: {}", e.line()));
                 return Ok(());
             }
-            kept => kept?, // the slot is not given up for an error that passes
+            kept => kept?, // a transient error must not lead to dropping the slot
         }
         let mut gone = 0;
         for Stored { oid, id, from, .. } in &self.tables {
@@ -62,7 +64,8 @@ impl Recovery<'_> {
             .why
             .as_ref()
             .is_some_and(|why| matches!(why.kind, Kind::Refusal(Refusal::Publication | Refusal::Gap)));
-        // That would go on behind what was written before it.
+        // With a recreated publication, `accept-gap` would skip everything that was written before
+        // it.
         let is_anew = ground.row.as_ref().is_some_and(|row| is_made_anew(&row.descriptor, now));
         let mut diagnostic = Diagnostic::new(format!(
             "{} in replication slot {slot} but no longer in the outbox table",
@@ -80,7 +83,8 @@ impl Recovery<'_> {
         ))))
     }
 
-    /// Before anything is published: of each key that has several events to come, their order must be known.
+    /// Fails if a key has several missing events whose order is unknown. Call it before anything is
+    /// published.
     pub(super) async fn check_order(&self, transaction: &Transaction<'_>) -> Result<()> {
         for table in &self.tables {
             let is_missing = |key: &[u8], id: &[u8]| {
@@ -91,7 +95,8 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// An event that the server cannot send is excluded from all reads but the one that publishes.
+    /// Finds the events with text that the server cannot convert to UTF-8, and excludes them from
+    /// all reads but the one that publishes.
     pub(super) async fn check_texts(&mut self) -> Result<()> {
         let Some(encoding) = Encoding::of(&self.config.postgres).await? else { return Ok(()) };
         for at in 0..self.tables.len() {

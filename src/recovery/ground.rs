@@ -1,4 +1,4 @@
-//! What is known before a recovery begins.
+//! Reads and checks the state from which a recovery starts.
 
 use tokio_postgres::Client;
 
@@ -19,15 +19,15 @@ use crate::state::problem::Problem;
 use crate::state::refusal::LastRefusal;
 use crate::state::snapshot::Snapshot;
 
-/// How things stand, and what is known from before.
+/// The state of the slot, the position row and the witness record before a recovery.
 pub(crate) struct Ground {
     pub row: Option<PositionRow>,
     pub witness: Option<witness::Record>,
-    /// What keeps the worker from going on, if it is for us.
+    /// The error that keeps the worker from streaming, or `None` if there is nothing to recover.
     pub why: Option<Error>,
-    /// Everything at or before it is acknowledged for certain.
+    /// The LSN up to which Kafka has certainly acknowledged all events, if one is known.
     pub position: Option<Lsn>,
-    /// The slot could go on from the position.
+    /// Whether the slot could still stream from the position.
     pub is_whole: bool,
 }
 
@@ -38,8 +38,8 @@ fn not_accepted(what: &str) -> Error {
 }
 
 impl Ground {
-    /// # Errors
-    /// As `recover`.
+    /// Reads the state and determines what has to be recovered. Fails if `recover` must not run
+    /// with these options.
     pub(crate) async fn look(init: &Init<'_>, args: &RecoverOptions) -> Result<Self> {
         let config = init.config;
         let name = &config.postgres.slot;
@@ -56,7 +56,7 @@ impl Ground {
         if let Some(sealed) = seal.clone().filter(|_| !args.accept_identity) {
             return Err(sealed.error());
         }
-        // A witness that cannot be parsed is written again.
+        // With `--accept-identity`, a witness record that cannot be parsed is overwritten.
         snapshot.witness_error.take_if(|e| args.accept_identity && matches!(e.kind, Kind::Refusal(_)));
         let snapshot = snapshot.complete()?;
         let start = snapshot.holder().map_or_else(|| snapshot.start(), Err);
@@ -72,7 +72,7 @@ impl Ground {
                 return Err(problem.error());
             }
             Err(Problem::Identity(what)) if !args.accept_identity => return Err(not_accepted(&what)),
-            // Whatever has become of its slot.
+            // A seal takes precedence over any problem with the slot.
             _ if seal.is_some() => Some(Error::wait("the stream was sealed")),
             Err(problem) => Some(problem.error()),
             Ok(_) if unmet.is_some() && !args.accept_identity => {
@@ -80,17 +80,19 @@ impl Ground {
             }
             Ok(_) if unmet.is_some() => unmet.map(LastRefusal::error),
             Ok(start) => match Self::refused(&snapshot, refusal) {
-                // No worker might have started since a failover.
+                // If no worker has started since a failover, the gap has not been detected yet.
                 None => consistent_point::find_gap(config, start.from).await?,
                 refusal => refusal,
             },
         };
         let Snapshot { row, witness, server, .. } = snapshot;
         let witness = witness.flatten();
-        // A row that another hand has changed proves nothing, and on another server its LSN means nothing.
+        // An externally modified position row proves nothing, and its LSN is meaningless on another
+        // server.
         let usable = row.as_ref().filter(|row| {
             let lasting = row.refusal.as_ref().is_some_and(LastRefusal::is_lasting);
-            // Watermarks of a sealed row hold wherever its files are.
+            // The watermarks of a sealed slot stay valid on any server that has the same data
+            // files.
             let is_known = row.system_identifier == server.system.identifier
                 || row.seal.as_ref().is_some_and(|seal| seal.same_files);
             !by_hand && !lasting && is_known
@@ -99,7 +101,8 @@ impl Ground {
         Ok(Ground { row, witness, why, position, is_whole })
     }
 
-    /// Tables and partitions of which the position does not tell whether all that is in them was streamed.
+    /// Returns the OIDs of the tables and partitions that might have rows which were never
+    /// streamed, although they precede the position.
     pub(super) fn doubtful(&self, now: &Descriptor) -> Vec<u32> {
         let Some(row) = &self.row else { return Vec::new() };
         let mut doubtful = Vec::new();
@@ -116,7 +119,8 @@ impl Ground {
         doubtful
     }
 
-    /// Its events would go with the slot.
+    /// Fails if a table of the slot still exists but is not configured, because replacing the slot
+    /// would lose its events.
     pub(super) async fn check_configured(&self, client: &Client, now: &Descriptor) -> Result<()> {
         let Some(row) = self.row.as_ref().filter(|_| self.position.is_some()) else { return Ok(()) };
         for (name, table) in &row.descriptor.tables {
@@ -139,7 +143,10 @@ impl Ground {
         Ok(())
     }
 
-    /// A wrong name would have another publication made, and everything moved to it. One that was renamed is followed.
+    /// Fails if `postgres.publication` differs from the recorded publication and that still exists.
+    ///
+    /// Otherwise a mistyped name would create a second publication and switch to it. A renamed
+    /// publication is accepted.
     pub(super) async fn check_publication(&self, client: &Client, config: &Config) -> Result<()> {
         let configured = &config.postgres.publication;
         let Some(row) = self.row.as_ref().filter(|row| row.publication != *configured) else { return Ok(()) };
@@ -155,17 +162,18 @@ impl Ground {
         Ok(())
     }
 
-    /// Why the worker refuses although slot and position fit.
+    /// Returns the reason why the worker halts although the slot and the position are consistent.
     fn refused(snapshot: &Snapshot<'_>, record: Option<&LastRefusal>) -> Option<Error> {
         match snapshot.problems().into_iter().find(|problem| !matches!(problem, Problem::Recorded(_))) {
-            // The operator has chosen not to wait for the worker's verdict.
+            // The operator has chosen not to wait until the worker has checked the WAL.
             Some(Problem::PublicationAltered(what)) => {
                 return Some(Problem::PublicationChanged(what).error());
             }
             Some(problem) => return Some(problem.error()),
             None => {}
         }
-        // What it has seen in the stream shows nowhere else.
+        // The worker detects these problems only while it streams, so its record is the only
+        // evidence.
         let shows_in_stream = [Refusal::Gap, Refusal::Publication, Refusal::Columns, Refusal::Fence];
         record.filter(|record| shows_in_stream.iter().any(|kind| record.is(*kind))).map(LastRefusal::error)
     }

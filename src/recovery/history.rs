@@ -1,4 +1,5 @@
-//! Establishes which records in the topics can serve as proof: none that a lost history wrote, and none is hidden.
+//! Determines which records in the topics prove delivery: those from a lost history do not, and
+//! open transactions can hide some.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,7 +24,8 @@ impl Recovery<'_> {
     /// Fences earlier producers of this slot, and determines where the database might have lost published events.
     pub(super) async fn find_forks(&mut self, sql: &Sql, ground: &Ground) -> Result<()> {
         if !self.args.dry_run {
-            // Aborts the transaction that a killed worker or `recover` has left open. None can commit after the topics are read.
+            // This aborts any transaction that a killed worker or `recover` left open, so none can
+            // commit after the topics are read.
             self.publisher.fence().await?;
         }
         if self.behind.is_some() {
@@ -33,7 +35,8 @@ impl Recovery<'_> {
         let (_, server) = facts::connect(&config.postgres, sql, database(client).await?).await?;
         let mut witness = ground.witness.clone();
         if let Some(record) = witness.take_if(|record| record.in_transaction) {
-            // It is exact only after the fence, and only if no open transaction hides a newer one.
+            // The witness record is exact only after fencing, and only if no open transaction hides
+            // a newer one.
             let settled = witness::read_settled(config, &server.system.identifier).await.ok().flatten();
             witness = settled.or(Some(Record { in_transaction: false, ..record }));
         }
@@ -64,7 +67,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Returns the topics that the outbox tables might have led to.
+    /// Returns the topics to which events of the outbox tables might have been routed.
     async fn event_topics(&self) -> Result<BTreeSet<String>> {
         let all = self.recorded.keys().chain(&self.topics).cloned().chain(self.config.topics());
         let known = all.filter(|topic| self.tables.iter().any(|table| table.topic.may_be(topic)));

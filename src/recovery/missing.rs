@@ -1,4 +1,4 @@
-//! Which events are missing in the topics.
+//! Determines which stored events are missing from the topics.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -20,16 +20,16 @@ use crate::stored::topic::CLOCKS;
 use crate::stored::topics::check_number;
 use crate::stored::unproven::unproven;
 
-/// What was found in the tables.
+/// A summary of the stored rows that are not known to be in Kafka.
 #[derive(Default)]
 pub(super) struct Rows {
-    /// The topics that they lead to.
+    /// The topics to which the rows are routed.
     pub topics: BTreeSet<String>,
-    /// Of each table.
+    /// For each table, the gaps in the sequence numbers of its keys.
     pub gaps: Vec<Gaps>,
-    /// None of the events was published before it; where that is known.
+    /// A time before which none of the events was published, if one is known.
     pub since: Option<SystemTime>,
-    /// What nothing in a topic could be recognised as, for messages.
+    /// A message for each table whose events cannot be identified in a topic.
     nameless: Vec<String>,
 }
 
@@ -42,7 +42,8 @@ impl Recovery<'_> {
         }
     }
 
-    /// Looks up in the topics what no watermark proves.
+    /// Searches the topics for the rows that no watermark proves delivered, and counts the results
+    /// in the report.
     pub(super) async fn look_for_missing(&mut self, transaction: &Transaction<'_>) -> Result<()> {
         let mut rows = Rows { since: self.first_published(), ..Rows::default() };
         let mut progress = Progress::new("tables read", Some(self.tables.len() as u64));
@@ -66,13 +67,14 @@ impl Recovery<'_> {
         self.judge(&rows.nameless, is_whole || rows.since.is_some())
     }
 
-    /// None of the events that are looked for was published before it; where that is known.
+    /// Returns a time before which none of the unproven events was published, if one is known.
     fn first_published(&self) -> Option<SystemTime> {
         let sealed = self.seal.as_ref().map(|seal| UNIX_EPOCH + Duration::from_secs_f64(seal.at) - CLOCKS);
         self.behind.as_ref().map(|behind| behind.since).or(sealed)
     }
 
-    /// Notes the rows of a table that nothing proves, and what their records are found by.
+    /// Collects the unproven rows of a table, each with the topic, key and id that identify its
+    /// record.
     async fn look_at_rows(
         &mut self,
         transaction: &Transaction<'_>,
@@ -85,7 +87,8 @@ impl Recovery<'_> {
             Some(sum) => stored.summed(transaction, sum).await?,
             None => None,
         };
-        // Those before a first start, and those before a seal, are not for us to judge.
+        // Rows from before a first start or a seal were not this slot's to publish, so they are not
+        // checked for gaps or ids.
         let is_judged = self.behind.is_none() && sealed.is_none();
         if is_judged {
             found.since = None;
@@ -104,7 +107,7 @@ impl Recovery<'_> {
                 self.events.published(event);
                 continue;
             }
-            // Its topic need not be there.
+            // The topic of a skipped event need not exist.
             let is_given_up = given_up.iter().any(|id| id.as_bytes() == event.id);
             let label = labels.read(&row, 2).filter(|_| !is_given_up);
             if let Some((topic, _)) = &label
@@ -131,7 +134,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// The ids of a table's events that `--skip` names.
+    /// Returns the ids of the table's events that `--skip` names.
     fn given_up(&self, table: &Stored) -> Vec<String> {
         let of_table = |name: &String| match &*self.tables {
             [_] => Some(name.clone()),
@@ -140,8 +143,8 @@ impl Recovery<'_> {
         self.args.skip.iter().filter_map(of_table).collect()
     }
 
-    /// Finds the rows of other tables that have the key and id of an unproven row, so that their records could pass for its own.
-    /// One join serves all tables.
+    /// Finds rows of other tables with the same key and id as an unproven row, whose records could
+    /// be mistaken for that row's. One join covers all tables.
     async fn look_for_twins(&mut self, transaction: &Transaction<'_>) -> Result<()> {
         let (mut all, mut unproven, mut width) = (Vec::new(), Vec::new(), 0);
         for (at, (table, labels)) in self.tables.iter().zip(&self.labels).enumerate() {
@@ -184,8 +187,11 @@ impl Recovery<'_> {
         transaction.batch_execute("SET LOCAL enable_nestloop TO DEFAULT").await.map_err(reading::unreadable)
     }
 
-    /// Says what the topics leave open, and stops where an operator has to decide. `is_known`: they hold all that was ever
-    /// published, or none of the events is so old.
+    /// Reports the events whose delivery is uncertain, and fails if the operator must allow
+    /// duplicates first.
+    ///
+    /// `is_known` is true if the topics still have every record that these events could have
+    /// produced.
     fn judge(&self, nameless: &[String], is_known: bool) -> Result<()> {
         if self.events.ambiguous() > 0 {
             note(&format!(

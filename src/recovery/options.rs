@@ -1,4 +1,4 @@
-//! What an operator asks of a recovery.
+//! The options of a recovery.
 
 /// The options of `outbox-tailer recover`, whose help text describes them.
 #[derive(Debug, Default)]

@@ -1,4 +1,4 @@
-//! Publishes what is missing.
+//! Publishes the missing events.
 
 use std::pin::pin;
 
@@ -12,11 +12,12 @@ use crate::recovery::Recovery;
 use crate::stored::topic_events::Name;
 use crate::stored::{reading, texts};
 
-/// One run names at most this many events that cannot be published.
+/// One run reports at most this many unpublishable events.
 const NAMED_MAX: usize = 1000;
 
 impl Recovery<'_> {
-    /// Publishes what the transaction sees and is not delivered, and waits until Kafka has it.
+    /// Publishes the undelivered rows that the transaction sees, and waits until Kafka has
+    /// acknowledged them.
     pub(super) async fn publish(&mut self, transaction: &Transaction<'_>) -> Result<()> {
         self.publisher.meet(std::mem::take(&mut self.topics)).await?;
         if !self.unpublishable.is_empty() {
@@ -27,7 +28,8 @@ impl Recovery<'_> {
         for at in 0..self.tables.len() {
             let sql = self.tables[at].select_with_left_out(&self.condition(&self.tables[at]));
             let mut rows = pin!(reading::rows(transaction, &sql).await?);
-            // The key of the last event that was published here, until a later one of it is found delivered.
+            // The key of the last event published here. It is out of order if a later event with
+            // that key is already delivered.
             let mut open: Option<Vec<u8>> = None;
             while let Some(row) = reading::next(&mut rows).await? {
                 let committed = self.publisher.commit_in_time().await;
@@ -92,7 +94,8 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// After an event that cannot be published, the remaining rows are only checked, so that one run names all such events.
+    /// Records an unpublishable event and stops sending. The remaining rows are still checked, so
+    /// that one run reports all such events.
     async fn note_failure(&mut self, result: Result<()>) -> Result<()> {
         let Err(error) = result else { return Ok(()) };
         self.note_unpublishable(error)?;
@@ -128,7 +131,8 @@ impl Recovery<'_> {
         ))
     }
 
-    /// Two tables may count their ids alike.
+    /// Returns the argument of `--skip` for an event. With several tables it includes the table,
+    /// because ids can collide.
     pub(super) fn name_to_skip(&self, table: &str, id: &str) -> String {
         if self.tables.len() == 1 { id.to_owned() } else { format!("{table}/{id}") }
     }

@@ -1,4 +1,4 @@
-//! What a recovery tells.
+//! The report that `recover` prints.
 
 use std::collections::BTreeSet;
 
@@ -12,31 +12,32 @@ use crate::recovery::options::RecoverOptions;
 use crate::stored::gaps::Missing;
 use crate::stored::reused_ids::ReusedIds;
 
-/// So many gaps are printed; all of them with `--json`.
+/// The text report lists at most this many gaps; `--json` lists all.
 const SHOWN_GAPS: usize = 20;
 
-/// What was done, or would be.
+/// What a recovery did, or would do in a dry run.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Report {
     pub dry_run: bool,
     pub slot: String,
-    /// Where the stream goes on; `None` while that is not decided.
+    /// The LSN at which streaming resumes, or `None` before the new slot exists.
     pub position: Option<String>,
-    /// Events that no watermark proved, and that were found in the topic.
+    /// The number of events that no watermark proved delivered but that were found in the topic.
     pub delivered: u64,
-    /// Events that were published, or would be.
+    /// The number of events that were published, or would be in a dry run.
     pub published: u64,
-    /// Those of them whose key and id are in the topic, but in a record that might be from a history that the database has lost.
+    /// The number of published events whose key and id were already in the topic, in a record that
+    /// might be from a lost history.
     pub unproven: u64,
-    /// Events that wait now, because an earlier one of their key is parked.
+    /// The number of events that were parked behind an earlier parked event with the same key.
     pub parked: u64,
-    /// Events that cannot be published, and wait.
+    /// The number of events that were parked because they are unpublishable.
     pub unpublishable: u64,
-    /// Events that cannot be published, and went to their dead-letter topic.
+    /// The number of unpublishable events that were sent to a dead-letter topic.
     pub dead_letters: u64,
-    /// Keys of which a later event had been published before.
+    /// The number of keys for which a missing event was published after a later one.
     pub keys_out_of_order: u64,
-    /// Table and id of what was left out because of `--skip`.
+    /// The table and id of each event that was skipped with `--skip`.
     pub left_out: BTreeSet<(String, String)>,
     pub missing: Vec<Missing>,
     pub reused_ids: Vec<ReusedIds>,

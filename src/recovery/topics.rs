@@ -1,4 +1,4 @@
-//! What the topics hold of the events that are looked for.
+//! Searches the topics for the records of the unproven events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -18,24 +18,26 @@ use crate::stored::reused_ids::has_column_timestamps;
 use crate::stored::topic::{Since, TopicReader, header, origin};
 use crate::stored::topic_events::{Events, label};
 
-/// A topic that is read.
+/// How to scan one topic.
 struct Wanted {
     start: Since,
-    /// It was published to.
+    /// Whether the slot has published to the topic before.
     is_met: bool,
     keeps_middle: bool,
     has_column_timestamps: bool,
-    /// The headers in which ids are.
+    /// The names of the headers that contain event ids.
     ids: BTreeSet<String>,
-    /// The tables with gaps that can lead here: the index of each, and the header that numbers the events of a key.
+    /// The tables with gaps that can route to the topic: the index of each, its sequence number
+    /// header and its record format.
     numbers: Vec<(usize, (String, Outbox))>,
 }
 
 impl Recovery<'_> {
-    /// Gives whether the topics still hold all that was ever published there.
+    /// Scans the topics, and returns whether they still have every record that was published to
+    /// them.
     pub(super) async fn look_into_topics(&mut self, rows: &mut Rows) -> Result<bool> {
         let mut topics = rows.topics.clone();
-        // What is gone from a table may be wherever its rows have led to.
+        // A deleted row can be in any topic to which its table has routed events.
         let with_gaps = || self.tables.iter().zip(&rows.gaps).filter(|(_, gaps)| !gaps.is_empty());
         let met = self.recorded.keys().cloned().chain(self.config.topics());
         topics.extend(met.filter(|topic| with_gaps().any(|(table, _)| table.topic.may_be(topic))));
@@ -56,7 +58,7 @@ impl Recovery<'_> {
         Ok(is_whole)
     }
 
-    /// `known`: no event that is looked for was published before it.
+    /// Plans the scan of a topic. None of the unproven events was published before `known`.
     fn wanted(
         &self,
         topic: &str,
@@ -65,7 +67,7 @@ impl Recovery<'_> {
         gaps: &[Gaps],
     ) -> Wanted {
         let tables = || self.config.tables.iter().filter(|table| table.topic.may_be(topic));
-        // A column may hold any time, and what was published today may say that it is of last year.
+        // Timestamps from a column can have any value, so they cannot limit the scan.
         let has_times = has_column_timestamps(self.config, topic);
         let start = known.filter(|_| !self.args.whole_topic && !has_times);
         let all = self.tables.iter().zip(&self.config.tables).enumerate();
@@ -116,7 +118,7 @@ fn read(
     Ok(is_whole)
 }
 
-/// The key of a message, and its number there, as the table has them.
+/// Returns the key and the sequence number of a record, in the format that the table stores.
 fn number(message: &BorrowedMessage<'_>, (name, outbox): &(String, Outbox)) -> Option<(Vec<u8>, i64)> {
     let number = outbox.plain_header(header(message, name)?);
     let number = std::str::from_utf8(&number).ok()?.parse().ok()?;

@@ -1,13 +1,16 @@
-//! Which stored rows are in Kafka for certain: what `prune` may delete.
+//! Determines which stored rows are certainly in Kafka, so that `prune` may delete them.
 //!
-//! A row is proven when two things hold.
+//! A row is proven when both conditions hold:
 //!
-//! - **The stream must have carried it.** Its id is not on record (rows older than the slot or than
-//!   their table's part in it, rows of an accepted gap, skipped events), and it does not lie in a
-//!   partition that held rows when it was first seen. Where pollers have a part in the table, the row says
-//!   that it is ours, or a poller has delivered it. `xmin` tells nothing here: an UPDATE or a
-//!   rewriting ALTER gives an old row a new one.
-//! - **Its transaction had ended before a watermark that the slot has confirmed** (see [`crate::state::watermark`]).
+//! - **The stream must have included the row.** Its id is not recorded as not streamed (rows older
+//!   than the slot or than
+//!   their table's addition, rows of an accepted gap) or as skipped, and it is not in a partition
+//!   that already had rows when
+//!   the worker first saw it. In a table shared with pollers, the row is stream-owned or a poller
+//!   has delivered it. `xmin`
+//!   cannot show this, because an UPDATE or a rewriting ALTER gives an old row a new one.
+//! - **Its transaction ended before a watermark that the slot has confirmed** (see
+//!   [`crate::state::watermark`]).
 
 use std::time::Duration;
 
@@ -26,20 +29,23 @@ use crate::state::position::PositionRow;
 use crate::state::watermark::Watermark;
 use crate::state::{aside, audit};
 
-/// What the rule is applied with.
+/// The data needed to decide whether a stored row is certainly in Kafka.
 #[derive(Debug, Clone)]
 pub(crate) struct Proof {
     pub watermark: Watermark,
     slots: Vec<String>,
-    /// Events that an operator has given up, and those that wait for one.
+    /// The ids of the skipped events and of the quarantined events whose content is kept only in
+    /// the database.
     skipped: Vec<String>,
     accepted: Vec<PositionRow>,
-    /// With several slots each has carried its part; what is in none of them was never published.
+    /// The row filters of all the slots' publications. A row that matches none of them was never
+    /// published.
     filters: RowFilters,
 }
 
 impl Proof {
-    /// `None` while no watermark is old enough and confirmed.
+    /// Returns `None` if no watermark is both older than `retention` and confirmed by all the
+    /// slots.
     pub(crate) async fn new(
         client: &Client,
         carriers: &[Carrier],
@@ -66,22 +72,26 @@ impl Proof {
         }))
     }
 
-    /// Whether the stream must have carried every row of the heap that is not on record. The heap must
-    /// be locked against being attached again since `now` was read.
+    /// Returns whether the stream must have included every row of the heap, except those recorded
+    /// as not streamed.
+    ///
+    /// The caller must hold a lock that has kept the heap from being reattached since `now` was
+    /// read.
     pub(crate) fn covers(&self, heap: &Heap, now: &Descriptor) -> bool {
-        // `now` has the filters of the first slot's publication; the others carry other parts.
+        // `now` has only the row filters of the first slot's publication.
         let root = now.tables.values().flatten().find(|table| table.oid == heap.root);
         let first = self.accepted.first();
         first.zip(root).is_some_and(|(first, root)| first.carries(root))
             && self.accepted.iter().all(|accepted| heap.is_traced(accepted, now))
     }
 
-    /// The condition that row `r` of the heap is in Kafka; never NULL. Holds only where
-    /// [`Proof::covers`] does.
+    /// Returns an SQL condition, never NULL, that row `r` of the heap is in Kafka. It is valid only
+    /// if [`Self::covers`] is true.
     pub(crate) fn proven(&self, heap: &Heap) -> String {
         let id = &heap.id;
         let settled = heap.shared.as_ref().map_or("true".to_owned(), OwnerColumn::is_settled);
-        // Skipped ids are as the stream prints them, which for some types is not how they are cast.
+        // Skipped ids are in the type's output format, which for some types differs from a cast to
+        // text.
         format!(
             "({} AND {} AND {settled} AND r.{id} IS NOT NULL AND format('%s', r.{id}) <> ALL ($3::text[]) AND NOT {})",
             self.watermark.covers("r"),
@@ -90,18 +100,18 @@ impl Proof {
         )
     }
 
-    /// The parameters of [`Proof::proven`].
+    /// Returns the parameters of the condition from [`Self::proven`].
     pub(crate) fn parameters<'a>(&'a self, heap: &'a Heap) -> [&'a (dyn ToSql + Sync); 3] {
         [&self.slots, &heap.root, &self.skipped]
     }
 }
 
 impl Heap {
-    /// An id column that was given another type may print the ids on record in another way, as uuid does
-    /// with capitals: then they would not be found.
+    /// Fails if the id column's current type would print an id in `outbox_tailer.not_streamed`
+    /// differently.
     ///
-    /// # Errors
-    /// A refusal that names an id.
+    /// After a change to uuid, for example, an id recorded in upper case would no longer match its
+    /// row.
     pub(crate) async fn check_record(&self, client: &impl GenericClient, proof: &Proof) -> Result<()> {
         let sql = format!(
             "SELECT n.event_id FROM outbox_tailer.not_streamed n
@@ -122,7 +132,7 @@ impl Heap {
         match odd {
             Ok(None) => Ok(()),
             Ok(Some(row)) => Err(another(&format!(", such as {}", row.get::<_, String>(0)))),
-            // Class 22, data exception: it is no value of that type.
+            // SQLSTATE class 22 (data exception): a recorded id is not a valid value of the type.
             Err(e) if e.code().is_some_and(|code| code.code().starts_with("22")) => Err(another("")),
             Err(e) => Err(sql_error("could not read outbox_tailer.not_streamed", e)),
         }

@@ -1,4 +1,4 @@
-//! Events that are set aside, as the database keeps them: see [`crate::core::aside`].
+//! Stores quarantined events (parked events and dead letters) in table `outbox_tailer.set_aside`.
 
 use std::sync::Arc;
 
@@ -14,7 +14,8 @@ use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 use crate::postgres::time::{postgres_micros, system_time};
 
-/// In `way`, until the stream has come to the event again.
+/// The value of column `way` for an event that the broker rejected, until the next session reaches
+/// the event and quarantines it.
 const REFUSED: &str = "refused";
 const BATCH_BYTES: u64 = 4 << 20;
 
@@ -37,14 +38,14 @@ fn unreadable(e: tokio_postgres::Error) -> Error {
     sql_error("could not read outbox_tailer.set_aside", e)
 }
 
-/// Whether this database can hold any.
+/// Returns whether table `outbox_tailer.set_aside` exists.
 pub(crate) async fn is_there(client: &impl GenericClient) -> Result<bool> {
     let sql = "SELECT to_regclass('outbox_tailer.set_aside') IS NOT NULL";
     Ok(client.query_one(sql, &[]).await.map_err(unreadable)?.get(0))
 }
 
-/// # Errors
-/// A mistake when the configuration asks for what this database cannot hold.
+/// Fails with a configuration error if `on_poison` needs table `outbox_tailer.set_aside` and that
+/// is missing.
 pub(crate) async fn check(client: &Client, config: &Config) -> Result<()> {
     if config.sets_aside() && !is_there(client).await? {
         let missing = Diagnostic::new("on_poison requires table outbox_tailer.set_aside, which does not exist");
@@ -53,7 +54,8 @@ pub(crate) async fn check(client: &Client, config: &Config) -> Result<()> {
     Ok(())
 }
 
-/// What a stream has to know before its first event. Nobody else moves the position meanwhile.
+/// Loads the slot's quarantine before a session streams. No other process may move the position
+/// meanwhile.
 pub(crate) async fn read(client: &Client, slot: &str, limit: Limit) -> Result<Asides> {
     let mut asides = Asides::new(limit);
     if !is_there(client).await? {
@@ -76,7 +78,10 @@ pub(crate) async fn read(client: &Client, slot: &str, limit: Limit) -> Result<As
     Ok(asides)
 }
 
-/// The commit record of the last event before `position` that is kept here. What lies behind is of a history that is gone.
+/// Returns the commit LSN of the last event before `position` whose content is stored in the
+/// quarantine table.
+///
+/// Rows after `position` are from a history that the database has lost.
 pub(crate) async fn last_kept(client: &Client, slot: &str, position: Lsn) -> Result<Option<Lsn>> {
     if !is_there(client).await? {
         return Ok(None);
@@ -85,7 +90,8 @@ pub(crate) async fn last_kept(client: &Client, slot: &str, position: Lsn) -> Res
     Ok(client.query_one(sql, &[&slot, &position]).await.map_err(unreadable)?.get(0))
 }
 
-/// Table and id of each event that is set aside. `only_kept`: without those of which a dead letter has everything.
+/// Returns the table OID and the id of each quarantined event. `only_stored` omits those whose dead
+/// letter has the full content.
 pub(crate) async fn ids(
     client: &impl GenericClient,
     slot: &str,
@@ -100,7 +106,7 @@ pub(crate) async fn ids(
     Ok(found.iter().map(|row| (row.get(0), row.get(1))).collect())
 }
 
-/// How many events wait for an operator.
+/// Returns the number of parked events.
 pub(crate) async fn waiting(client: &Client, slot: &str) -> Result<i64> {
     if !is_there(client).await? {
         return Ok(0);
@@ -109,12 +115,13 @@ pub(crate) async fn waiting(client: &Client, slot: &str) -> Result<i64> {
     Ok(client.query_one(sql, &[&slot]).await.map_err(unreadable)?.get(0))
 }
 
-/// The statement that removes all that a slot has set aside.
+/// Returns the statement that deletes all quarantined events of a slot, including staged ones.
 pub(crate) fn forgetting(slot: &str) -> String {
     format!("DELETE FROM outbox_tailer.set_aside WHERE split_part(slot, '/', 1) = {}", escape_literal(slot))
 }
 
-/// Returns how many of the events with these sizes one statement may carry: at least one, and else [`BATCH_BYTES`].
+/// Returns how many of the events with these sizes fit into one statement of [`BATCH_BYTES`], but
+/// at least one.
 pub(crate) fn batch_len(sizes: impl Iterator<Item = u64>) -> usize {
     let mut total = 0;
     let fits = |size: &u64| {
@@ -133,7 +140,7 @@ pub(crate) async fn keep(client: &impl GenericClient, slot: &str, mut asides: &[
     Ok(())
 }
 
-/// Inserts as many of the events as one statement may carry, and returns their number.
+/// Inserts as many of the events as fit into one statement, and returns their number.
 pub(crate) async fn insert_batch(
     client: &impl GenericClient,
     slot: &str,
@@ -168,11 +175,12 @@ pub(crate) async fn insert_batch(
     client.execute(sql, &parameters).await.map(|_| batch.len())
 }
 
-/// Returns the value of `slot` in the rows that a session has staged.
+/// Returns the value of column `slot` in the rows that a session has staged.
 ///
-/// A transaction can set aside more than fits in memory, and the position cannot pass it before its commit. So rows are staged
-/// under a name that no slot can have (PostgreSQL manual, "Replication Slots": no `/`), where no query of any release sees them,
-/// and [`ADOPT_SQL`] gives them their slot.
+/// A transaction can quarantine more events than fit in memory, and the position cannot move before
+/// its commit. So rows are staged under a name that no slot can have (PostgreSQL manual,
+/// "Replication Slots": no `/`), where no query of any release sees them. [`ADOPT_SQL`] later
+/// assigns them to the slot.
 pub(crate) fn staging_name(slot: &str, epoch: i64) -> String {
     format!("{slot}/{epoch}")
 }
@@ -190,7 +198,7 @@ forgotten AS (
   WHERE a.slot = $4 AND a.commit_lsn < $7
     AND (a.way = 'refused' OR a.way = 'dead_letter' AND a.message IS NULL AND a.committed_at < now() - interval '30 days'))";
 
-/// Notes that the broker has refused an event: the next stream sets it aside there.
+/// Records that the broker rejected an event, so that the next session quarantines it.
 pub(crate) async fn refuse(client: &Client, slot: &str, poison: &Poison) -> Result<()> {
     let sql = "INSERT INTO outbox_tailer.set_aside
                  (slot, table_oid, event_id, commit_lsn, ordinal, committed_at, way, why, bytes)

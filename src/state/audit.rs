@@ -1,4 +1,5 @@
-//! The audit table: a journal of what was done and decided. Worker and commands ask it how far others have come.
+//! Table `outbox_tailer.audit`, the journal of operators' commands. The worker and the commands
+//! also read it to follow each other's progress.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::SystemTime;
@@ -12,21 +13,22 @@ use crate::core::Place;
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 
-/// What was done.
+/// The action of an audit record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// The position row is there, the slot not yet.
+    /// `init` has written the position row but has not created the slot yet.
     Init,
-    /// The slot is there.
+    /// `init` has created the slot.
     InitDone,
     StartOver,
     AddTable,
     RemoveTable,
     AcceptKafka,
     AcceptLostTopic,
-    /// The fence for a slot of Debezium's; that is still its own.
+    /// `adopt` has recorded the cutover LSN for a Debezium connector's slot, which still belongs to
+    /// the connector.
     Adopt,
-    /// Somebody else's slot was taken over.
+    /// An existing slot that `init` did not create was taken over.
     AdoptSlot,
     Cutover,
     CutoverForGood,
@@ -43,7 +45,8 @@ pub(crate) enum Action {
     Prune,
 }
 
-/// From here on what was published before is no measure any more.
+/// The actions that reset the position, after which it must not be compared with what was published
+/// before.
 const BEGINS_ANEW: &[Action] = &[
     Action::StartOver,
     Action::Recover,
@@ -52,7 +55,7 @@ const BEGINS_ANEW: &[Action] = &[
     Action::Handback,
     Action::Handover,
 ];
-/// After which the slot of a position row has been there.
+/// The actions that show that the slot of a position row has existed.
 const MAKES_SLOT: &[Action] = &[Action::InitDone, Action::AdoptSlot, Action::Cutover];
 const SEAL_AND_WHAT_ENDS_IT: &[Action] = &[
     Action::Seal,
@@ -67,7 +70,7 @@ const SEAL_AND_WHAT_ENDS_IT: &[Action] = &[
 ];
 
 impl Action {
-    /// As the table has it. Other releases read it, too.
+    /// Returns the stored name, which must not change because other releases read it.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Action::Init => "init",
@@ -94,14 +97,14 @@ impl Action {
         }
     }
 
-    /// Writes down that it was done, and by whom.
+    /// Inserts an audit record for this action.
     pub(crate) async fn record(self, client: &impl GenericClient, slot: &str, detail: &Value) -> Result<()> {
         let sql = "INSERT INTO outbox_tailer.audit (slot, action, detail) VALUES ($1, $2, $3)";
         let written = client.execute(sql, &[&slot, &self.name(), detail]).await;
         written.map(drop).map_err(|e| sql_error("could not write the audit record", e))
     }
 
-    /// The same as a statement.
+    /// Returns the statement that inserts an audit record for this action.
     pub(crate) fn recording(self, slot: &str, detail: Option<&Value>) -> String {
         let (slot, action) = (escape_literal(slot), escape_literal(self.name()));
         let (column, detail) = match detail {
@@ -116,7 +119,7 @@ impl Action {
 pub(crate) const SKIPPED_WITH_REASON: &str = "SELECT detail->>'event_id', 'skipped' FROM outbox_tailer.audit
                                        WHERE slot = $1 AND action = 'skip' AND detail->>'table' = $2";
 
-/// A list for a statement.
+/// Returns the SQL expression `ANY (...)` over the names of the actions.
 fn any_of(actions: &[Action]) -> String {
     let names: Vec<&str> = actions.iter().map(|action| action.name()).collect();
     format!("ANY ('{{{}}}'::text[])", names.join(","))
@@ -126,7 +129,7 @@ fn unreadable(e: tokio_postgres::Error) -> Error {
     sql_error("could not read outbox_tailer.audit", e)
 }
 
-/// Rows that an operator has decided to go past: place and event id.
+/// Returns the WAL position and the id of each event that an operator has skipped.
 pub(crate) async fn skips(client: &Client, slot: &str) -> Result<BTreeSet<(Place, String)>> {
     let sql = "SELECT (detail->>'commit_lsn')::pg_lsn, (detail->>'ordinal')::bigint, detail->>'event_id'
                FROM outbox_tailer.audit WHERE slot = $1 AND action = 'skip'";
@@ -139,7 +142,7 @@ pub(crate) async fn skips(client: &Client, slot: &str) -> Result<BTreeSet<(Place
     Ok(rows.iter().map(skip).collect())
 }
 
-/// The ids of a table's events that were skipped.
+/// Returns the ids of a table's skipped events.
 pub(crate) async fn skipped_of(
     client: &impl GenericClient,
     slot: &str,
@@ -152,7 +155,7 @@ pub(crate) async fn skipped_of(
     Ok(skipped.iter().filter_map(|row| row.get(0)).collect())
 }
 
-/// The condition that an event was skipped; for a statement that gives slot and id in these expressions.
+/// Returns an SQL condition that an event was skipped. `slot` and `id` are SQL expressions.
 pub(crate) fn is_skipped(slot: &str, id: &str) -> String {
     format!(
         "EXISTS (SELECT FROM outbox_tailer.audit s WHERE s.slot = {slot} AND s.action = 'skip'
@@ -160,9 +163,10 @@ pub(crate) fn is_skipped(slot: &str, id: &str) -> String {
     )
 }
 
-/// The newest audit record of the slot, which changes when an operator decides something, and
-/// whether one after `since` has decided anew where the stream goes on: what was published before is no
-/// measure any more.
+/// Returns the id of the slot's newest audit record, and whether any record after id `since` has
+/// reset the position.
+///
+/// A halted worker polls the id to notice that an operator has run a command.
 pub(crate) async fn last_decision(client: &Client, slot: &str, since: i64) -> Result<(i64, bool)> {
     let sql = format!(
         "SELECT coalesce(max(id), 0), coalesce(bool_or(action = {} AND id > $2), false)
@@ -173,7 +177,7 @@ pub(crate) async fn last_decision(client: &Client, slot: &str, since: i64) -> Re
     Ok((row.get(0), row.get(1)))
 }
 
-/// The detail of the slot's newest record, if that is of this action.
+/// Returns the detail of the slot's newest audit record, if that record has this action.
 pub(crate) async fn newest(client: &Client, slot: &str, action: Action) -> Result<Option<Value>> {
     let sql = "SELECT detail FROM (SELECT action, detail FROM outbox_tailer.audit
                                    WHERE slot = $1 ORDER BY id DESC LIMIT 1) newest WHERE action = $2";
@@ -181,19 +185,19 @@ pub(crate) async fn newest(client: &Client, slot: &str, action: Action) -> Resul
     Ok(found.map(|row| row.get(0)))
 }
 
-/// The detail of a cutover that has made a trigger.
+/// The audit detail of a cutover that created a cutover trigger.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Cutover {
     pub column: Option<String>,
     pub fence: String,
-    /// The options that named the pollers' flag.
+    /// The command-line options that identified the pollers' flag column.
     pub flag: Option<String>,
-    /// The pollers choose other partitions than the worker.
+    /// Whether the pollers' partitioner assigns keys to different partitions than the worker's.
     pub keys_move: bool,
 }
 
-/// Empty where there was none.
+/// Returns the detail of the slot's last cutover, or an empty one if there was none.
 pub(crate) async fn last_cutover(client: &Client, slot: &str) -> Result<Cutover> {
     let sql =
         "SELECT detail FROM outbox_tailer.audit WHERE slot = $1 AND action = $2 ORDER BY id DESC LIMIT 1";
@@ -201,7 +205,7 @@ pub(crate) async fn last_cutover(client: &Client, slot: &str) -> Result<Cutover>
     Ok(found.and_then(|row| serde_json::from_value(row.get(0)).ok()).unwrap_or_default())
 }
 
-/// Whether the slot of the position row has ever been there: what was begun last was also completed.
+/// Returns whether the latest setup got as far as creating the slot.
 pub(crate) async fn was_completed(client: &Client, slot: &str) -> Result<bool> {
     let sql = format!(
         "SELECT EXISTS (SELECT FROM outbox_tailer.audit a WHERE a.slot = $1 AND a.action = {}
@@ -211,19 +215,19 @@ pub(crate) async fn was_completed(client: &Client, slot: &str) -> Result<bool> {
     Ok(client.query_one(&sql, &[&slot]).await.map_err(unreadable)?.get(0))
 }
 
-/// Where a slot has come from.
+/// How a replication slot came to be used by this program.
 #[derive(Debug)]
 pub(crate) enum Origin {
-    /// `init` has made it.
+    /// `init` created the slot.
     Init,
-    /// `adopt` has taken it from Debezium, and kept this on record.
+    /// `adopt` took the slot over from a Debezium connector, and recorded this audit detail.
     Debezium(Value),
     Other,
 }
 
 impl Origin {
     pub(crate) async fn of(client: &Client, slot: &str) -> Result<Self> {
-        // A slot is taken over in two steps, of which the first knows the publication.
+        // A takeover writes two records, and only the first one names the publication.
         let sql = format!(
             "SELECT action, detail FROM outbox_tailer.audit WHERE slot = $1 AND action = {} ORDER BY id DESC LIMIT 2",
             any_of(&[Action::Init, Action::Adopt, Action::AdoptSlot, Action::Drop])
@@ -239,7 +243,7 @@ impl Origin {
     }
 }
 
-/// When the present cutover behind this id was begun, if it was.
+/// Returns when the current `cutover --after-id` with this id started, if there is one.
 pub(crate) async fn cutover_after(client: &Client, slot: &str, id: &str) -> Result<Option<SystemTime>> {
     let sql = format!(
         "SELECT at FROM outbox_tailer.audit a WHERE slot = $1 AND action = 'cutover' AND detail->>'after_id' = $2
@@ -252,10 +256,12 @@ pub(crate) async fn cutover_after(client: &Client, slot: &str, id: &str) -> Resu
     Ok(found.map(|row| row.get(0)))
 }
 
-/// An expression for the detail of slot `$1`'s seal, with its time and whether the tables are the same files as then; NULL
-/// without a seal that still holds.
+/// Returns an SQL expression for the detail of slot `$1`'s seal, or NULL if the slot is not sealed.
+///
+/// The detail also has the time of the seal and whether the data files are still the same.
 pub(crate) fn seal_sql() -> String {
-    // A copied row has the number of the transaction that has copied it, and lies in another table.
+    // In a logical copy, the audit row has the xid of the copying transaction, and its table has
+    // another OID.
     format!(
         "(SELECT a.detail || jsonb_build_object('at', extract(epoch FROM a.at), 'same_files',
                    a.xmin::text::bigint = (a.detail->>'xid')::bigint % 4294967296
@@ -267,7 +273,7 @@ pub(crate) fn seal_sql() -> String {
     )
 }
 
-/// Writes a seal down. `held`: the sum of what each table holds, of which everything is delivered.
+/// Records a seal. `held` has a checksum of each table's rows, all of which are delivered.
 pub(crate) async fn record_seal(
     transaction: &impl GenericClient,
     slot: &str,
@@ -281,7 +287,8 @@ pub(crate) async fn record_seal(
     Action::Seal.record(transaction, slot, &detail).await
 }
 
-/// A logical copy has the records, but not the sequence that numbers them.
+/// Advances the audit id sequence past the existing records, because a logical copy has the rows
+/// but not the sequence's value.
 pub(crate) async fn count_on(client: &Client) -> Result<()> {
     let sql = "SELECT setval('outbox_tailer.audit_id_seq', greatest(max(a.id), (SELECT last_value FROM outbox_tailer.audit_id_seq)))
                FROM outbox_tailer.audit a";

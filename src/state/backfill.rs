@@ -1,4 +1,5 @@
-//! How far a backfill has come. The audit record keeps it, so that the next run goes on from there.
+//! Saves the progress of a backfill in its audit record, so that an interrupted backfill can
+//! resume.
 
 use serde_json::{Value, json};
 use tokio_postgres::Client;
@@ -6,26 +7,28 @@ use tokio_postgres::Client;
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 
-/// Everything before it is acknowledged. The events of a table are published key by key, then those without one by their
+/// The point before which Kafka has acknowledged all events of a backfill.
+///
+/// A table's events are published key by key, followed by those without a key in the order of their
 /// ids.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Place {
     pub table: String,
     pub keyless: bool,
-    /// The key, or the id; `None`: the first one.
+    /// The next key, or the next id if `keyless` is set. `None` means the first one.
     pub at: Option<String>,
 }
 
-/// One backfill, whatever number of processes it takes.
+/// One backfill, which can span several processes if it is interrupted.
 #[derive(Debug, Default)]
 pub(crate) struct Run {
     pub id: i64,
     pub place: Option<Place>,
-    /// By earlier processes.
+    /// The number of events that earlier processes published.
     pub published: u64,
-    /// The end of the log at the first snapshot.
+    /// The end of the WAL when the first snapshot was taken.
     pub boundary: Option<String>,
-    /// An earlier process has begun it.
+    /// Whether an earlier process started this backfill.
     pub goes_on: bool,
 }
 
@@ -34,11 +37,11 @@ fn failed(e: tokio_postgres::Error) -> Error {
 }
 
 impl Run {
-    /// Goes on with the last one of this selection, unless that was finished or `again` is wanted. Nobody else can do the same
-    /// as long as the session lasts.
+    /// Resumes the last backfill of this selection, or starts a new one if that has finished or
+    /// `again` is set.
     ///
-    /// # Errors
-    /// A mistake when another process is at it.
+    /// An advisory lock excludes other processes until the SQL session ends. Fails with a usage
+    /// error if one holds it.
     pub(crate) async fn begin(client: &Client, slot: &str, selection: &Value, again: bool) -> Result<Self> {
         let lock = "SELECT pg_try_advisory_lock(hashtextextended('outbox-tailer backfill ' || $1::text || $2::jsonb::text, 0))";
         if !client.query_one(lock, &[&slot, selection]).await.map_err(failed)?.get::<_, bool>(0) {
@@ -95,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_goes_on_from_a_key_or_from_the_events_without_one() {
+    fn resumes_at_a_key_or_at_the_keyless_events() {
         let place = |detail: Value| Run::read(1, &detail).place;
         let there = |keyless, at: Option<&str>| {
             Some(Place { table: "public.o".to_owned(), keyless, at: at.map(str::to_owned) })

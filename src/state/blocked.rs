@@ -1,4 +1,5 @@
-//! The oldest event that Kafka does not take, where nothing proves that the event is at fault.
+//! Records the oldest event that Kafka does not accept, when nothing proves that the event is at
+//! fault.
 //!
 //! The worker keeps retrying and never applies `on_poison` to such an event. It stores it so that an operator can `skip` it.
 
@@ -13,14 +14,16 @@ use crate::state::audit;
 use crate::state::notes::NoteKind;
 use crate::state::refusal::LastRefusal;
 
-/// There is one such note for each slot.
+/// The name of the note; each slot has at most one.
 const NAME: &str = "oldest";
-/// A note must fit into an index entry, and the key is only shown.
+/// The key is truncated to this length, because a note must fit into an index entry and the key is
+/// only displayed.
 const KEY_CHARACTERS: usize = 100;
 /// From this size on, the description mentions the broker's request limit.
 const LARGE_BYTES: u32 = 65_536;
 
-/// Serializes to the detail of a `skip` audit record.
+/// The oldest event that Kafka does not accept. It serializes to the detail of a `skip` audit
+/// record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BlockedEvent {
     pub event_id: String,
@@ -50,12 +53,12 @@ impl BlockedEvent {
         Some(Place { commit_lsn: self.commit_lsn.parse().ok()?, ordinal: self.ordinal })
     }
 
-    /// Names the event, its size, and the command that skips it.
+    /// Describes the event, its size, and the command that skips it.
     pub(crate) fn describe(&self) -> Diagnostic {
         self.suggest_skip(Diagnostic::new(self.name()))
     }
 
-    /// Appends the description to the reason why nothing gets through.
+    /// Appends the event's description to the reason why publishing is blocked.
     pub(crate) fn append_to(&self, reason: impl Into<Diagnostic>) -> Diagnostic {
         self.suggest_skip(reason.into().with_detail_after("; ", self.name()))
     }

@@ -1,4 +1,5 @@
-//! Slots that carry the outbox tables, each as its worker has left it.
+//! Reads the replication slots that stream the outbox tables, and checks that their positions can
+//! be trusted.
 
 use tokio_postgres::Client;
 
@@ -8,20 +9,18 @@ use crate::state::position::{self, PositionRow};
 use crate::state::problem::Problem;
 use crate::state::snapshot::{Scope, Snapshot};
 
-/// A slot that carries outbox tables, just as its worker has left it.
+/// A replication slot and its position row, which have passed the start check.
 #[derive(Debug, Clone)]
 pub(crate) struct Carrier {
     pub slot: String,
     pub row: PositionRow,
-    /// What the slot was told, which is never more than what the row and the witness had.
+    /// The slot's `confirmed_flush_lsn`, which never exceeds the position or the witness record.
     pub confirmed: Lsn,
 }
 
 impl Carrier {
-    /// The configured slot, and every other one that carries one of its tables.
-    ///
-    /// # Errors
-    /// A refusal when one of them is gone, lost, behind a gap or refused by its worker.
+    /// Reads the configured slot and every other slot that streams one of its tables. Fails if
+    /// [`Self::find`] fails for any.
     pub(crate) async fn all(client: &Client, slot: &str) -> Result<Vec<Self>> {
         let own = Self::find(client, slot).await?;
         let mut all = vec![own];
@@ -34,10 +33,8 @@ impl Carrier {
         Ok(all)
     }
 
-    /// One slot.
-    ///
-    /// # Errors
-    /// As [`Carrier::all`].
+    /// Reads one slot. Fails if it is missing, is invalidated, has a gap, or its worker has halted
+    /// because of possible data loss.
     pub(crate) async fn find(client: &Client, name: &str) -> Result<Self> {
         let snapshot = Snapshot::read(client, name, Scope::default()).await?;
         if let Some(problem) =
@@ -56,11 +53,11 @@ impl Carrier {
     }
 }
 
-/// Why the worker publishes nothing, where that puts in doubt what it has published.
+/// Returns the worker's recorded refusal, if that casts doubt on the events before the position.
 fn standing_refusal(slot: &str, row: &PositionRow) -> Option<Error> {
     let refusal = row.refusal.as_ref()?;
     let kind = refusal.kind()?;
-    // These are about an event that comes after the position.
+    // These refusals concern an event after the position.
     if matches!(kind, Refusal::Poison | Refusal::Columns | Refusal::Fence) {
         return None;
     }

@@ -1,4 +1,5 @@
-//! Reads a slot's consistent point from its stream. [`crate::core::start_check::consistent_point`] explains why, and decides.
+//! Reads a slot's consistent point from its stream. [`crate::core::start_check::consistent_point`]
+//! explains why and judges the result.
 
 use std::time::Duration;
 
@@ -23,7 +24,8 @@ const RELEASE_POLL: Duration = Duration::from_millis(10);
 const BLOCKED_SQL: &str =
     "SELECT EXISTS (SELECT FROM pg_locks WHERE pid = $1 AND locktype = 'transactionid' AND NOT granted)";
 
-/// A stream that has just started, with a SQL session on the same server.
+/// Searches a newly started stream for the slot's consistent point, using an SQL session on the
+/// same server.
 pub(crate) struct Search<'a> {
     pub stream: &'a mut Stream,
     pub client: &'a Client,
@@ -31,11 +33,10 @@ pub(crate) struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Reads until the check has a verdict, and returns the gap if there is one. It confirms nothing, and leaves every
-    /// decoded transaction in the stream. `warn` receives the server's warnings.
+    /// Reads until the check has a verdict, and returns the gap if there is one.
     ///
-    /// # Errors
-    /// When the connection is lost or the server does not answer.
+    /// It confirms nothing and leaves every decoded transaction in the stream. `warn` receives the
+    /// server's warnings.
     pub(crate) async fn verify(
         &mut self,
         check: ConsistencyCheck,
@@ -88,7 +89,8 @@ impl Search<'_> {
         Ok(row.map_err(|e| sql_error("could not read pg_locks", e))?.get(0))
     }
 
-    /// Reads until the search has ended, and returns the signal that says how.
+    /// Reads until the walsender has finished searching for the consistent point, and returns the
+    /// final signal.
     async fn outcome(&mut self, limit: Duration) -> Result<Signal> {
         let waiting = Waiting::new(limit);
         loop {
@@ -114,9 +116,6 @@ impl Search<'_> {
 /// Ends a stream and waits until its slot is free. A walsender that waits for a transaction does not notice that its
 /// client is gone, so it is terminated; a role may do that to its own sessions (PostgreSQL manual, "Server Signaling
 /// Functions").
-///
-/// # Errors
-/// When the slot cannot be read.
 pub(crate) async fn release(stream: Stream, client: &Client, config: &Config, slot: &str) -> Result<()> {
     let walsender = stream.walsender();
     stream.finish().await;
@@ -138,7 +137,7 @@ pub(crate) fn refusal(gap: Gap, slot: &str, from: Lsn) -> Error {
     Error::refusal(Refusal::Gap, gap.why(slot, from))
 }
 
-/// Prints a warning of the server for the user of a command.
+/// Prints a warning from PostgreSQL to the user of a command.
 pub(crate) fn print_warning(text: &str) {
     note(&format!("PostgreSQL says: {text}"));
 }
@@ -151,16 +150,15 @@ async fn start(config: &Config, sql: &Sql) -> Result<(Stream, u32)> {
     Ok((session.start(&settings.slot, &settings.publication, Lsn::from(0)).await?, timeline))
 }
 
-/// Returns the refusal that a worker would meet when it starts at `from`, if the slot skips commits after that LSN. The
-/// slot must not be in use, and stays where it is.
+/// Returns the refusal that a worker starting at `from` would get, if the slot skips commits after
+/// that LSN.
 ///
-/// # Errors
-/// When the slot cannot be streamed.
+/// The slot must not be in use, and is not advanced.
 pub(crate) async fn find_gap(config: &Config, from: Lsn) -> Result<Option<Error>> {
     let slot = &config.postgres.slot;
     let sql = postgres::connect(&config.postgres).await?;
     let row = position::read(&sql.client, slot).await?;
-    // A seal confirms the slot beyond the position. The stream starts there, and so does its first keepalive.
+    // A seal advances the slot beyond the position. The stream and its first keepalive start there.
     let from = read_slot(&sql.client, slot).await?.and_then(|slot| slot.confirmed).unwrap_or(from).max(from);
     let (mut stream, timeline) = start(config, &sql).await?;
     let check = ConsistencyCheck::new(from, row.map_or(timeline, |row| row.timeline), timeline);
@@ -169,11 +167,10 @@ pub(crate) async fn find_gap(config: &Config, from: Lsn) -> Result<Option<Error>
     Ok(gap?.map(|gap| refusal(gap, slot, from)))
 }
 
-/// Waits until the slot has a consistent point, and returns the signal that ended the search. The slot must not be in use,
-/// and stays where it is.
+/// Waits up to `limit` until the slot has a consistent point, and returns the signal that ended the
+/// search.
 ///
-/// # Errors
-/// When the slot cannot be streamed, or the search takes longer than `limit`.
+/// The slot must not be in use, and is not advanced.
 pub(crate) async fn locate(config: &Config, sql: &Sql, limit: Duration) -> Result<Signal> {
     let (mut stream, _) = start(config, sql).await?;
     let outcome = Search { stream: &mut stream, client: &sql.client, config }.outcome(limit).await;

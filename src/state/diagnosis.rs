@@ -1,6 +1,6 @@
-//! Turns a [`Snapshot`] into [`Problem`]s, without I/O.
+//! Turns a [`StateSnapshot`] into [`StartProblem`]s, without I/O.
 //!
-//! A starting worker reads the same facts step by step ([`crate::core::opening`]) and calls the same functions.
+//! A starting worker reads the same facts step by step and calls the same functions.
 
 use crate::catalog::descriptor::{Descriptor, Difference, Member};
 use crate::config::{Config, Witness};
@@ -11,13 +11,15 @@ use crate::state::problem::Problem;
 use crate::state::snapshot::Snapshot;
 
 impl Snapshot<'_> {
-    /// Returns what would stop a worker that has the slot, in the order in which it finds out.
+    /// Returns the problems that would stop a worker once it has the slot, in the order in which it
+    /// would detect them.
     pub(crate) fn problems(&self) -> Vec<Problem> {
         let sealed = self.row.as_ref().and_then(|row| seal(self.slot_name, row));
         let history = self.start().err().filter(|problem| !self.witness_might_explain(problem));
         let mut problems = Vec::from_iter(sealed.or(history));
         let Some(row) = &self.row else { return problems };
-        // A worker that has the slot is past the refusal, or about to clear it.
+        // If the slot is active, its worker has already cleared the recorded refusal or is about
+        // to.
         let is_free = self.slot.as_ref().is_none_or(|slot| slot.active_pid.is_none());
         let stands = self.has_lasting_refusal || self.has_open_refusal;
         let record = row.refusal.as_ref().filter(|_| is_free && stands && problems.is_empty());
@@ -28,7 +30,7 @@ impl Snapshot<'_> {
                 problem => problem,
             }));
         }
-        // What is wrong with the publication now is more accurate than the record of it.
+        // The publication's current problem is more accurate than the recorded one.
         if let Some(record) = record.filter(|record| problems.is_empty() || !record.is(Refusal::Publication))
         {
             problems.insert(0, Problem::Recorded(record.clone().into()));
@@ -36,7 +38,8 @@ impl Snapshot<'_> {
         problems
     }
 
-    /// Compares slot, position, witness and server, whoever has the slot.
+    /// Compares the slot, the position row, the witness record and the server, even if the slot is
+    /// in use.
     pub(crate) fn start(&self) -> Result<Start, Problem> {
         self.with_facts(judge_history).map_err(|why| match (why, &self.pollers) {
             (NoStart::NotSetUp(_), Some(pollers)) => Problem::Pollers(pollers.clone()),
@@ -44,7 +47,8 @@ impl Snapshot<'_> {
         })
     }
 
-    /// Returns who has the slot, if that is what a start would end with.
+    /// Returns the problem that the slot is in use or not ready, if that is what would stop a
+    /// starting worker.
     pub(crate) fn holder(&self) -> Option<Problem> {
         let why = self.with_facts(judge).err()?;
         matches!(why, NoStart::InUse(_) | NoStart::NotYet(_)).then(|| why.into())
@@ -58,7 +62,8 @@ impl Snapshot<'_> {
         decide(&Facts { slot_name: self.slot_name, database, system, history, slot, row, held: &held })
     }
 
-    /// A witness that was not asked can vouch for a slot ahead of the row: after a failover, or by a Kafka transaction.
+    /// Returns whether the unread witness record could justify a slot that is ahead of the position
+    /// row, as after a failover or a Kafka transaction.
     fn witness_might_explain(&self, problem: &Problem) -> bool {
         let (Problem::Ahead(_), None, Some((config, _)), Some(row)) =
             (problem, &self.witness, &self.catalog, &self.row)
@@ -106,7 +111,7 @@ pub(crate) fn seal(slot: &str, row: &PositionRow) -> Option<Problem> {
     row.seal.as_ref().map(|seal| Problem::Sealed { slot: slot.to_owned(), is_complete: seal.held.is_some() })
 }
 
-/// Compares the configured publication and tables, as they are `now`, with those that the row records.
+/// Compares the current publication and tables (`now`) with those that the position row records.
 pub(crate) fn publication(config: &Config, row: &PositionRow, now: &Descriptor) -> Vec<Problem> {
     let configured = &config.postgres.publication;
     let accepted = &row.descriptor;
@@ -134,7 +139,8 @@ pub(crate) fn publication(config: &Config, row: &PositionRow, now: &Descriptor) 
         common
     };
     if let Difference::Changed(what) = common(accepted).difference(&common(now), configured) {
-        // With a row filter, the WAL also has the rows that other slots carry.
+        // With a row filter, the WAL also has the rows of other slots, so counting inserts would
+        // prove nothing.
         let can_settle = !config.postgres.row_filter && is_alike(accepted, now, configured);
         problems.push(if can_settle {
             Problem::PublicationAltered(what.into())
@@ -145,7 +151,8 @@ pub(crate) fn publication(config: &Config, row: &PositionRow, now: &Descriptor) 
     problems
 }
 
-/// Returns whether the two differ only in the traces of an `ALTER`, and in what is published besides inserts.
+/// Returns whether two publication definitions differ only in catalog row versions, and in
+/// operations other than INSERT.
 fn is_alike(accepted: &Descriptor, now: &Descriptor, publication: &str) -> bool {
     let unmarked = |descriptor: &Descriptor| {
         let mut descriptor = descriptor.clone();

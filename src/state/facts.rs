@@ -8,7 +8,7 @@ use crate::error::{Error, Result};
 use crate::postgres::replication::Session;
 use crate::postgres::{Sql, sql_error};
 
-/// Opens a replication session beside the other one, and asks where it leads.
+/// Opens a replication session to the same server as `sql`, and identifies that server.
 pub(crate) async fn connect(settings: &Postgres, sql: &Sql, database: String) -> Result<(Session, Server)> {
     let mut replication = Session::connect(settings, &sql.endpoint).await?;
     let server = identify(&mut replication, database).await?;
@@ -21,9 +21,9 @@ pub(crate) async fn identify(replication: &mut Session, database: String) -> Res
     Ok(Server { database, system, history })
 }
 
-/// The same for a role that may not replicate: without the history.
+/// Identifies the server without a replication session, and therefore without its timeline history.
 pub(crate) async fn identify_by_sql(client: &Client) -> Result<Server> {
-    // The timeline stands in the name of a WAL file.
+    // The first 8 hexadecimal digits of a WAL file name are the timeline.
     let sql = "SELECT system_identifier::text, ('x' || left(pg_walfile_name(pg_current_wal_insert_lsn()), 8))::bit(32)::bigint,
                       pg_current_wal_insert_lsn(), current_database()::text FROM pg_control_system()";
     let row = client.query_one(sql, &[]).await;

@@ -1,7 +1,8 @@
 //! Finds the points at which the database might have lost published events. See [`crate::core::fork`].
 //!
-//! `recover` stores what it finds in the audit table before it publishes. A rerun can then tell its own records from those of the
-//! lost history, and the forks outlive the position row and the watermarks from which they were derived.
+//! `recover` stores the forks in the audit table before it publishes. A rerun can then distinguish
+//! its own records from those of the lost history, and the forks outlive the position row and the
+//! watermarks from which they were derived.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -29,7 +30,7 @@ pub(crate) struct Forks {
     /// The stored forks, followed by the new ones.
     all: Vec<Fork>,
     stored: usize,
-    /// The last fork is newer than the last move of the position.
+    /// Whether the last fork is newer than the last update of the position.
     has_current: bool,
     discovery: Discovery,
 }
@@ -42,11 +43,11 @@ struct Discovery {
     server_started_ms: i64,
     /// A dump can be restored without a restart; that changes this OID.
     position_table: u32,
-    /// A worker on another copy of the database increases it.
+    /// The witness record's epoch, which a worker on another copy of the database increases.
     witness_epoch: i64,
 }
 
-/// The detail of an audit record.
+/// The detail of a `fork` audit record.
 #[derive(Serialize, Deserialize)]
 struct Detail {
     #[serde(flatten)]
@@ -79,7 +80,7 @@ fn unreadable(e: tokio_postgres::Error) -> Error {
     sql_error("could not determine whether the database has lost published events", e)
 }
 
-/// What the database itself shows.
+/// The evidence of a failover or restore that the database itself contains.
 struct Traces {
     now_ms: i64,
     server_started_ms: i64,
@@ -88,9 +89,10 @@ struct Traces {
     schema_xid: i64,
     /// The last write to the position row, other than a refusal.
     update: Option<PositionUpdate>,
-    /// A command has run since the position moved, and might have made that write.
+    /// Whether a command has run since the position moved, and might have written the row instead
+    /// of the worker.
     is_update_doubtful: bool,
-    /// Where the stream last began. Earlier forks are either stored or irrelevant.
+    /// The LSN at which the slot was last set up. Earlier forks are either stored or irrelevant.
     began_at: Option<Lsn>,
     /// When `init --start-over` discarded the position, if no fork was stored for that.
     started_over_ms: Option<i64>,
@@ -130,8 +132,11 @@ impl Traces {
         })
     }
 
-    /// `pg_dump` restores all data before it adds constraints (its manual, `--section`), and `pg_upgrade` recreates the catalogs.
-    /// Otherwise the position row is always newer than the primary key of its table.
+    /// Returns whether the position row is older than its table's primary key, which happens only
+    /// after a restore or an upgrade.
+    ///
+    /// `pg_dump` restores all data before it adds constraints (its manual, `--section`), and
+    /// `pg_upgrade` recreates the catalogs.
     fn is_restored_dump(&self) -> bool {
         self.update.is_some_and(|update| (1..=self.schema_xid).contains(&update.xid))
     }
@@ -156,10 +161,7 @@ fn before(time_ms: i64) -> Fork {
 impl Forks {
     /// Reads the stored forks and derives new ones. Needs only the worker's privileges.
     ///
-    /// `is_older_copy`: the start check has found that this server lacks something that was published.
-    ///
-    /// # Errors
-    /// Fails if a query fails, or if a stored fork cannot be parsed.
+    /// `is_older_copy` means that the start check found this server to lack published events.
     pub(crate) async fn find(
         client: &Client,
         slot: &str,
@@ -195,7 +197,8 @@ impl Forks {
         }
         let stored = all.len();
 
-        // Promotions and start-overs after which the worker has continued.
+        // Add the promotions and the runs of `init --start-over` after which the worker has
+        // continued.
         let is_other_server = row.is_some_and(|row| row.system_identifier != system.identifier);
         let row_timeline = row.map_or(system.timeline, |row| row.timeline);
         for (left, switch) in server.history.iter().filter(|_| !is_other_server) {
@@ -206,7 +209,7 @@ impl Forks {
         }
         all.extend(traces.started_over_ms.map(before));
 
-        // Whatever has happened since the position last moved.
+        // Add a fork for any loss since the position last moved.
         let held = witness.cloned().map(Held::from);
         let evidence = Evidence {
             server,
@@ -250,7 +253,7 @@ impl Forks {
         self.all.last().filter(|_| self.has_current)
     }
 
-    /// Returns the forks whose lost history can have records from `since` on.
+    /// Returns the forks whose lost history can have records produced at or after `since`.
     pub(crate) fn recent(&self, since: Option<SystemTime>) -> Vec<Fork> {
         let settled = |fork: &Fork| UNIX_EPOCH + Duration::from_millis(fork.settled_ms.unsigned_abs());
         self.all.iter().filter(|fork| since.is_none_or(|since| settled(fork) >= since)).cloned().collect()
@@ -267,9 +270,6 @@ impl Forks {
     }
 
     /// Stores the new forks, if there are any.
-    ///
-    /// # Errors
-    /// Fails if the audit record cannot be written.
     pub(crate) async fn store(&self, client: &Client, slot: &str) -> Result<()> {
         if !self.has_new() {
             return Ok(());
@@ -287,7 +287,8 @@ async fn stored(client: &Client, slot: &str) -> Result<Vec<Detail>> {
 }
 
 impl StoredFork {
-    /// `same_xids`: transaction ids mean what they meant when the fork was stored, which is not so in a logical copy.
+    /// Restores the fork. Its transaction ids are dropped unless `same_xids` is set, because they
+    /// are meaningless in a logical copy.
     fn into_fork(self, same_xids: bool) -> Fork {
         let StoredFork { is_certain, shared_below_xid, last_update, end_offsets, settled_ms } = self;
         Fork {

@@ -1,4 +1,4 @@
-//! The tables in which the rows of an outbox lie.
+//! Lists the physical tables that store the rows of an outbox table.
 
 use std::collections::BTreeMap;
 
@@ -11,30 +11,28 @@ use crate::ownership::OwnerColumn;
 use crate::postgres::sql_error;
 use crate::state::position::PositionRow;
 
-/// What holds rows: a plain outbox table, or a partition of one.
+/// A relation that stores rows: an unpartitioned outbox table, or a leaf partition of one.
 #[derive(Debug, Clone)]
 pub(crate) struct Heap {
     pub oid: u32,
-    /// The outbox table, under which ids are on record.
+    /// The OID of the outbox table, under which `outbox_tailer.not_streamed` records ids.
     pub root: u32,
-    /// Its name, for a statement.
+    /// The relation's name, quoted for SQL.
     pub name: String,
-    /// Its id column and that one's type, for a statement.
+    /// The name of the id column, quoted for SQL.
     pub id: String,
     pub id_type: String,
-    /// Its size.
+    /// The relation's size in pages.
     pub pages: u32,
-    /// Its key in [`Descriptor::leaves`]; `None` for a plain table.
+    /// The partition's key in the publication definition, or `None` for an unpartitioned table.
     leaf: Option<String>,
-    /// Tells the rows of pollers; `None`: there are none.
+    /// The ownership column, or `None` if the table is not shared with pollers.
     pub shared: Option<OwnerColumn>,
 }
 
 impl Heap {
-    /// The heaps of a table, partitions by name.
-    ///
-    /// # Errors
-    /// A mistake when the table or its id column is not there.
+    /// Returns the heaps of an outbox table, ordered by name. Fails if the table or its id column
+    /// does not exist.
     pub(crate) async fn of(
         client: &impl GenericClient,
         table: &TableConfig,
@@ -42,7 +40,7 @@ impl Heap {
     ) -> Result<Vec<Self>> {
         let name = table.name();
         let missing =
-            || Error::mistake(format!("table {name} does not exist, or has no column {}", table.id));
+            || Error::mistake(table.with_preset_hint(&table.id, format!("table {name} does not exist, or has no column {}", table.id)));
         let described = now.table(&name).ok_or_else(missing)?;
         let mut leaves: BTreeMap<u32, Option<String>> = BTreeMap::new();
         if described.kind == "p" {
@@ -83,7 +81,8 @@ impl Heap {
         rows.iter().map(|row| heap(row).ok_or_else(missing)).collect()
     }
 
-    /// Whether the slot of a position must have carried every row that is not on record.
+    /// Returns whether the slot must have streamed every row of this heap, except those recorded as
+    /// not streamed.
     pub(crate) fn is_traced(&self, accepted: &PositionRow, now: &Descriptor) -> bool {
         let is_carried = accepted.descriptor.tables.values().flatten().any(|table| table.oid == self.root);
         let is_traced = |leaf: &String| now.leaves.get(leaf).is_some_and(|now| accepted.traces(leaf, now));

@@ -19,7 +19,7 @@ use crate::kafka::offsets::{Mark, Unstored};
 use crate::postgres::sql_error;
 use crate::state::notes::NoteKind;
 
-/// What the database knows about the topics that the configured tables publish to.
+/// The stored offsets and recorded losses of the topics that the configured tables publish to.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TopicNotes {
     pub marks: BTreeMap<String, Mark>,
@@ -86,7 +86,8 @@ pub(crate) fn describe(tables: &[TableConfig], topic: &str) -> Diagnostic {
     Diagnostic::new(message).with_hint(hint).suggesting(accept)
 }
 
-/// Stores new losses and marks. A loss comes first, so that no crash can leave only the lower mark.
+/// Stores new losses and acknowledged offsets. Losses are written first, so that a crash cannot
+/// leave only the lower offset.
 pub(crate) async fn store(client: &Client, slot: &str, new: &Unstored) -> Result<(), tokio_postgres::Error> {
     let lost: Vec<&str> = new.lost.keys().map(String::as_str).collect();
     NoteKind::Lost
@@ -101,7 +102,8 @@ pub(crate) async fn store(client: &Client, slot: &str, new: &Unstored) -> Result
     NoteKind::Offset.write(client, slot, marks).await
 }
 
-/// Deletes the loss of a topic, and its mark unless that is known to belong to the topic as it is now.
+/// Deletes the recorded loss of a topic, and its stored offset unless `keep_mark` says that it
+/// belongs to the current topic.
 pub(crate) async fn accept(
     client: &impl GenericClient,
     slot: &str,
@@ -114,7 +116,8 @@ pub(crate) async fn accept(
     NoteKind::Lost.delete(client, slot, &[topic]).await
 }
 
-/// Deletes all marks, because offsets of another Kafka cluster cannot be compared with them.
+/// Deletes the stored offsets of all topics, because those of another Kafka cluster cannot be
+/// compared with them.
 pub(crate) async fn forget_marks(client: &Client, slot: &str) -> Result<()> {
     let failed = |e| sql_error("could not delete the stored offsets of the topics", e);
     let marks = NoteKind::Offset.read(client, slot).await.map_err(failed)?;
@@ -122,8 +125,10 @@ pub(crate) async fn forget_marks(client: &Client, slot: &str) -> Result<()> {
     NoteKind::Offset.delete(client, slot, &topics).await.map_err(failed)
 }
 
-/// Returns whether a worker may have read the marks. If not, none can until the caller's transaction ends: a starting worker
-/// acquires the slot, updates the position row, and only then reads them.
+/// Returns whether a worker might have read the stored offsets.
+///
+/// If not, none can until the caller's transaction ends: a starting worker acquires the slot and
+/// updates the position row before it reads them.
 pub(crate) async fn has_worker(
     transaction: &impl GenericClient,
     slot: &str,

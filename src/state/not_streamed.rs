@@ -1,25 +1,26 @@
-//! Events on record that the slot never has to stream: they were stored before it was made, before their table was added,
-//! or in a gap that was accepted.
+//! Table `outbox_tailer.not_streamed`, the ids of the events that the slot will never stream. They
+//! were written before the slot was created, before their table was added, or in a gap that an
+//! operator accepted.
 
 use std::fmt;
 
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::{Error, GenericClient};
 
-/// What an operator can do about these events.
+/// The hint that accompanies any message about events that were not streamed.
 pub(crate) const HINT: &str =
     "run `outbox-tailer backfill --not-streamed` to publish those that are still in the outbox table";
 
 /// Counting stops here, so that `status` answers in time.
 const COUNT_MAX: i64 = 1_000_000;
 
-/// How many events of a slot are in `outbox_tailer.not_streamed`.
+/// The number of a slot's events in `outbox_tailer.not_streamed`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Count {
     pub events: u64,
     /// Whether the role may read the table.
     pub is_readable: bool,
-    /// If not, the number is an estimate from the audit table.
+    /// False if the number is an estimate from the audit table.
     pub is_exact: bool,
 }
 
@@ -35,11 +36,11 @@ impl fmt::Display for Count {
     }
 }
 
-/// Counts the events of a slot. The worker's documented grants do not include this table, so without SELECT on it the result
-/// is what the audit table says was recorded, less what `backfill --not-streamed` has published.
+/// Counts the events that a slot did not stream.
 ///
-/// # Errors
-/// When the role may not read the audit table either, or the schema does not exist.
+/// The worker's documented grants do not include this table. Without SELECT on it, the result is
+/// the number that the audit table reports as recorded, minus the number that `backfill
+/// --not-streamed` has published.
 pub(crate) async fn count(client: &impl GenericClient, slot: &str) -> Result<Count, Error> {
     let readable = "SELECT has_table_privilege('outbox_tailer.not_streamed', 'SELECT')";
     let is_readable: bool = client.query_one(readable, &[]).await?.get(0);
@@ -63,7 +64,8 @@ pub(crate) async fn count(client: &impl GenericClient, slot: &str) -> Result<Cou
     Ok(Count { events: estimate.max(counted).unsigned_abs(), is_readable, is_exact: false })
 }
 
-/// Returns what `init` prints when it has recorded `rows` rows.
+/// Returns the message that `init` prints when it has recorded `rows` existing rows as not
+/// streamed.
 pub(crate) fn announcement(rows: u64) -> String {
     let rows = if rows == 1 { "1 row that is".to_owned() } else { format!("{rows} rows that are") };
     format!(
@@ -71,7 +73,8 @@ pub(crate) fn announcement(rows: u64) -> String {
     )
 }
 
-/// The condition that an event is on record; for a statement that gives slot, table and id in these expressions.
+/// Returns an SQL condition that an event is recorded as not streamed. The arguments are SQL
+/// expressions.
 pub(crate) fn is_on_record(slot: &str, table: &str, id: &str) -> String {
     format!(
         "EXISTS (SELECT FROM outbox_tailer.not_streamed n
@@ -79,7 +82,8 @@ pub(crate) fn is_on_record(slot: &str, table: &str, id: &str) -> String {
     )
 }
 
-/// Puts events on record; gives how many were not there yet. `events` selects the OIDs of their tables and their ids.
+/// Records events as not streamed, and returns how many were new. `events` is a query for their
+/// table OIDs and ids.
 pub(crate) async fn record(client: &impl GenericClient, slot: &str, events: &str) -> Result<u64, Error> {
     let sql = format!(
         "INSERT INTO outbox_tailer.not_streamed (slot, table_oid, event_id)
@@ -88,7 +92,8 @@ pub(crate) async fn record(client: &impl GenericClient, slot: &str, events: &str
     client.execute(&sql, &[&slot]).await
 }
 
-/// Takes events off the record. `events` is a table with the OIDs of their tables and their ids.
+/// Deletes events from `outbox_tailer.not_streamed`. `events` names a table with their table OIDs
+/// and ids.
 pub(crate) async fn take_off(client: &impl GenericClient, slot: &str, events: &str) -> Result<u64, Error> {
     let sql = format!(
         "DELETE FROM outbox_tailer.not_streamed n USING {events} events
@@ -97,7 +102,7 @@ pub(crate) async fn take_off(client: &impl GenericClient, slot: &str, events: &s
     client.execute(&sql, &[&slot]).await
 }
 
-/// The same for events of one table.
+/// Deletes the events with these ids of one outbox table from `outbox_tailer.not_streamed`.
 pub(crate) async fn take_off_ids(
     client: &impl GenericClient,
     slot: &str,
@@ -109,7 +114,7 @@ pub(crate) async fn take_off_ids(
     client.execute(sql, &[&slot, &table, &ids]).await
 }
 
-/// The statement that forgets all of them.
+/// Returns the statement that deletes all rows of a slot from `outbox_tailer.not_streamed`.
 pub(crate) fn forgetting(slot: &str) -> String {
     format!("DELETE FROM outbox_tailer.not_streamed WHERE slot = {}", escape_literal(slot))
 }

@@ -1,4 +1,4 @@
-//! Small facts that the worker stores for its next session and for commands.
+//! Notes: small values that the worker stores for its next session and for commands.
 //!
 //! They are rows of `outbox_tailer.watermark`, the only table into which the worker's role may insert, so they need neither a
 //! migration nor a grant. The `slot` column of a note is `<slot>/<kind>/<name>/<value>`. A slot name cannot contain a slash

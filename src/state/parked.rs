@@ -21,7 +21,7 @@ pub(crate) struct Parked {
     pub id: i64,
     pub ordinal: i64,
     pub committed_at: SystemTime,
-    /// pgoutput's Relation and Insert.
+    /// The pgoutput Relation message that describes the Insert in `message`.
     pub relation: Vec<u8>,
     pub message: Vec<u8>,
     /// A configured column that the copy lacks, so that it cannot be published.
@@ -37,7 +37,7 @@ pub(crate) struct Mark(pub i64, pub i64, pub Option<i64>);
 pub(crate) struct Key {
     pub table: u32,
     pub key: Option<Vec<u8>>,
-    /// Ascending, which is the order of delivery.
+    /// The row ids in ascending order, which is the order of delivery.
     pub ids: Vec<i64>,
     pub sizes: Vec<i64>,
 }
@@ -46,13 +46,14 @@ fn failed(e: tokio_postgres::Error) -> Error {
     sql_error("could not read the parked events", e)
 }
 
-/// Returns whether an operator's request is pending.
+/// Returns whether an operator's request to retry or skip a parked event is pending.
 pub(crate) async fn is_wanted(client: &Client, slot: &str) -> Result<bool> {
     let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.set_aside WHERE slot = $1 AND wanted IS NOT NULL)";
     Ok(client.query_one(sql, &[&slot]).await.map_err(failed)?.get(0))
 }
 
-/// The worker's access to parked events. Every change fails once another worker has taken the position.
+/// The worker's access to parked events. Every change fails once another worker has taken over the
+/// position row.
 pub(crate) struct Store<'a> {
     pub client: &'a Client,
     pub slot: &'a str,
@@ -82,13 +83,15 @@ impl Store<'_> {
         Ok(found.iter().map(key).collect())
     }
 
-    /// Reads those of the events that still exist and were not given up, adapted to the table as it is now.
+    /// Reads the events in `ids` that still exist and were not skipped, adapted to the table's
+    /// current columns.
     pub(crate) async fn read(&self, key: &Key, ids: &[i64], outbox: &Outbox) -> Result<Vec<Parked>> {
         let sql =
             "SELECT id, ordinal, committed_at, relation, message, commit_lsn FROM outbox_tailer.set_aside
                    WHERE id = ANY ($1) AND wanted IS DISTINCT FROM 'give_up' ORDER BY id";
         let columns = added_columns::read(self.client, key.table).await.map_err(failed)?;
-        // A dump gives the table another OID, which both messages begin with, after their type.
+        // A restored dump gives the table another OID, which follows the type byte in both
+        // messages.
         let with_oid = |mut message: Vec<u8>| {
             if let Some(oid) = message.get_mut(1..5) {
                 oid.copy_from_slice(&key.table.to_be_bytes());
@@ -97,7 +100,8 @@ impl Store<'_> {
         };
         let parked = |row: Row| {
             let (mut relation, mut message) = (with_oid(row.get(3)), with_oid(row.get(4)));
-            // A copy that `recover` has made has no LSN, and only the columns that were configured then.
+            // A copy that `recover` parked has no LSN, and only the columns that were configured
+            // then.
             let columns = if row.get::<_, Lsn>(5) == Lsn::from(0) { &[] } else { &columns[..] };
             let missing = added_columns::fill(&mut relation, &mut message, columns, outbox);
             Parked {
@@ -127,15 +131,16 @@ impl Store<'_> {
         self.change(sql, &[&Json(marks)]).await
     }
 
-    /// Ends the request for these events, and stores why the first one stays parked. If one was given up during the retry,
-    /// the request remains.
+    /// Clears the retry request for these events, and stores why the first one stays parked. If an
+    /// operator skipped one of them during the retry, the request remains.
     pub(crate) async fn keep(&self, ids: &[i64], why: &str) -> Result<()> {
         let sql = "UPDATE outbox_tailer.set_aside SET wanted = NULL, why = CASE WHEN id = ($3::bigint[])[1] THEN $4 ELSE why END
                    WHERE id = ANY ($3) AND NOT EXISTS (SELECT FROM outbox_tailer.set_aside WHERE id = ANY ($3) AND wanted = 'give_up')";
         self.change(sql, &[&ids, &why]).await.map(drop)
     }
 
-    /// Runs a statement that ends in a WHERE clause on the rows of slot `$1`, while epoch `$2` holds. Returns the row count.
+    /// Runs a statement that ends in a WHERE clause on the rows of slot `$1`, if the epoch is still
+    /// `$2`. Returns the row count.
     async fn change(&self, statement: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<i64> {
         let sql = format!(
             "WITH ours AS MATERIALIZED (SELECT FROM outbox_tailer.position WHERE slot = $1 AND epoch = $2 FOR UPDATE),
@@ -149,21 +154,22 @@ impl Store<'_> {
     }
 }
 
-/// An event, as it is listed.
+/// A parked event or dead letter, as `outbox-tailer parked` lists it.
 pub(crate) struct Listed {
     pub table: String,
     pub event_id: String,
     pub key: Option<String>,
     pub is_parked: bool,
-    /// Its bytes are here, and not in a dead letter.
+    /// Whether the database stores the event's content, rather than only its dead letter.
     pub is_kept: bool,
-    /// `None`: it waits behind an earlier one of its key.
+    /// Why the event is unpublishable, or `None` if it is parked behind an earlier event with the
+    /// same key.
     pub why: Option<String>,
-    /// In UTC.
+    /// The commit time in UTC.
     pub committed_at: String,
     pub age_seconds: f64,
     pub bytes: i64,
-    /// The worker has not done yet what was asked for.
+    /// Whether an operator's request to retry or skip the event is still pending.
     pub is_asked_for: bool,
 }
 
@@ -171,7 +177,7 @@ fn key_text(key: Option<&[u8]>) -> Option<String> {
     key.map(|key| texts::display(key).into_owned())
 }
 
-/// What is parked, and the dead letters that are still known, oldest first.
+/// Returns the parked events and the dead letters that are still recorded, oldest first.
 pub(crate) async fn list(client: &Client, slot: &str) -> Result<Vec<Listed>> {
     let sql = "SELECT coalesce(n.nspname || '.' || c.relname, a.table_oid::oid::text), a.event_id, a.key,
                       a.way = 'parked', a.why, to_char(a.committed_at AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS'),
@@ -195,9 +201,10 @@ pub(crate) async fn list(client: &Client, slot: &str) -> Result<Vec<Listed>> {
     Ok(found.iter().map(listed).collect())
 }
 
-/// Asks the worker to deliver a key, or all of them; gives how many events wait there.
+/// Asks the worker to retry the parked events of a key, or of all keys. Returns the number of
+/// events.
 pub(crate) async fn retry(client: &impl GenericClient, slot: &str, key: Option<&str>) -> Result<u64> {
-    // Only here can a key that is not UTF-8 be compared with the text that is listed for it.
+    // A key that is not UTF-8 cannot be compared with its displayed text in SQL.
     let parked = "SELECT DISTINCT key FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked' AND key IS NOT NULL";
     let parked = client.query(parked, &[&slot]).await.map_err(not_asked)?;
     let is_meant = |stored: &&[u8]| key.is_some_and(|key| texts::display(stored) == key);
@@ -207,11 +214,10 @@ pub(crate) async fn retry(client: &impl GenericClient, slot: &str, key: Option<&
     client.execute(sql, &[&slot, &key, &keys]).await.map_err(not_asked)
 }
 
-/// Asks the worker to leave an event out, and to deliver the others of its key. Gives what is left out, for the audit record.
-/// `event_id`: with the table's name and a slash before it, where two tables count alike.
+/// Asks the worker to skip a quarantined event and to retry the others with its key. Returns the
+/// detail for the audit record.
 ///
-/// # Errors
-/// A mistake when several events are meant; else by SQLSTATE.
+/// `event_id` can be written `table/id`. Fails with a usage error if it matches several events.
 pub(crate) async fn give_up(
     client: &impl GenericClient,
     slot: &str,

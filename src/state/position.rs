@@ -1,8 +1,8 @@
-//! The persisted position: reading it, taking it over (epoch), moving it, and what else its row remembers. Nobody else
-//! writes to the table.
+//! Reads and writes the position row. No other module writes to table `outbox_tailer.position`.
 //!
-//! The row moves by compare-and-swap on (epoch, confirmed LSN), and only while the publication is
-//! what was accepted (`worker::keeper`); the slot is told of an LSN only after the row with it is committed.
+//! The position moves by compare-and-swap on the epoch and the confirmed LSN, and only while the
+//! publication matches the recorded definition (`worker::position_writer`). An LSN is confirmed to
+//! the slot only after the row that has it is committed.
 
 use std::collections::BTreeMap;
 
@@ -24,17 +24,16 @@ mod row;
 mod seen;
 
 pub(crate) use crate::catalog::descriptor::describe;
-pub(crate) use row::{PositionRow, PositionRow as Row, Seal, read, read_to_migrate};
+pub(crate) use row::{PositionRow, Seal, read, read_to_migrate};
 pub(crate) use seen::{Seen, publications, see};
 
-/// Makes the row of a slot. `epoch`: greater than any that the witness knows. Every row that is stored is to be
-/// delivered, still to come in the stream after `confirmed`, or on record.
+/// Inserts the position row of a slot. Fails if one exists.
 ///
-/// Watermarks of an earlier life go, and a cutover's fence is put up here: they may be of another server, whose
-/// positions and transactions mean nothing here.
+/// `epoch` must be greater than any in the witness record. Every stored outbox row must already be
+/// delivered, be committed after `confirmed`, or be recorded as not streamed.
 ///
-/// # Errors
-/// By SQLSTATE; also when there is one already.
+/// This also deletes old watermarks and moves the cutover LSN to `confirmed`, because both might
+/// come from another server, whose LSNs and transaction ids are meaningless here.
 pub(crate) async fn insert(
     client: &impl GenericClient,
     config: &Config,
@@ -69,15 +68,16 @@ pub(crate) async fn insert(
     Ok(())
 }
 
-/// Whether epoch `$2` still holds the position of slot `$1`.
+/// A query for whether the position row of slot `$1` still has epoch `$2`.
 pub(crate) const IS_OURS_SQL: &str =
     "SELECT EXISTS (SELECT FROM outbox_tailer.position WHERE slot = $1 AND epoch = $2)";
 
 /// Joins the position row `p` of slot `$4`, if any, to the single row of `now`.
 pub(crate) const FROM_SQL: &str = "FROM now LEFT JOIN outbox_tailer.position p ON p.slot = $4";
 
-/// Moves the position of slot `$4` from `$6` to `$7`, whose last event was committed at `$8`: while epoch `$5` holds, and while
-/// `now.descriptor` is what was accepted. See `worker::keeper`.
+/// Moves the position of slot `$4` from `$6` to `$7`, if the epoch is still `$5` and
+/// `now.descriptor` matches the recorded publication definition. `$8` is the commit time of the
+/// last event.
 pub(crate) const MOVE_SQL: &str = "
 UPDATE outbox_tailer.position p
 SET confirmed_lsn = $7, committed_at = coalesce($8, p.committed_at), updated_at = now()
@@ -87,13 +87,12 @@ WHERE p.slot = $4 AND p.epoch = $5 AND p.confirmed_lsn = $6
   AND (p.descriptor->'leaves') @> (now.descriptor->'leaves')
 RETURNING 1";
 
-/// Takes the slot over: a worker of an older epoch can move the position no more.
+/// Takes over the position row, so that a worker with an older epoch can no longer move it. Returns
+/// the new epoch.
 ///
-/// The new epoch is greater than the row's and than `known`, which a lost primary may have issued.
-/// Gives it. `confirmed` is the position from now on (see [`crate::core::start_check::Start`]).
-///
-/// # Errors
-/// A wait when another worker was faster.
+/// The new epoch is greater than the row's and than `known`, which a lost primary might have
+/// issued. `confirmed` becomes the position. Fails with a transient error if the row has changed
+/// since it was read.
 pub(crate) async fn take(
     client: &Client,
     slot: &str,
@@ -116,21 +115,22 @@ pub(crate) async fn take(
     Ok(taken.ok_or_else(faster)?.get(0))
 }
 
-/// What every other hand does to the row: a worker that goes by the old epoch can move the position no more, and looks at
-/// everything again before it goes on.
+/// Increments the epoch, as every command that changes the row must. A running worker can then no
+/// longer move the position, and repeats its start check.
 const TAKE_AWAY: &str = "UPDATE outbox_tailer.position SET epoch = epoch + 1";
 
-/// The statement that takes the position from its worker.
+/// Returns the statement that increments the epoch, which ends the running worker's session.
 pub(crate) fn taking_away(slot: &str) -> String {
     format!("{TAKE_AWAY} WHERE slot = {}", escape_literal(slot))
 }
 
-/// Takes the position from its worker.
+/// Increments the epoch, which ends the running worker's session.
 pub(crate) async fn take_away(client: &impl GenericClient, slot: &str) -> Result<(), tokio_postgres::Error> {
     client.execute(&taking_away(slot), &[]).await.map(drop)
 }
 
-/// The same when a cutover has put up a fence: what was refused for the old one is behind the new one.
+/// Increments the epoch and clears a `fence` refusal after a new cutover: the offending row now
+/// precedes the cutover LSN.
 pub(crate) async fn clear_fence_refusal(
     client: &impl GenericClient,
     slot: &str,
@@ -140,8 +140,10 @@ pub(crate) async fn clear_fence_refusal(
     client.execute(&sql, &[&slot, &Refusal::Fence.name()]).await.map(drop)
 }
 
-/// The same when a seal is broken. The slot may have been told more than the row says by an earlier seal, behind which
-/// there was nothing to deliver.
+/// Increments the epoch when a seal is removed, and moves the position up to the slot's
+/// `confirmed_flush_lsn`.
+///
+/// Sealing can have advanced the slot beyond the position, over WAL that contained no events.
 pub(crate) async fn break_seal(client: &impl GenericClient, slot: &str) -> Result<(), tokio_postgres::Error> {
     let sql = format!(
         "{TAKE_AWAY}, confirmed_lsn = greatest(confirmed_lsn, confirmed_flush_lsn)
@@ -150,7 +152,8 @@ pub(crate) async fn break_seal(client: &impl GenericClient, slot: &str) -> Resul
     client.execute(&sql, &[&slot]).await.map(drop)
 }
 
-/// The same when a gap is accepted: the stream goes on at `resume` on `timeline`. Gives whether the row is still what was read.
+/// Increments the epoch and moves the position past an accepted gap, to `resume` on `timeline`.
+/// Returns false if the row no longer matches `read`.
 pub(crate) async fn pass_gap(
     client: &impl GenericClient,
     slot: &str,
@@ -170,17 +173,17 @@ pub(crate) async fn pass_gap(
     Ok(taken > 0)
 }
 
-/// The statement that forgets the position.
+/// Returns the statement that deletes the position row.
 pub(crate) fn forgetting(slot: &str) -> String {
     format!("DELETE FROM outbox_tailer.position WHERE slot = {}", escape_literal(slot))
 }
 
-/// Forgets the position; another one follows in the same transaction.
+/// Deletes the position row. The caller inserts a new one in the same transaction.
 pub(crate) async fn forget(client: &impl GenericClient, slot: &str) -> Result<(), tokio_postgres::Error> {
     client.execute(&forgetting(slot), &[]).await.map(drop)
 }
 
-/// Records what publication and tables are accepted to be.
+/// Records the publication definition with which later ones are compared.
 pub(crate) async fn accept(
     client: &impl GenericClient,
     slot: &str,
@@ -190,7 +193,7 @@ pub(crate) async fn accept(
     client.execute(sql, &[&slot, &Json(descriptor)]).await.map(drop)
 }
 
-/// The same for another list of tables.
+/// Records the publication definition after tables were added or removed, and sets `updated_at`.
 pub(crate) async fn accept_tables(
     client: &impl GenericClient,
     slot: &str,
@@ -200,7 +203,8 @@ pub(crate) async fn accept_tables(
     client.execute(sql, &[&slot, &Json(descriptor)]).await.map(drop)
 }
 
-/// As [`crate::state::schema::flush_log`], for the worker: it may lock nothing but its own row.
+/// Flushes the WAL like [`crate::state::schema::flush_wal`], but by locking the position row, the
+/// only row that the worker's role may lock.
 pub(crate) async fn flush_log(client: &Client, slot: &str) -> Result<(), tokio_postgres::Error> {
     let lock = "SELECT FROM outbox_tailer.position WHERE slot = $1 FOR KEY SHARE";
     client.execute(lock, &[&slot]).await.map(drop)
@@ -211,8 +215,11 @@ pub(crate) async fn flush_log(client: &Client, slot: &str) -> Result<(), tokio_p
 pub(crate) const WRITTEN_BY_SQL: &str =
     "CASE WHEN position.refusal IS NULL THEN position.xmin::text ELSE position.refusal->>'row_xmin' END";
 
-/// Leaves word of a refusal in the row, where operators and commands find it; not while another
-/// worker streams, whose row it is. Gives whether it was written.
+/// Stores a refusal in the position row for operators and commands, and returns whether it was
+/// written.
+///
+/// Nothing is written while another worker streams from the slot, or if `again` is set and the row
+/// already has a refusal.
 pub(crate) async fn record_refusal(
     client: &Client,
     slot: &str,
@@ -228,7 +235,8 @@ pub(crate) async fn record_refusal(
     Ok(written.map_err(|e| sql_error("could not record the refusal in the position row", e))? > 0)
 }
 
-/// Records the Kafka cluster and the number of partitions over which keys are placed.
+/// Records the Kafka cluster id and adds the partition counts that the partitioner uses for these
+/// topics.
 pub(crate) async fn record_kafka(
     client: &impl GenericClient,
     slot: &str,
@@ -252,7 +260,8 @@ async fn write_kafka(
     written.map(drop).map_err(|e| sql_error("could not record the Kafka cluster id in the position row", e))
 }
 
-/// Records another Kafka cluster, or topics that were made anew: what was known of the old ones goes.
+/// Records a different Kafka cluster or recreated topics, and discards the previous partition
+/// counts.
 pub(crate) async fn accept_kafka(
     client: &impl GenericClient,
     slot: &str,
@@ -262,11 +271,11 @@ pub(crate) async fn accept_kafka(
     write_kafka(client, slot, cluster, "$3", partitions).await
 }
 
-/// Commits over how many partitions the keys of a topic are placed, before its first record. What this slot, or another
-/// one with the same Kafka, has placed them by already holds on. Gives the number.
+/// Commits the partition count that the partitioner uses for a topic, before its first record is
+/// sent, and returns that count.
 ///
-/// # Errors
-/// A wait when another worker has taken the slot.
+/// A count that this slot, or another slot with the same Kafka cluster, has already recorded takes
+/// precedence. Fails with a transient error if the epoch has changed.
 pub(crate) async fn place(
     client: &mut Client,
     slot: &str,
@@ -276,7 +285,7 @@ pub(crate) async fn place(
 ) -> Result<i32> {
     let failed = |e| sql_error("could not record the topic's partition count in the position row", e);
     let transaction = client.transaction().await.map_err(failed)?;
-    // Workers of other slots may meet it at the same moment.
+    // Workers of other slots might discover the topic at the same moment.
     let lock = "SELECT pg_advisory_xact_lock(hashtextextended('outbox-tailer topic ' || $1::text, 0))";
     transaction.execute(lock, &[&topic]).await.map_err(failed)?;
     let sql = "UPDATE outbox_tailer.position p
@@ -290,8 +299,10 @@ pub(crate) async fn place(
     placed.map(|row| row.get(0)).ok_or_else(|| Error::wait("another worker or a command has taken over the position row"))
 }
 
-/// Adds newly seen partitions to what is accepted. One that holds rows may have been filled before it was
-/// attached: they are not traced.
+/// Adds new table partitions to the recorded publication definition.
+///
+/// A partition that has rows is not marked as traced, because they might have been inserted before
+/// it was attached.
 pub(crate) async fn accept_leaves(
     client: &Client,
     slot: &str,
@@ -307,21 +318,22 @@ pub(crate) async fn accept_leaves(
     Ok(())
 }
 
-/// Everything before it is published; `None` without a row.
+/// Returns the position, before which all events are published, or `None` if the slot has no
+/// position row.
 pub(crate) async fn confirmed(client: &Client, slot: &str) -> Result<Option<Lsn>> {
     let sql = "SELECT confirmed_lsn FROM outbox_tailer.position WHERE slot = $1";
     let row = client.query_opt(sql, &[&slot]).await.map_err(|e| sql_error("could not read the position row", e))?;
     Ok(row.map(|row| row.get(0)))
 }
 
-/// The other slots that have a position in this database.
+/// Returns the names of the other slots that have a position row in this database.
 pub(crate) async fn others(client: &Client, slot: &str) -> Result<Vec<String>> {
     let sql = "SELECT slot FROM outbox_tailer.position WHERE slot <> $1 ORDER BY slot";
     let others = client.query(sql, &[&slot]).await.map_err(|e| sql_error("could not read the position rows", e))?;
     Ok(others.iter().map(|row| row.get(0)).collect())
 }
 
-/// Whether another slot goes by this publication.
+/// Returns whether another slot uses this publication.
 pub(crate) async fn is_shared(client: &Client, slot: &str, publication: &str) -> Result<bool> {
     let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.position WHERE publication = $1 AND slot <> $2)";
     let row = client.query_one(sql, &[&publication, &slot]).await;

@@ -1,4 +1,5 @@
-//! What keeps a stream from starting, and what every command says about it.
+//! The problems that keep a worker from streaming, with the message that all commands print for
+//! each.
 
 use crate::core::Diagnostic;
 use crate::core::quote::{self, Command};
@@ -6,7 +7,8 @@ use crate::core::start_check::NoStart;
 use crate::error::{Error, Kind, Refusal, other_server};
 use crate::state::refusal::{LastRefusal, publication_refusal};
 
-/// A `String` without a name is the fact, with the names and positions that show it.
+/// A reason why a worker cannot stream. An unnamed `String` is the message, including the relevant
+/// names and LSNs.
 #[derive(Debug, Clone)]
 pub(crate) enum Problem {
     NotSetUp(String),
@@ -26,7 +28,7 @@ pub(crate) enum Problem {
         slot: String,
     },
     Gap(String),
-    /// The slot is confirmed beyond the position.
+    /// The slot's `confirmed_flush_lsn` is ahead of the position.
     Ahead(String),
     /// The position row was modified externally.
     ByHand(String),
@@ -41,15 +43,16 @@ pub(crate) enum Problem {
         recorded: String,
     },
     TableMissing(String),
-    /// The table is either configured or set up, not both.
+    /// The table is configured but not set up for the slot, or the reverse.
     OtherTables {
         table: String,
         is_configured: bool,
     },
-    /// The publication still publishes what it did. The worker finds out from the WAL whether it always has.
+    /// The publication was altered but publishes the same rows as before. The worker checks the WAL
+    /// for rows that were excluded in between.
     PublicationAltered(Box<Diagnostic>),
     PublicationChanged(Box<Diagnostic>),
-    /// A refusal that a worker has left in the position row.
+    /// A refusal that a worker has stored in the position row.
     Recorded(Box<LastRefusal>),
 }
 
@@ -58,7 +61,7 @@ pub(crate) const NOT_SET_UP: &str = "not_set_up";
 pub(crate) struct Explanation {
     /// The name of `check`'s finding, which does not change between versions.
     pub name: &'static str,
-    /// What should hold instead.
+    /// The required state, which `check` prints as "needed".
     pub needed: &'static str,
     pub error: Error,
 }

@@ -1,4 +1,4 @@
-//! Why the worker publishes nothing until somebody decides, as the position row keeps it.
+//! The refusal that a halted worker stores in the position row until an operator resolves it.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -10,22 +10,22 @@ use crate::core::{Diagnostic, Lsn, Place, Poison};
 use crate::error::{Error, RENAMED_AT, Refusal, Result, UNMET, halted_at};
 use crate::state::audit;
 
-/// The last refusal of a worker. Other releases read it, too.
+/// The last refusal of a worker. Other releases read this JSON too, so its keys must not change.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct LastRefusal {
     kind: String,
-    /// The whole line, for earlier releases.
+    /// The whole diagnostic on one line, for earlier releases.
     message: String,
     /// `None` if an earlier release has written the row.
     diagnostic: Option<Diagnostic>,
-    /// What a command needs to clear it.
+    /// The data that a command needs to resolve the refusal.
     detail: Value,
-    /// The newest audit record when it was made.
+    /// The id of the newest audit record at the time of the refusal.
     decision: Option<i64>,
 }
 
-/// The event that can never be published, where the refusal is for one.
+/// The unpublishable event in the detail of a `poison` refusal.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct PoisonEvent {
@@ -42,7 +42,8 @@ impl PoisonEvent {
         Some(Place { commit_lsn: self.commit_lsn.as_ref()?.parse().ok()?, ordinal: self.ordinal? })
     }
 
-    /// Returns whether the argument of `skip` means this event: its id, its escaped id, or its place in the WAL.
+    /// Returns whether the argument of `skip` identifies this event: by its id, its escaped id, or
+    /// its position in the WAL.
     pub(crate) fn is_named(&self, argument: &str) -> bool {
         self.id.as_ref().is_some_and(|id| quote::denotes(argument, id))
             || self.place().is_some_and(|place| place.to_string() == argument)
@@ -50,7 +51,8 @@ impl PoisonEvent {
 }
 
 impl LastRefusal {
-    /// One that cannot be read is still one.
+    /// Parses a stored refusal. One that cannot be parsed still counts as a refusal, with empty
+    /// fields.
     pub(crate) fn read(stored: Value) -> Self {
         Self::deserialize(stored).unwrap_or_default()
     }
@@ -75,7 +77,7 @@ impl LastRefusal {
     fn legacy_diagnostic(&self, kind: Refusal) -> Diagnostic {
         let event = self.event();
         match (event.place(), event.id, event.table, self.detail["why"].as_str()) {
-            // The stored line has the id unquoted and the key unescaped, so it is written again.
+            // The stored line has the id unquoted and the key unescaped, so it is rebuilt.
             (Some(place), Some(event_id), Some(table), Some(why)) => {
                 let unknown = Unpublishable::Refused(String::new());
                 halted_at(&Poison { table, event_id, key: event.key, place, why: unknown }, why)
@@ -97,17 +99,20 @@ impl LastRefusal {
         }
     }
 
-    /// No later look would find it again.
+    /// Returns whether the refusal must survive a restart, because no later check could detect its
+    /// cause again.
     pub(crate) fn is_lasting(&self) -> bool {
         self.detail["lasting"] == true
     }
 
-    /// The stream has not shown what was published last. No look at slot and row finds that again.
+    /// Returns whether the stream lacked the last published event. Checking the slot and the
+    /// position row cannot detect that again.
     pub(crate) fn is_unmet(&self) -> bool {
         self.detail[UNMET] == true
     }
 
-    /// The commit of a transaction that has written under another name.
+    /// Returns the commit LSN of the transaction that wrote to the outbox table under another table
+    /// name.
     pub(crate) fn renamed_at(&self) -> Option<Lsn> {
         self.detail[RENAMED_AT].as_str()?.parse().ok()
     }
@@ -116,20 +121,22 @@ impl LastRefusal {
         PoisonEvent::deserialize(&self.detail).unwrap_or_default()
     }
 
-    /// What goes on record when that event is skipped.
+    /// Returns the audit detail for skipping the unpublishable event.
     pub(crate) fn skip_record(&self, reason: &str) -> Value {
         let mut detail = self.detail.clone();
         detail["reason"] = reason.into();
         detail
     }
 
-    /// Whether an operator has decided something since, `last` by the newest audit record.
+    /// Returns whether an operator has run a command since the refusal. `last` is the id of the
+    /// newest audit record.
     pub(crate) fn is_decided(&self, last: i64) -> bool {
         self.decision.is_some_and(|seen| seen != last)
     }
 }
 
-/// What the position row is to keep of a refusal. `decision`: the newest audit record when it was made.
+/// Converts an error to the refusal that the position row stores. `decision` is the id of the
+/// newest audit record.
 pub(crate) fn refusal_record(refusal: Refusal, error: &Error, decision: Option<i64>) -> LastRefusal {
     LastRefusal {
         kind: refusal.name().to_owned(),
@@ -140,7 +147,8 @@ pub(crate) fn refusal_record(refusal: Refusal, error: &Error, decision: Option<i
     }
 }
 
-/// The refusal that an earlier process has left in the row and that only such a decision clears.
+/// Returns the error of a persistent refusal that an earlier process stored, unless a command has
+/// reset the position since.
 pub(crate) async fn standing_refusal(
     client: &Client,
     slot: &str,
@@ -150,7 +158,7 @@ pub(crate) async fn standing_refusal(
         return Ok(None);
     }
     let Some(decision) = record.decision else { return Ok(None) };
-    // The record may have been written beside a start-over.
+    // The refusal might have been stored while a command was resetting the position.
     let (_, started_over) = audit::last_decision(client, slot, decision).await?;
     Ok((!started_over).then(|| record.error().lasts()))
 }
@@ -170,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_is_stored_as_other_releases_read_it() {
+    fn a_refusal_is_stored_in_the_format_of_other_releases() {
         let changed = Diagnostic::new("changed").with_hint_after(": ", "run `outbox-tailer recover`");
         let error = Error::lasting(Refusal::Gap, changed.suggesting(Command::tailer("recover")));
         let mut stored = serde_json::to_value(refusal_record(Refusal::Gap, &error, Some(7))).unwrap();
@@ -195,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_with_parts_missing_or_unknown_is_one() {
+    fn a_refusal_with_missing_or_unknown_fields_is_parsed() {
         for stored in
             [json!({ "kind": "poison", "message": "event 1" }), json!({ "kind": "poison", "detail": null })]
         {

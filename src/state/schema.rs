@@ -1,4 +1,4 @@
-//! Schema `outbox_tailer`: whether it is there, and of which version.
+//! Checks the existence and the version of schema `outbox_tailer`.
 
 use tokio_postgres::{Client, GenericClient};
 
@@ -7,9 +7,10 @@ use crate::core::quote::Command;
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::sql_error;
 
-/// The migration that every database needs.
+/// The schema version that every database needs.
 pub(crate) const VERSION: i32 = 2;
-/// The one that those need where events are set aside, and the newest that this program knows.
+/// The schema version that quarantining events needs, which is also the newest that this program
+/// supports.
 pub(crate) const SETS_ASIDE: i32 = 3;
 
 pub(crate) async fn is_there(client: &Client) -> Result<bool> {
@@ -19,7 +20,8 @@ pub(crate) async fn is_there(client: &Client) -> Result<bool> {
     Ok(client.query_one(sql, &[]).await.map_err(|e| sql_error("could not read the system catalogs", e))?.get(0))
 }
 
-/// Whether nothing is left to migrate, also when a DBA applied the files by hand.
+/// Returns whether the schema has at least version `needed`, even if a DBA applied the migrations
+/// manually.
 pub(crate) async fn is_current(client: &Client, needed: i32) -> Result<bool> {
     if !is_there(client).await? {
         return Ok(false);
@@ -29,8 +31,8 @@ pub(crate) async fn is_current(client: &Client, needed: i32) -> Result<bool> {
     Ok(row.get::<_, i32>(0) >= needed)
 }
 
-/// # Errors
-/// A mistake when the worker's tables are not there or older, a refusal when a newer version made them.
+/// Fails with a usage error if the schema is missing or too old, and with a refusal if it is too
+/// new.
 pub(crate) async fn check(client: &impl GenericClient) -> Result<()> {
     let sql = "SELECT max(version) FROM outbox_tailer.schema_version";
     let row = client
@@ -54,9 +56,10 @@ pub(crate) async fn check(client: &impl GenericClient) -> Result<()> {
     }
 }
 
-/// Writes a row lock into the log, and waits for the disk: then everything that is committed can be decoded. A message
-/// would do, too; but a slot that goes back to Debezium would bring it, and Debezium publishes messages to a topic of
-/// their own.
+/// Flushes the WAL by committing a row lock, so that all committed transactions can be decoded.
+///
+/// A logical decoding message would also work, but if the slot returns to a Debezium connector,
+/// that would publish the message to a topic of its own.
 pub(crate) async fn flush_log(client: &Client) -> Result<(), tokio_postgres::Error> {
     client.batch_execute("SELECT FROM outbox_tailer.schema_version FOR KEY SHARE").await
 }

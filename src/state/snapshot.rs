@@ -14,40 +14,45 @@ use crate::state::facts::{identify, identify_by_sql};
 use crate::state::position::{self, PositionRow};
 use crate::state::{audit, refusal, schema};
 
-/// What to read besides the slot and its position row.
+/// Selects the state to read in addition to the slot and its position row.
 #[derive(Default)]
 pub(crate) struct Scope<'a, 's> {
     /// The configuration of the slot's worker. Without it the publication is not compared.
     pub config: Option<&'a Config>,
-    /// Reads the witness, too. Only a replication session has the timeline history to compare it with.
+    /// If set, the witness record is read too. Comparing it needs the timeline history, which only
+    /// a replication session provides.
     pub witness: Option<&'s mut Session>,
     /// Treats a database without the worker's tables as one without a position row.
     pub before_init: bool,
 }
 
+/// The slot, the position row and the server's state, read together for the start check.
 pub(crate) struct Snapshot<'a> {
     pub slot_name: &'a str,
     pub slot: Option<Slot>,
     pub row: Option<PositionRow>,
-    /// Its timeline history is read only together with the witness.
+    /// The server's identity. Its timeline history is read only together with the witness record.
     pub server: Server,
-    /// `None` if the witness was not asked, or did not answer.
+    /// `None` if the witness topic was not read or could not be read; `Some(None)` if it has no
+    /// record.
     pub witness: Option<Option<Record>>,
     pub witness_error: Option<Error>,
     /// The configuration, and the publication and tables that it names.
     pub catalog: Option<(&'a Config, Descriptor)>,
-    /// Read with the configuration, or if there is no position row.
+    /// The cutover phase. It is read only with a configuration, or if there is no position row.
     pub phase: Option<Phase>,
-    /// Why pollers deliver the outbox, if they do and nothing is set up.
+    /// The message that pollers deliver the outbox, if they do and neither the slot nor the
+    /// position row exists.
     pub pollers: Option<String>,
-    /// The row records a refusal that only a new start of the stream clears, and there was none since.
+    /// Whether the row has a persistent refusal, and no command has reset the position since.
     pub has_lasting_refusal: bool,
-    /// The row records a refusal, and no operator has decided anything since.
+    /// Whether the row has a refusal, and no operator has run a command since.
     pub has_open_refusal: bool,
 }
 
 impl<'a> Snapshot<'a> {
-    /// Reads what PostgreSQL knows of the configured slot, and the witness if there is a replication session.
+    /// Reads the state of the configured slot, and the witness record if a replication session is
+    /// given.
     pub(crate) async fn of(
         client: &Client,
         config: &'a Config,
@@ -57,8 +62,9 @@ impl<'a> Snapshot<'a> {
             .await
     }
 
-    /// A running worker moves the row, then the witness, then the slot. They are read in the opposite order, and the end of
-    /// the WAL last, so that its progress never looks like a gap.
+    /// Reads the slot, the witness record, the position row and the end of the WAL, in that order.
+    ///
+    /// A running worker updates them in the opposite order, so its progress never looks like a gap.
     pub(crate) async fn read(client: &Client, slot_name: &'a str, scope: Scope<'a, '_>) -> Result<Self> {
         let slot = read_slot(client, slot_name).await?;
         let mut witness = None;
@@ -113,7 +119,7 @@ impl<'a> Snapshot<'a> {
         })
     }
 
-    /// Fails if the witness was asked and did not answer.
+    /// Fails if the witness record was requested but could not be read.
     pub(crate) fn complete(mut self) -> Result<Self> {
         self.witness_error.take().map_or(Ok(self), Err)
     }

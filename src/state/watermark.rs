@@ -1,6 +1,8 @@
-//! Watermarks: a snapshot, and the end of the WAL read after it. Of every transaction before the snapshot's `xmin` the commit
-//! record lies before that end. `pg_visible_in_snapshot` would not do: a snapshot lists no subtransactions, so it takes
-//! those of an open transaction for ended.
+//! A watermark is a snapshot and the end of the WAL, read after it. Every transaction older than
+//! the snapshot's `xmin` has its commit record before that LSN.
+//!
+//! `pg_visible_in_snapshot` cannot be used: a snapshot lists no subtransactions, so those of an
+//! open transaction would count as ended.
 
 use std::time::{Duration, SystemTime};
 
@@ -11,10 +13,11 @@ use crate::core::Lsn;
 use crate::error::Result;
 use crate::postgres::sql_error;
 
-/// Takes a watermark of slot `$1`, and gives its LSN: the snapshot is that of the statement, the
-/// function reads the end of the WAL later.
+/// Records a watermark for slot `$1` and returns its LSN. The statement's snapshot is taken before
+/// the function reads the end of the WAL.
 ///
-/// The older watermarks are, the fewer are kept: their distance stays near a twentieth of their age.
+/// It also thins out old watermarks, so that the interval between two stays near a twentieth of
+/// their age.
 const TAKE_SQL: &str = "
 WITH thinned AS (
   DELETE FROM outbox_tailer.watermark WHERE slot = $1 AND lsn IN (
@@ -25,35 +28,35 @@ WITH thinned AS (
 INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot)
 VALUES ($1, pg_current_wal_insert_lsn(), pg_current_snapshot()) RETURNING lsn";
 
-/// Takes one, and gives its LSN.
+/// Records a watermark and returns its LSN.
 pub(crate) async fn take(client: &Client, slot: &str) -> Result<Lsn, tokio_postgres::Error> {
     Ok(client.query_one(TAKE_SQL, &[&slot]).await?.get(0))
 }
 
-/// The statement that forgets all of them.
+/// Returns the statement that deletes all watermarks of a slot.
 pub(crate) fn forgetting(slot: &str) -> String {
     format!("DELETE FROM outbox_tailer.watermark WHERE slot = {}", escape_literal(slot))
 }
 
-/// What a watermark proves: everything that transactions before `xid` have committed lies before `lsn`.
+/// Proves that every committed transaction older than `xid` has its commit record before `lsn`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Watermark {
     pub lsn: Lsn,
     pub xid: i64,
-    /// For people.
+    /// When the watermark was taken, formatted for display.
     pub taken_at: String,
 }
 
 impl Watermark {
-    /// The newest one that is older than the retention and that the slot has confirmed.
+    /// Returns the newest watermark that is older than `retention` and at or before `confirmed`.
     pub(crate) async fn find(
         client: &impl GenericClient,
         slot: &str,
         confirmed: Lsn,
         retention: Duration,
     ) -> Result<Option<Self>> {
-        // While the clock was wrong, old times may have been written: what follows a young watermark is
-        // young, too.
+        // A wrong clock might have stored times that are too old, so every watermark after a recent
+        // one counts as recent.
         let sql = "WITH mine AS (
                      SELECT lsn, snapshot, taken_at, taken_at > now() - make_interval(secs => $3) AS young
                      FROM outbox_tailer.watermark WHERE slot = $1 AND taken_at <= now())
@@ -65,16 +68,16 @@ impl Watermark {
         Ok(found.map(|row| Watermark { lsn: row.get(0), xid: row.get(1), taken_at: row.get(2) }))
     }
 
-    /// The condition that the transaction which wrote a row, by the name of its table in the statement, had
-    /// ended before the watermark was taken.
+    /// Returns an SQL condition that the transaction which wrote a row had ended before the
+    /// watermark. `row` is the table's alias.
     ///
-    /// `xmin` has 32 bits. The row is visible, so its transaction is older than the end of the statement's snapshot:
-    /// the newest number that ends in these bits and is older than that is right, or, for a row that was
-    /// frozen long ago, too young. Both sides count how many transactions ago that was.
+    /// `xmin` has only 32 bits, so the condition compares ages in transactions. A visible row is
+    /// older than the end of the statement's snapshot, so the newest older xid with these low bits
+    /// is either correct or, for a row frozen long ago, too recent, which is safe.
     ///
-    /// In the snapshot of a new slot `xmax` may be below `xmin`, when others have committed while the slot waited for
-    /// old transactions. A row that is updated meanwhile is newer than either: it seems to be nearly 2^32
-    /// transactions old, and the last 2^24 of these count as young.
+    /// In the snapshot of a new slot, `xmax` can be below `xmin` if transactions committed while
+    /// the slot waited for older ones. A row updated meanwhile is newer than both and appears to be
+    /// nearly 2^32 transactions old, so the highest 2^24 ages count as recent.
     pub(crate) fn covers(&self, row: &str) -> String {
         let next = "(SELECT greatest(pg_snapshot_xmin(s)::text::bigint, pg_snapshot_xmax(s)::text::bigint) FROM pg_current_snapshot() s)";
         format!(
@@ -83,7 +86,8 @@ impl Watermark {
         )
     }
 
-    /// When it was certain that no transaction had begun of which it proves nothing.
+    /// Returns the latest known time at which only transactions covered by this watermark had
+    /// started.
     pub(crate) async fn proves_all_until(&self, client: &Client, slot: &str) -> Result<Option<SystemTime>> {
         let sql = "SELECT max(taken_at) FROM outbox_tailer.watermark
                    WHERE slot = $1 AND pg_snapshot_xmax(snapshot)::text::bigint <= $2";

@@ -1,4 +1,5 @@
-//! Where the events go: a producer of the session's own, and the partitions over which the keys are placed.
+//! Creates a session's Kafka producer, and fixes the partition count that the partitioner uses for
+//! each topic.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,10 +17,11 @@ use crate::state::position;
 use crate::worker::observe::Partitions;
 use crate::worker::task::AbortOnDrop;
 
-/// What is asked of the brokers before a producer is used comes with it.
+/// A background task that creates a producer and fetches the cluster's metadata.
 pub(crate) type Connecting = AbortOnDrop<(Producer, Preflight)>;
 
-/// `transactional_id`: the events are to go in Kafka transactions.
+/// Starts creating a producer. With a `transactional_id`, the producer publishes in Kafka
+/// transactions.
 pub(crate) fn connect(config: &Config, transactional_id: Option<String>) -> Connecting {
     let (kafka, worker) = (config.kafka.clone(), config.worker.clone());
     let topics = config.topics();
@@ -30,18 +32,18 @@ pub(crate) fn connect(config: &Config, transactional_id: Option<String>) -> Conn
 pub(crate) struct Destination {
     pub producer: Producer,
     pub kafka: Preflight,
-    /// By topic: over how many partitions keys are placed.
+    /// The partition count that the partitioner uses, by topic.
     placement: BTreeMap<String, i32>,
 }
 
 impl Destination {
-    /// # Errors
-    /// A refusal when the events went to another cluster, or a topic was made anew.
+    /// Waits for the producer, and records new topics in the position row. Fails with a refusal if
+    /// the Kafka cluster is not the recorded one, or if a topic was recreated.
     pub(crate) async fn new(
         connecting: Connecting,
         client: &Client,
         config: &Config,
-        row: &position::Row,
+        row: &position::PositionRow,
     ) -> Result<Self> {
         let slot = &config.postgres.slot;
         let (producer, mut kafka) = connecting.result().await?;
@@ -70,10 +72,7 @@ impl Destination {
         Ok(Destination { producer, kafka, placement })
     }
 
-    /// The tables with the topics that are known.
-    ///
-    /// # Errors
-    /// By SQLSTATE, and a bug when a table was not described.
+    /// Returns the outbox tables together with the topics that are already known.
     pub(crate) async fn sources(
         &self,
         client: &Client,
@@ -84,10 +83,8 @@ impl Destination {
         tables(client, config, accepted, &self.kafka, &self.placement, client_limit).await
     }
 
-    /// What turns the stream into records for it. `texts`: they come as they are stored.
-    ///
-    /// # Errors
-    /// By SQLSTATE, and a bug when a table was not described.
+    /// Creates the relay that turns the replication stream into records. `check_text` means that
+    /// text arrives in the database's encoding and must be validated.
     pub(crate) async fn relay(
         &self,
         client: &Client,
@@ -104,7 +101,7 @@ impl Destination {
         Ok(Relay::with_options(tables, Options { skips, check_text: texts, apply_on_poison: true }, true))
     }
 
-    /// What is asked of Kafka while the stream runs.
+    /// Returns the topics whose metadata is polled during the session.
     pub(crate) fn watched(&self, config: &Config) -> Watched {
         let (watched, named) = (Watched::default(), config.topics());
         for topic in self.kafka.topics.keys() {

@@ -1,7 +1,7 @@
-//! The task that moves the position, and looks whether it still may.
+//! The task that updates the position row and checks that the worker still owns it.
 //!
-//! Row and publication are compared with what was accepted in each statement that moves the position, and every few
-//! seconds besides: on a quiet server there may be nothing to move it to for hours.
+//! Each update also checks the epoch and the publication definition. They are checked every few
+//! seconds as well, because on an idle server the position might not move for hours.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,54 +29,55 @@ mod waits;
 
 pub(crate) use notes::{NoteWriter, SessionNotes};
 
-/// How soon a worker that has nothing to write notices that the row was taken from it, or that it is asked for what is
-/// parked.
+/// How often an idle worker checks that it still owns the position row, and polls for requests
+/// about parked events.
 const OURS_INTERVAL: Duration = Duration::from_secs(1);
-/// How soon it notices that the publication was changed. Whoever lets the position stay for longer has this wait,
-/// too, up to the maximum.
+/// How often the publication is checked for changes. A longer `worker.position_interval` extends
+/// this, up to the maximum.
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
-/// What became of one attempt to move the position.
+/// A result or notification that the position writer sends to the session.
 #[derive(Debug)]
 pub(crate) enum Moved {
-    /// Committed, or left alone there because nobody waits for more; `wal_end` is how far the server's log was
-    /// when it was last asked.
+    /// The position row is committed at `lsn`, which is unchanged if an optional update was not
+    /// needed. `wal_end` is the last known end of the WAL.
     To { lsn: Lsn, wal_end: Lsn },
-    /// Not now: the row is locked, or a change of the publication is under way. Nothing was moved.
+    /// The position was not moved, because the row is locked or a publication change is in
+    /// progress.
     Busy(String),
-    /// The events that are set aside are staged in the database, up to this one.
+    /// The quarantined events up to this one are staged in the database.
     Staged(Place),
-    /// An operator wants something done about what is parked.
+    /// An operator has asked to retry or skip parked events.
     Asked,
     /// An operator has skipped the event that blocks the stream.
     Skipped,
 }
 
-/// Where the position is to be moved to, and what is set aside before that.
+/// A new position, with the quarantined events that must be stored together with it.
 #[derive(Debug)]
 pub(crate) struct Request {
     pub advance: Advance,
     pub asides: Vec<Arc<Aside>>,
 }
 
-/// Moves the position in a task of its own, so that a slow write never holds up the stream.
+/// Updates the position row in a separate task, so that a slow write never delays the stream.
 pub(crate) struct Keeper {
     pub requests: mpsc::Sender<Request>,
     pub results: mpsc::Receiver<Result<Moved>>,
     staging: mpsc::Sender<Vec<Arc<Aside>>>,
-    /// Whether [`Moved::Staged`] is still to come.
+    /// Whether a [`WriterEvent::Staged`] is outstanding.
     pub is_staging: bool,
     /// `worker.window_events` and `worker.window_bytes`.
     window: (usize, u64),
 }
 
 impl Keeper {
-    /// The task ends with the SQL session, with the first error, or when the keeper is dropped.
-    /// `shared`: a command may take the row away to give the outbox back to pollers.
+    /// Spawns the task, which ends when the SQL session closes, at the first error, or when the
+    /// writer is dropped.
     ///
-    /// # Errors
-    /// When the statements cannot be prepared.
+    /// Set `shared` if the outbox is shared with pollers, so that the task promptly notices when
+    /// `handback` takes the row.
     pub(crate) async fn start(
         sql: Sql,
         config: &Config,
@@ -144,13 +145,15 @@ impl Keeper {
         Ok(Keeper { requests, results, staging, is_staging: false, window })
     }
 
-    /// Returns whether the events that are set aside only in memory fill the window. The stream must then not be read.
+    /// Returns whether the quarantined events that exist only in memory fill the in-flight window.
+    /// If so, the caller must stop reading the stream.
     pub(crate) fn is_full(&self, asides: &Asides) -> bool {
         let (events, bytes) = asides.unstored();
         events >= self.window.0 || bytes >= self.window.1
     }
 
-    /// Has those events staged ahead of the position, unless that is under way. There must be at least one.
+    /// Starts staging the unstored quarantined events, unless that is in progress. There must be at
+    /// least one.
     pub(crate) fn stage(&mut self, asides: &Asides) {
         if !std::mem::replace(&mut self.is_staging, true) {
             let _ = self.staging.try_send(asides.to_store()); // if the task has ended, its result says why
@@ -164,7 +167,7 @@ fn every(period: Duration) -> Interval {
     interval
 }
 
-/// What is known of the position and of those who wait for it.
+/// The position writer's SQL session, prepared statements and state.
 struct Store {
     sql: Sql,
     slot: String,
@@ -175,33 +178,35 @@ struct Store {
     confirmed: Lsn,
     accepted: Descriptor,
     answer_timeout: Duration,
-    /// How far the server's log was at the last look.
+    /// The end of the WAL at the last query.
     wal_end: Lsn,
-    /// `synchronous_standby_names` counts us; told once.
+    /// Whether `synchronous_standby_names` matches this worker.
     is_standby: bool,
     waits: Waits,
     written: Instant,
-    /// Since when a change of the publication is under way, and when the log is looked into for it.
+    /// When a publication change was first seen in progress, and when to search the WAL for its
+    /// commit next.
     change: Option<(Instant, Instant)>,
-    /// The transaction of the change, once the position stands at its commit: nothing behind it may be passed before the
-    /// change shows.
+    /// The xid of the publication change, once the position has reached its commit. The position
+    /// stays there until the change is visible.
     held_at: Option<String>,
-    /// A change may have been committed before this session began: its commit is not in what the log shows any more.
+    /// Whether this session has seen a moment with no publication change in progress. Until then, a
+    /// change might have committed before the position, where the slot no longer shows it.
     knows_log: bool,
-    /// No watermark can be taken; told once.
+    /// Whether the failure to record a watermark has been logged.
     is_blind: bool,
-    /// Events can be parked here, and an operator asks for them now and then.
+    /// Whether the quarantine table exists, and must therefore be polled for operators' requests.
     may_be_asked: bool,
     in_flight: Statement,
     look: Statement,
     advance: Statement,
-    /// The same with what is set aside.
+    /// The variant of `advance` that also commits the staged quarantined events.
     advance_and_keep: Option<Statement>,
-    /// See [`aside::staging_name`].
+    /// The value of column `slot` in the quarantine rows that this session stages.
     staging_name: String,
     last_staged: Option<Place>,
     watermark_interval: Duration,
-    /// The last watermark, and when it was asked for.
+    /// The LSN of the last watermark, and when it was requested.
     watermark: Option<(Lsn, Instant)>,
 }
 
@@ -217,8 +222,9 @@ impl Store {
         let found = "now.descriptor, p.epoch, p.confirmed_lsn, p.descriptor,
                      current_setting('synchronous_standby_names'), pg_current_wal_flush_lsn()";
         let look = format!("{now} SELECT {found} {FROM_SQL}");
-        // Descriptor and position in one statement, so under one snapshot: if the comparison holds,
-        // nothing visible has changed, and `in_flight` before it excludes what is not visible yet.
+        // One statement compares the publication definition and moves the position, so both use one
+        // snapshot. That rules out visible changes, and the preceding `in_flight` query rules out
+        // changes that are not visible yet.
         let advance = |besides: &str| {
             format!(
                 "{now}, moved AS ({MOVE_SQL}){besides} SELECT {found}, EXISTS (SELECT FROM moved) {FROM_SQL}"
@@ -263,8 +269,8 @@ impl Store {
         })
     }
 
-    /// A session that says nothing, not even that the statement took too long, is given up: the stream
-    /// may live on while this connection leads nowhere.
+    /// Runs a query with a client-side timeout, because this connection can be dead while the
+    /// replication connection still works.
     async fn answered<T>(
         &self,
         query: impl Future<Output = Result<T, tokio_postgres::Error>>,
@@ -272,7 +278,7 @@ impl Store {
         Ok(self.in_time(query).await??)
     }
 
-    /// Fails if the statements of `work` are not answered in time.
+    /// Fails if `work` does not finish within `answer_timeout`.
     async fn in_time<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         let silent = |_| {
             let limit = self.answer_timeout.as_secs();

@@ -1,4 +1,4 @@
-//! What outlives a session.
+//! The state that the worker keeps from one streaming session to the next.
 
 use std::collections::BTreeMap;
 
@@ -11,24 +11,27 @@ use crate::worker::reused_ids::ReusedIdsCheck;
 use crate::worker::session::Outcome;
 use crate::worker::standby::Standby;
 
-/// An hour, with the server's own settings.
+/// The silence timeout is doubled at most this many times, which is about an hour with PostgreSQL's
+/// default settings.
 const SILENCES_MAX: u32 = 6;
 
 pub(crate) struct Memory {
     pub opening: Opening<Error>,
-    /// Why the broker took nothing from the last session.
+    /// The error with which the last session ended, if the broker was not accepting its oldest
+    /// event.
     pub untaken: Option<Diagnostic>,
-    /// The last event that the broker may have rejected then.
+    /// The last event that the broker might have rejected while it was blocking.
     pub suspects_until: Option<Place>,
     /// Batch sizes for topics that have rejected larger batches, because their limit is unknown or was lowered.
     pub batch_limits: BTreeMap<String, usize>,
-    /// The last session ended because the witness could not be written.
+    /// Whether the last session ended because the witness record could not be written.
     pub unwitnessed: bool,
     /// The last event that was published.
     pub published: Option<Place>,
-    /// How many sessions in a row have ended because the server said nothing, and had not moved the position.
+    /// The number of sessions that have ended with a silent server since the position last moved.
     pub silences: u32,
-    /// The server has met a text that it cannot turn into UTF-8.
+    /// Whether to stream text in the database's encoding, because the server failed to convert a
+    /// value to UTF-8.
     pub as_stored: bool,
     pub standby: Standby,
     pub reused_ids: ReusedIdsCheck,
@@ -54,7 +57,8 @@ impl Memory {
     pub(crate) fn ended(&mut self, outcome: &Outcome) {
         let mut line = outcome.line;
         if let Some((topic, bytes)) = &outcome.batch_limit {
-            // Halving ends at batches that fit, or at one event that does not. That is much faster than one by one.
+            // Halving ends at batches that fit, or at one event that does not, and is much faster
+            // than sending events singly.
             tracing::info!(topic, bytes, "reducing the batch size for this topic, because the broker rejected a larger batch");
             self.batch_limits.insert(topic.clone(), *bytes);
             line.batch_refused = false;

@@ -1,7 +1,8 @@
-//! Topics that an event leads to for the first time.
+//! Resolves a topic when an event is routed to it for the first time.
 //!
-//! The event waits, and with it the stream, whose one position covers all: until the topic is there and its number of
-//! partitions is committed, since that is what keys are placed by from then on.
+//! The event waits until the topic exists and its partition count is committed, because the
+//! partitioner uses that count from then on. The whole stream waits too, because one position
+//! covers all topics.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,38 +23,40 @@ use crate::state::position;
 use crate::stored::topics::topics_of_rows;
 use crate::worker::task::AbortOnDrop;
 
-/// How often a topic that is missing is looked for.
+/// How often Kafka is polled for a missing topic.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Most topics come one right after another: the connections stay for so long.
+/// How long idle connections are kept, because new topics tend to appear in quick succession.
 const STAYS_OPEN: Duration = Duration::from_secs(10);
-/// A rejected topic is checked again after this, because the colliding topic can be deleted.
+/// A rejected topic is checked again after this long, because the colliding topic can be deleted.
 const REJECTION_LASTS: Duration = Duration::from_secs(10);
 
-/// A topic, and how many partitions it has.
+/// A topic's metadata, and its current partition count in Kafka.
 pub(crate) type NewTopic = (TopicName, i32);
 
-/// What became of the topic that an event waits for.
+/// The result of resolving the topic that an event waits for.
 pub(crate) enum Resolved {
-    /// That topic first, and perhaps others.
+    /// The requested topic, followed by any that were prefetched.
     Topics(Vec<NewTopic>),
     /// Kafka will not create the topic, which is the event's fault.
     Rejected { topic: String, why: String },
 }
 
+/// Resolves new topics in a background task, one request at a time.
 pub(crate) struct Meeting {
     ask: Ask,
-    /// How many topics there may still be besides those that the configuration names.
+    /// How many more topics `kafka.topics_max` allows, not counting those that the configuration
+    /// names.
     left: usize,
     asking: Option<AbortOnDrop<(Resolved, Connections)>>,
-    /// Of the last question, and when it was answered.
+    /// The connections of the last request, and when it finished.
     open: Option<(Connections, Instant)>,
-    /// Whether those were looked for that the stored rows lead to.
+    /// Whether the topics of the stored rows have been prefetched.
     has_looked: bool,
-    /// When the oldest rejection that the relay remembers was made.
+    /// The time of the oldest rejection that the relay remembers.
     rejected_at: Option<Instant>,
     watched: Watched,
-    /// Why it takes long.
+    /// Why the current request is still waiting.
     why: watch::Sender<String>,
 }
 
@@ -63,7 +66,7 @@ struct Connections {
     sql: Option<Sql>,
 }
 
-/// What the question needs to know.
+/// The settings that the resolver's task needs.
 #[derive(Clone)]
 pub(crate) struct Ask {
     pub config: Config,
@@ -73,7 +76,8 @@ pub(crate) struct Ask {
 }
 
 impl Meeting {
-    /// `met`: how many were met before.
+    /// Creates a resolver. `discovered` is the number of topics that already count towards
+    /// `kafka.topics_max`.
     pub(crate) fn new(ask: Ask, met: usize, watched: Watched) -> Self {
         let left = ask.config.kafka.topics_max.saturating_sub(met);
         Meeting {
@@ -88,8 +92,7 @@ impl Meeting {
         }
     }
 
-    /// # Errors
-    /// A refusal when there are too many.
+    /// Starts resolving a topic. Fails with a refusal if the topic would exceed `kafka.topics_max`.
     pub(crate) fn ask(&mut self, name: String) -> Result<()> {
         self.left = self.left.checked_sub(1).ok_or_else(|| {
             let most = self.ask.config.kafka.topics_max;
@@ -127,7 +130,7 @@ impl Meeting {
         self.asking.is_some()
     }
 
-    /// Closes what is not needed any more.
+    /// Closes the connections once they have been idle for [`IDLE_TIMEOUT`].
     pub(crate) fn tick(&mut self) {
         self.open.take_if(|(_, since)| since.elapsed() > STAYS_OPEN);
     }
@@ -137,16 +140,16 @@ impl Meeting {
         self.rejected_at.take_if(|at| at.elapsed() > REJECTION_LASTS).is_some()
     }
 
-    /// Why the stream stands still.
+    /// Returns why the stream is waiting for a topic, if it is.
     pub(crate) fn why(&self) -> Option<String> {
         let why = self.why.borrow();
         (self.is_asking() && !why.is_empty()).then(|| why.clone())
     }
 
-    /// The topic that was asked for, and perhaps others; cancel-safe, and never there where none was.
+    /// Waits for the result of the current request, or forever if there is none. This is
+    /// cancel-safe.
     ///
-    /// # Errors
-    /// A refusal when the keys cannot be placed as they were.
+    /// Fails with a refusal if the topic has fewer partitions than were recorded.
     pub(crate) async fn met(&mut self) -> Result<Resolved> {
         let Some(asking) = &mut self.asking else { return std::future::pending().await };
         let met = asking.ended().await;
@@ -183,7 +186,7 @@ impl Connections {
 }
 
 impl Ask {
-    /// Commits over how many partitions the topic's keys are placed.
+    /// Commits the partition count that the partitioner uses for the topic.
     async fn place(&self, sql: &mut Sql, name: &str, facts: &TopicFacts) -> Result<NewTopic> {
         let (config, there) = (&self.config, facts.partitions);
         let slot = &config.postgres.slot;
@@ -194,8 +197,10 @@ impl Ask {
         Ok((topic(config, name, partitions, facts.max_message_bytes, self.client_limit_bytes), there))
     }
 
-    /// The topics that stored rows lead to: the first event of each would stop the stream for a moment. Where they
-    /// cannot be read, or Kafka does not answer, each comes in its turn.
+    /// Fetches the metadata of the other topics to which stored rows are routed, so that the stream
+    /// need not pause for each.
+    ///
+    /// On any failure it returns nothing, and each topic is resolved at its first event.
     async fn others(&self, sql: &Sql, known: &str, most: usize) -> BTreeMap<String, TopicFacts> {
         let found = async {
             let mut topics = topics_of_rows(&sql.client, &self.config).await.ok()?;
@@ -207,7 +212,8 @@ impl Ask {
     }
 }
 
-/// Waits until the topic exists, or creates it. The inner error says why its name rules that out.
+/// Waits until the topic exists, or creates it. The inner error says why Kafka cannot have a topic
+/// with this name.
 async fn wait_for(
     config: &Config,
     name: &str,
@@ -238,7 +244,8 @@ async fn wait_for(
         let line = if is_wanted && !kafka::exists(&config.kafka, name).await.unwrap_or(true) {
             match kafka::make_topic(&config.kafka, name).await {
                 Ok(()) => continue,
-                // A session that ended here would be followed by one that comes no further, and calls itself ready.
+                // Keep waiting: a new session would report itself ready and then fail at the same
+                // event.
                 Err(e) => e.line(),
             }
         } else {
@@ -260,7 +267,7 @@ async fn wait_for(
     }
 }
 
-/// How much of the log waits; `None` where nobody says.
+/// Returns the amount of WAL that the slot has not confirmed, or `None` if it cannot be read.
 async fn waiting_bytes(config: &Config, sql: &mut Option<Sql>) -> Option<u64> {
     if sql.as_ref().is_none_or(|sql| sql.client.is_closed()) {
         *sql = postgres::connect(&config.postgres).await.ok();

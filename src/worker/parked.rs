@@ -1,4 +1,5 @@
-//! Retries parked events at an operator's request. This precedes the stream, so that no later event of a key overtakes them.
+//! Retries parked events at an operator's request. This runs before streaming, so that no later
+//! event of a key overtakes them.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -52,7 +53,7 @@ pub(crate) async fn deliver(
             result = &mut work => return result,
             _ = ticks.tick() => {}
         }
-        // This confirms nothing: the witness does not know the position yet.
+        // This confirms nothing, because the witness record does not have the position yet.
         stream.status(Lsn::from(0), Lsn::from(0), false).await?;
         stream.breathe().await?;
         if progress.borrow().elapsed() >= STUCK_AFTER {
@@ -65,9 +66,10 @@ struct Retry<'a> {
     store: Store<'a>,
     config: &'a Config,
     sources: Sources,
-    /// What is left of [`FAILURE_BUDGET`].
+    /// The remaining part of [`FAILURE_BUDGET`].
     budget: Duration,
-    /// Replaced after a failed delivery. The record exists with `delivery = "exactly_once"`.
+    /// The publisher, which is replaced after a failed delivery, and with `delivery =
+    /// "exactly_once"` the retry record.
     output: Option<(Publisher, Option<Delivered>)>,
 }
 
@@ -75,7 +77,8 @@ impl Retry<'_> {
     async fn run(&mut self, on_batch: impl Fn()) -> Result<()> {
         self.store.extend_requests().await?;
         if self.config.kafka.exactly_once {
-            // First, because the record may name an event that was given up since.
+            // Connect first, because the retry record might name an event that was skipped since
+            // and is about to be deleted.
             self.output = Some(self.connect().await?);
         }
         self.store.delete_given_up().await?;
@@ -98,13 +101,14 @@ impl Retry<'_> {
 
     /// Publishes the events of a key. If one fails, returns its index and the reason.
     ///
-    /// Batches start with one event and double. After a failure they start again, so the event at fault ends up alone.
+    /// Batches start with one event and double. After a failure the size returns to one, which
+    /// isolates the event at fault.
     async fn publish_key(&mut self, key: &Key, on_batch: impl Fn()) -> Result<Option<(usize, String)>> {
         let Some(source) = self.sources.tables.iter().find(|table| table.oid == key.table) else {
             return Ok(Some((0, "the event's table is no longer configured; restore its [[outbox]] section".to_owned())));
         };
         let outbox = source.outbox.clone();
-        // A batch is one Kafka transaction, so it cannot wait for a commit to make room in the window.
+        // A batch is one Kafka transaction, so it must fit into the in-flight window.
         let (window_events, _) = crate::kafka::window(&self.config.kafka, &self.config.worker);
         let (mut next, mut limit) = (0, 1);
         while next < key.ids.len() {
@@ -122,7 +126,8 @@ impl Retry<'_> {
             let events = self.store.read(key, &key.ids[next..next + count], &outbox).await?;
             let began = Instant::now();
             let (delivered, result) = publish(&mut publisher, record.as_mut(), key, &events).await;
-            // Before the next Kafka transaction, and before a new producer fences that of a newer worker.
+            // This must precede the next Kafka transaction, and any new producer, which could fence
+            // that of a newer worker.
             self.store.delete(&events[..delivered]).await?;
             let is_poison = result.as_ref().is_err_and(|e| e.kind == Kind::Refusal(Refusal::Poison));
             if result.is_ok() || is_poison {
@@ -151,7 +156,7 @@ impl Retry<'_> {
     async fn connect(&self) -> Result<(Publisher, Option<Delivered>)> {
         let (producer, _) = producer(self.config, self.store.client, "/parked").await?;
         let mut publisher = Publisher::new(self.config, self.sources.clone(), producer, None);
-        publisher.fence().await?; // the record cannot change after this
+        publisher.fence().await?; // the retry record cannot change after this
         let record = Delivered::read(self.config, self.store.client).await?;
         if let Some(record) = &record {
             let events = self.store.delete_up_to(record.marks()).await?;
@@ -172,7 +177,8 @@ fn reason(event: &Parked, error: &Error) -> String {
     }
 }
 
-/// Publishes a batch, in one Kafka transaction if there is a record. Returns how many events were delivered, also on failure.
+/// Publishes a batch, in one Kafka transaction if there is a retry record. Returns how many events
+/// were delivered, even on failure.
 async fn publish(
     publisher: &mut Publisher,
     record: Option<&mut Delivered>,

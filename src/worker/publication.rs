@@ -1,4 +1,4 @@
-//! The publication at a start: what was accepted, and what has changed since.
+//! Compares the publication with its recorded definition before a session starts.
 
 use crate::catalog::descriptor::{Descriptor, Difference};
 use crate::config::Config;
@@ -8,14 +8,14 @@ use crate::state::problem::Problem;
 use crate::state::{diagnosis, position};
 use crate::worker::settle;
 
-/// Gives what is accepted. `changed`: why the last session has ended.
+/// Returns the publication definition to stream with. Fails with a refusal if a change might have
+/// excluded rows from the stream.
 ///
-/// # Errors
-/// A refusal where rows may have been left out of the stream.
+/// `changed` is the error of the last session, if a publication change ended it.
 pub(crate) async fn check(
     sql: &Sql,
     config: &Config,
-    row: &position::Row,
+    row: &position::PositionRow,
     changed: &mut Option<Error>,
 ) -> Result<Descriptor> {
     let publication = &config.postgres.publication;
@@ -30,7 +30,7 @@ pub(crate) async fn check(
         (accepted, *changed) = (settled, None);
     }
     if let Some(error) = changed.take() {
-        return Err(error); // it was undone, and nobody knows what was written meanwhile
+        return Err(error); // the change was reverted, and rows written in between might be missing
     }
     match accepted.difference(&now, publication) {
         Difference::Changed(what) => return Err(Problem::PublicationChanged(what.into()).error()),

@@ -1,4 +1,5 @@
-//! A refusal: told, left in the position row for the operator's commands, and waited out.
+//! Handles a refusal: logs it, stores it in the position row for commands, and waits for an
+//! operator.
 
 use std::time::Duration;
 
@@ -11,11 +12,11 @@ use crate::postgres;
 use crate::state::{audit, position, refusal};
 use crate::worker::parked;
 
-/// How often a refused worker looks whether an operator has decided something.
+/// How often a halted worker checks whether an operator has run a command.
 const DECISION_POLL: Duration = Duration::from_secs(2);
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Stays up and not ready until an operator's command has left a new audit record.
+/// Keeps the worker alive but not ready until an operator's command has written a new audit record.
 pub(crate) async fn wait_for_decision(
     config: &Config,
     refusal: Refusal,
@@ -24,7 +25,8 @@ pub(crate) async fn wait_for_decision(
     stop: &mut watch::Receiver<bool>,
 ) {
     let mut told = false;
-    // Whoever reads the log may run a command at once, which has to find the record; but an outage does not hold the word up.
+    // Store the refusal before logging it, because an operator might run a command at once. The
+    // timeout keeps a database outage from delaying the log line.
     let recorded = timeout(RECORD_TIMEOUT, decision(config, refusal, error, seen, &mut told)).await;
     tracing::error!(ready = false, refusal = refusal.name(), detail = %error.detail, "refused: {}", error.line());
     let mut looked = recorded.unwrap_or_else(|_| Err(Error::wait("PostgreSQL did not answer in time")));
@@ -49,13 +51,15 @@ pub(crate) async fn wait_for_decision(
     }
 }
 
-/// Once that is delivered, there may be room for the event.
+/// Returns whether an operator has asked to retry or skip parked events, which might free space to
+/// park the unpublishable one.
 async fn is_asked(config: &Config) -> Result<bool> {
     let sql = postgres::connect(&config.postgres).await?;
     parked::is_asked(&sql.client, config).await
 }
 
-/// The newest decision of an operator.
+/// Stores the refusal in the position row if necessary, and returns the id of the newest audit
+/// record.
 async fn decision(
     config: &Config,
     refusal: Refusal,
@@ -65,17 +69,17 @@ async fn decision(
 ) -> Result<i64> {
     let sql = postgres::connect(&config.postgres).await?;
     let (last, _) = audit::last_decision(&sql.client, &config.postgres.slot, i64::MAX).await?;
-    // A row that a newer version has made is not for us to write; behind a seal nothing must be written.
+    // This worker must not write to a newer version's schema, or to a sealed database.
     let is_decided = *told && seen.is_some_and(|seen| seen != last);
     if !is_decided && !matches!(refusal, Refusal::Schema | Refusal::Sealed) {
         let record = refusal::refusal_record(refusal, error, seen);
-        // Another worker that tries clears it.
+        // Another worker clears the refusal when it tries to start, so it is written again.
         *told |= position::record_refusal(&sql.client, &config.postgres.slot, &record, *told).await?;
     }
     Ok(last)
 }
 
-/// Records the refusal for the operator's commands; the log has it anyway.
+/// Stores the refusal in the position row before the worker exits. A failure is only logged.
 pub(crate) async fn leave_word(config: &Config, refusal: Refusal, error: &Error, seen: Option<i64>) {
     if let Err(e) = decision(config, refusal, error, seen, &mut false).await {
         tracing::warn!("could not record why the worker halted: {}", e.line());

@@ -1,5 +1,9 @@
-//! The record of which parked events were published, for `delivery = "exactly_once"`. It is committed with the events in the
-//! witness topic. The database may still hold them after a crash, or hold them again after a failover to a lagging standby.
+//! The retry record, which lists the parked events that were published with `delivery =
+//! "exactly_once"`.
+//!
+//! It is written to the witness topic in the same Kafka transaction as the events. That prevents
+//! duplicates if the database still has them after a crash, or has them again after a failover to a
+//! lagging standby server.
 
 use serde::Deserialize;
 use serde_json::json;
@@ -13,7 +17,7 @@ use crate::postgres::time::postgres_micros;
 use crate::state::facts::identify_by_sql;
 use crate::state::parked::{Key, Mark, Parked};
 
-/// The record covers this many keys. Every transaction writes all of it.
+/// The retry record covers at most this many keys, because every transaction writes all of it.
 const KEYS_MAX: usize = 200;
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -30,7 +34,8 @@ pub(crate) struct Delivered {
 }
 
 impl Delivered {
-    /// Returns `None` unless events are published in transactions.
+    /// Reads the retry record from the witness topic. Returns `None` unless events are published in
+    /// transactions.
     pub(crate) async fn read(config: &Config, client: &Client) -> Result<Option<Self>> {
         let (Witness::Kafka { topic }, true) = (&config.witness, config.kafka.exactly_once) else {
             return Ok(None);

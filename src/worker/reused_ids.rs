@@ -29,9 +29,10 @@ pub(crate) struct ReusedIdsCheck {
 }
 
 impl ReusedIdsCheck {
-    /// Starts a search if the database might have lost published events. Call it before the position row is taken.
+    /// Starts a search if the database might have lost published events. Call it before the worker
+    /// takes over the position row.
     ///
-    /// `is_older_copy`: the start check has found that this server lacks something that was published.
+    /// `is_older_copy` means that the start check found this server to lack published events.
     pub(crate) async fn start(
         &mut self,
         config: &Config,
@@ -76,7 +77,7 @@ async fn search(
     let routed = timeout(KAFKA_TIMEOUT, routed_topics(config)).await;
     let mut topics = routed.map_err(|_| Error::wait("Kafka did not list its topics in time"))??;
     topics.extend(config.topics().into_iter().chain(row.met(config)));
-    // What this worker is about to publish must not count as an older record.
+    // The records that this worker is about to publish must not count as older ones.
     let ends = high_watermarks(&config.kafka, BTreeSet::new(), topics.clone());
     if let Ok(Ok(ends)) = timeout(KAFKA_TIMEOUT, ends).await {
         forks.set_end_offsets(&ends);

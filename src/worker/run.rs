@@ -1,4 +1,5 @@
-//! `run`: one start and one session after the other, what follows from the end of each, and how long to wait between them.
+//! The worker's main loop: starts sessions, handles the way each one ends, and backs off between
+//! them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,8 +23,8 @@ const BACKOFF_MIN: Duration = Duration::from_millis(100);
 
 /// Runs the worker until `stop` becomes true.
 ///
-/// # Errors
-/// A mistake found before the first session, or, with `exit_on_refusal`, a refusal.
+/// Fails on a configuration error before the first session, or on a refusal if `exit_on_refusal` is
+/// set.
 pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()> {
     announce(config);
     postgres::login::limit_retries();
@@ -33,7 +34,8 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
     let pruning = |retention| AbortOnDrop(tokio::spawn(prune::keep_pruning(config.clone(), retention)));
     let _pruning = config.prune.retention.map(pruning);
     let mut memory = Memory::new(config);
-    // From then on a mistake is waited out: nobody is there to read it.
+    // Once startup has succeeded, configuration errors are retried, because no operator is likely
+    // to be watching.
     let mut settled = false;
     let mut backoff = BACKOFF_MIN;
     let mut wait_log = Throttle::default();
@@ -42,15 +44,16 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
             Ok(Attempt::Stopped) => return Ok(()),
             Ok(Attempt::Ended(outcome)) => {
                 settled = true;
-                // Of several in one transaction each costs a session.
+                // Each event that the broker rejects ends a session, and one transaction can have
+                // many, so do not back off.
                 if outcome.advanced || outcome.refused.is_some() {
                     backoff = BACKOFF_MIN;
                 }
                 if outcome.advanced {
-                    wait_log.reset(); // what ends it now is not what ended the last one
+                    wait_log.reset(); // the next error is unrelated to the previous one
                 }
                 match outcome.result {
-                    // The next start tells whether the change has left rows out.
+                    // The next start checks whether the change excluded rows from the stream.
                     Err(error) if error.kind == Kind::Refusal(Refusal::Publication) => {
                         tracing::info!("checking the WAL for rows that a publication change excluded from the stream: {}", error.diagnostic().message());
                         memory.opening.changed = Some(error);
@@ -67,7 +70,7 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
         if memory.untaken.as_ref().is_some_and(|why| why.to_string() == error.line()) {
             board.enter(State::Blocked, error.diagnostic());
         }
-        // A worker that waits for the slot has found everything in order, too.
+        // A standby worker has passed the startup checks too.
         settled |= error.kind == Kind::Standby;
         match error.kind {
             Kind::Mistake if !settled => return Err(error),
@@ -77,7 +80,7 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
                     return Err(error);
                 }
                 wait_for_decision(config, refusal, &error, memory.opening.decision(), &mut stop).await;
-                // While the operator's command is at work, slot and row may be missing.
+                // The slot and the position row might be missing while the operator's command runs.
                 settled = true;
                 wait_log.reset();
                 backoff = BACKOFF_MIN;
@@ -91,7 +94,7 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
                         error.line()
                     );
                 }
-                // Jitter, so that two workers do not knock in step.
+                // Jitter keeps two workers from retrying in lockstep.
                 let pause = backoff.mul_f64(0.5 + fastrand::f64() / 2.0);
                 backoff = (backoff * 2).min(config.worker.reconnect_max);
                 tokio::select! {
@@ -123,7 +126,7 @@ fn announce(config: &Config) {
     }
 }
 
-/// Shows that the worker's thread does not hang.
+/// Updates the liveness heartbeat every second, to show that the worker's thread is not stuck.
 async fn turns(board: Arc<Board>) -> Result<()> {
     loop {
         board.turn();
@@ -132,7 +135,7 @@ async fn turns(board: Arc<Board>) -> Result<()> {
 }
 
 enum Attempt {
-    /// Asked to stop before the stream began.
+    /// The worker was asked to stop before streaming began.
     Stopped,
     Ended(Box<Outcome>),
 }

@@ -1,8 +1,8 @@
-//! Changes of the publication that have left no row out.
+//! Checks in the WAL whether a publication change excluded any row from the stream.
 //!
-//! Operators and the tools that they use apply the same settings again and again. Each time the catalogs say that
-//! something was changed, and not whether rows were missed. The log does: `test_decoding` knows no publication, so a copy of
-//! the slot with it brings every insert from the position on, and pgoutput must have brought as many.
+//! Operators and their tools often reapply the same settings. The catalogs then show a change, but
+//! not whether rows were missed. `test_decoding` ignores publications, so a copy of the slot with
+//! that plugin returns every insert since the position, and pgoutput must return as many.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,12 +18,15 @@ use crate::output::Waiting;
 use crate::postgres::sql_error;
 use crate::state::position;
 
-/// `$1` slot, `$2` its copy, `$3` publication, `$4` OIDs of the outbox tables, `$5` those and their partitions, `$6`
-/// transactions that may have ended.
+/// Returns the number of inserts that pgoutput omits, whether an unknown table was written to, and
+/// the number of open writers.
 ///
-/// Rows that one statement has written may share a place in the log, so they are counted. Of a relation that has
-/// another name now, or none, nobody can tell whether it was an outbox table then. Names are compared with the catalogs,
-/// because `to_regclass` fails for a schema on which the role has no USAGE.
+/// `$1` is the slot, `$2` its copy, `$3` the publication, `$4` the OIDs of the outbox tables, `$5`
+/// those with their partitions, and `$6` the writers that might have ended.
+///
+/// Rows of one statement can share an LSN, so they are counted. A relation that was renamed or
+/// dropped might have been an outbox table. Names are compared with the catalogs, because
+/// `to_regclass` fails for a schema on which the role has no USAGE.
 const MISSED_SQL: &str = r#"
 WITH upto AS MATERIALIZED (SELECT pg_current_wal_insert_lsn() AS lsn),
 logged AS MATERIALIZED (
@@ -46,8 +49,9 @@ SELECT (SELECT coalesce(sum(w.rows - coalesce(s.rows, 0)), 0)::bigint FROM writt
                       FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace),
        (SELECT count(*) FROM unnest($6::text[]) writer WHERE NOT EXISTS (SELECT FROM logged WHERE ends AND xid::text = writer))"#;
 
-/// Transactions that have written, and have a lock of writers on the outbox tables (`$1`, with their partitions), also
-/// prepared ones. The oldest number of each is its own, the others are those of its subtransactions.
+/// Lists the transactions, including prepared ones, that have written and hold a write lock on an
+/// outbox table or partition in `$1`. The oldest xid of each is its own; the others belong to its
+/// subtransactions.
 const WRITERS_SQL: &str = "
 SELECT (array_agg(own.transactionid::text ORDER BY age(own.transactionid) DESC))[1]
 FROM (SELECT DISTINCT virtualtransaction FROM pg_locks
@@ -57,18 +61,17 @@ FROM (SELECT DISTINCT virtualtransaction FROM pg_locks
 JOIN pg_locks own USING (virtualtransaction)
 WHERE own.locktype = 'transactionid' AND own.mode = 'ExclusiveLock' AND own.granted GROUP BY virtualtransaction";
 
-/// So long they may take to end by themselves.
+/// How long to wait for open writers to finish.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// How much of the log is looked into is bounded by the time that it takes.
-const LOOK_LIMIT: &str = "SET statement_timeout = '120s'; SET client_encoding = 'SQL_ASCII'"; // nothing but numbers is to come
+/// Limits the time, and thereby the amount of WAL, that the check may take.
+const LOOK_LIMIT: &str = "SET statement_timeout = '120s'; SET client_encoding = 'SQL_ASCII'"; // the query returns no text
 const NO_LOOK_LIMIT: &str = "RESET statement_timeout; SET client_encoding = 'UTF8'";
 
-/// Gives what is accepted from now on, where the change has been looked into and has missed nothing. The slot must
-/// not be in use.
+/// Records and returns the new publication definition if the change excluded no row; otherwise
+/// returns `None`.
 ///
-/// # Errors
-/// A wait when somebody else has the slot, or still writes to the outbox: what was written under the old catalogs is in
-/// the log only once it is committed.
+/// Fails with a transient error if the slot is in use, or if an earlier writer to the outbox is
+/// still open, because its rows can be decoded only after it commits.
 pub(crate) async fn settled(
     client: &Client,
     config: &Config,
@@ -105,33 +108,33 @@ pub(crate) async fn settled(
 }
 
 struct Missed {
-    /// That pgoutput has not brought.
+    /// The number of inserts that pgoutput did not return.
     rows: i64,
-    /// Writers whose end is not in the log yet.
+    /// The number of writers whose commit is not in the WAL yet.
     open: i64,
 }
 
 async fn missed(client: &Client, config: &Config, accepted: &Descriptor, now: &Descriptor) -> Result<Missed> {
     let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
     let tables: Vec<u32> = now.tables.values().flatten().map(|table| table.oid).collect();
-    // A partition may have been detached since.
+    // A partition might have been detached since.
     let leaves = |of: &Descriptor| -> Vec<u32> {
         now.tables.keys().flat_map(|table| of.leaves_of(table)).map(|(oid, _, _)| oid).collect()
     };
     let heaps = [tables.clone(), leaves(accepted), leaves(now)].concat();
     let failed = |e| sql_error("could not inspect the WAL", e);
     let writers = wait_for_writers(client, &heaps).await?;
-    // A commit that waited for no disk is decoded only once a later one has.
+    // An asynchronous commit can be decoded only after the WAL is flushed.
     position::flush_log(client, slot).await.map_err(failed)?;
     let copy = format!("outbox_tailer_look_{:016x}", fastrand::u64(..));
-    // It would go with the session, which the worker keeps.
+    // The temporary copy is dropped explicitly below, because the worker keeps this SQL session.
     let make =
         "SELECT pg_copy_logical_replication_slot($1::text::name, $2::text::name, true, 'test_decoding')";
     client.execute(make, &[slot, &copy]).await.map_err(failed)?;
     client.batch_execute(LOOK_LIMIT).await.map_err(failed)?;
     let looked = client.query_one(MISSED_SQL, &[slot, &copy, publication, &tables, &heaps, &writers]).await;
     client.batch_execute(NO_LOOK_LIMIT).await.map_err(failed)?;
-    // After an error the server may have dropped it by itself.
+    // After an error, the server might already have dropped the copy.
     let drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1::text::name";
     let dropped = client.execute(drop, &[&copy]).await;
     let looked = looked.map_err(failed)?;
@@ -142,8 +145,10 @@ async fn missed(client: &Client, config: &Config, accepted: &Descriptor, now: &D
     Ok(Missed { rows: looked.get(0), open: looked.get(2) })
 }
 
-/// What was written under the old catalogs is decoded with them whenever it is committed. Gives those who are still
-/// open, or wait after their commit for synchronous replication, and so perhaps for us.
+/// Waits briefly for the outbox's current writers. Returns those that are still open, or are
+/// committed but wait for synchronous replication, possibly for this worker.
+///
+/// They matter because their rows are decoded with the old catalogs, whenever they commit.
 async fn wait_for_writers(client: &Client, heaps: &[u32]) -> Result<Vec<String>> {
     let writers = async || -> Result<BTreeSet<String>> {
         let found = client.query(WRITERS_SQL, &[&heaps]).await;

@@ -1,7 +1,7 @@
-//! Whether a worker could take over that stands by while another one has the slot.
+//! Checks whether a standby worker could take over from the worker that has the slot.
 //!
-//! It does all that a start does short of the slot, and only reads: whoever relies on it must hear of a wrong password, a
-//! topic that is missing or a restored copy now, and not when the other worker is gone.
+//! It runs the read-only startup checks, so that a wrong password, a missing topic or a restored
+//! database is reported before the active worker fails.
 
 use std::time::{Duration, Instant};
 
@@ -15,10 +15,10 @@ use crate::postgres::replication::Session;
 use crate::state::problem::Problem;
 use crate::state::snapshot::Snapshot;
 
-/// How long a good answer holds.
+/// How long a successful check stays valid.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// When everything was last found in order.
+/// The time of the last successful takeover check.
 #[derive(Debug, Default)]
 pub(crate) struct Standby(Option<Instant>);
 
@@ -27,7 +27,8 @@ impl Standby {
         self.0.is_some_and(|at| at.elapsed() < LOOK_INTERVAL)
     }
 
-    /// Gives why it stands by, or what would keep it from taking over.
+    /// Returns `in_use` if this worker could take over, or else the error that would prevent it.
+    /// `check` runs only if the last result has expired.
     pub(crate) async fn judge(&mut self, in_use: Error, look: impl Future<Output = Result<()>>) -> Error {
         if self.is_sure() {
             return in_use;
@@ -38,7 +39,8 @@ impl Standby {
                 self.0 = Some(Instant::now());
                 in_use
             }
-            // The worker at work tells a refusal, and an operator's decision is meant for that one. This one looks again.
+            // Only the active worker halts and waits for an operator. A standby worker keeps
+            // retrying.
             Err(e) if matches!(e.kind, Kind::Refusal(_)) => {
                 Error::wait(format!("this standby worker would not be able to take over: {}", e.line()))
             }
@@ -47,8 +49,7 @@ impl Standby {
     }
 }
 
-/// # Errors
-/// What a start would end with.
+/// Runs the read-only startup checks, and fails with the error that a real start would get.
 pub(crate) async fn look(
     config: &Config,
     sql: &Sql,

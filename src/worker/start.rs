@@ -1,6 +1,7 @@
-//! One start: everything between nothing and a running stream.
+//! Performs the I/O that starts a streaming session.
 //!
-//! What comes next, and whether the stream may start, is decided in [`crate::core::opening`]; here is the I/O.
+//! The `Startup` state machine in [`crate::core`] decides the order of the steps, and whether
+//! streaming may start.
 
 mod consistency;
 
@@ -28,7 +29,7 @@ use crate::postgres::replication::{self, Stream};
 use crate::postgres::{self, Sql};
 use crate::state::diagnosis;
 use crate::state::lost_topics::TopicNotes;
-use crate::state::position::Row;
+use crate::state::position::PositionRow;
 use crate::state::problem::Problem;
 use crate::state::{aside, audit, facts, position, refusal};
 use crate::worker::destination::{Connecting, Destination, connect};
@@ -40,21 +41,22 @@ use crate::worker::session::Session;
 use crate::worker::session::transactions::Transactions;
 use crate::worker::{parked, publication, standby};
 
-/// Far more than a step takes: a connection that leads nowhere must not hold a start up for ever.
+/// The time limit for one startup step. It is generous, and only keeps a dead connection from
+/// blocking the start forever.
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 const STATUS_INTERVAL_MAX: Duration = Duration::from_secs(10);
 const TICK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// After this long without a producer id for its transactions, the worker reports that it is blocked.
 const FENCE_SLOW: Duration = Duration::from_secs(8);
 const NO_COORDINATOR: &str = "Kafka's transaction coordinator is not answering; check that the brokers can create topic __transaction_state and that its replicas are in sync (transaction.state.log.replication.factor, transaction.state.log.min.isr)";
-/// With `wal_sender_timeout = 0`.
+/// The minimum silence timeout if `wal_sender_timeout` is 0.
 const SILENCE_UNKNOWN: Duration = Duration::from_secs(600);
 
-/// # Errors
-/// Why there is no stream.
+/// Runs all startup steps and returns a session that is ready to stream.
 pub(crate) async fn start(config: &Config, board: &Arc<Board>, memory: &mut Memory) -> Result<Session> {
-    // Beside all that PostgreSQL is asked: librdkafka takes the longest. Not where another worker most likely has the slot.
-    // A transactional.id takes the server's identifier.
+    // Creating the producer takes longest, so it overlaps with the queries. Exceptions: a standby
+    // worker will probably not need a producer, and a transactional.id needs the server's system
+    // identifier first.
     let early = !memory.standby.is_sure() && !config.kafka.exactly_once;
     let connecting = early.then(|| connect(config, None));
     let sql = postgres::connect(&config.postgres).await?;
@@ -99,11 +101,11 @@ struct Start<'a> {
     found: Found,
 }
 
-/// What the steps have brought so far.
+/// The results of the startup steps so far.
 #[derive(Default)]
 struct Found {
     slot: Option<Slot>,
-    row: Option<Row>,
+    row: Option<PositionRow>,
     ownership: Option<Ownership>,
     replication: Option<replication::Session>,
     accepted: Option<Descriptor>,
@@ -116,7 +118,7 @@ struct Found {
     taken: Option<Taken>,
 }
 
-/// What an earlier step has brought.
+/// Unwraps the result of an earlier startup step. A missing result is a bug.
 fn brought<T>(found: Option<T>) -> Result<T> {
     found.ok_or_else(|| Error::bug("a startup step ran before a step that it depends on"))
 }
@@ -128,7 +130,7 @@ impl Start<'_> {
         match step {
             Step::Decision => {
                 let since = opening.decision().unwrap_or(i64::MAX);
-                // What is wrong with the worker's own tables is told with the next look.
+                // If the worker's own tables cannot be read, a later step reports that.
                 if let Ok((newest, started_over)) = audit::last_decision(client, slot, since).await {
                     opening.decided(newest, started_over);
                 }
@@ -140,7 +142,7 @@ impl Start<'_> {
             Step::Row => {
                 self.found.row = position::read(client, slot).await?;
                 opening
-                    .row(self.found.row.as_ref().map(Row::persisted))
+                    .row(self.found.row.as_ref().map(PositionRow::persisted))
                     .map_err(|why| Problem::from(why).error())?;
             }
             Step::Allowed => self.allowed().await?,
@@ -149,7 +151,7 @@ impl Start<'_> {
             Step::Kafka => self.kafka().await?,
             Step::Witness => {
                 let system = &opening.here().system.identifier;
-                // With `exactly_once` the second look counts, after the fence.
+                // With `exactly_once`, only the second read, after fencing, has to be exact.
                 let first = self.config.kafka.exactly_once && self.found.stream.is_none();
                 let witness = if first {
                     witness::read(self.config, system).await?
@@ -169,7 +171,7 @@ impl Start<'_> {
                 let asides = aside::read(client, slot, self.config.worker.set_aside).await?;
                 brought(self.found.relay.as_mut())?.remember(asides);
             }
-            Step::Begin => {} // the last
+            Step::Begin => {} // handled by `start`
         }
         Ok(())
     }
@@ -207,7 +209,8 @@ impl Start<'_> {
         Ok(())
     }
 
-    /// Another worker has the slot. Gives why this one waits: for that, or for what would keep it from taking over.
+    /// Returns why this standby worker waits: another worker has the slot, or something would
+    /// prevent a takeover.
     async fn stand_by(self, in_use: NoStart) -> Result<Error> {
         let Start { config, memory, sql, connecting, found, .. } = self;
         let mut replication = brought(found.replication)?;
@@ -264,7 +267,8 @@ impl Start<'_> {
         }
         let is_promoted =
             brought(self.found.row.as_ref())?.timeline < self.memory.opening.here().system.timeline;
-        // Without a witness, a restored snapshot that has its slot passes the start check.
+        // Without a witness topic, a restored disk snapshot that includes the slot passes the start
+        // check.
         if is_promoted || self.config.witness == Witness::None {
             self.check_reused_ids(start.phantom.is_some()).await;
         }
@@ -285,7 +289,8 @@ impl Start<'_> {
         Ok(())
     }
 
-    /// The server hears from us meanwhile.
+    /// Fences earlier transactional producers, and meanwhile sends status updates to keep the
+    /// replication connection alive.
     async fn fence(&mut self) -> Result<()> {
         let (found, nothing) = (&mut self.found, Lsn::from(0));
         let stream = brought(found.stream.as_mut())?;
@@ -305,7 +310,8 @@ impl Start<'_> {
         }
     }
 
-    /// Runs when the position can no longer move, and before the row records the server's timeline.
+    /// Checks the slot's consistent point. This must run once no other worker can move the
+    /// position, and before the row records the server's timeline.
     async fn verify_consistency(&mut self, board: &Board) -> Result<()> {
         let (opening, found) = (&self.memory.opening, &mut self.found);
         let (from, row) = (opening.start().from, brought(found.row.as_ref())?);
@@ -318,12 +324,13 @@ impl Start<'_> {
 
     async fn take(&mut self) -> Result<()> {
         let (opening, slot) = (&mut self.memory.opening, &self.config.postgres.slot);
-        // A host name and a process id may be those of another container.
+        // The random suffix is needed because containers can share a host name and a process id.
         let instance = format!("{}/{:08x}", self.config.worker.instance, fastrand::u32(..));
         let row = brought(self.found.row.as_ref())?;
         let (position, known, timeline) =
             (opening.start().from, opening.known_epoch(), opening.here().system.timeline);
-        // More come only with a new position, and then the row is not taken.
+        // Reading this first is safe: more events are quarantined only with a new position, which
+        // makes the takeover fail.
         let kept = aside::last_kept(&self.sql.client, slot, position).await?;
         let epoch = position::take(&self.sql.client, slot, row, position, known, timeline, &instance).await?;
         self.found.taken = Some(opening.taken(epoch, instance, kept));
@@ -367,7 +374,8 @@ impl Start<'_> {
             _ => None,
         };
         if memory.unwitnessed && transactions.is_none() {
-            // What is published while the witness takes nothing would be repeated by each session.
+            // Test the witness topic first. While it rejects writes, every session would publish
+            // the same events again.
             witness::write_once(config, &Record::new(slot, taken.record.clone(), false)).await?;
         }
         let writer = if transactions.is_none() { Writer::new(config)? } else { None };
@@ -425,7 +433,8 @@ impl Start<'_> {
     }
 }
 
-/// What the session keeps within. `silences`: how many sessions in a row have ended because the server said nothing.
+/// Returns the session's limits and intervals. `silences` counts the recent sessions that ended
+/// with a silent server.
 fn bounds(config: &Config, producer: &Producer, sender_timeout: Option<Duration>, silences: u32) -> Bounds {
     let (window_events, window_bytes) = kafka::window(&config.kafka, &config.worker);
     Bounds {
@@ -435,11 +444,13 @@ fn bounds(config: &Config, producer: &Producer, sender_timeout: Option<Duration>
         knows_limits: producer.knows_limits,
         position_interval: config.worker.position_interval,
         idle_interval: config.worker.idle_interval,
-        // Well below half of the time after which the server ends a silent connection.
+        // This stays well below half of `wal_sender_timeout`, after which the server closes a
+        // silent connection.
         status_interval: sender_timeout.map_or(STATUS_INTERVAL_MAX, |t| (t / 4).min(STATUS_INTERVAL_MAX)),
-        // While it decodes a transaction that sends nothing, the server answers only after half of
-        // its own time-out, and without one not at all. Up to version 15 it does not while it passes over a
-        // table that was written anew: the next session would come to the same place, and needs more time.
+        // While the server decodes a transaction that sends nothing, it answers only after half of
+        // `wal_sender_timeout`, or never if that is 0. Up to version 15 it is also silent while it
+        // skips a rewritten table. The next session would reach the same WAL, so the timeout
+        // doubles each time.
         silence_timeout: config.postgres.silence_timeout.max(sender_timeout.unwrap_or(SILENCE_UNKNOWN))
             * 2u32.pow(silences),
         shutdown_timeout: config.worker.shutdown_timeout,

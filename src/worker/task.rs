@@ -1,10 +1,10 @@
-//! Tasks that belong to somebody.
+//! Background tasks that end with their owner.
 
 use tokio::task::JoinHandle;
 
 use crate::error::{Error, Result};
 
-/// A task that ends with whoever waits for it.
+/// A task handle that aborts the task when it is dropped.
 pub(crate) struct AbortOnDrop<T>(pub JoinHandle<Result<T>>);
 
 impl<T> AbortOnDrop<T> {
@@ -12,7 +12,8 @@ impl<T> AbortOnDrop<T> {
         self.ended().await
     }
 
-    /// The same, cancel-safe; not to be asked again afterwards.
+    /// Waits for the task's result. This is cancel-safe, but must not be called again after it has
+    /// returned.
     pub(crate) async fn ended(&mut self) -> Result<T> {
         (&mut self.0).await.map_err(|e| Error::bug("a background task panicked or was cancelled").because(e))?
     }

@@ -49,7 +49,7 @@ pub(super) fn fill(
         {
             added
         }
-        _ => &[], // a column of the copy is gone, so one that looks new may be that column renamed
+        _ => &[], // a column of the copy is missing, so a new column might be that one renamed
     };
     // A default cannot stand in for the id, key or payload that the event was written with.
     let is_usable = |added: &&TableColumn| {

@@ -1,4 +1,4 @@
-//! What the position row says.
+//! Reads the position row.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::postgres::sql_error;
 use crate::state::refusal::LastRefusal;
 use crate::state::{audit, schema};
 
-/// What the position row says.
+/// A slot's row in `outbox_tailer.position`.
 #[derive(Debug, Clone)]
 pub(crate) struct PositionRow {
     pub system_identifier: String,
@@ -25,49 +25,53 @@ pub(crate) struct PositionRow {
     pub descriptor: Descriptor,
     pub confirmed: Lsn,
     pub epoch: i64,
-    /// Who took the slot for this epoch; `None` before the first.
+    /// The worker instance that acquired this epoch, or `None` if no worker has started yet.
     pub instance: Option<String>,
     pub kafka_cluster: Option<String>,
     pub partitions: BTreeMap<String, i32>,
     pub refusal: Option<LastRefusal>,
-    /// The stream has ended here on purpose.
+    /// Set if `handover --seal` has ended streaming from this slot.
     pub seal: Option<Seal>,
 }
 
-/// What `handover --seal` has left in the audit record, to be read on the server to which that moves.
+/// The audit detail that `handover --seal` writes, to be read on the server to which the database
+/// moves.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct Seal {
-    /// The tables are the same files as then, as after an upgrade: numbers of transactions mean what they
-    /// meant. Not so after a dump and its restore, or in a logical copy.
+    /// Whether the data files are those of the sealed server, as after `pg_upgrade`, so that
+    /// transaction ids keep their meaning. False after a dump and restore, or in a logical copy.
     pub same_files: bool,
-    /// When it was written, in seconds since 1970.
+    /// When the seal was written, in seconds since 1970.
     pub at: f64,
-    /// The sum of what each table held, by its name: all of it was delivered. `None`: nobody has made sure of
-    /// that yet, `--seal` has only kept the worker away.
+    /// A checksum of each table's rows, all of which were delivered, by table name. `None` if
+    /// `--seal` has only stopped the worker and has not verified delivery yet.
     pub held: Option<BTreeMap<String, String>>,
 }
 
 impl PositionRow {
-    /// Whether the slot has carried all of a table, as it is `now`. An upgrade writes filters in another way.
+    /// Returns whether the slot has streamed every row that the table's current definition
+    /// publishes. After an upgrade only the OID is compared, because row filters are then stored
+    /// differently.
     pub(crate) fn carries(&self, now: &Table) -> bool {
         let is_upgraded = self.seal.as_ref().is_some_and(|seal| seal.same_files);
         let is_known = || self.descriptor.tables.values().flatten().any(|was| was.oid == now.oid);
         self.descriptor.carries(now) || (is_upgraded && is_known())
     }
 
-    /// Whether every row of a partition was streamed or is on record, as it is `now`. An upgrade writes the
-    /// catalogs anew, and keeps the files.
+    /// Returns whether every row of a partition was streamed or is recorded as not streamed.
     pub(crate) fn traces(&self, leaf: &str, now: &Leaf) -> bool {
         self.descriptor.leaves.get(leaf).is_some_and(|was| was.traced) && !self.was_detached(leaf, now)
     }
 
-    /// Whether a partition was detached for a while, as it is `now`.
+    /// Returns whether a partition was detached and reattached. An upgrade rewrites the catalogs,
+    /// which does not count.
     pub(crate) fn was_detached(&self, leaf: &str, now: &Leaf) -> bool {
         let is_upgraded = self.seal.as_ref().is_some_and(|seal| seal.same_files);
         self.descriptor.leaves.get(leaf).is_some_and(|was| !is_upgraded && !was.is_same(now))
     }
 
-    /// The topics that rows have led to, and still may, besides those that the configuration names.
+    /// Returns the recorded topics that a configured topic pattern can still produce, without those
+    /// that the configuration names.
     pub(crate) fn met(&self, config: &Config) -> Vec<String> {
         let named = config.topics();
         let patterns =
@@ -77,7 +81,7 @@ impl PositionRow {
         self.partitions.keys().filter(may_be).cloned().collect()
     }
 
-    /// What the start check wants to know.
+    /// Returns the fields that the start check needs.
     pub(crate) fn persisted(&self) -> Persisted<'_> {
         Persisted {
             system_identifier: &self.system_identifier,
@@ -89,19 +93,15 @@ impl PositionRow {
     }
 }
 
-/// Reads the row of a slot.
-///
-/// # Errors
-/// A mistake when the worker's tables are not there, a refusal when a newer version made them.
+/// Reads the position row of a slot. Fails if schema `outbox_tailer` is missing, too old or too
+/// new.
 pub(crate) async fn read(client: &impl GenericClient, slot: &str) -> Result<Option<PositionRow>> {
     schema::check(client).await?;
     read_unchecked(client, slot).await
 }
 
-/// The same before an older schema is migrated: no migration has changed this table yet.
-///
-/// # Errors
-/// A refusal when a newer version made the worker's tables.
+/// Reads the position row even if schema `outbox_tailer` is too old, because no migration has
+/// changed this table yet.
 pub(crate) async fn read_to_migrate(client: &Client, slot: &str) -> Result<Option<PositionRow>> {
     match schema::check(client).await {
         Err(e) if e.kind != Kind::Mistake => Err(e),

@@ -1,4 +1,4 @@
-//! The row as somebody sees it who only watches.
+//! Reads the position row for display.
 
 use std::time::SystemTime;
 
@@ -12,14 +12,16 @@ use crate::postgres::sql_error;
 pub(crate) struct Seen {
     pub confirmed: Lsn,
     pub updated_at: SystemTime,
-    /// Commit of the last event at or before `confirmed`.
+    /// The commit time of the last event at or before `confirmed`.
     pub committed_at: Option<SystemTime>,
     pub instance: Option<String>,
     pub epoch: i64,
 }
 
-/// `None` where it may not be read, or is locked for longer than `lock_timeout`. `by_clock`: what the server's times are
-/// by the clock of whoever asks.
+/// Reads the position row, or returns `None` if it is missing, unreadable, or locked for longer
+/// than `lock_timeout`.
+///
+/// `to_local_clock` converts the server's times to the caller's clock.
 pub(crate) async fn see(
     client: &Client,
     slot: &str,
@@ -37,7 +39,7 @@ pub(crate) async fn see(
     })
 }
 
-/// The publications of all slots that have a position here.
+/// Returns the publications of all slots that have a position row in this database.
 pub(crate) async fn publications(client: &Client) -> Result<Vec<String>> {
     let rows = client.query("SELECT publication FROM outbox_tailer.position", &[]).await;
     let rows = rows.map_err(|e| sql_error("could not read the position rows", e))?;

@@ -1,4 +1,4 @@
-//! Moves the position, or says why it did not move.
+//! Moves the position, or determines why it could not be moved.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::state::refusal::publication_refusal;
 use crate::state::watermark;
 use crate::worker::keeper::{AdvanceError, Moved, Request, Store};
 
-/// Row and publication, as a statement has found them.
+/// The position row and the current publication definition, as one statement read them.
 struct Found {
     now: Descriptor,
     epoch: Option<i64>,
@@ -41,7 +41,7 @@ impl Store {
         }
     }
 
-    /// Stages those of the events that are not staged yet.
+    /// Stages the quarantined events that are not staged yet.
     pub(super) async fn stage(&mut self, asides: &[Arc<Aside>]) -> Result<(), AdvanceError> {
         let mut rest = &asides[asides.partition_point(|aside| Some(aside.place) <= self.last_staged)..];
         while !rest.is_empty() {
@@ -67,7 +67,8 @@ impl Store {
                     Err(why) => return Ok(Moved::Busy(why)),
                 }
             }
-            // The time is that of the last event before the position.
+            // The commit time belongs to the requested position, so an earlier LSN does not store
+            // it.
             let committed_at = position.commit_time_micros.filter(|_| lsn == position.lsn).map(system_time);
             let mut parameters: Vec<&(dyn ToSql + Sync)> = vec![
                 &self.publication,
@@ -102,10 +103,11 @@ impl Store {
         Ok(Moved::Busy("the publication definition changed during each attempt to update the position row".to_owned()))
     }
 
-    /// Whether row and publication are what they were. Only reads, unless there are new partitions.
+    /// Fails if the position row or the publication has changed. It writes only to record new table
+    /// partitions.
     pub(super) async fn look(&mut self) -> Result<()> {
         match self.try_look().await {
-            // Somebody has the catalogs locked: there will be another look.
+            // If the catalogs are locked, the next periodic check tries again.
             Err(AdvanceError::Sql(e)) if !is_busy(&e) => Err(sql_error("could not check the publication for changes", e)),
             Err(AdvanceError::Other(e)) => Err(e),
             _ => Ok(()),
@@ -131,12 +133,12 @@ impl Store {
         Ok(Found { now, epoch: row.get(1), confirmed: row.get(2), accepted: accepted.map(|Json(d)| d) })
     }
 
-    /// Whether an operator wants something done about what is parked.
+    /// Returns whether an operator has asked to retry or skip parked events.
     pub(super) async fn is_asked(&self) -> Result<bool> {
         self.in_time(parked::is_wanted(&self.sql.client, &self.slot)).await?
     }
 
-    /// An error when the row was taken from this worker.
+    /// Fails if another worker or a command has taken over the position row.
     pub(super) async fn is_ours(&self) -> Result<()> {
         match self.answered(self.sql.client.query_one(IS_OURS_SQL, &[&self.slot, &self.epoch])).await {
             Ok(row) if row.get(0) => Ok(()),
@@ -148,8 +150,9 @@ impl Store {
         }
     }
 
-    /// Takes a watermark for `prune` when the position has passed the last one. The stream does not depend
-    /// on it: what fails is told once, and tried again later.
+    /// Records a watermark for `prune` once the position has passed the previous one.
+    ///
+    /// Streaming does not depend on watermarks, so a failure is logged once and retried later.
     pub(super) async fn watch(&mut self, reached: Lsn) {
         let due = |(lsn, at): (Lsn, Instant)| lsn <= reached && at.elapsed() >= self.watermark_interval;
         if !self.watermark.is_none_or(due) {
@@ -170,7 +173,8 @@ impl Store {
         self.watermark = Some((lsn, asked));
     }
 
-    /// Why the row did not move, or may not. Returns only when trying again makes sense.
+    /// Fails with the reason why the position must not move. `Ok` means that the caller can try
+    /// again.
     async fn explain(&mut self, found: Found) -> Result<(), AdvanceError> {
         let Found { now, epoch, confirmed, accepted } = found;
         let (Some(epoch), Some(confirmed), Some(accepted)) = (epoch, confirmed, accepted) else {
@@ -195,7 +199,7 @@ impl Store {
         }
         self.accepted = accepted;
         match self.accepted.difference(&now, &self.publication) {
-            Difference::None => Ok(()), // it was changed and accepted between the two looks
+            Difference::None => Ok(()), // the change was recorded between the two queries
             Difference::Changed(what) => Err(publication_refusal(&what).into()),
             Difference::NewLeaves(leaves) => {
                 accept_leaves(&self.sql.client, &self.slot, &leaves).await?;
@@ -205,7 +209,7 @@ impl Store {
     }
 }
 
-/// Of a key, the event that is at fault.
+/// Logs a quarantined event, unless it is only parked behind an earlier event with the same key.
 fn tell(aside: &Aside) {
     let Some(why) = &aside.why else { return };
     let then = match aside.way {

@@ -1,23 +1,26 @@
-//! How far the position may go while a change of the publication waits for synchronous replication, and so
-//! for us.
+//! Finds how far the position may move while a publication change waits for this worker as a
+//! synchronous standby.
 //!
-//! Such a change is in the WAL and takes effect in the stream, but nobody sees it yet. What was committed before
-//! it has come whole, so the position may move up to its commit, which then ends. Only there does the log say
-//! where that is: a temporary copy of the slot shows it through `test_decoding`.
+//! Such a change is in the WAL and affects the stream, but no query sees it yet. All earlier
+//! commits were streamed completely, so the position may move up to the change's commit record,
+//! which releases it. Only the WAL shows that LSN, so it is read from a temporary copy of the slot
+//! with `test_decoding`.
 
 use tokio_postgres::{Client, Error};
 
 use crate::core::Lsn;
 
-/// The transactions that run, or are committed and wait. A lock on a number ends after its transaction has become
-/// visible, and all are read at one moment (PostgreSQL, `CommitTransaction`, `GetLockStatusData`).
+/// Lists the transactions that are running, or are committed and waiting. A transaction id lock is
+/// released only after the transaction has become visible, and all locks are read at one moment
+/// (PostgreSQL, `CommitTransaction`, `GetLockStatusData`).
 const RUNNING_SQL: &str = "SELECT coalesce(array_agg('COMMIT ' || transactionid), '{}') FROM pg_locks
      WHERE locktype = 'transactionid' AND mode = 'ExclusiveLock' AND granted AND pid IS DISTINCT FROM pg_backend_pid()";
-/// The server drops it by itself when the session or one of its statements fails.
+/// Creates a temporary copy of the slot, which the server drops if the session or one of its
+/// statements fails.
 const COPY_SQL: &str = "SELECT slot_name::text FROM pg_copy_logical_replication_slot($1::text::name,
      ('outbox_tailer_look_' || pg_backend_pid())::name, true, 'test_decoding')";
-/// Also whether that transaction has changed the publication or a partition (`xmax` of the rows that it replaces), and
-/// written rows.
+/// Finds the first commit of the listed transactions, whether it changed the publication or a
+/// partition (by `xmax` of the replaced catalog rows), and whether it inserted rows.
 const FIRST_SQL: &str = "
 WITH logged AS MATERIALIZED (
   SELECT lsn, xid, data FROM pg_logical_slot_peek_changes($1::text::name, $2, NULL, 'skip-empty-xacts', '0')),
@@ -28,21 +31,21 @@ SELECT lsn, xid::text,
        EXISTS (SELECT FROM logged WHERE logged.xid = first.xid AND data LIKE 'table %: INSERT: %')
 FROM first";
 
-/// The first commit that is not visible yet.
+/// A transaction whose commit record is in the WAL but whose changes are not visible yet.
 pub(crate) struct Invisible {
     pub end: Lsn,
     pub xid: String,
-    /// It changes what is published.
+    /// Whether the transaction changes the publication or a partition.
     pub is_change: bool,
-    /// It has written rows, too: perhaps to the outbox, while that was not published.
+    /// Whether the transaction inserted rows, possibly into an outbox table that was not published
+    /// at that moment.
     pub writes: bool,
 }
 
-/// The first commit in `(from, to]` that is not visible yet: no change that is not visible lies before it. The visible
-/// ones are for the caller to find, afterwards.
+/// Returns the first commit in `(from, to]` that is not visible yet. The caller must check for
+/// visible publication changes afterwards.
 ///
-/// # Errors
-/// Also when the server has no `test_decoding`, or no slot to spare.
+/// Fails if the server lacks `test_decoding` or a free replication slot.
 pub(crate) async fn first_invisible(
     client: &Client,
     slot: &str,
@@ -62,7 +65,7 @@ pub(crate) async fn first_invisible(
     Ok(first?.map(invisible))
 }
 
-/// Whether a transaction is not visible yet.
+/// Returns whether a transaction is still running, or is committed but not visible yet.
 pub(crate) async fn is_running(client: &Client, xid: &str) -> Result<bool, Error> {
     let running: Vec<String> = client.query_one(RUNNING_SQL, &[]).await?.get(0);
     Ok(running.contains(&format!("COMMIT {xid}")))

@@ -15,7 +15,8 @@ use crate::state::blocked::BlockedEvent;
 use crate::state::lost_topics;
 use crate::state::notes::NoteKind;
 
-/// The pause after a failed statement, which the server logs each time.
+/// The pause after a failed statement, which keeps repeated failures from flooding the server's
+/// log.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// The session's side of a [`NoteWriter`].
@@ -37,7 +38,8 @@ pub(crate) struct NoteWriter {
 }
 
 impl NoteWriter {
-    /// `lost` has the losses that earlier sessions recorded.
+    /// Creates the writer and the session's handle. `lost` has the losses that earlier sessions
+    /// recorded.
     pub(crate) fn new(
         tables: &[TableConfig],
         offsets: Arc<Offsets>,
@@ -59,7 +61,8 @@ impl NoteWriter {
         (writer, SessionNotes { lost: lost_receiver, blocked: blocked_sender })
     }
 
-    /// Stores new offsets and losses. Call this before the position moves, so that every topic behind it has a mark.
+    /// Stores new offsets and losses. Call this before the position moves, so that every topic
+    /// published to before it has a stored offset.
     pub(super) async fn store_offsets(&mut self, client: &Client, slot: &str) {
         if !self.is_pausing()
             && let Err(e) = self.try_store_offsets(client, slot).await
@@ -74,7 +77,8 @@ impl NoteWriter {
             return false;
         }
         let refreshed = async {
-            // Marks alone wait for the next position, so that an idle worker writes nothing.
+            // Without a loss, offsets are stored only with the next position, so that an idle
+            // worker writes nothing.
             if self.failed_at.is_some() || !self.offsets.unstored().lost.is_empty() {
                 self.try_store_offsets(client, slot).await?;
             }

@@ -1,4 +1,4 @@
-//! A change of the publication that is under way: written, and not visible yet.
+//! Handles a publication change that is in progress: written, but not visible yet.
 
 use std::time::Duration;
 
@@ -11,14 +11,14 @@ use crate::postgres::sql_error;
 use crate::state::refusal::publication_refusal;
 use crate::worker::keeper::{AdvanceError, Store, invisible_commit};
 
-/// A change of the publication that waits for us is over after this, or a transaction has it open. So often the log
-/// is looked into.
+/// How long a publication change may be in progress before the WAL is searched for its commit, and
+/// the interval between searches.
 const CHANGE_PATIENCE: Duration = Duration::from_secs(1);
-/// Where the log cannot be looked into.
+/// How long the WAL search may keep failing before the worker halts.
 const CHANGE_PATIENCE_MAX: Duration = Duration::from_secs(15);
 
 impl Store {
-    /// Whether a change of the publication is written, and not visible yet.
+    /// Returns whether a publication change is written but not visible yet.
     pub(super) async fn is_changing(&mut self) -> Result<bool, AdvanceError> {
         let described: [&(dyn ToSql + Sync); 3] = [&self.publication, &self.schemas, &self.tables];
         let is_changing: bool =
@@ -34,8 +34,11 @@ impl Store {
         Ok(is_changing)
     }
 
-    /// How far the position may go beside a change that is under way; or why it stays. Its commit may wait for
-    /// synchronous replication, and so for us.
+    /// Returns how far the position may move while a publication change is in progress, or the
+    /// reason why it must stay.
+    ///
+    /// Waiting for the change could deadlock, because its commit might wait for this worker as a
+    /// synchronous standby.
     pub(super) async fn before_change(&mut self, lsn: Lsn) -> Result<Result<Lsn, String>, AdvanceError> {
         let now = Instant::now();
         let (since, due) = *self.change.get_or_insert((now, now + CHANGE_PATIENCE));
@@ -58,7 +61,7 @@ impl Store {
                 Err(publication_refusal(&what).into())
             }
             Ok(Some(first)) => {
-                // Those who wait are let go one after the other.
+                // Waiting commits are released one at a time, so the next search is due at once.
                 self.change = Some((since, now));
                 self.held_at = first.is_change.then_some(first.xid);
                 Ok(Ok(first.end.min(lsn)))

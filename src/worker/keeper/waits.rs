@@ -1,4 +1,5 @@
-//! Those whose commits wait for us, as for any synchronous standby.
+//! Tracks the commits that wait for this worker because PostgreSQL treats it as a synchronous
+//! standby.
 
 use crate::catalog::synchronous_standby::{COUNTED, WAITING_SQL, Waiting, Waits, counts_us};
 use crate::core::Lsn;
@@ -13,7 +14,7 @@ impl Store {
         }
     }
 
-    /// Whether somebody's commit may wait until we have confirmed so much.
+    /// Returns whether a commit might be waiting for this worker to confirm `lsn`.
     pub(super) async fn is_awaited(&mut self, lsn: Lsn) -> Result<bool, AdvanceError> {
         if !self.is_standby || self.waits.is_clear(lsn) {
             return Ok(false);
@@ -22,10 +23,11 @@ impl Store {
         Ok(self.waits.call(&waiting, self.written.elapsed()))
     }
 
-    /// After a write: what has come since then is of others.
+    /// Records the waiting transactions right after a position update, so that later WAL can be
+    /// attributed to other sessions.
     pub(super) async fn note_who_waits(&mut self) {
         if self.is_standby {
-            // An error of the session shows at the next statement.
+            // A connection error can be ignored here, because the next statement reports it.
             match self.who_waits().await {
                 Ok(waiting) => self.waits.wrote(waiting),
                 Err(_) => self.waits = Waits::default(),

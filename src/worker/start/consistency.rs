@@ -1,4 +1,4 @@
-//! Holds a start back until the slot's consistent point is known to be at or before the position.
+//! Delays a start until the slot's consistent point is known to be at or before the position.
 
 use tokio_postgres::Client;
 
@@ -16,8 +16,8 @@ use crate::worker::observe::{Board, State};
 /// This has no time limit while the server answers: it might have to read much WAL first, or wait for a standby in
 /// `synchronized_standby_slots`.
 ///
-/// # Errors
-/// A refusal when the slot skips commits. The slot is free by then, so that the refusal can be recorded.
+/// Fails with a refusal if the slot skips commits. The slot is released first, so that the refusal
+/// can be recorded.
 pub(crate) async fn verify(
     mut stream: Stream,
     client: &Client,
