@@ -1,12 +1,16 @@
-//! The pure core: what is decided, and nothing that does it. No I/O, no clock, no tasks; it builds without the `worker`
-//! feature. The simulator (`tests/sim`) runs all of it.
+//! The decision logic of the worker, without I/O, clocks or tasks. It builds without the `worker`
+//! feature, and the simulator (`tests/sim`) runs all of it.
 //!
-//! - [`opening`]: the way to a stream. [`start_check`]: may it start here?
-//! - [`relay`] turns the WAL ([`pgoutput`]) into events (`row`). `driver` publishes events from any source: `routing` decides
-//!   what becomes of each ([`outbox`], [`router`]), and `window` tracks the records in flight ([`progress`]).
-//! - `fork`: whether a record in a topic proves that a stored row was published.
-//! - [`aside`]: events that are set aside, so that the others go on. [`letter`]: what is published of one instead.
-//! - [`mod@line`]: what a session does next. [`flush`]: how far the slot may be told.
+//! - [`startup`] orders the steps before streaming, and [`start_check`] decides whether it is safe
+//!   to start.
+//! - [`relay`] turns the WAL ([`pgoutput`]) into events (`row`). `driver` publishes events from any
+//!   source: `routing` decides how each is handled ([`outbox`], [`router`]), and `window` tracks
+//!   the records in flight ([`progress`]).
+//! - `fork` decides whether a record in a topic proves that a stored row was published.
+//! - [`quarantine`] tracks parked and dead-lettered events, and [`dead_letter`] builds their
+//!   records.
+//! - [`session_state`] decides what a streaming session does next, and [`flush`] which LSN may be
+//!   confirmed to the replication slot.
 
 pub mod aside;
 #[doc(hidden)]

@@ -1,5 +1,5 @@
-//! The released protocol of [`Relay`] and [`Line`], in which the caller passes a message again while its event is pending
-//! and applies `on_poison` itself.
+//! The deprecated way to drive [`Relay`] and [`SessionState`]: the caller passes a message again
+//! while its event is pending, and applies `on_poison` itself.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::core::router::{Record, Topic, TopicName, Unpublishable};
 use crate::core::routing::Options;
 use crate::core::{Lsn, Outbox, Place, Poison, Relay, RelayError, Source, Sources, Table, Wait};
 
-/// The argument of [`Relay::handle`].
+/// An input to [`Relay::handle`]: a replication message or a delivery report.
 #[derive(Debug, Clone, Copy)]
 pub enum Input<'a> {
     /// The payload of one XLogData message.
@@ -21,21 +21,21 @@ pub enum Input<'a> {
     Keepalive { wal_end: Lsn },
     /// The broker has stored the event on all in-sync replicas.
     Acked(Seq),
-    /// The Kafka transaction with all events that are in flight is committed.
+    /// The Kafka transaction that holds all in-flight events has been committed.
     Committed,
-    /// The producer has given an event up; whether the broker has it is unknown. From now on
-    /// nothing is published, and no position at or after the event becomes confirmable.
+    /// The producer has failed to deliver an event, which the broker might still have stored. From
+    /// now on nothing is published, and no position at or after the event becomes confirmable.
     Failed(Seq),
 }
 
-/// The result of [`Relay::handle`].
+/// The action that [`Relay::handle`] asks its caller to take.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Output<'a> {
     Publish {
         seq: Seq,
         record: Record<'a>,
     },
-    /// An operator has decided to go past this event; it counts as delivered.
+    /// An operator has skipped this event with `outbox-tailer skip`, so it counts as delivered.
     Skipped(Place),
 }
 
@@ -43,9 +43,9 @@ pub enum Output<'a> {
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct Checks {
-    /// A row that was written while its table had another name is not published.
+    /// Whether to reject a row that was written while its table had a different name.
     pub names: bool,
-    /// The server has not converted the values, so some might not be valid UTF-8.
+    /// Whether to check that values are valid UTF-8, because the server has not converted them.
     pub texts: bool,
 }
 
@@ -73,14 +73,14 @@ impl Relay {
         Self::with_options(sources, options, checks.names)
     }
 
-    /// Takes one input. Only [`Input::Wal`] can lead to an output. If there is none and [`Relay::waits`] returns something,
-    /// the same message must be passed again.
+    /// Processes one input. Only [`Input::Wal`] can produce an output. If there is no output and
+    /// [`Relay::waiting_for`] returns `Some`, the caller must pass the same message again.
     ///
-    /// # Errors
-    /// The stream cannot continue, unless the error is a [`RelayError::Poison`] that is passed to [`Relay::refuse`].
+    /// An error ends the stream, unless it is a [`RelayError::Poison`] that the caller passes to
+    /// [`Relay::refuse`].
     ///
     /// # Panics
-    /// If an acknowledgement names an event that is not in flight.
+    /// Panics if an acknowledgement names an event that is not in flight.
     #[inline]
     #[deprecated(note = "the worker no longer uses it")]
     pub fn handle<'a>(&'a mut self, input: Input<'a>) -> Result<Option<Output<'a>>, RelayError> {
@@ -128,7 +128,8 @@ impl Relay {
         {
             self.pending = None;
         }
-        // `refuse` marks an unpublishable event that is to be repeated by giving it a message.
+        // `refuse` gives an unpublishable event a non-empty message to mark that it will be passed
+        // again.
         self.pending.take_if(|pending| pending.state == PendingState::Settled || pending.message.is_empty());
         Ok(self.pending.as_mut().map(|pending| bytes.clone_into(&mut pending.message)).is_some())
     }
@@ -139,7 +140,8 @@ impl Relay {
         self.driver.sets_aside(poison)
     }
 
-    /// Sets the event of the last message aside when that message is passed again.
+    /// Marks the event of the last message to be parked or dead-lettered when that message is
+    /// passed again.
     #[deprecated(note = "the worker no longer uses it")]
     pub fn refuse(&mut self, poison: Poison) {
         self.pending.iter_mut().for_each(|pending| pending.message.push(0));
@@ -151,7 +153,7 @@ impl Relay {
         self.driver.router.add_topic(topic);
     }
 
-    /// Makes the events of a partition wait until [`Relay::release`].
+    /// Blocks the events of a partition until [`Relay::release`] is called.
     #[deprecated(note = "the worker no longer uses it")]
     pub fn hold(&mut self, topic: &str, partition: i32) {
         self.driver
@@ -167,7 +169,7 @@ impl Relay {
         }
     }
 
-    /// Returns whether the pending event still waits for its partition.
+    /// Returns whether the pending event's partition is still blocked.
     #[deprecated(note = "the worker no longer uses it")]
     pub fn is_held(&self) -> bool {
         self.driver.is_blocked()
@@ -178,7 +180,8 @@ impl Relay {
         self.driver.router.table_name(event.table)
     }
 
-    /// Describes an event in flight that the broker has rejected. `event_id` is its first header.
+    /// Describes an in-flight event that the broker has rejected. `event_id` is the value of its
+    /// record's first header.
     #[deprecated(note = "the worker no longer uses it")]
     pub fn poison(
         &self,
@@ -195,49 +198,51 @@ impl Relay {
         self.published()
     }
 
-    /// See [`crate::core::progress::Progress::confirmable`].
+    /// Returns the highest position before which every event is acknowledged.
     #[deprecated(note = "the worker no longer uses it")]
     pub fn confirmable(&self) -> Option<Position> {
         self.driver.progress().confirmable()
     }
 
-    /// See [`crate::core::progress::Progress::oldest`].
+    /// Returns the sequence number of the oldest unacknowledged event, or of the next event if none
+    /// is in flight.
     #[deprecated(note = "the worker no longer uses it")]
     pub fn oldest(&self) -> Seq {
         self.driver.progress().oldest()
     }
 
-    /// See [`crate::core::progress::Progress::queued`].
+    /// Returns the number of events and positions in the queue, starting at the oldest
+    /// unacknowledged event.
     #[deprecated(note = "the worker no longer uses it")]
     pub fn queued(&self) -> usize {
         self.driver.progress().queued()
     }
 
-    /// See [`crate::core::progress::Progress::in_flight_events`].
+    /// Returns the number of unacknowledged events.
     #[deprecated(note = "the worker no longer uses it")]
     pub fn in_flight_events(&self) -> usize {
         self.driver.progress().in_flight_events()
     }
 
-    /// See [`crate::core::progress::Progress::in_flight_bytes`].
+    /// Returns the total size of the unacknowledged events.
     #[deprecated(note = "the worker no longer uses it")]
     pub fn in_flight_bytes(&self) -> usize {
         self.driver.progress().in_flight_bytes()
     }
 
-    /// See [`crate::core::progress::Progress::in_flight`].
+    /// Returns the event with sequence number `seq`, unless it is already acknowledged.
     #[deprecated(note = "the worker no longer uses it")]
     pub fn in_flight(&self, seq: Seq) -> Option<InFlight> {
         self.driver.progress().in_flight(seq)
     }
 
-    /// See [`crate::core::progress::Progress::all_in_flight`].
+    /// Returns all unacknowledged events, oldest first.
     #[deprecated(note = "the worker no longer uses it")]
     pub fn all_in_flight(&self) -> impl Iterator<Item = InFlight> {
         self.driver.progress().all_in_flight()
     }
 
-    /// See [`crate::core::progress::Progress::front`].
+    /// Returns the oldest unacknowledged event.
     #[deprecated(note = "the worker no longer uses it")]
     pub fn front(&self) -> Option<InFlight> {
         self.driver.progress().front()
@@ -245,7 +250,7 @@ impl Relay {
 }
 
 impl Line {
-    /// Takes the payload of one XLogData message, as [`Relay::handle`] does.
+    /// Processes the payload of one XLogData message, as [`Relay::handle`] does.
     #[deprecated(note = "the worker no longer uses it")]
     pub fn wal<'a>(
         &'a mut self,

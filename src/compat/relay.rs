@@ -1,4 +1,5 @@
-//! The core by the paths of the first release, for programs written against it.
+//! Re-exports of the core under the paths of the first release, for programs that were written
+//! against it.
 
 pub use crate::core::{Checks, Ignored, Input, Lsn, Output, Place, Poison, Relay, RelayError, Table};
 pub use crate::core::{line, outbox, pgoutput, progress, router};

@@ -7,7 +7,7 @@ use crate::core::router::{
 };
 use crate::core::topics::TopicPattern;
 
-/// Where the events of one outbox table go.
+/// The destination topic and the timestamp source for the events of one outbox table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route {
     pub topic: Topic,
@@ -22,10 +22,10 @@ pub enum Topic {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Timestamp {
-    /// The time of producing, as Debezium does.
+    /// The record carries the time at which it is produced, as with Debezium.
     #[default]
     Produce,
-    /// The time of the commit, by the database server's clock.
+    /// The record carries the transaction's commit time, by the database server's clock.
     Commit,
 }
 
@@ -54,10 +54,8 @@ impl From<&Table> for Outbox {
     }
 }
 
-/// Builds the record of an event.
-///
-/// # Errors
-/// [`Unpublishable`], which only an operator's decision gets past.
+/// Builds the Kafka record for an event. Fails if the id or the key is NULL, or if the record is
+/// too large.
 pub fn route<'a>(
     route: &'a Route,
     event: OutboxEvent<'a>,

@@ -1,8 +1,10 @@
-//! Events that are set aside, so that the others go on: an event that can never be published as it is waits with the later
-//! ones of its key, or its dead letter takes its place.
+//! Tracks unpublishable events that are quarantined so that the stream can continue. Such an event
+//! is either parked in the database, with all later events of its key, or replaced by a dead
+//! letter.
 //!
-//! What is set aside is committed together with the position that passes it. So the database knows no key as parked whose
-//! first event is still to come, and in a replay everything before that goes its normal way.
+//! A quarantined event is committed in the same transaction that advances the position past it. The
+//! database therefore never lists a key as parked before its first parked event is reached, and a
+//! replay publishes the key's earlier events normally.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -12,38 +14,43 @@ use thiserror::Error;
 use crate::core::plural::counted;
 use crate::core::place::{Lsn, Place, RowAt};
 
-/// An event that was set aside.
+/// An event that was parked or dead-lettered instead of being published.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Aside {
-    /// OID of its table.
+    /// The OID of the event's outbox table.
     pub table: u32,
     pub table_name: String,
     pub place: Place,
-    /// Its number among all rows that its transaction has inserted.
+    /// The row's number among all inserts of its transaction, starting at 1.
     pub row: u64,
-    /// Microseconds since 2000-01-01 UTC.
+    /// The transaction's commit time, in microseconds since 2000-01-01 UTC.
     pub commit_time_micros: i64,
     pub event_id: String,
     pub key: Option<Vec<u8>>,
     pub way: Way,
-    /// `None`: it waits behind an earlier one of its key.
+    /// The reason why the event is unpublishable, or `None` if it is only parked behind an earlier
+    /// event of its key.
     pub why: Option<String>,
-    /// Of its row.
+    /// The size of the row's pgoutput Insert message.
     pub bytes: u64,
-    /// pgoutput's Relation and Insert, to publish it later; `None`: its dead letter has all of it.
+    /// The pgoutput Relation and Insert messages from which the event can be published later, or
+    /// `None` if its dead letter contains the full payload.
     pub messages: Option<(Vec<u8>, Vec<u8>)>,
 }
 
+/// How an unpublishable event is quarantined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Way {
-    /// It waits, and so do the later ones of its key.
+    /// The event is stored in the database, and later events with the same key are parked behind
+    /// it.
     Parked,
     DeadLetter,
 }
 
-/// How much may be set aside: a renamed column must not send everything there.
+/// The maximum number and size of quarantined events, so that a systematic fault, such as a renamed
+/// column, cannot quarantine the whole outbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Limit {
@@ -57,14 +64,14 @@ impl Limit {
     }
 }
 
-/// An event for which there is none.
+/// The error for an event that cannot be quarantined because a [`Limit`] is reached.
 #[derive(Debug, Error)]
 #[error(
     "{why}; the event cannot be quarantined because a limit is reached: {} ({}), worker.set_aside_max_events is {}, worker.set_aside_max_bytes is {}; {}",
-    way.describe_count(*events), counted(bytes, "byte"), limit.events, limit.bytes, way.makes_room()
+    way.describe_count(*events), counted(bytes, "byte"), limit.events, limit.bytes, way.limit_hint()
 )]
 pub struct NoRoom {
-    /// Why it is to be set aside.
+    /// The reason why the event had to be quarantined.
     why: String,
     way: Way,
     events: u64,
@@ -72,10 +79,10 @@ pub struct NoRoom {
     limit: Limit,
 }
 
-/// Dead letters count for a day, by the times of their commits.
-const LETTERS_COUNT_MICROS: i64 = 24 * 3_600_000_000;
+/// Dead letters count against the [`Limit`] for 24 hours, measured by their commit times.
+const DEAD_LETTER_WINDOW_MICROS: i64 = 24 * 3_600_000_000;
 
-/// How many events were set aside, repeats included.
+/// The number of events that were parked or dead-lettered. A replayed event is counted again.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Counts {
@@ -95,29 +102,32 @@ impl std::ops::Add for Counts {
 pub(super) struct Refused {
     event_id: String,
     pub why: String,
-    /// Its dead letter, too: only one without the payload may go.
+    /// Whether the event's dead letter was rejected too, so that only a dead letter without the
+    /// payload may be sent.
     pub as_letter: bool,
 }
 
-/// What was set aside before this stream began, and since.
+/// The parked keys, recent dead letters and rejected events that one streaming session has to take
+/// into account, including those of earlier sessions.
 #[derive(Debug)]
 pub struct Asides {
     limit: Limit,
-    /// By table, the keys whose events wait.
+    /// The parked keys, by table OID.
     parked: BTreeMap<u32, HashSet<Vec<u8>>>,
-    /// By their places, events that cannot be published.
-    refused: BTreeMap<Place, Refused>,
-    /// Events and bytes that wait.
-    waiting: (u64, u64),
-    /// The commit times and bytes of the dead letters that count.
-    letters: VecDeque<(i64, u64)>,
+    /// The events that are known to be unpublishable, by WAL position.
+    rejected: BTreeMap<Place, Refused>,
+    /// The number and total size of the parked events.
+    parked_totals: (u64, u64),
+    /// The commit time and size of each dead letter that still counts against the limit.
+    dead_letters: VecDeque<(i64, u64)>,
     counts: Counts,
-    /// The commit record of the last event that the database has kept.
-    kept: Option<Lsn>,
-    /// Not committed with the position yet.
-    new: VecDeque<Arc<Aside>>,
-    /// The last events of `new`, which the database has not staged yet, and their bytes.
-    unstored: (usize, u64),
+    /// The commit LSN of the last event whose copy this session has committed to the database.
+    last_persisted: Option<Lsn>,
+    /// The quarantined events that have not been committed with the position yet.
+    unpersisted: VecDeque<Arc<Aside>>,
+    /// The number and total size of the events at the end of `unpersisted` that are not staged in
+    /// the database yet.
+    unstaged: (usize, u64),
 }
 
 impl Asides {
@@ -125,33 +135,35 @@ impl Asides {
         Asides {
             limit,
             parked: BTreeMap::new(),
-            refused: BTreeMap::new(),
-            waiting: (0, 0),
-            letters: VecDeque::new(),
+            rejected: BTreeMap::new(),
+            parked_totals: (0, 0),
+            dead_letters: VecDeque::new(),
             counts: Counts::default(),
-            kept: None,
-            new: VecDeque::new(),
-            unstored: (0, 0),
+            last_persisted: None,
+            unpersisted: VecDeque::new(),
+            unstaged: (0, 0),
         }
     }
 
-    /// An event that the database keeps.
+    /// Registers a parked event, so that it counts against the limit and later events of its key
+    /// are parked too.
     pub fn remember(&mut self, table: u32, key: Option<Vec<u8>>, bytes: u64) {
-        self.waiting = (self.waiting.0 + 1, self.waiting.1 + bytes);
+        self.parked_totals = (self.parked_totals.0 + 1, self.parked_totals.1 + bytes);
         if let Some(key) = key {
             self.parked.entry(table).or_default().insert(key);
         }
     }
 
-    /// A dead letter of an earlier stream; in the order of their commits.
+    /// Registers a dead letter of an earlier session, so that it counts against the limit. Call
+    /// this in commit order.
     pub fn remember_letter(&mut self, commit_time_micros: i64, bytes: u64) {
-        self.letters.push_back((commit_time_micros, bytes));
+        self.dead_letters.push_back((commit_time_micros, bytes));
     }
 
-    /// The event at this place cannot be published: it is to be set aside once the stream comes there. Said a second time,
-    /// that is true of its dead letter.
+    /// Marks the event at `place` as unpublishable, so that it is quarantined when the stream
+    /// reaches it. A second call for the same event means that its dead letter was rejected too.
     pub fn remember_refused(&mut self, place: Place, event_id: String, why: String) {
-        let known = self.refused.entry(place);
+        let known = self.rejected.entry(place);
         known.and_modify(|refused| refused.as_letter = true).or_insert(Refused {
             event_id,
             why,
@@ -159,10 +171,10 @@ impl Asides {
         });
     }
 
-    /// Whether every event goes its normal way.
+    /// Returns whether no key is parked and no event is marked as unpublishable.
     #[inline]
     pub(super) fn are_none(&self) -> bool {
-        self.parked.is_empty() && self.refused.is_empty()
+        self.parked.is_empty() && self.rejected.is_empty()
     }
 
     pub(super) fn is_parked(&self, table: u32, key: Option<&[u8]>) -> bool {
@@ -171,115 +183,114 @@ impl Asides {
     }
 
     pub(super) fn is_refused(&self, place: Place) -> bool {
-        self.refused.contains_key(&place)
+        self.rejected.contains_key(&place)
     }
 
     pub(super) fn refused(&self, place: Place, event_id: &str) -> Option<&Refused> {
-        self.refused.get(&place).filter(|refused| refused.event_id == event_id)
+        self.rejected.get(&place).filter(|refused| refused.event_id == event_id)
     }
 
-    /// Whether there is room for it among what is set aside.
-    ///
-    /// # Errors
-    /// What has no room.
-    pub(super) fn check_room(&mut self, aside: &Aside) -> Result<(), NoRoom> {
-        let old = aside.commit_time_micros - LETTERS_COUNT_MICROS;
-        while self.letters.front().is_some_and(|(at, _)| *at < old) {
-            self.letters.pop_front();
+    /// Checks that quarantining one more event stays within the limit.
+    pub(super) fn check_room(&mut self, event: &Aside) -> Result<(), NoRoom> {
+        let old = event.commit_time_micros - DEAD_LETTER_WINDOW_MICROS;
+        while self.dead_letters.front().is_some_and(|(at, _)| *at < old) {
+            self.dead_letters.pop_front();
         }
-        let (events, bytes) = match aside.way {
-            Way::Parked => self.waiting,
-            Way::DeadLetter => (self.letters.len() as u64, self.letters.iter().map(|(_, bytes)| bytes).sum()),
+        let (events, bytes) = match event.way {
+            Way::Parked => self.parked_totals,
+            Way::DeadLetter => (self.dead_letters.len() as u64, self.dead_letters.iter().map(|(_, bytes)| bytes).sum()),
         };
-        if events < self.limit.events && bytes + aside.bytes <= self.limit.bytes {
+        if events < self.limit.events && bytes + event.bytes <= self.limit.bytes {
             return Ok(());
         }
-        let why = aside.why.clone().unwrap_or_else(|| "an earlier event with the same key is parked".to_owned());
-        Err(NoRoom { why, way: aside.way, events, bytes, limit: self.limit })
+        let why = event.why.clone().unwrap_or_else(|| "an earlier event with the same key is parked".to_owned());
+        Err(NoRoom { why, way: event.way, events, bytes, limit: self.limit })
     }
 
-    pub(super) fn add(&mut self, aside: Arc<Aside>) {
-        match aside.way {
+    pub(super) fn add(&mut self, event: Arc<Aside>) {
+        match event.way {
             Way::Parked => {
-                self.remember(aside.table, aside.key.clone(), aside.bytes);
+                self.remember(event.table, event.key.clone(), event.bytes);
                 self.counts.parked += 1;
             }
             Way::DeadLetter => {
-                self.letters.push_back((aside.commit_time_micros, aside.bytes));
+                self.dead_letters.push_back((event.commit_time_micros, event.bytes));
                 self.counts.dead_letters += 1;
             }
         }
-        self.unstored = (self.unstored.0 + 1, self.unstored.1 + aside.bytes);
-        self.new.push_back(aside);
+        self.unstaged = (self.unstaged.0 + 1, self.unstaged.1 + event.bytes);
+        self.unpersisted.push_back(event);
     }
 
     /// Returns the number and the bytes of the events that exist only in memory.
     #[doc(hidden)]
     pub fn unstored(&self) -> (usize, u64) {
-        self.unstored
+        self.unstaged
     }
 
-    /// Returns those events, oldest first.
+    /// Returns the events that are not staged in the database yet, oldest first.
     #[doc(hidden)]
     pub fn to_store(&self) -> Vec<Arc<Aside>> {
-        self.new.range(self.new.len() - self.unstored.0..).cloned().collect()
+        self.unpersisted.range(self.unpersisted.len() - self.unstaged.0..).cloned().collect()
     }
 
     /// Frees the copies of the events up to `last`, which the database has staged. Their messages are empty from now on.
     #[doc(hidden)]
     pub fn stored(&mut self, last: Place) {
-        let first = self.new.len() - self.unstored.0;
-        for aside in self.new.range_mut(first..).take_while(|aside| aside.place <= last) {
-            self.unstored = (self.unstored.0 - 1, self.unstored.1 - aside.bytes);
-            if aside.messages.is_some() {
-                Arc::make_mut(aside).messages = Some(Default::default());
+        let first = self.unpersisted.len() - self.unstaged.0;
+        for event in self.unpersisted.range_mut(first..).take_while(|event| event.place <= last) {
+            self.unstaged = (self.unstaged.0 - 1, self.unstaged.1 - event.bytes);
+            if event.messages.is_some() {
+                Arc::make_mut(event).messages = Some(Default::default());
             }
         }
     }
 
-    /// What is to be committed with a position up to there.
+    /// Returns the quarantined events that must be committed together with `position`.
     pub fn passed(&self, position: Lsn) -> Vec<Arc<Aside>> {
-        self.new.iter().take_while(|aside| aside.place.commit_lsn < position).cloned().collect()
+        self.unpersisted.iter().take_while(|event| event.place.commit_lsn < position).cloned().collect()
     }
 
-    /// What the database does not keep yet.
+    /// Returns the position and disposition of each event that is not committed to the database
+    /// yet.
     pub(super) fn not_kept(&self) -> Vec<(RowAt, Way)> {
         let at =
-            |aside: &Arc<Aside>| (RowAt { commit_lsn: aside.place.commit_lsn, row: aside.row }, aside.way);
-        self.new.iter().map(at).collect()
+            |event: &Arc<Aside>| (RowAt { commit_lsn: event.place.commit_lsn, row: event.row }, event.way);
+        self.unpersisted.iter().map(at).collect()
     }
 
-    /// The commit record of the last event that the database keeps, or is about to with that position.
+    /// Returns what [`Quarantine::last_persisted_lsn`] will be once `position` is committed.
     pub fn last_to_keep(&self, position: Lsn) -> Option<Lsn> {
-        let new = self.new.iter().rev();
+        let new = self.unpersisted.iter().rev();
         let new =
-            new.filter(|aside| aside.place.commit_lsn < position).find(|aside| aside.messages.is_some());
-        new.map(|aside| aside.place.commit_lsn).or(self.kept)
+            new.filter(|event| event.place.commit_lsn < position).find(|event| event.messages.is_some());
+        new.map(|event| event.place.commit_lsn).or(self.last_persisted)
     }
 
-    /// It is committed.
+    /// Drops the in-memory state of the events before `position`, which is now committed.
     pub(super) fn persisted(&mut self, position: Lsn) {
-        self.refused.retain(|place, _| place.commit_lsn >= position);
-        let passed = self.new.partition_point(|aside| aside.place.commit_lsn < position);
+        self.rejected.retain(|place, _| place.commit_lsn >= position);
+        let passed = self.unpersisted.partition_point(|event| event.place.commit_lsn < position);
         if let Some(last) = passed.checked_sub(1) {
-            self.stored(self.new[last].place);
+            self.stored(self.unpersisted[last].place);
         }
-        for aside in self.new.drain(..passed).filter(|aside| aside.messages.is_some()) {
-            self.kept = Some(aside.place.commit_lsn);
+        for event in self.unpersisted.drain(..passed).filter(|event| event.messages.is_some()) {
+            self.last_persisted = Some(event.place.commit_lsn);
         }
     }
 
-    /// The commit record of the last event that this stream has set aside and the database keeps.
+    /// Returns the commit LSN of the last event whose copy this session has committed to the
+    /// database.
     pub fn kept(&self) -> Option<Lsn> {
-        self.kept
+        self.last_persisted
     }
 
-    /// Events that wait.
+    /// Returns the number of parked events, including those of earlier sessions.
     pub fn waiting(&self) -> u64 {
-        self.waiting.0
+        self.parked_totals.0
     }
 
-    /// What was set aside by this stream.
+    /// Returns how many events this session has parked and dead-lettered.
     pub fn counts(&self) -> Counts {
         self.counts
     }
@@ -306,7 +317,7 @@ impl Way {
         }
     }
 
-    fn makes_room(self) -> &'static str {
+    fn limit_hint(self) -> &'static str {
         match self {
             Way::Parked => "publish the parked events with `outbox-tailer parked --retry`, or raise the limit and restart the worker",
             Way::DeadLetter => "raise the limit and restart the worker",

@@ -30,25 +30,25 @@ pub fn is_acknowledgement(offset: i64) -> bool {
 pub struct BatchLimits {
     pub records: usize,
     pub bytes: usize,
-    /// Unresolved batches in all partitions together. More than the connections can carry would only wait in the
-    /// client, where they no longer grow.
+    /// The maximum number of unacknowledged batches across all partitions. Batches beyond what the
+    /// connections can carry would only wait in the client, where they can no longer grow.
     pub in_flight: usize,
     /// How long a batch that is not full waits for more records.
     pub linger: Duration,
 }
 
-/// A record that waits for its partition.
+/// A record that is queued for its partition.
 #[derive(Debug)]
 pub struct Queued<T> {
     pub seq: Seq,
-    /// An upper bound of its size in a batch.
+    /// An upper bound on the record's size in a batch.
     pub bytes: usize,
-    /// When it was queued.
+    /// The time at which the record was queued.
     pub since: Duration,
     pub record: T,
 }
 
-/// Consecutive records of one partition.
+/// Consecutive records of one partition, which are sent in a single produce request.
 #[derive(Debug)]
 pub struct Batch<T> {
     pub topic: String,
@@ -56,17 +56,18 @@ pub struct Batch<T> {
     pub records: Vec<Queued<T>>,
 }
 
-/// Queues of records `T`. Each partition has a `B` for their bytes: see [`Batches::buffer`].
+/// Per-partition queues of records of type `T`. Each partition also has a buffer of type `B` for
+/// the records' bytes: see [`Batches::buffer`].
 pub struct Batches<T, B = ()> {
     limits: BatchLimits,
-    topics: Vec<Topic>,
+    topics: Vec<TopicQueues>,
     topic_indexes: HashMap<String, usize>,
     /// The topic of the previous record, which saves a lookup.
     last_topic: usize,
-    queues: Vec<Queue<T, B>>,
-    /// Queues that have records and no unresolved batch, longest waiting first.
+    queues: Vec<PartitionQueue<T, B>>,
+    /// The queues that have records and no unacknowledged batch, longest waiting first.
     ready: VecDeque<usize>,
-    /// The queue and send time of each unresolved batch, by its last record.
+    /// The queue and send time of each unacknowledged batch, keyed by its last record.
     unresolved: BTreeMap<Seq, (usize, Duration)>,
     /// A record that the broker may reject for its size, and its queue. It is sent after all earlier records are
     /// acknowledged, because a rejection ends the producer with everything that is still queued.
@@ -74,14 +75,14 @@ pub struct Batches<T, B = ()> {
     closed: bool,
 }
 
-struct Topic {
+struct TopicQueues {
     name: String,
     batch_bytes: usize,
     /// Indexes into `Batches::queues`, by partition.
     queues: Vec<Option<usize>>,
 }
 
-struct Queue<T, B> {
+struct PartitionQueue<T, B> {
     topic: usize,
     partition: i32,
     records: VecDeque<Queued<T>>,
@@ -140,7 +141,7 @@ impl<T, B: Default> Batches<T, B> {
         if self.is_saturated(now) { None } else { self.next_batch_of_burst(now) }
     }
 
-    /// Like [`Batches::next_batch`], but ignores [`BatchLimits::in_flight`].
+    /// Returns the next batch like [`Batches::next_batch`], but ignores [`BatchLimits::in_flight`].
     pub fn next_batch_of_burst(&mut self, now: Duration) -> Option<Batch<T>> {
         if self.ready.is_empty() && self.unresolved.is_empty() {
             self.enqueue_oversized();
@@ -151,9 +152,9 @@ impl<T, B: Default> Batches<T, B> {
         let index = self.ready.pop_front()?;
         let queue = &mut self.queues[index];
         let topic = &self.topics[queue.topic];
-        let most = if queue.was_acknowledged { self.limits.records } else { 1 };
+        let max_records = if queue.was_acknowledged { self.limits.records } else { 1 };
         let mut bytes = 0;
-        let fitting = queue.records.iter().take(most).take_while(|record| {
+        let fitting = queue.records.iter().take(max_records).take_while(|record| {
             bytes += record.bytes;
             bytes <= topic.batch_bytes
         });
@@ -167,7 +168,8 @@ impl<T, B: Default> Batches<T, B> {
         Some(Batch { topic: topic.name.clone(), partition: queue.partition, records })
     }
 
-    /// Returns when the next batch has lingered enough, or `None` if every queue is empty or waits for an acknowledgement.
+    /// Returns the time at which the next batch's linger ends, or `None` if every queue is empty or
+    /// waits for an acknowledgement.
     pub fn due(&self) -> Option<Duration> {
         let queue = &self.queues[*self.ready.front()?];
         let is_full = !queue.was_acknowledged
@@ -176,7 +178,8 @@ impl<T, B: Default> Batches<T, B> {
         Some(if is_full { Duration::ZERO } else { queue.records.front()?.since + self.limits.linger })
     }
 
-    /// Records that the broker has appended a record. A broker appends a batch whole or not at all.
+    /// Notes the broker's acknowledgement of a record. The last record of a batch unblocks its
+    /// partition, because a broker appends a batch whole or not at all.
     pub fn acknowledged(&mut self, seq: Seq) {
         let Some((index, _)) = self.unresolved.remove(&seq) else { return };
         let queue = &mut self.queues[index];
@@ -193,7 +196,8 @@ impl<T, B: Default> Batches<T, B> {
         self.unresolved.values().any(|(queue, _)| self.topics[self.queues[*queue].topic].name == topic)
     }
 
-    /// Makes the next batch of every partition a first one again.
+    /// Limits the next batch of every partition to one record, as if the partition had never been
+    /// acknowledged.
     pub fn forget_acknowledgements(&mut self) {
         self.queues.iter_mut().for_each(|queue| queue.was_acknowledged = false);
     }
@@ -228,7 +232,7 @@ impl<T, B: Default> Batches<T, B> {
             self.last_topic = self.topic_indexes.get(name).copied().unwrap_or_else(|| {
                 self.topic_indexes.insert(name.to_owned(), self.topics.len());
                 let batch_bytes = self.limits.bytes;
-                self.topics.push(Topic { name: name.to_owned(), batch_bytes, queues: Vec::new() });
+                self.topics.push(TopicQueues { name: name.to_owned(), batch_bytes, queues: Vec::new() });
                 self.topics.len() - 1
             });
         }
@@ -244,7 +248,7 @@ impl<T, B: Default> Batches<T, B> {
         }
         *queues[at].get_or_insert_with(|| {
             let records = VecDeque::new();
-            self.queues.push(Queue {
+            self.queues.push(PartitionQueue {
                 topic,
                 partition,
                 records,

@@ -1,6 +1,8 @@
-//! Event → record, where something is written in another way than PostgreSQL prints it.
+//! Builds the key, value and headers of a record whose format differs from PostgreSQL's text
+//! output.
 //!
-//! What is written goes into one buffer, which grows meanwhile: until all is there, a part is a place in it.
+//! All converted bytes go into one buffer. It may reallocate while it grows, so the parts refer to
+//! it by range until it is complete.
 
 use std::ops::Range;
 
@@ -10,55 +12,54 @@ use crate::core::event::{Header, Layout, Outbox};
 use crate::core::outbox::OutboxEvent;
 use crate::core::router::Unpublishable;
 
-/// An event, and what is known of the columns that it comes from.
+/// An event together with its table's configuration and column types.
 pub(super) struct Given<'e, 'a> {
     pub outbox: &'a Outbox,
     pub layout: &'a Layout,
-    /// Id, key, payload, then those of the layout; `None` where one is missing, and may be.
+    /// The id, key and payload columns, followed by the layout's. `None` is an optional column that
+    /// the table lacks.
     pub columns: &'a [Option<Column>],
     pub event: &'e OutboxEvent<'a>,
 }
 
-/// The parts of a record.
+/// The key, value and headers of a record, before their ranges are resolved against the buffer.
 pub(super) struct Parts<'a> {
-    key: Part<'a>,
-    value: Part<'a>,
-    /// The id first.
-    headers: Vec<(Name<'a>, Part<'a>)>,
+    key: RecordPart<'a>,
+    value: RecordPart<'a>,
+    /// The headers, starting with the event id.
+    headers: Vec<(HeaderName<'a>, RecordPart<'a>)>,
 }
 
-enum Part<'a> {
-    /// As the event has it, or nothing.
-    Given(Option<&'a [u8]>),
-    Made(Range<usize>),
+enum RecordPart<'a> {
+    /// The event's bytes, unconverted. `None` is a null value.
+    Borrowed(Option<&'a [u8]>),
+    Buffered(Range<usize>),
 }
 
-impl<'a> Part<'a> {
+impl<'a> RecordPart<'a> {
     fn new(written: Written, value: Option<&'a [u8]>, appended: Range<usize>) -> Self {
         match written {
-            Written::Null => Part::Given(None),
-            Written::AsIs => Part::Given(value),
-            Written::Appended => Part::Made(appended),
+            Written::Null => RecordPart::Borrowed(None),
+            Written::AsIs => RecordPart::Borrowed(value),
+            Written::Appended => RecordPart::Buffered(appended),
         }
     }
 }
 
-enum Name<'a> {
+enum HeaderName<'a> {
     Configured(&'a str),
-    Made(Range<usize>),
+    Buffered(Range<usize>),
 }
 
-/// Key, value and headers.
+/// The key, value and headers of a record, as byte slices.
 pub(super) type Composed<'a> = (Option<&'a [u8]>, Option<&'a [u8]>, Vec<(&'a str, Option<&'a [u8]>)>);
 
 impl<'a> Given<'_, 'a> {
-    /// Appends to `made` what differs from the event.
-    ///
-    /// # Errors
-    /// The first part that has no such form.
+    /// Converts the event and appends the converted bytes to `buffer`. Fails at the first part that
+    /// cannot be converted.
     pub(crate) fn compose(
         &self,
-        made: &mut Vec<u8>,
+        buffer: &mut Vec<u8>,
         unexpanded: &mut Option<Reason>,
     ) -> Result<Parts<'a>, Unpublishable> {
         let [Some(id), Some(key), Some(payload), ..] = self.columns else {
@@ -69,39 +70,39 @@ impl<'a> Given<'_, 'a> {
             let header = name.to_owned();
             move |source| Unpublishable::Header { header, source }
         };
-        let id = part(outbox.header_form, id, event.id, made).map_err(failed(&outbox.id_header))?;
-        let mut headers = vec![(Name::Configured(&outbox.id_header), id)];
-        self.headers(&mut headers, made)?;
-        let key = part(outbox.key_form, key, event.key, made).map_err(failed("key"))?;
-        let value = self.value(payload, made, unexpanded).map_err(Unpublishable::Payload)?;
+        let id = part(outbox.header_form, id, event.id, buffer).map_err(failed(&outbox.id_header))?;
+        let mut headers = vec![(HeaderName::Configured(&outbox.id_header), id)];
+        self.headers(&mut headers, buffer)?;
+        let key = part(outbox.key_form, key, event.key, buffer).map_err(failed("key"))?;
+        let value = self.value(payload, buffer, unexpanded).map_err(Unpublishable::Payload)?;
         Ok(Parts { key, value, headers })
     }
 
     fn headers(
         &self,
-        headers: &mut Vec<(Name<'a>, Part<'a>)>,
-        made: &mut Vec<u8>,
+        headers: &mut Vec<(HeaderName<'a>, RecordPart<'a>)>,
+        buffer: &mut Vec<u8>,
     ) -> Result<(), Unpublishable> {
-        let mut places = self.layout.headers.clone();
+        let mut indexes = self.layout.headers.clone();
         for header in &self.outbox.headers {
             let failed = |source| Unpublishable::Header { header: header.name().to_owned(), source };
-            let (column, value) = match header.column().and_then(|_| places.next()) {
-                Some(at) => self.other(at),
+            let (column, value) = match header.column().and_then(|_| indexes.next()) {
+                Some(at) => self.extra_column(at),
                 None => (None, None),
             };
             let mut each = |name: &str, value: Option<&[u8]>| {
-                let name = Name::Made(append(made, name.as_bytes()));
+                let name = HeaderName::Buffered(append(buffer, name.as_bytes()));
                 headers
-                    .push((name, value.map_or(Part::Given(None), |value| Part::Made(append(made, value)))));
+                    .push((name, value.map_or(RecordPart::Borrowed(None), |value| RecordPart::Buffered(append(buffer, value)))));
             };
             match header {
                 Header::Constant(name, value) => {
-                    headers.push((Name::Configured(name), Part::Given(Some(value.as_bytes()))));
+                    headers.push((HeaderName::Configured(name), RecordPart::Borrowed(Some(value.as_bytes()))));
                 }
                 Header::Column(name, _) => {
                     let Some(column) = column else { continue };
-                    let part = part(self.outbox.header_form, column, value, made).map_err(failed)?;
-                    headers.push((Name::Configured(name), part));
+                    let part = part(self.outbox.header_form, column, value, buffer).map_err(failed)?;
+                    headers.push((HeaderName::Configured(name), part));
                 }
                 Header::Spread(_) => convert::spread(value.unwrap_or(b"{}"), each).map_err(failed)?,
                 Header::SpanContext(_) => {
@@ -115,66 +116,66 @@ impl<'a> Given<'_, 'a> {
     fn value(
         &self,
         column: &Column,
-        made: &mut Vec<u8>,
+        buffer: &mut Vec<u8>,
         unexpanded: &mut Option<Reason>,
-    ) -> Result<Part<'a>, ConvertError> {
+    ) -> Result<RecordPart<'a>, ConvertError> {
         let (form, payload) = (self.outbox.payload_form, self.event.payload);
         if self.outbox.tombstones && convert::is_blank(form, column, payload) {
-            return Ok(Part::Given(None));
+            return Ok(RecordPart::Borrowed(None));
         }
         if self.outbox.envelope.is_empty() {
-            let from = made.len();
-            let written = convert::write_payload(form, column, payload, made, unexpanded)?;
-            return Ok(Part::new(written, payload, from..made.len()));
+            let from = buffer.len();
+            let written = convert::write_payload(form, column, payload, buffer, unexpanded)?;
+            return Ok(RecordPart::new(written, payload, from..buffer.len()));
         }
-        let beside = self.outbox.envelope.iter().zip(self.layout.envelope.clone());
-        let beside = beside.filter_map(|((name, _), at)| {
-            let (column, value) = self.other(at);
+        let fields = self.outbox.envelope.iter().zip(self.layout.envelope.clone());
+        let fields = fields.filter_map(|((name, _), at)| {
+            let (column, value) = self.extra_column(at);
             Some((name.as_str(), column?, value))
         });
-        let beside: Vec<_> = beside.collect();
-        let routed = self.layout.topic.clone().next().and_then(|at| self.other(at).1);
+        let fields: Vec<_> = fields.collect();
+        let routed = self.layout.topic.clone().next().and_then(|at| self.extra_column(at).1);
         let routed = routed.map(String::from_utf8_lossy).unwrap_or_default();
         let name = format!("{}.{routed}.Value", self.outbox.envelope_schema);
-        let from = made.len();
-        convert::write_payload_envelope(form, &name, (column, payload), &beside, made, unexpanded)?;
-        Ok(Part::Made(from..made.len()))
+        let from = buffer.len();
+        convert::write_payload_envelope(form, &name, (column, payload), &fields, buffer, unexpanded)?;
+        Ok(RecordPart::Buffered(from..buffer.len()))
     }
 
-    /// A column of the layout, and its value.
-    fn other(&self, at: usize) -> (Option<&'a Column>, Option<&'a [u8]>) {
+    /// Returns the type and value of the layout's column at index `at`.
+    fn extra_column(&self, at: usize) -> (Option<&'a Column>, Option<&'a [u8]>) {
         (self.columns[3 + at].as_ref(), self.event.headers[at].1)
     }
 }
 
 impl<'a> Parts<'a> {
-    pub(crate) fn read(self, made: &'a [u8]) -> Composed<'a> {
-        let bytes = |part: Part<'a>| match part {
-            Part::Given(bytes) => bytes,
-            Part::Made(range) => Some(&made[range]),
+    pub(crate) fn read(self, buffer: &'a [u8]) -> Composed<'a> {
+        let bytes = |part: RecordPart<'a>| match part {
+            RecordPart::Borrowed(bytes) => bytes,
+            RecordPart::Buffered(range) => Some(&buffer[range]),
         };
-        let name = |name: Name<'a>| match name {
-            Name::Configured(name) => name,
-            Name::Made(range) => std::str::from_utf8(&made[range]).unwrap_or_default(),
+        let name = |name: HeaderName<'a>| match name {
+            HeaderName::Configured(name) => name,
+            HeaderName::Buffered(range) => std::str::from_utf8(&buffer[range]).unwrap_or_default(),
         };
         let headers = self.headers.into_iter().map(|(of, part)| (name(of), bytes(part))).collect();
         (bytes(self.key), bytes(self.value), headers)
     }
 }
 
-fn append(made: &mut Vec<u8>, bytes: &[u8]) -> Range<usize> {
-    let from = made.len();
-    made.extend_from_slice(bytes);
-    from..made.len()
+fn append(buffer: &mut Vec<u8>, bytes: &[u8]) -> Range<usize> {
+    let from = buffer.len();
+    buffer.extend_from_slice(bytes);
+    from..buffer.len()
 }
 
 fn part<'a>(
     form: Form,
     column: &Column,
     value: Option<&'a [u8]>,
-    made: &mut Vec<u8>,
-) -> Result<Part<'a>, ConvertError> {
-    let from = made.len();
-    let written = convert::write(form, column, value, made)?;
-    Ok(Part::new(written, value, from..made.len()))
+    buffer: &mut Vec<u8>,
+) -> Result<RecordPart<'a>, ConvertError> {
+    let from = buffer.len();
+    let written = convert::write(form, column, value, buffer)?;
+    Ok(RecordPart::new(written, value, from..buffer.len()))
 }

@@ -1,4 +1,4 @@
-//! What the rows of an outbox table become.
+//! The configuration that maps the rows of an outbox table to Kafka records.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -8,7 +8,8 @@ use crate::core::outbox::{BYTEA_OID, ColumnName};
 use crate::core::router::ID_HEADER;
 use crate::core::topics::TopicPattern;
 
-/// How the rows of an outbox table become records.
+/// The configuration of one outbox table: which columns make up a record, in which format, and for
+/// which topic.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Outbox {
@@ -16,50 +17,54 @@ pub struct Outbox {
     pub table: String,
     pub topic: TopicPattern,
     pub id: ColumnName,
-    /// The header that carries the id.
+    /// The name of the header that carries the event id.
     pub id_header: String,
     pub key: ColumnName,
     pub key_form: Form,
     pub null_key: NullKey,
-    /// Holds the number of the record's partition.
+    /// The column that holds the record's partition number, overriding the partitioner.
     pub partition: Option<ColumnName>,
     pub payload: ColumnName,
     pub payload_form: Form,
-    /// A payload of nothing but blanks, or none, becomes a record without a value.
+    /// Whether a NULL or blank payload becomes a tombstone (a record with a null value).
     pub tombstones: bool,
-    /// Stands beside the payload in the value, by these names.
+    /// The field name and column of each extra field that is placed next to the payload in the
+    /// record value.
     pub envelope: Vec<(String, ColumnName)>,
-    /// Begins the name of its schema, where the form has one; the value that the topic is made of and `Value` follow.
+    /// The prefix of the envelope's schema name, for formats that have a schema. The full name is
+    /// this prefix, the value of the topic's first column, and `Value`, joined by dots.
     pub envelope_schema: String,
-    /// In their order, after the id.
+    /// The headers that follow the id header, in record order.
     pub headers: Vec<Header>,
     pub header_form: Form,
-    /// Headers and members of the envelope whose column is missing are left out.
+    /// Whether headers and envelope fields are omitted, rather than an error, if their column does
+    /// not exist.
     pub leaves_out_missing: bool,
     pub timestamp: Time,
     pub on_poison: OnPoison,
 }
 
-/// What becomes of an event that can never be published as it is.
+/// The policy for an event that cannot be published (the `on_poison` setting).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum OnPoison {
-    /// Nothing after it is published until an operator decides.
+    /// The worker halts at the event and publishes nothing more until an operator intervenes.
     #[default]
     Stop,
-    /// It waits in the database, and with it the later ones of its key.
+    /// The event is parked in the database, together with all later events of its key.
     ParkKey,
-    /// Its bytes go to this topic, and its key goes on without it.
+    /// The event's raw bytes go to this dead-letter topic, and later events of its key are
+    /// published normally.
     DeadLetter(String),
 }
 
-/// What becomes of an event whose key is NULL.
+/// The policy for an event whose key is NULL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum NullKey {
     #[default]
     Refuse,
-    /// It goes to a partition that its id tells, in no order.
+    /// The event is partitioned by its id, so it has no ordering guarantee.
     Spread,
 }
 
@@ -68,27 +73,30 @@ pub enum NullKey {
 pub enum Header {
     Column(String, ColumnName),
     Constant(String, String),
-    /// Each member of a JSON object.
+    /// A column that holds a JSON object, each member of which becomes a header.
     Spread(ColumnName),
-    /// The trace that `java.util.Properties` hold, as W3C's headers.
+    /// A column that holds a trace context in `java.util.Properties` format, which becomes W3C
+    /// trace headers.
     SpanContext(ColumnName),
 }
 
-/// The record's time.
+/// The source of a record's Kafka timestamp.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Time {
-    /// When it is produced, as Debezium does.
+    /// The record carries the time at which it is produced, as with Debezium.
     #[default]
     Produce,
-    /// The time of the commit, by the database server's clock.
+    /// The record carries the transaction's commit time, by the database server's clock.
     Commit,
-    /// As a column has it; where it holds no time that Kafka knows, that of the commit.
+    /// The record carries the time in this column, or the commit time if the value is not a valid
+    /// Kafka timestamp.
     Column(ColumnName, Unit),
 }
 
 impl Outbox {
-    /// A record with the id as its only header.
+    /// Creates a configuration with the default column names and text formats, whose records have
+    /// the event id as their only header.
     pub fn new(schema: &str, table: &str, topic: TopicPattern) -> Self {
         Outbox {
             schema: schema.to_owned(),
@@ -113,35 +121,38 @@ impl Outbox {
         }
     }
 
-    /// A key as its column has it, out of a record.
+    /// Decodes a record's key back to the text of its column.
     pub fn plain_key<'a>(&self, written: &'a [u8]) -> Cow<'a, [u8]> {
         plain(self.key_form, written)
     }
 
-    /// An id or a header likewise.
+    /// Decodes a header value, such as the event id, back to the text of its column.
     pub fn plain_header<'a>(&self, written: &'a [u8]) -> Cow<'a, [u8]> {
         plain(self.header_form, written)
     }
 
-    /// Whether a record can be found by its id: of a `bytea` Java writes only the length. `columns`: as the catalogs have them.
+    /// Returns whether a record's id header identifies its row. It does not for a `bytea` id in a
+    /// Java format, which shows only the length. `columns` are the table's columns from the
+    /// catalog.
     pub fn has_ids(&self, columns: &[Column]) -> bool {
         let id = self.id.0.iter().find_map(|name| columns.iter().find(|column| column.name == *name));
         let is_java = matches!(self.header_form, Form::Java(_) | Form::ExpandedJava { .. });
         !(is_java && id.is_some_and(|id| id.type_oid == BYTEA_OID))
     }
 
-    /// For messages and as the key of recorded facts; not for SQL.
+    /// Returns `schema.table`, for messages and as a key in stored state. The name is not quoted
+    /// for SQL.
     pub fn name(&self) -> String {
         format!("{}.{}", self.schema, self.table)
     }
 
-    /// The columns that a row is published by, and whether one may be missing.
+    /// Returns every column that publishing reads, each with whether it is optional.
     pub fn columns(&self) -> impl Iterator<Item = (ColumnName, bool)> {
         let own = [&self.id, &self.key, &self.payload].into_iter().cloned();
         own.map(|column| (column, false)).chain(self.others())
     }
 
-    /// The columns besides id, key and payload, and whether one may be missing.
+    /// Returns the columns other than id, key and payload, each with whether it is optional.
     pub(super) fn others(&self) -> impl Iterator<Item = (ColumnName, bool)> + '_ {
         let may_miss = self.leaves_out_missing;
         let headers = self.headers.iter().filter_map(Header::column).cloned();
@@ -159,7 +170,8 @@ impl Outbox {
     }
 }
 
-/// Where an event has the columns besides id, key and payload: the order is that of [`Outbox::others`].
+/// The indexes of the header, envelope, topic, partition and timestamp columns within
+/// [`Outbox::extra_columns`].
 #[derive(Debug, Clone)]
 pub(super) struct Layout {
     pub headers: Range<usize>,
@@ -187,7 +199,7 @@ impl Layout {
 }
 
 impl Header {
-    /// Empty where the column holds the names.
+    /// Returns the header's name, or an empty string if the names come from the column's value.
     pub fn name(&self) -> &str {
         match self {
             Header::Column(name, _) | Header::Constant(name, _) => name,
@@ -203,7 +215,8 @@ impl Header {
     }
 }
 
-/// The text in what a JSON converter has written; all else as it is.
+/// Decodes a value in an integer or JSON format back to its column text. Other formats are returned
+/// unchanged.
 fn plain(form: Form, written: &[u8]) -> Cow<'_, [u8]> {
     let (object, member) = match form {
         Form::Integer if matches!(written.len(), 2 | 4 | 8) => {
@@ -233,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_of_a_key_is_found_again_in_every_form() {
+    fn a_key_is_decoded_from_every_format() {
         let json = |schema| Form::Json { schema, precision: convert::Precision::default() };
         let text = |form, written: &str| String::from_utf8(plain(form, written.as_bytes()).into()).unwrap();
         assert_eq!(text(Form::Text, "\"a\""), "\"a\"");

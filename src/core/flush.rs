@@ -1,57 +1,65 @@
-//! The order of truth: broker acknowledged → position row committed → witness written → slot told.
+//! Enforces the order of durability: the broker acknowledges an event, the position row is
+//! committed, the witness record is written, and only then is the LSN confirmed to the replication
+//! slot.
 //!
-//! Each step may begin only with what the one before has finished. The position is written by one
-//! statement at a time, and so is the witness.
+//! Each stage may only record an LSN that the previous stage has completed. At most one position
+//! write and one witness write are in progress at a time.
 
 use crate::core::place::Lsn;
 use crate::core::progress::Position;
 
+/// Tracks how far the position row and the witness record have advanced, and so which LSN may be
+/// confirmed to the slot.
 #[derive(Debug)]
 pub struct Flush {
-    persisted: Step,
-    /// `None` without a witness.
-    witnessed: Option<Step>,
+    persisted: WriteState,
+    /// The state of the witness record, or `None` if no witness topic is configured.
+    witnessed: Option<WriteState>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Step {
+struct WriteState {
     done: Lsn,
-    /// The last that was asked for; a write that failed may have been done all the same.
-    asked: Lsn,
-    /// The one before that.
-    asked_before: Lsn,
+    /// The LSN of the most recent write. A write that reported failure might still have been
+    /// committed.
+    requested: Lsn,
+    /// The previous value of `requested`, which is restored if the write turns out to change
+    /// nothing.
+    previous_requested: Lsn,
     writing: bool,
 }
 
-impl Step {
+impl WriteState {
     fn at(lsn: Lsn) -> Self {
-        Step { done: lsn, asked: lsn, asked_before: lsn, writing: false }
+        WriteState { done: lsn, requested: lsn, previous_requested: lsn, writing: false }
     }
 
     fn begin(&mut self, lsn: Lsn) -> Lsn {
         self.writing = true;
-        self.asked_before = std::mem::replace(&mut self.asked, lsn);
+        self.previous_requested = std::mem::replace(&mut self.requested, lsn);
         lsn
     }
 
     fn end(&mut self, lsn: Lsn) {
-        assert!(self.writing && lsn <= self.asked, "a write of position {lsn} completed without having been requested");
+        assert!(self.writing && lsn <= self.requested, "a write of position {lsn} completed without having been requested");
         self.writing = false;
         if lsn == self.done {
-            self.asked = self.asked_before; // it was left alone
+            self.requested = self.previous_requested; // the write changed nothing
         }
         self.done = self.done.max(lsn);
     }
 }
 
 impl Flush {
-    /// `persisted` is the row's position at the start; `witnessed` the witness's, which a crash may
-    /// have left behind it, `None` without a witness.
+    /// Creates the state at the start of a session, from the LSNs in the position row and the
+    /// witness record. After a crash, `witnessed` may lag behind `persisted`. It is `None` if there
+    /// is no witness topic.
     pub fn new(persisted: Lsn, witnessed: Option<Lsn>) -> Self {
-        Flush { persisted: Step::at(persisted), witnessed: witnessed.map(|lsn| Step::at(lsn.min(persisted))) }
+        Flush { persisted: WriteState::at(persisted), witnessed: witnessed.map(|lsn| WriteState::at(lsn.min(persisted))) }
     }
 
-    /// Whether there is something to persist and nobody is at it.
+    /// Returns whether `acknowledged` is ahead of the position row and no position write is in
+    /// progress.
     pub fn may_persist(&self, acknowledged: Position) -> bool {
         !self.persisted.writing && acknowledged.lsn > self.persisted.done
     }
@@ -61,57 +69,63 @@ impl Flush {
         acknowledged
     }
 
-    /// The row with this position is committed; it may be less than was asked for.
+    /// Notes that the position row was committed with `lsn`, which may be lower than the LSN that
+    /// was requested.
     pub fn persisted(&mut self, lsn: Lsn) {
         self.persisted.end(lsn);
     }
 
-    /// Nothing was moved.
+    /// Notes that the position write ended without advancing the position.
     pub fn not_persisted(&mut self) {
         self.persisted.writing = false;
     }
 
-    /// What the witness is to be told now.
+    /// Starts a witness write and returns its LSN. Returns `None` if the witness record is up to
+    /// date or is being written.
     pub fn witness(&mut self) -> Option<Lsn> {
         let step = self.witnessed.as_mut().filter(|step| !step.writing && step.done < self.persisted.done)?;
         Some(step.begin(self.persisted.done))
     }
 
-    /// The witness has it, safe from a crash.
+    /// Notes that a witness record with `lsn` is durably stored.
     pub fn witnessed(&mut self, lsn: Lsn) {
         if let Some(step) = &mut self.witnessed {
             step.end(lsn);
         }
     }
 
-    /// Whether the row has more than the witness.
+    /// Returns whether the position row is ahead of the witness record and no witness write is in
+    /// progress.
     pub fn wants_witness(&self) -> bool {
         self.witnessed.is_some_and(|step| !step.writing && step.done < self.persisted.done)
     }
 
-    /// A committed Kafka transaction has taken the witness's record along: the row is about to get this position.
+    /// Notes that a committed Kafka transaction contained a witness record for `position`, which
+    /// the position row will receive next.
     pub fn committed(&mut self, position: Lsn) {
         if let Some(step) = &mut self.witnessed {
             step.done = step.done.max(position);
         }
     }
 
-    /// The most that the slot may be told to have been flushed.
+    /// Returns the highest LSN that may be confirmed to the replication slot as flushed.
     pub fn tellable(&self) -> Lsn {
         self.witnessed.map_or(self.persisted.done, |step| step.done.min(self.persisted.done))
     }
 
-    /// The row's position.
+    /// Returns the last position that is known to be committed in the position row.
     pub fn position(&self) -> Lsn {
         self.persisted.done
     }
 
-    /// The greatest position that may be in the row.
+    /// Returns the highest position that the position row might hold, including a write whose
+    /// result is unknown.
     pub fn requested(&self) -> Lsn {
-        self.persisted.asked
+        self.persisted.requested
     }
 
-    /// Whether everything acknowledged has gone all the way to what may be told.
+    /// Returns whether everything acknowledged has reached both the position row and the witness
+    /// record.
     pub fn is_settled(&self, acknowledged: Option<Position>) -> bool {
         self.is_persisted(acknowledged) && self.tellable() == self.persisted.done
     }
@@ -135,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn the_slot_is_told_only_what_the_row_and_the_witness_have() {
+    fn only_a_persisted_and_witnessed_lsn_is_confirmed() {
         let mut flush = Flush::new(lsn(10), Some(lsn(5)));
         assert_eq!(flush.tellable(), lsn(5), "the witness lags after a crash");
         assert_eq!(flush.witness(), Some(lsn(10)));
@@ -167,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_witness_ahead_of_the_row_is_not_told_before_the_row_is_there() {
+    fn a_witness_ahead_of_the_position_is_not_confirmed() {
         assert_eq!(Flush::new(lsn(10), Some(lsn(50))).tellable(), lsn(10));
     }
 }

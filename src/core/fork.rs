@@ -10,14 +10,17 @@ use std::collections::BTreeMap;
 use crate::core::place::Lsn;
 use crate::core::start_check::{Held, Persisted, Server};
 
-/// A point after which events might have been published that the database no longer has.
+/// A point in the database's history, such as a failover or a restore, after which events might
+/// have been published that the database no longer has.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Fork {
-    /// Whether published events are known to be lost. Otherwise that merely cannot be ruled out.
+    /// Whether published events are known to be lost from the database. If `false`, a loss merely
+    /// cannot be ruled out.
     pub is_certain: bool,
     /// Transactions with a lower (64-bit) id began before the fork, so the lost history did not issue the ids of their rows.
     pub shared_below_xid: i64,
-    /// The last update of the position row that the database has kept, if the worker has not moved it since.
+    /// The last update of the position row that survived the fork, if the worker has not advanced
+    /// the position since.
     pub last_update: Option<PositionUpdate>,
     /// The end offset of each partition when the fork was discovered, by topic. No later record is from the lost history.
     pub end_offsets: BTreeMap<String, Vec<i64>>,
@@ -25,30 +28,31 @@ pub struct Fork {
     pub settled_ms: i64,
 }
 
-/// The transaction that moved the position.
+/// The transaction that advanced the position row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PositionUpdate {
     pub xid: i64,
-    /// Milliseconds since 1970.
+    /// The time of the update, in milliseconds since 1970.
     pub at_ms: i64,
 }
 
-/// What is known about the origin of a stored row.
+/// The transaction and the kind of id of an outbox row, which determine whether a [`Fork`] affects
+/// it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RowOrigin {
     /// The 64-bit id of the transaction that wrote the row, or any higher number.
     pub xid: i64,
-    /// See [`is_random_id`].
+    /// Whether the event id is a random UUID, as [`is_random_id`] defines it.
     pub has_random_id: bool,
 }
 
-/// Where and when a record was written.
+/// The topic, partition, offset and timestamp of a Kafka record.
 #[derive(Debug, Clone, Copy)]
 pub struct RecordOrigin<'a> {
     pub topic: &'a str,
     pub partition: i32,
     pub offset: i64,
-    /// `None` if the timestamp comes from a column, which can hold any time.
+    /// The record's timestamp, or `None` if it comes from a column, which can hold any time.
     pub timestamp_ms: Option<i64>,
 }
 
@@ -96,7 +100,7 @@ pub fn is_random_id(id: &[u8]) -> bool {
     id.len() == 36 && id.iter().enumerate().all(is_valid)
 }
 
-/// Whether the database has lost published events since the worker last moved the position.
+/// Whether the database has lost published events since the worker last advanced the position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Loss {
     RuledOut,
@@ -104,32 +108,36 @@ pub enum Loss {
     Certain,
 }
 
-/// What is known about the server, its position row and the witness.
+/// The facts about the server, the position row and the witness record from which a [`HistoryLoss`]
+/// is derived.
 #[derive(Debug, Clone, Copy)]
 pub struct Evidence<'a> {
     pub server: &'a Server,
     pub row: Option<Persisted<'a>>,
     pub witness: Option<&'a Held>,
-    /// The witness record is committed with the events. Otherwise it lags behind what is published.
+    /// Whether the witness record is committed in the same Kafka transaction as the events.
+    /// Otherwise it lags behind them.
     pub is_witness_exact: bool,
-    /// The server was started after the position last moved, as every server that was restored from a physical backup is.
+    /// Whether the server was started after the position last advanced, as is every server restored
+    /// from a physical backup.
     pub was_restarted: bool,
-    /// The position row came from a dump or from another server.
+    /// Whether the position row came from a dump or from another server.
     pub is_logical_copy: bool,
 }
 
 impl Evidence<'_> {
-    /// Classifies the evidence. An older copy on the same timeline is detected by the start check, not here.
+    /// Returns whether published events were lost. An older copy on the same timeline is detected
+    /// by the start check instead.
     pub fn loss(&self) -> Loss {
         let timeline = self.server.system.timeline;
         let row_timeline = self.row.map_or(timeline, |row| row.timeline);
         // A witness on an older timeline than the row says nothing about what happened since the row was written.
-        let witness = self.witness.filter(|held| self.row.is_none() || held.timeline >= row_timeline);
-        if let Some(held) = witness.filter(|_| !self.is_logical_copy) {
-            let published = held.published.as_ref().filter(|published| published.timeline == held.timeline);
+        let witness = self.witness.filter(|checkpoint| self.row.is_none() || checkpoint.timeline >= row_timeline);
+        if let Some(checkpoint) = witness.filter(|_| !self.is_logical_copy) {
+            let published = checkpoint.published.as_ref().filter(|published| published.timeline == checkpoint.timeline);
             let is_within =
-                |end: Lsn| held.reached() <= end && published.is_none_or(|last| last.at.commit_lsn < end);
-            match self.server.history.iter().find(|(left, _)| *left == held.timeline) {
+                |end: Lsn| checkpoint.reached() <= end && published.is_none_or(|last| last.at.commit_lsn < end);
+            match self.server.history.iter().find(|(left, _)| *left == checkpoint.timeline) {
                 Some((_, switch)) if !is_within(*switch) => return Loss::Certain,
                 Some(_) if self.is_witness_exact => return Loss::RuledOut,
                 None if self.is_witness_exact
@@ -207,7 +215,8 @@ mod tests {
         }
     }
 
-    /// The row is at 100 on timeline 1. `witness`: its position, and the commit of the last event if it is exact.
+    /// Classifies a position row at 100 on timeline 1. `witness` is the witness record's position
+    /// and, if the witness is exact, the commit LSN of its last event.
     fn loss(switch: Option<u64>, witness: Option<(u64, Option<u64>)>, was_restarted: bool) -> Loss {
         let timeline = 1 + u32::from(switch.is_some());
         let system = System { identifier: "7".into(), timeline, wal_end: Lsn::from(900) };
@@ -223,7 +232,7 @@ mod tests {
             set_aside: Vec::new(),
             kept: None,
         };
-        let held = witness.map(|(lsn, last)| Held {
+        let checkpoint = witness.map(|(lsn, last)| Held {
             timeline: 1,
             lsn: Lsn::from(lsn),
             published: last.map(published),
@@ -233,7 +242,7 @@ mod tests {
         let evidence = Evidence {
             server: &server,
             row: Some(Persisted { system_identifier: "7", timeline: 1, position, epoch: 1, instance: "a" }),
-            witness: held.as_ref(),
+            witness: checkpoint.as_ref(),
             is_witness_exact: witness.is_some_and(|(_, last)| last.is_some()),
             was_restarted,
             is_logical_copy: false,

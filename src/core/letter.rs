@@ -1,4 +1,5 @@
-//! The dead letter of an event: its bytes as the row has them, and headers that say what it was and why it is there.
+//! Builds the dead letter for an unpublishable event: the row's raw bytes, with headers that
+//! identify the event and give the reason.
 
 use crate::core::aside::Aside;
 use crate::core::convert::{Form, Written, write};
@@ -7,75 +8,77 @@ use crate::core::pgoutput::texts::unmarked;
 use crate::core::plan::{Bound, Plan};
 use crate::core::router::{Placement, Record, TopicName, partition, record};
 
-/// Headers of a dead letter, after the event's id.
+/// The dead-letter header that says why the event could not be published.
 pub const REASON: &str = "dead_letter_reason";
 pub const TABLE: &str = "dead_letter_table";
 pub const LSN: &str = "dead_letter_lsn";
 pub const TOPIC: &str = "dead_letter_topic";
 pub const KEY: &str = "dead_letter_key";
-/// Where the payload is, if the record is too small for it.
+/// The header that names the table which holds the payload, if the dead letter could not include
+/// it.
 pub const KEPT: &str = "dead_letter_kept_in";
 
 pub(super) struct Letter<'a> {
     pub record: Record<'a>,
-    /// What the window counts.
+    /// The size of key, value and headers, which counts against the in-flight window.
     pub bytes: usize,
-    /// Whether it has the payload.
+    /// Whether the record includes the event's payload.
     pub is_whole: bool,
 }
 
-/// What it says of its event.
+/// The information about an event that goes into its dead letter.
 pub(super) struct Contents<'a> {
     pub aside: &'a Aside,
-    /// Where the event would have gone, if that is known.
+    /// The topic that the event was meant for, if it is known.
     pub topic: Option<&'a str>,
-    /// Whether the record may have the payload.
+    /// Whether the dead letter may include the payload.
     pub payload: bool,
 }
 
-/// `None`: it would be too large even without the payload.
+/// Builds a dead letter, omitting the payload if it does not fit. Returns `None` if the record is
+/// too large even then.
 pub(super) fn letter<'a>(
     plan: &'a Plan,
     bound: &Bound,
     topic: &'a TopicName,
     event: &OutboxEvent<'a>,
-    Contents { aside, topic: meant, payload: may_be_whole }: &Contents<'_>,
-    made: &'a mut Vec<u8>,
+    Contents { aside, topic: intended, payload: may_have_payload }: &Contents<'_>,
+    buffer: &'a mut Vec<u8>,
 ) -> Option<Letter<'a>> {
-    made.clear();
+    buffer.clear();
     let mut append = |bytes: &[u8]| {
-        let from = made.len();
-        made.extend_from_slice(bytes);
-        from..made.len()
+        let from = buffer.len();
+        buffer.extend_from_slice(bytes);
+        from..buffer.len()
     };
     let (key, payload) = (event.key.map(unmarked), event.payload.map(unmarked));
     let id = append(event.id.map_or(aside.event_id.as_bytes(), unmarked));
-    let told = [
+    let details = [
         (REASON, aside.why.as_ref().map(|why| append(why.as_bytes()))),
         (TABLE, Some(append(aside.table_name.as_bytes()))),
         (LSN, Some(append(aside.place.to_string().as_bytes()))),
-        (TOPIC, meant.map(|topic| append(topic.as_bytes()))),
+        (TOPIC, intended.map(|topic| append(topic.as_bytes()))),
         (KEY, key.map(&mut append)),
     ];
     let kept = append(b"outbox_tailer.set_aside");
-    let from = made.len();
-    let is_made = bound
+    let from = buffer.len();
+    let is_converted = bound
         .payload()
-        .is_some_and(|column| matches!(write(Form::Text, column, payload, made), Ok(Written::Appended)));
-    let made: &'a [u8] = made;
-    let payload = if is_made { Some(&made[from..]) } else { payload };
-    let of_size = |is_whole: bool| {
-        let mut headers = vec![(plan.id_header(), Some(&made[id.clone()]))];
-        headers.extend(told.iter().filter_map(|(name, at)| Some((*name, Some(&made[at.clone()?])))));
+        .is_some_and(|column| matches!(write(Form::Text, column, payload, buffer), Ok(Written::Appended)));
+    let buffer: &'a [u8] = buffer;
+    let payload = if is_converted { Some(&buffer[from..]) } else { payload };
+    let build = |is_whole: bool| {
+        let mut headers = vec![(plan.id_header(), Some(&buffer[id.clone()]))];
+        headers.extend(details.iter().filter_map(|(name, at)| Some((*name, Some(&buffer[at.clone()?])))));
         if is_whole {
             headers.extend(plan.own_headers(event).map(|(name, value)| (name, value.map(unmarked))));
         } else {
-            headers.push((KEPT, Some(&made[kept.clone()])));
+            headers.push((KEPT, Some(&buffer[kept.clone()])));
         }
-        let partition = partition(key.unwrap_or(&made[id.clone()]), topic.partitions);
+        let partition = partition(key.unwrap_or(&buffer[id.clone()]), topic.partitions);
         let placement = Placement { topic, partition, timestamp_ms: None };
         let (record, bytes) = record(placement, key, payload.filter(|_| is_whole), headers).ok()?;
         Some(Letter { record, bytes, is_whole })
     };
-    may_be_whole.then(|| of_size(true)).flatten().or_else(|| of_size(false))
+    may_have_payload.then(|| build(true)).flatten().or_else(|| build(false))
 }

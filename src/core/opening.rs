@@ -1,7 +1,7 @@
-//! The way to a stream: what is looked at, in which order, and what follows from it.
+//! The sequence of reads, checks and claims that precedes a streaming session.
 //!
-//! The worker does the I/O and asks here what comes next; so does the simulator (`tests/sim`). Another worker, an
-//! operator or a failover can come between any two steps.
+//! The worker and the simulator (`tests/sim`) do the I/O and ask [`Startup`] for each next step.
+//! Another worker, an operator or a failover can intervene between any two steps.
 
 use crate::core::flush::Flush;
 use crate::core::line::{Bounds, Ended, Line};
@@ -9,106 +9,178 @@ use crate::core::place::Lsn;
 use crate::core::relay::Relay;
 use crate::core::start_check::{Held, NoStart, Persisted, Server, Slot, Start, System};
 
-/// What comes next. What was seen is told to the method of the same name.
+/// The next action that the caller of [`Startup::next_step`] must perform. Where a step has a
+/// result, its description names the [`Startup`] method that receives it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Step {
-    /// The newest decision of an operator.
+    /// Read the id of the latest operator decision, and call [`Startup::decided`].
     Decision,
+    /// Read the slot's row in `pg_replication_slots`, and call [`Startup::slot`].
     Slot,
+    /// Read the position row, and call [`Startup::row`].
     Row,
-    /// By what is on record: the stream may be sealed, pollers may deliver the outbox, a refusal may stand.
+    /// Check that the stored state allows streaming: the slot is not sealed, pollers do not own the
+    /// outbox, and no refusal is recorded.
     Allowed,
+    /// Read the server's identity and timeline history, and call [`Startup::server`].
     Server,
-    /// The publication and the tables must be what was accepted.
+    /// Check that the publication and its tables still match the recorded publication definition.
     Publication,
-    /// A producer of this session's own, and where the keys are placed.
+    /// Create this session's producer, and load the partition counts that the partitioner uses.
     Kafka,
+    /// Read the witness record, and call [`Startup::witness`].
     Witness,
+    /// Run `IDENTIFY_SYSTEM`, and call [`Startup::system`].
     System,
-    /// Let the slot stream, from the position of [`Opening::start`].
+    /// Start replication at the position of [`Startup::start`], and call
+    /// [`Startup::stream_started`].
     Stream,
-    /// Fence off whoever has published for this slot before: what they have not committed is aborted.
+    /// Fence the previous transactional producer for this slot, which aborts its open Kafka
+    /// transaction.
     Fence,
-    /// Make the row ours: with that position, and an epoch above [`Opening::known_epoch`].
+    /// Claim the position row with the start position and an epoch above [`Startup::known_epoch`],
+    /// and call [`Startup::claimed`].
     Take,
-    /// Deliver the parked events that an operator asks for.
+    /// Publish the parked events that an operator has asked to retry.
     Parked,
-    /// What is set aside by then.
+    /// Load the events that are still parked, and the recent dead letters.
     SetAside,
-    /// All is known: the session begins.
+    /// Begin the streaming session with [`Startup::session_state`].
     Begin,
 }
 
-/// The whole way. C, P and W are those of [`start_check`].
-const WAY: [Step; 19] = [
-    // So that none can fall between the first look and a refusal.
+/// The steps of a startup, in order.
+const STEPS: [Step; 19] = [
+    // This comes first, so that no operator decision goes unnoticed between the first read and a
+    // refusal.
     Step::Decision,
-    // C before P: whatever is confirmed was persisted before.
+    // The slot is read before the position row, because any LSN that it has confirmed was persisted
+    // earlier.
     Step::Slot,
     Step::Row,
-    // After the row, whose epoch changes with the hands that the outbox is in.
+    // This follows the position row, because a cutover or handback increments the row's epoch.
     Step::Allowed,
     Step::Server,
     Step::Publication,
     Step::Kafka,
-    // W before P, too: another worker may have moved all of them since the first look.
+    // The witness record is also read before the position row, which another worker may have
+    // advanced meanwhile.
     Step::Witness,
     Step::Row,
     Step::System,
     Step::Stream,
-    // Nobody fences who has not got the slot. Then no transaction of ours is open any more, and the witness knows the last one.
+    // Only the worker that holds the slot may fence. After that no Kafka transaction is open, so
+    // the witness record reflects the last committed one.
     Step::Fence,
     Step::Witness,
-    // The slot is ours now, and nobody can move it any more: look again, in case somebody did.
+    // This worker now holds the slot. Read both again, in case they changed before it acquired the
+    // slot.
     Step::Slot,
     Step::Row,
-    // Whoever had it before can move the position no more.
+    // The new epoch prevents the previous worker from advancing the position.
     Step::Take,
-    // Nothing of their keys may overtake them; and none of these keys is parked for the stream any more.
+    // Retried events must precede newer events of their keys, and those keys must no longer be
+    // loaded as parked.
     Step::Parked,
     Step::SetAside,
     Step::Begin,
 ];
 
-/// One start after another, and what is remembered from one to the next. `C` tells of a change of the publication.
+/// Orders the steps that precede a streaming session, and carries state from one session to the
+/// next.
+///
+/// For each attempt, call [`Startup::begin`] and then [`Startup::next_step`] in a loop. Perform
+/// each [`Step`] and pass its result to the method that the step names, until [`Step::Begin`]. Any
+/// error ends the attempt. When the session is over, call [`Startup::ended`] and reuse the same
+/// value for the next attempt.
+///
+/// `C` is the caller's description of a change to the publication: see [`Startup::changed`].
+///
+/// ```
+/// use outbox_tailer::core::Lsn;
+/// use outbox_tailer::core::start_check::{Persisted, Server, Slot, StartError, System};
+/// use outbox_tailer::core::startup::{Startup, Step};
+///
+/// // A real caller reads these from PostgreSQL at each step.
+/// let position = Lsn::from(100);
+/// let system = System { identifier: "7".into(), timeline: 1, wal_end: Lsn::from(200) };
+/// let row = Persisted { system_identifier: "7", timeline: 1, position, epoch: 1, instance: "a" };
+/// let mut slot = Slot {
+///     plugin: Some("pgoutput".into()),
+///     slot_type: "logical".into(),
+///     database: Some("shop".into()),
+///     temporary: false,
+///     two_phase: false,
+///     active_pid: None,
+///     holder: None,
+///     wal_status: Some("reserved".into()),
+///     invalidation_reason: None,
+///     confirmed: Some(position),
+/// };
+///
+/// let mut startup = Startup::<()>::new("outbox", false);
+/// let mut claim = None;
+/// startup.begin();
+/// loop {
+///     match startup.next_step()? {
+///         Step::Decision => startup.decided(0, false),
+///         Step::Slot => startup.slot(Some(slot.clone()))?,
+///         Step::Row => startup.row(Some(row))?,
+///         Step::Server => startup.server(Server::new("shop".into(), system.clone(), vec![])),
+///         Step::Witness => startup.witness(None),
+///         Step::System => startup.system(system.clone()),
+///         Step::Stream => {
+///             // START_REPLICATION makes the slot active for the walsender's PID.
+///             slot.active_pid = Some(42);
+///             startup.stream_started(42);
+///         }
+///         Step::Take => claim = Some(startup.claimed(2, "b".into(), None)),
+///         Step::Begin => break,
+///         _ => {} // The other steps have no result to pass in.
+///     }
+/// }
+/// assert_eq!(claim.unwrap().flush.position(), position);
+/// # Ok::<(), StartError>(())
+/// ```
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Opening<C> {
     slot_name: String,
     has_witness: bool,
-    /// With `delivery = "exactly_once"`.
+    /// Whether events are published in Kafka transactions (`delivery = "exactly_once"`).
     fences: bool,
-    /// What our last session has published.
-    memory: Option<Held>,
-    /// The broker refused a batch of it: the next one finds the event that is at fault.
+    /// The checkpoint of this worker's previous streaming session.
+    last_checkpoint: Option<Held>,
+    /// Whether the broker rejected a batch in the previous session, so that the next one must send
+    /// events one by one to find the event at fault.
     one_by_one: bool,
-    /// The newest decision of an operator when the last start began.
+    /// The id of the latest operator decision when the most recent startup began.
     decision: Option<i64>,
-    /// Why the last session has ended, if that was a change of the publication. It stands where the next start does not
-    /// find the change any more.
+    /// The publication change that ended the previous session, if any. It remains in effect even if
+    /// the next startup no longer detects it, until an operator decides or another worker claims
+    /// the position row.
     pub changed: Option<C>,
-    found: Found,
+    observed: Observations,
 }
 
-/// What this start knows by now.
+/// The results that the current startup has collected so far.
 #[derive(Debug)]
-struct Found {
-    /// Steps taken.
+struct Observations {
     steps: usize,
     slot: Option<Slot>,
-    row: Option<PositionRow>,
+    row: Option<OwnedPositionRow>,
     server: Server,
-    /// What we remember and what the witness knows.
-    held: Vec<Held>,
-    /// The process at the server's end of our stream.
+    /// This worker's own checkpoint, if any, followed by the witness record's.
+    checkpoints: Vec<Held>,
+    /// The PID of the walsender, once replication has started.
     walsender: Option<i32>,
     start: Start,
 }
 
-/// The position row, as [`Persisted`].
+/// An owned copy of the position row that [`Persisted`] borrows.
 #[derive(Debug)]
-struct PositionRow {
+struct OwnedPositionRow {
     system_identifier: String,
     timeline: u32,
     position: Lsn,
@@ -116,27 +188,27 @@ struct PositionRow {
     instance: String,
 }
 
-/// A row that is ours.
+/// The initial state of a session whose worker has claimed the position row.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Taken {
-    /// The witness's first record.
+    /// The first witness record of the session.
     pub record: Held,
     pub flush: Flush,
 }
 
-impl Found {
-    fn new(held: Vec<Held>) -> Self {
-        let nowhere = Lsn::from(0);
-        let system = System { identifier: String::new(), timeline: 0, wal_end: nowhere };
-        Found {
+impl Observations {
+    fn new(checkpoints: Vec<Held>) -> Self {
+        let zero = Lsn::from(0);
+        let system = System { identifier: String::new(), timeline: 0, wal_end: zero };
+        Observations {
             steps: 0,
             slot: None,
             row: None,
             server: Server { database: String::new(), system, history: Vec::new() },
-            held,
+            checkpoints,
             walsender: None,
-            start: Start { from: nowhere, phantom: None, passing: None },
+            start: Start { from: zero, phantom: None, passing: None },
         }
     }
 }
@@ -147,148 +219,155 @@ impl<C> Opening<C> {
             slot_name: slot_name.to_owned(),
             has_witness,
             fences: false,
-            memory: None,
+            last_checkpoint: None,
             one_by_one: false,
             decision: None,
             changed: None,
-            found: Found::new(Vec::new()),
+            observed: Observations::new(Vec::new()),
         }
     }
 
-    /// Publishes in Kafka transactions: an earlier worker's are to be ended first.
+    /// Sets whether events are published in Kafka transactions, in which case startup fences the
+    /// previous producer.
     pub fn fencing(self, fences: bool) -> Self {
         Opening { fences, ..self }
     }
 
-    /// Begins anew: nothing that an earlier start has seen counts any more.
+    /// Begins a new startup attempt, discarding everything that the previous attempt read.
     pub fn begin(&mut self) {
-        self.found = Found::new(self.memory.iter().cloned().collect());
+        self.observed = Observations::new(self.last_checkpoint.iter().cloned().collect());
     }
 
-    /// Gives the next step. What changes anything is done only after all that is known by then was judged.
-    ///
-    /// # Errors
-    /// Why the stream cannot start.
+    /// Returns the next step, or the reason why the stream cannot start. The start check runs
+    /// before the slot is acquired, and again before the position row is claimed.
     pub fn next_step(&mut self) -> Result<Step, NoStart> {
-        let ours = self.found.walsender.is_some();
-        while !self.fences && ours && matches!(WAY.get(self.found.steps), Some(Step::Fence | Step::Witness)) {
-            self.found.steps += 1;
+        let holds_slot = self.observed.walsender.is_some();
+        while !self.fences && holds_slot && matches!(STEPS.get(self.observed.steps), Some(Step::Fence | Step::Witness)) {
+            self.observed.steps += 1;
         }
-        let step = *WAY.get(self.found.steps).unwrap_or(&Step::Begin);
+        let step = *STEPS.get(self.observed.steps).unwrap_or(&Step::Begin);
         if matches!(step, Step::Publication | Step::Stream | Step::Take) {
-            self.judge()?;
+            self.run_start_check()?;
         }
-        self.found.steps += 1;
+        self.observed.steps += 1;
         Ok(step)
     }
 
-    fn judge(&mut self) -> Result<(), NoStart> {
-        let found = &self.found;
-        let row = found.row.as_ref().map(PositionRow::persisted);
-        let judged = found.server.judge(&self.slot_name, found.slot.as_ref(), row, &found.held);
-        let asks_witness = self.has_witness && !WAY[..found.steps].contains(&Step::Witness);
-        match judged {
-            // The witness may know that it was us; it lies where the events are, and Kafka comes last.
-            Err(NoStart::Ahead(_)) if asks_witness => {}
-            judged => self.found.start = judged?,
+    fn run_start_check(&mut self) -> Result<(), NoStart> {
+        let observed = &self.observed;
+        let row = observed.row.as_ref().map(OwnedPositionRow::persisted);
+        let result = observed.server.judge(&self.slot_name, observed.slot.as_ref(), row, &observed.checkpoints);
+        let is_witness_pending = self.has_witness && !STEPS[..observed.steps].contains(&Step::Witness);
+        match result {
+            // The witness record might prove that a worker confirmed this LSN, but Kafka is only
+            // read later.
+            Err(NoStart::Ahead(_)) if is_witness_pending => {}
+            result => self.observed.start = result?,
         }
         Ok(())
     }
 
-    /// The newest decision of an operator when this start began.
+    /// Returns the id of the latest operator decision when this startup began.
     pub fn decision(&self) -> Option<i64> {
         self.decision
     }
 
-    /// `started_over`: since the last start it was decided anew where the stream goes on.
+    /// Records the id of the latest operator decision. `started_over` means that an operator has
+    /// set a new start position since the previous startup.
     pub fn decided(&mut self, newest: i64, started_over: bool) {
         if self.decision.replace(newest).is_some_and(|before| before != newest) {
             self.changed = None;
         }
         if started_over {
-            // What we have published belongs to a history that was given up.
-            self.memory = None;
-            self.found.held.clear();
+            // The checkpoint belongs to a history that the operator has abandoned.
+            self.last_checkpoint = None;
+            self.observed.checkpoints.clear();
         }
     }
 
-    /// # Errors
-    /// When the slot does not stream to us.
+    /// Records the slot's state. Fails if replication has started and the slot is not active for
+    /// this worker's walsender.
     pub fn slot(&mut self, mut now: Option<Slot>) -> Result<(), NoStart> {
-        if let (Some(slot), Some(walsender)) = (&mut now, self.found.walsender) {
+        if let (Some(slot), Some(walsender)) = (&mut now, self.observed.walsender) {
             if slot.active_pid != Some(walsender) {
                 return not_yet("the SQL connection and the replication connection reached different servers");
             }
             slot.active_pid = None;
         }
-        self.found.slot = now;
+        self.observed.slot = now;
         Ok(())
     }
 
-    /// # Errors
-    /// When another hand was at it since the last look.
+    /// Records the position row. Fails if the row was deleted or claimed since this startup last
+    /// read it, or if it advanced after replication started.
     pub fn row(&mut self, now: Option<Persisted<'_>>) -> Result<(), NoStart> {
-        if let Some(before) = &self.found.row {
+        if let Some(before) = &self.observed.row {
             let unmoved = |now: Persisted<'_>| (now.epoch, now.position) == (before.epoch, before.position);
-            if self.found.walsender.is_some() && !now.is_some_and(unmoved) {
+            if self.observed.walsender.is_some() && !now.is_some_and(unmoved) {
                 return not_yet("another worker advanced the position while this worker was starting");
             }
             let Some(now) = now else { return not_yet("the position row was deleted while this worker was starting") };
             if now.epoch != before.epoch {
-                // Also `init --accept-kafka`: what was placed by the counts of the first look must not start.
+                // `init --accept-kafka` also changes the epoch, and the partition counts read
+                // earlier would be stale.
                 return not_yet("the position row was claimed by another worker or modified while this worker was starting");
             }
         }
-        if let (Some(held), Some(now)) = (&self.memory, now)
-            && held.epoch != now.epoch
+        if let (Some(checkpoint), Some(now)) = (&self.last_checkpoint, now)
+            && checkpoint.epoch != now.epoch
         {
-            self.changed = None; // another worker has looked since
+            self.changed = None; // another worker has checked the publication since
         }
-        self.found.row = now.map(PositionRow::from);
+        self.observed.row = now.map(OwnedPositionRow::from);
         Ok(())
     }
 
     pub fn server(&mut self, server: Server) {
-        self.found.server = server;
+        self.observed.server = server;
     }
 
-    /// The server's log has grown since the first look.
+    /// Updates the server's identity and WAL end, which has advanced since it was first read.
     pub fn system(&mut self, now: System) {
-        self.found.server.system = now;
+        self.observed.server.system = now;
     }
 
     pub fn witness(&mut self, witness: Option<Held>) {
-        self.found.held.truncate(self.memory.iter().len()); // an earlier look of this start
-        self.found.held.extend(witness);
+        self.observed.checkpoints.truncate(self.last_checkpoint.iter().len()); // replaces a witness record that this startup read earlier
+        self.observed.checkpoints.extend(witness);
     }
 
-    /// `walsender`: the process at the server's end.
+    /// Records that replication has started. `walsender` is the PID of the server process.
     pub fn streams(&mut self, walsender: i32) {
-        self.found.walsender = Some(walsender);
+        self.observed.walsender = Some(walsender);
     }
 
     pub fn here(&self) -> &Server {
-        &self.found.server
+        &self.observed.server
     }
 
-    /// Where the stream starts, as it was last judged.
+    /// Returns the start position that the most recent start check determined.
     pub fn start(&self) -> &Start {
-        &self.found.start
+        &self.observed.start
     }
 
-    /// The greatest epoch that anybody remembers: a lost primary may have issued it.
+    /// Returns the highest epoch in any checkpoint. It can exceed the position row's if a failed
+    /// primary issued it.
     pub fn known_epoch(&self) -> i64 {
-        self.found.held.iter().map(|held| held.epoch).max().unwrap_or(0)
+        self.observed.checkpoints.iter().map(|checkpoint| checkpoint.epoch).max().unwrap_or(0)
     }
 
-    /// The row is ours. `kept`: the commit record of the last event before its position that is set aside in the database.
-    /// From now on we vouch for that position after a failover, even if no session follows, so we must know what went with it.
+    /// Records that this worker has claimed the position row, and returns the session's initial
+    /// state.
+    ///
+    /// `kept` is the commit LSN of the last quarantined event that is stored in the database before
+    /// the start position. The new checkpoint vouches for that position after a failover, even if
+    /// no session follows, so it must include `kept`.
     pub fn taken(&mut self, epoch: i64, instance: String, kept: Option<Lsn>) -> Taken {
-        let Server { system, history, .. } = &self.found.server;
-        let position = self.found.start.from;
-        // What lies behind the position is of a history that is gone.
+        let Server { system, history, .. } = &self.observed.server;
+        let position = self.observed.start.from;
+        // An event at or after the start position belongs to a history that was lost.
         let known =
-            self.found.held.iter().filter_map(|held| held.set_aside).filter(|lsn| *lsn < position).max();
+            self.observed.checkpoints.iter().filter_map(|checkpoint| checkpoint.set_aside).filter(|lsn| *lsn < position).max();
         let record = Held {
             system_identifier: system.identifier.clone(),
             timeline: system.timeline,
@@ -298,15 +377,15 @@ impl<C> Opening<C> {
             epoch,
             instance,
             set_aside: known.max(kept),
-            published: self.found.held.iter().rev().find_map(|held| held.published.clone()),
+            published: self.observed.checkpoints.iter().rev().find_map(|checkpoint| checkpoint.published.clone()),
         };
-        self.memory = Some(Held { requested: Some(position), published: None, ..record.clone() });
-        // The witness is to know the new epoch before the slot is told anything.
+        self.last_checkpoint = Some(Held { requested: Some(position), published: None, ..record.clone() });
+        // The witness record must have the new epoch before any LSN is confirmed to the slot.
         let witnessed = self.has_witness.then_some(Lsn::from(0));
         Taken { record, flush: Flush::new(position, witnessed) }
     }
 
-    /// What the session decides by, once the row is ours.
+    /// Creates the state of the streaming session, once the position row is claimed.
     pub fn line(&self, relay: Relay, Taken { record, flush }: Taken, bounds: Bounds) -> Line {
         let mut line = Line::new(relay, flush, bounds);
         line.bear_witness(record);
@@ -316,12 +395,13 @@ impl<C> Opening<C> {
         line
     }
 
-    /// The session is over.
+    /// Updates this worker's checkpoint from a session that has ended, for the next startup to
+    /// check against.
     pub fn ended(&mut self, session: Ended) {
         self.one_by_one = session.batch_refused;
-        if let Some(held) = &mut self.memory {
-            (held.lsn, held.requested) = (session.persisted, Some(session.requested));
-            held.set_aside = held.set_aside.max(session.set_aside);
+        if let Some(checkpoint) = &mut self.last_checkpoint {
+            (checkpoint.lsn, checkpoint.requested) = (session.persisted, Some(session.requested));
+            checkpoint.set_aside = checkpoint.set_aside.max(session.set_aside);
         }
     }
 }
@@ -330,16 +410,16 @@ fn not_yet(why: &str) -> Result<(), NoStart> {
     Err(NoStart::NotYet(why.to_owned()))
 }
 
-impl PositionRow {
+impl OwnedPositionRow {
     fn persisted(&self) -> Persisted<'_> {
-        let PositionRow { system_identifier, timeline, position, epoch, instance } = self;
+        let OwnedPositionRow { system_identifier, timeline, position, epoch, instance } = self;
         Persisted { system_identifier, timeline: *timeline, position: *position, epoch: *epoch, instance }
     }
 }
 
-impl From<Persisted<'_>> for PositionRow {
+impl From<Persisted<'_>> for OwnedPositionRow {
     fn from(row: Persisted<'_>) -> Self {
-        PositionRow {
+        OwnedPositionRow {
             system_identifier: row.system_identifier.to_owned(),
             timeline: row.timeline,
             position: row.position,
@@ -358,55 +438,55 @@ mod tests {
         Some(Persisted { system_identifier: "7", timeline: 1, position, epoch, instance: "a" })
     }
 
-    /// After a session of epoch 5 that has ended with a change of the publication.
-    fn opening() -> Opening<&'static str> {
-        let mut opening = Opening::new("s", true);
-        opening.decided(1, false);
-        opening.taken(5, "a".to_owned(), None);
+    /// Returns a startup that follows a session of epoch 5, which a publication change ended.
+    fn startup() -> Opening<&'static str> {
+        let mut startup = Opening::new("s", true);
+        startup.decided(1, false);
+        startup.taken(5, "a".to_owned(), None);
         let (persisted, requested) = (Lsn::from(100), Lsn::from(110));
-        opening.ended(Ended { persisted, requested, set_aside: None, batch_refused: false });
-        opening.changed = Some("altered");
-        opening.begin();
-        opening
+        startup.ended(Ended { persisted, requested, set_aside: None, batch_refused: false });
+        startup.changed = Some("altered");
+        startup.begin();
+        startup
     }
 
     #[test]
-    fn a_change_of_the_publication_stands_until_somebody_has_looked_since() {
-        let mut same = opening();
+    fn a_publication_change_is_kept_until_a_decision_or_another_claim() {
+        let mut same = startup();
         same.decided(1, false);
         same.row(row(5, 100)).unwrap();
         assert_eq!(same.changed, Some("altered"));
 
-        let mut decided = opening();
+        let mut decided = startup();
         decided.decided(2, false);
         assert_eq!(decided.changed, None);
 
-        let mut taken = opening();
+        let mut taken = startup();
         taken.row(row(6, 100)).unwrap();
         assert_eq!(taken.changed, None);
     }
 
     #[test]
-    fn what_was_published_counts_until_an_operator_starts_over() {
-        let mut opening = opening();
-        opening.decided(2, false);
-        assert_eq!(opening.known_epoch(), 5);
-        opening.decided(3, true);
-        assert_eq!(opening.known_epoch(), 0);
-        opening.begin();
-        assert_eq!(opening.known_epoch(), 0, "the next startup does not restore the discarded checkpoint");
+    fn the_checkpoint_is_kept_until_an_operator_sets_a_new_position() {
+        let mut startup = startup();
+        startup.decided(2, false);
+        assert_eq!(startup.known_epoch(), 5);
+        startup.decided(3, true);
+        assert_eq!(startup.known_epoch(), 0);
+        startup.begin();
+        assert_eq!(startup.known_epoch(), 0, "the next startup does not restore the discarded checkpoint");
     }
 
     #[test]
-    fn a_row_that_changes_between_two_looks_ends_the_start() {
-        let says = |looks: &mut Opening<_>, now| looks.row(now).unwrap_err().to_string();
-        let mut opening = opening();
-        opening.row(row(5, 100)).unwrap();
-        opening.row(row(5, 120)).unwrap(); // its worker is at work until the slot is ours
-        assert!(says(&mut opening, None).contains("deleted"));
-        assert!(says(&mut opening, row(6, 120)).contains("claimed"));
-        opening.streams(42);
-        opening.row(row(5, 120)).unwrap();
-        assert!(says(&mut opening, row(5, 130)).contains("another worker advanced"));
+    fn a_position_row_that_changes_between_two_reads_fails_the_startup() {
+        let error_of = |startup: &mut Opening<_>, now| startup.row(now).unwrap_err().to_string();
+        let mut startup = startup();
+        startup.row(row(5, 100)).unwrap();
+        startup.row(row(5, 120)).unwrap(); // the previous worker may advance it until the slot is acquired
+        assert!(error_of(&mut startup, None).contains("deleted"));
+        assert!(error_of(&mut startup, row(6, 120)).contains("claimed"));
+        startup.streams(42);
+        startup.row(row(5, 120)).unwrap();
+        assert!(error_of(&mut startup, row(5, 130)).contains("another worker advanced"));
     }
 }

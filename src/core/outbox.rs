@@ -1,52 +1,57 @@
-//! Relation + tuple → [`OutboxEvent`], by the configured mapping.
+//! Extracts an [`OutboxEvent`] from a pgoutput tuple, using the configured column mapping.
 //!
-//! A table is known by its OID, a column by its name in the latest Relation message (positions shift when a
-//! column is dropped).
+//! A table is identified by its OID. A column is identified by its name in the latest Relation
+//! message, because column indexes shift when a column is dropped.
 
 use crate::core::pgoutput::{Relation, Tuple, Value};
 use crate::core::place::Lsn;
 
-/// How the rows of one outbox table become events.
+/// The columns of one outbox table that hold an event's id, key, payload and headers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mapping {
     pub schema: String,
     pub table: String,
-    /// OID of the table that the publication held when it was described.
+    /// The table's OID when the publication definition was recorded.
     pub oid: u32,
     pub id: ColumnName,
     pub key: ColumnName,
     pub payload: ColumnName,
-    /// In the order in which they go into the record.
+    /// The name and column of each header, in record order.
     pub headers: Vec<(String, ColumnName)>,
-    /// `None`: every row is ours.
+    /// The cutover state if the table is shared with pollers, or `None` if the stream publishes
+    /// every row.
     pub shared: Option<Shared>,
 }
 
-/// A table of which pollers deliver a part, or have done so.
+/// The cutover state of an outbox table in which some rows are, or were, delivered by pollers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shared {
-    /// The column in which each row says who delivers it.
+    /// The ownership column, which marks each row as poller-owned or stream-owned.
     pub column: String,
-    /// No row of the pollers was committed after it.
+    /// The cutover LSN: no poller-owned row was committed after it.
     pub fence: Lsn,
 }
 
-/// Who delivers a row.
+/// Whether the stream or the pollers deliver an outbox row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Owner {
+    /// The row is stream-owned.
     Us,
-    /// The pollers, once we have finished.
+    /// The row was written during a handback. The pollers deliver it once the stream has published
+    /// all earlier rows.
     Held,
-    /// The pollers; they may have done so.
+    /// The row is poller-owned, and the pollers might already have delivered it.
     Pollers,
 }
 
-/// What the column says in a row of ours, and in one that is held: days that no poller writes. A time that
-/// follows is midnight.
+/// The value of the ownership column in a stream-owned row: a date that no poller writes. In a
+/// timestamp column, the time of day is midnight.
 pub const OURS: &str = "9000-01-01";
+/// The value of the ownership column in a row that is held for the pollers during a handback.
 pub const HELD: &str = "9000-01-02";
 
-/// The names that a column may have, best first: a rename under a backlog needs both.
+/// The alternative names of a column, in order of preference. A column that is renamed while the
+/// slot has a backlog appears in the WAL under both names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ColumnName(pub Vec<String>);
 
@@ -63,18 +68,20 @@ impl std::fmt::Display for ColumnName {
     }
 }
 
-/// One row of an outbox table, borrowed from the message it came in.
+/// The id, key, payload and headers of one outbox row, borrowed from its pgoutput message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OutboxEvent<'a> {
     pub id: Option<&'a [u8]>,
     pub key: Option<&'a [u8]>,
     pub payload: Option<&'a [u8]>,
-    /// As in [`Mapping::headers`], with room for one more.
+    /// The headers in the order of [`Mapping::headers`]. The vector has spare capacity for the id
+    /// header.
     pub headers: Vec<(&'a str, Option<&'a [u8]>)>,
 }
 
 impl OutboxEvent<'_> {
-    /// The first column whose value is no UTF-8, by the mapping that the event was picked with.
+    /// Returns the first column whose value is not valid UTF-8. `mapping` must be the one that the
+    /// event was extracted with.
     pub fn no_text<'a>(&self, mapping: &'a Mapping) -> Option<&'a ColumnName> {
         let fixed = [(&mapping.id, self.id), (&mapping.key, self.key), (&mapping.payload, self.payload)];
         let headers = mapping.headers.iter().zip(&self.headers);
@@ -87,14 +94,13 @@ impl OutboxEvent<'_> {
 /// A mapping bound to the columns of one Relation message.
 #[derive(Debug, Clone)]
 pub struct Binding {
-    /// The number of columns.
-    width: usize,
+    column_count: usize,
     pub(super) id: usize,
     pub(super) key: usize,
     payload: usize,
-    /// Position of each header's column; two headers may share one.
+    /// The index of each header's column. Two headers may share a column.
     headers: Vec<usize>,
-    /// Position of the column that says who delivers the row.
+    /// The index of the ownership column, if the table is shared with pollers.
     shared: Option<usize>,
 }
 
@@ -108,26 +114,26 @@ pub enum BindError {
     Bytea(String),
 }
 
-/// `pg_type.dat`: bytea.
+/// The OID of type `bytea`, from `pg_type.dat`.
 pub(super) const BYTEA_OID: u32 = 17;
-/// Of a column that is missing.
-const NOWHERE: usize = usize::MAX;
+/// The index that stands for an optional column which the table lacks.
+const MISSING: usize = usize::MAX;
 
 impl Binding {
-    /// # Errors
-    /// [`BindError`] when a configured column is missing, or of a type that has no text.
+    /// Finds the mapping's columns in `relation`. Fails if a column is missing or has type `bytea`.
     pub fn new(mapping: &Mapping, relation: &Relation) -> Result<Self, BindError> {
         let binding = Self::with_missing(mapping, relation, &[])?;
         let is_used = |at: &usize| {
             [binding.id, binding.key, binding.payload].contains(at) || binding.headers.contains(at)
         };
-        match (0..binding.width).filter(is_used).find(|at| relation.columns[*at].type_oid == BYTEA_OID) {
+        match (0..binding.column_count).filter(is_used).find(|at| relation.columns[*at].type_oid == BYTEA_OID) {
             Some(at) => Err(BindError::Bytea(relation.columns[at].name.clone())),
             None => Ok(binding),
         }
     }
 
-    /// `may_miss`: by header, whether its column may be missing.
+    /// Finds the mapping's columns in `relation`. `may_miss` says for each header whether its
+    /// column is optional.
     pub(super) fn with_missing(
         mapping: &Mapping,
         relation: &Relation,
@@ -141,7 +147,7 @@ impl Binding {
         let key = find(&mapping.key)?;
         let payload = find(&mapping.payload)?;
         let header = |(at, (_, column)): (usize, &(String, ColumnName))| match find(column) {
-            Err(_) if may_miss.get(at) == Some(&true) => Ok(NOWHERE),
+            Err(_) if may_miss.get(at) == Some(&true) => Ok(MISSING),
             found => found,
         };
         let headers = mapping.headers.iter().enumerate().map(header).collect::<Result<_, _>>()?;
@@ -150,10 +156,10 @@ impl Binding {
             at.ok_or_else(|| BindError::NoOwner(column.clone()))
         };
         let shared = mapping.shared.as_ref().map(owner).transpose()?;
-        Ok(Binding { width: relation.columns.len(), id, key, payload, headers, shared })
+        Ok(Binding { column_count: relation.columns.len(), id, key, payload, headers, shared })
     }
 
-    /// Who delivers a row.
+    /// Returns whether the stream or the pollers deliver a row, according to its ownership column.
     pub fn owner(&self, tuple: &Tuple<'_>) -> Owner {
         let Some(at) = self.shared else { return Owner::Us };
         match tuple.values().nth(at) {
@@ -163,13 +169,13 @@ impl Binding {
         }
     }
 
-    /// Picks the event out of a row, with the mapping that the binding was made of; `None` when the row has another number of columns than the
-    /// Relation message told.
+    /// Extracts the event from a row. `mapping` must be the one that this binding was created from.
+    /// Returns `None` if the row's column count differs from the Relation message's.
     pub fn event<'a>(&self, mapping: &'a Mapping, tuple: &Tuple<'a>) -> Option<OutboxEvent<'a>> {
-        (tuple.len() == self.width).then(|| self.pick(mapping, tuple.values().map(Value::text)))
+        (tuple.len() == self.column_count).then(|| self.pick(mapping, tuple.values().map(Value::text)))
     }
 
-    /// Picks the event out of a row's values, of which there must be one for each column.
+    /// Extracts the event from a row's values, of which there must be one for each column.
     #[inline]
     pub(super) fn pick<'a>(
         &self,

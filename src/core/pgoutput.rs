@@ -1,4 +1,4 @@
-//! pgoutput, protocol version 1: the bytes of one message → [`Message`].
+//! Decodes the bytes of a pgoutput message, protocol version 1, into a [`Message`].
 //!
 //! Source of the formats: PostgreSQL manual, "Logical Replication Message Formats". Decoding
 //! borrows from the input and allocates only for a Relation's columns; every length is checked
@@ -32,7 +32,8 @@ pub enum Message<'a> {
     Truncate {
         relations: u32,
     },
-    /// `pg_logical_emit_message`; non-transactional ones arrive outside Begin..Commit.
+    /// A message from `pg_logical_emit_message`. A non-transactional one arrives outside Begin and
+    /// Commit.
     Logical {
         transactional: bool,
     },
@@ -40,9 +41,9 @@ pub enum Message<'a> {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Begin {
-    /// LSN of the commit record.
+    /// The LSN of the transaction's commit record.
     pub commit_lsn: Lsn,
-    /// Microseconds since 2000-01-01 UTC (PostgreSQL's epoch).
+    /// The commit time, in microseconds since 2000-01-01 UTC (PostgreSQL's epoch).
     pub commit_time_micros: i64,
     pub xid: u32,
 }
@@ -50,9 +51,10 @@ pub struct Begin {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Commit {
     pub commit_lsn: Lsn,
-    /// First byte after the commit record: what may be confirmed once all before it is delivered.
+    /// The first byte after the commit record. This LSN may be confirmed once all earlier events
+    /// are acknowledged.
     pub end_lsn: Lsn,
-    /// Microseconds since 2000-01-01 UTC (PostgreSQL's epoch).
+    /// The commit time, in microseconds since 2000-01-01 UTC (PostgreSQL's epoch).
     pub commit_time_micros: i64,
 }
 
@@ -84,7 +86,7 @@ pub enum Value<'a> {
 }
 
 impl<'a> Value<'a> {
-    /// Returns `None` for SQL NULL.
+    /// Returns the value's text, or `None` for SQL NULL.
     #[inline]
     pub(crate) fn text(self) -> Option<&'a [u8]> {
         match self {
@@ -116,10 +118,8 @@ pub enum DecodeError {
     UnterminatedString,
 }
 
-/// Decodes one message.
-///
-/// # Errors
-/// [`DecodeError`] for anything that protocol version 1 in text format does not allow.
+/// Decodes one pgoutput message. Fails on anything that protocol version 1 in text format does not
+/// allow.
 pub fn decode(bytes: &[u8]) -> Result<Message<'_>, DecodeError> {
     let mut r = Cursor(bytes);
     let message = match r.u8()? {
@@ -143,7 +143,7 @@ pub fn decode(bytes: &[u8]) -> Result<Message<'_>, DecodeError> {
         b'I' => {
             let relation = r.u32()?;
             expect_tuple(&mut r, b"N")?;
-            let new = tuple(&mut r, Unchanged::Refused)?;
+            let new = tuple(&mut r, Unchanged::Forbidden)?;
             Message::Insert { relation, new }
         }
         b'U' => {
@@ -209,15 +209,15 @@ fn expect_tuple(r: &mut Cursor<'_>, allowed: &[u8]) -> Result<u8, DecodeError> {
     if allowed.contains(&marker) { Ok(marker) } else { Err(DecodeError::UnknownTuple(marker)) }
 }
 
-/// Whether a TOAST value may be missing because it has not changed: never in an insert, which always
-/// carries its whole row (PostgreSQL manual, "TupleData").
+/// Whether a tuple may omit an unchanged TOAST value. An insert may not, because it always carries
+/// the whole row (PostgreSQL manual, "TupleData").
 #[derive(Clone, Copy, PartialEq)]
 enum Unchanged {
     Allowed,
-    Refused,
+    Forbidden,
 }
 
-/// Takes a tuple off the reader, checking that every column is well formed.
+/// Reads a tuple and checks that every column is well formed.
 fn tuple<'a>(r: &mut Cursor<'a>, unchanged: Unchanged) -> Result<Tuple<'a>, DecodeError> {
     let columns = r.u16()?;
     let start = r.0;
@@ -238,7 +238,7 @@ fn tuple<'a>(r: &mut Cursor<'a>, unchanged: Unchanged) -> Result<Tuple<'a>, Deco
 }
 
 impl<'a> Tuple<'a> {
-    /// Number of columns.
+    /// Returns the number of columns.
     pub fn len(&self) -> usize {
         usize::from(self.columns)
     }
@@ -247,14 +247,14 @@ impl<'a> Tuple<'a> {
         self.columns == 0
     }
 
-    /// The values in column order.
+    /// Returns the values in column order.
     pub fn values(&self) -> impl Iterator<Item = Value<'a>> + use<'a> {
         let mut r = Cursor(self.bytes);
         (0..self.columns).map(move |_| value(&mut r).expect("checked when the tuple was decoded"))
     }
 }
 
-/// A value of an insert.
+/// Reads one column value from an insert's tuple, which [`tuple()`] has already validated.
 fn value<'a>(r: &mut Cursor<'a>) -> Result<Value<'a>, DecodeError> {
     match r.u8()? {
         b'n' => Ok(Value::Null),
@@ -302,7 +302,7 @@ impl<'a> Cursor<'a> {
         Ok(Lsn::from(u64::from_be_bytes(self.array()?)))
     }
 
-    /// A NUL-terminated name.
+    /// Reads a NUL-terminated UTF-8 string.
     fn string(&mut self) -> Result<&'a str, DecodeError> {
         let end = self.0.iter().position(|&b| b == 0).ok_or(DecodeError::UnterminatedString)?;
         let text = std::str::from_utf8(&self.0[..end]).map_err(|_| DecodeError::NotUtf8)?;
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lying_length_is_an_error_and_allocates_nothing() {
+    fn a_length_beyond_the_message_is_an_error_and_allocates_nothing() {
         let bytes = insert(b"t\xff\xff\xff\xffab", 1);
         check(&bytes, Err(DecodeError::Truncated { missing: 0xffff_ffff - 2 }));
         let truncate = [&b"T"[..], &u32::MAX.to_be_bytes(), b"\0"].concat();

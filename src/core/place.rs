@@ -1,22 +1,24 @@
-//! Places in the log.
+//! Types that identify an event or a row by its position in the WAL.
 
 pub use postgres_types::PgLsn as Lsn;
 
-/// Names a row of the stream: the same in every replay.
+/// The position of an outbox event in the WAL: its transaction's commit LSN and its ordinal within
+/// that transaction. It is the same in every replay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
     pub commit_lsn: Lsn,
-    /// Counts the outbox inserts of the transaction, from 0.
+    /// The event's index among the transaction's outbox inserts, starting at 0.
     pub ordinal: u64,
 }
 
-/// A row of the stream, the same in every replay. It counts all rows that its transaction has inserted: a table that comes
-/// into the configuration shifts none.
+/// The position of an inserted row in the WAL, which is the same in every replay. Unlike
+/// [`EventPosition`], it counts inserts into all published tables, so adding a table to the
+/// configuration does not shift it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub struct RowAt {
     pub commit_lsn: Lsn,
-    /// From 1.
+    /// The row's number among all inserts of its transaction, starting at 1.
     pub row: u64,
 }
 

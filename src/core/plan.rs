@@ -1,4 +1,5 @@
-//! An outbox table bound to the topics and to the columns that the stream describes.
+//! Binds an outbox table's configuration to its topics and to the columns of a Relation message,
+//! and builds its records.
 
 use crate::core::compose::Given;
 use crate::core::convert::unexpanded::Reason;
@@ -14,12 +15,13 @@ use crate::core::topics::{TopicCache, TopicIndex, Topics};
 #[non_exhaustive]
 pub struct Source {
     pub outbox: Outbox,
-    /// OID of the table that the publication held when it was described.
+    /// The table's OID when the publication definition was recorded.
     pub oid: u32,
-    /// `None`: every row is ours.
+    /// The cutover state if the table is shared with pollers, or `None` if the stream publishes
+    /// every row.
     pub shared: Option<Shared>,
-    /// What the catalogs say of its columns and the stream does not: the base type of a domain, its modifier, whether
-    /// there may be NULL.
+    /// Column details from the system catalogs that pgoutput does not provide: a domain's base
+    /// type, the type modifier, and nullability.
     pub columns: Vec<Column>,
 }
 
@@ -45,21 +47,23 @@ impl Sources {
 
 pub(super) struct Plan {
     outbox: Outbox,
-    /// Its headers are all columns besides id, key and payload, as [`Outbox::others`] has them.
+    /// The column mapping. Its `headers` hold all of [`Outbox::extra_columns`], not only the
+    /// record's headers.
     pub mapping: Mapping,
     catalog: Vec<Column>,
-    /// The topic, where it is the same for all events.
+    /// The destination topic, if it is the same for all events.
     fixed: Option<TopicIndex>,
-    /// Of the mapping's headers.
+    /// The role of each entry in `mapping.headers`.
     layout: Layout,
 }
 
-/// What a Relation message makes of it.
+/// The indexes and types of a table's configured columns in one Relation message.
 pub(super) struct Bound {
     pub binding: Binding,
-    /// Id, key, payload, and the others; `None` where one is missing, and may be.
+    /// The id, key and payload columns, followed by the extra ones. `None` is an optional column
+    /// that the table lacks.
     columns: Vec<Option<Column>>,
-    /// Some part is written in another way than PostgreSQL prints it.
+    /// Whether any part of the record differs from PostgreSQL's text output.
     converts: bool,
 }
 
@@ -78,10 +82,10 @@ impl Bound {
     }
 }
 
-/// How the topic of an event is known.
+/// The result of looking up an event's topic among the known topics.
 pub(super) enum Met {
     Known(TopicIndex),
-    /// Its name; nobody has said anything of it yet.
+    /// The name of a topic whose metadata has not been fetched yet.
     New(String),
 }
 
@@ -90,7 +94,8 @@ impl Plan {
         let Source { outbox, oid, shared, columns } = source;
         let headers = outbox.headers.iter().filter(|header| header.column().is_some()).map(Header::name);
         let envelope = outbox.envelope.iter().map(|(name, _)| name.as_str());
-        // What only leads an event has no name in its record.
+        // The topic, partition and timestamp columns do not appear in the record, so they have no
+        // name.
         let names = headers.chain(envelope).chain(std::iter::repeat(""));
         Plan {
             mapping: Mapping {
@@ -113,8 +118,7 @@ impl Plan {
         }
     }
 
-    /// # Errors
-    /// As [`Binding::new`].
+    /// Finds the configured columns in `relation`. Fails if a required column is missing.
     pub(crate) fn bind(&self, relation: &Relation) -> Result<Bound, BindError> {
         let may_miss = self.outbox.others().map(|(_, may_miss)| may_miss).collect::<Vec<_>>();
         let binding = Binding::with_missing(&self.mapping, relation, &may_miss)?;
@@ -142,10 +146,8 @@ impl Plan {
         Ok(Bound { binding, columns, converts })
     }
 
-    /// Returns the event's topic. `table` is this table's index.
-    ///
-    /// # Errors
-    /// When the name cannot be one.
+    /// Returns the event's topic, or an error if its columns do not give an allowed topic name.
+    /// `table` is this table's index.
     #[inline]
     pub(crate) fn topic(
         &self,
@@ -175,11 +177,11 @@ impl Plan {
         })
     }
 
-    /// The record, and the bytes of it that the window counts. `made` is room for what PostgreSQL has not printed so.
-    /// `unexpanded` is set if the payload stays a string although its format is an expanded one.
+    /// Builds an event's record, and returns it with the size that counts against the in-flight
+    /// window.
     ///
-    /// # Errors
-    /// [`Unpublishable`], which only an operator's decision gets past.
+    /// `buffer` receives the converted values. `unexpanded` is set if the payload stays a string
+    /// although its format is an expanded one.
     #[inline(always)]
     pub(crate) fn record<'a>(
         &'a self,
@@ -187,7 +189,7 @@ impl Plan {
         topic: &'a TopicName,
         mut event: OutboxEvent<'a>,
         commit_time_micros: i64,
-        made: &'a mut Vec<u8>,
+        buffer: &'a mut Vec<u8>,
         unexpanded: &mut Option<Reason>,
     ) -> Result<(Record<'a>, usize), Unpublishable> {
         let Some(id) = event.id else { return Err(Unpublishable::NullId) };
@@ -195,22 +197,22 @@ impl Plan {
             return Err(Unpublishable::NullKey);
         }
         let timestamp_ms = self.time(bound, &event, commit_time_micros);
-        // Without a number the key decides.
-        let placed = self.layout.partition.and_then(|at| event.headers[at].1);
-        let placed = placed.map(|value| number(value, topic)).transpose()?;
+        // If the partition column is NULL or not configured, the key determines the partition.
+        let explicit = self.layout.partition.and_then(|at| event.headers[at].1);
+        let explicit = explicit.map(|value| number(value, topic)).transpose()?;
         let (key, value, headers) = if bound.converts {
             let Plan { outbox, layout, .. } = self;
-            made.clear();
+            buffer.clear();
             let parts =
-                Given { outbox, layout, columns: &bound.columns, event: &event }.compose(made, unexpanded)?;
-            parts.read(made)
+                Given { outbox, layout, columns: &bound.columns, event: &event }.compose(buffer, unexpanded)?;
+            parts.read(buffer)
         } else {
             event.headers.truncate(self.layout.headers.end);
             event.headers.insert(0, (self.outbox.id_header.as_str(), Some(id)));
             (event.key, event.payload, event.headers)
         };
         let spread = || partition(key.unwrap_or(id), topic.partitions);
-        let placement = Placement { topic, partition: placed.unwrap_or_else(spread), timestamp_ms };
+        let placement = Placement { topic, partition: explicit.unwrap_or_else(spread), timestamp_ms };
         record(placement, key, value, headers)
     }
 
@@ -231,7 +233,7 @@ impl Plan {
         &self.outbox.id_header
     }
 
-    /// The configured headers that are columns, as the row has them.
+    /// Returns the configured column headers with their unconverted values.
     pub(crate) fn own_headers<'a>(
         &self,
         event: &OutboxEvent<'a>,
@@ -239,7 +241,7 @@ impl Plan {
         event.headers[..self.layout.headers.end].iter().filter(|(name, _)| !name.is_empty()).copied()
     }
 
-    /// The id as its column has it, out of the header.
+    /// Decodes the value of the id header back to the text of the id column.
     pub(crate) fn id_of(&self, header: &str) -> String {
         String::from_utf8_lossy(&self.outbox.plain_header(header.as_bytes())).into_owned()
     }
@@ -251,7 +253,7 @@ impl Plan {
             (Time::Column(_, unit), Some(at)) => {
                 let time = bound.columns[3 + at].as_ref().zip(event.headers[at].1);
                 let time = time.and_then(|(column, value)| convert::time_ms(column, *unit, value).ok());
-                // Before 1970 there is none for Kafka.
+                // Kafka does not accept timestamps before 1970.
                 time.filter(|ms| *ms >= 0).or_else(committed)
             }
             _ => committed(),
@@ -260,7 +262,7 @@ impl Plan {
 }
 
 impl Outbox {
-    /// Whether a part is written in another way than PostgreSQL prints it.
+    /// Returns whether any part of the record differs from PostgreSQL's text output.
     fn converts(&self) -> bool {
         let forms = [self.key_form, self.payload_form, self.header_form];
         self.tombstones

@@ -1,50 +1,82 @@
-//! Acknowledgements → the LSN that may be confirmed.
+//! Derives the LSN that may be confirmed to the replication slot from the broker's
+//! acknowledgements.
 //!
-//! One queue in WAL order with two kinds of entry: an event that Kafka has to acknowledge, and a
-//! position (a commit's end LSN, or a keepalive's WAL end). A position may be confirmed when
-//! nothing before it is left. Nothing else in the program makes a confirmable LSN.
+//! No other code in the worker produces a confirmable LSN.
 
 use std::collections::VecDeque;
 
 use crate::core::place::{Lsn, Place};
 
-/// Names one event within one session; never reused, never carried into another session.
+/// The sequence number of an event within one streaming session. It is never reused, and has no
+/// meaning in another session.
 pub type Seq = u64;
 
-/// A place in the WAL before which every event is acknowledged by the broker.
+/// A WAL position that may be persisted and confirmed once the broker has acknowledged every event
+/// before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Position {
     pub lsn: Lsn,
-    /// End of the last commit at or before `lsn` that held an outbox event; 0 before the first.
-    /// What lies beyond is the WAL of others, and confirming it is not urgent.
+    /// The end LSN of the last commit at or before `lsn` that contained an outbox event, or 0 if
+    /// there was none. The WAL beyond it has no events, so confirming it is not urgent.
     pub events_end: Lsn,
-    /// Of that commit, in microseconds since 2000-01-01 UTC.
+    /// The time of the commit that ends at `events_end`, in microseconds since 2000-01-01 UTC.
     pub commit_time_micros: Option<i64>,
 }
 
-/// What is remembered of an event until it is acknowledged.
+/// The metadata that is kept for an event until the broker acknowledges it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InFlight {
-    /// Of key, value and headers.
+    /// The total size of the record's key, value and headers.
     pub bytes: u32,
     pub place: Place,
-    /// Index of its table.
+    /// The index of the event's table among the configured outbox tables.
     pub table: u16,
-    /// Microseconds since 2000-01-01 UTC.
+    /// The transaction's commit time, in microseconds since 2000-01-01 UTC.
     pub commit_time_micros: i64,
 }
 
 #[derive(Debug)]
-enum Entry {
+enum QueueEntry {
     Event { acked: bool, event: InFlight },
     Position(Position),
 }
 
+/// Tracks unacknowledged events to determine the highest position that may be confirmed.
+///
+/// It is one queue in WAL order. Call [`Progress::publish`] for each event before sending it, and
+/// [`Progress::position`] for each commit's end LSN or keepalive's WAL end. Pass each
+/// acknowledgement to [`Progress::acked`], in any order, or call [`Progress::committed`] after a
+/// Kafka transaction. A position becomes [confirmable](Progress::confirmable) once every event
+/// queued before it is acknowledged.
+///
+/// ```
+/// use outbox_tailer::core::progress::{InFlight, Position, Progress};
+/// use outbox_tailer::core::{EventPosition, Lsn};
+///
+/// let event = |ordinal| InFlight {
+///     bytes: 100,
+///     place: EventPosition { commit_lsn: Lsn::from(50), ordinal },
+///     table: 0,
+///     commit_time_micros: 0,
+/// };
+/// let end = Lsn::from(60);
+/// let commit = Position { lsn: end, events_end: end, commit_time_micros: Some(0) };
+///
+/// let mut progress = Progress::new();
+/// let first = progress.publish(event(0));
+/// let second = progress.publish(event(1));
+/// progress.position(commit);
+///
+/// progress.acked(second);
+/// assert_eq!(progress.confirmable(), None);
+/// progress.acked(first);
+/// assert_eq!(progress.confirmable(), Some(commit));
+/// ```
 #[derive(Debug)]
 pub struct Progress {
     /// Entry `i` of the queue has sequence number `front + i`.
     front: Seq,
-    queue: VecDeque<Entry>,
+    queue: VecDeque<QueueEntry>,
     in_flight_events: usize,
     in_flight_bytes: usize,
     confirmable: Option<Position>,
@@ -61,88 +93,89 @@ impl Progress {
         }
     }
 
-    /// Notes an event that is about to be handed to the producer.
+    /// Queues an event that is about to be passed to the producer, and returns its sequence number.
     #[inline]
     pub fn publish(&mut self, event: InFlight) -> Seq {
         let seq = self.front + self.queue.len() as Seq;
-        self.queue.push_back(Entry::Event { acked: false, event });
+        self.queue.push_back(QueueEntry::Event { acked: false, event });
         self.in_flight_events += 1;
         self.in_flight_bytes += event.bytes as usize;
         seq
     }
 
-    /// The event of that number, while it is in flight.
+    /// Returns the event with sequence number `seq`, unless it is already acknowledged.
     pub fn in_flight(&self, seq: Seq) -> Option<InFlight> {
         match self.queue.get(self.index(seq)?)? {
-            Entry::Event { acked: false, event } => Some(*event),
+            QueueEntry::Event { acked: false, event } => Some(*event),
             _ => None,
         }
     }
 
-    /// Every event that is in flight, oldest first.
+    /// Returns all unacknowledged events, oldest first.
     pub fn all_in_flight(&self) -> impl Iterator<Item = InFlight> {
         self.queue.iter().filter_map(|entry| match entry {
-            Entry::Event { acked: false, event } => Some(*event),
+            QueueEntry::Event { acked: false, event } => Some(*event),
             _ => None,
         })
     }
 
-    /// Notes a place that may be confirmed once everything before it is acknowledged.
+    /// Queues a position, which becomes confirmable once every earlier event is acknowledged.
     ///
     /// # Panics
-    /// When positions go back: the WAL is read in order, so that would be a bug of ours.
+    /// Panics if the position is lower than the previous one, which is a bug because WAL is read in
+    /// order.
     pub fn position(&mut self, position: Position) {
         let last = match self.queue.back() {
-            Some(Entry::Position(last)) => Some(*last),
-            Some(Entry::Event { .. }) => None,
+            Some(QueueEntry::Position(last)) => Some(*last),
+            Some(QueueEntry::Event { .. }) => None,
             None => self.confirmable,
         };
         assert!(last.is_none_or(|last| position.lsn >= last.lsn), "position {} was queued after the later position {last:?}", position.lsn);
         match self.queue.back_mut() {
             None => self.confirmable = Some(position),
-            Some(Entry::Position(last)) => *last = position,
-            Some(Entry::Event { .. }) => self.queue.push_back(Entry::Position(position)),
+            Some(QueueEntry::Position(last)) => *last = position,
+            Some(QueueEntry::Event { .. }) => self.queue.push_back(QueueEntry::Position(position)),
         }
     }
 
     /// Notes the broker's acknowledgement of one event.
     ///
     /// # Panics
-    /// When the event is unknown or acknowledged already: a count that is off by one could
-    /// confirm what was never delivered.
+    /// Panics if the event is unknown or already acknowledged, because a miscount could confirm an
+    /// event that was never delivered.
     pub fn acked(&mut self, seq: Seq) {
         match self.index(seq).and_then(|i| self.queue.get_mut(i)) {
-            Some(Entry::Event { acked: acked @ false, event }) => {
+            Some(QueueEntry::Event { acked: acked @ false, event }) => {
                 *acked = true;
                 self.in_flight_events -= 1;
                 self.in_flight_bytes -= event.bytes as usize;
             }
             _ => panic!("acknowledgement of event {seq}, which is not in flight"),
         }
-        while let Some(Entry::Event { acked: true, .. } | Entry::Position(_)) = self.queue.front() {
-            if let Some(Entry::Position(position)) = self.queue.pop_front() {
+        while let Some(QueueEntry::Event { acked: true, .. } | QueueEntry::Position(_)) = self.queue.front() {
+            if let Some(QueueEntry::Position(position)) = self.queue.pop_front() {
                 self.confirmable = Some(position);
             }
             self.front += 1;
         }
     }
 
-    /// Notes that all events in flight are acknowledged.
+    /// Marks all in-flight events as acknowledged, after their Kafka transaction is committed.
     pub fn committed(&mut self) {
         self.front += self.queue.len() as Seq;
         let last = self.queue.drain(..).rev().find_map(|entry| match entry {
-            Entry::Position(position) => Some(position),
-            Entry::Event { .. } => None,
+            QueueEntry::Position(position) => Some(position),
+            QueueEntry::Event { .. } => None,
         });
         self.confirmable = last.or(self.confirmable);
         (self.in_flight_events, self.in_flight_bytes) = (0, 0);
     }
 
-    /// The greatest place that was noted: confirmable once everything before it is acknowledged.
+    /// Returns the highest queued position, whether or not it is confirmable yet.
     pub fn last_position(&self) -> Option<Position> {
         let last = self.queue.iter().rev().find_map(|entry| match entry {
-            Entry::Position(position) => Some(*position),
-            Entry::Event { .. } => None,
+            QueueEntry::Position(position) => Some(*position),
+            QueueEntry::Event { .. } => None,
         });
         last.or(self.confirmable)
     }
@@ -151,25 +184,27 @@ impl Progress {
         usize::try_from(seq.checked_sub(self.front)?).ok()
     }
 
-    /// The greatest place before which everything is acknowledged.
+    /// Returns the highest position before which every event is acknowledged.
     pub fn confirmable(&self) -> Option<Position> {
         self.confirmable
     }
 
-    /// The oldest event that is not acknowledged.
+    /// Returns the oldest unacknowledged event.
     pub fn front(&self) -> Option<InFlight> {
         match self.queue.front()? {
-            Entry::Event { event, .. } => Some(*event),
-            Entry::Position(_) => None,
+            QueueEntry::Event { event, .. } => Some(*event),
+            QueueEntry::Position(_) => None,
         }
     }
 
-    /// Number of the oldest event that is not acknowledged, or of the next one.
+    /// Returns the sequence number of the oldest unacknowledged event, or of the next event if none
+    /// is in flight.
     pub fn oldest(&self) -> Seq {
         self.front
     }
 
-    /// Events and positions from the oldest unacknowledged event on: what memory is taken for.
+    /// Returns the number of events and positions in the queue, starting at the oldest
+    /// unacknowledged event. This determines its memory use.
     pub fn queued(&self) -> usize {
         self.queue.len()
     }
@@ -227,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_behind_an_unacknowledged_event_is_counted() {
+    fn entries_behind_an_unacknowledged_event_count_as_queued() {
         let mut p = Progress::new();
         let oldest = p.publish(event(1));
         for lsn in 1..10 {
@@ -242,7 +277,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "not in flight")]
-    fn an_acknowledgement_that_comes_twice_is_a_bug() {
+    fn a_duplicate_acknowledgement_panics() {
         let mut p = Progress::new();
         let (a, _b) = (p.publish(event(1)), p.publish(event(1)));
         p.acked(a);
@@ -251,7 +286,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "after")]
-    fn a_position_that_goes_back_is_a_bug() {
+    fn a_decreasing_position_panics() {
         let mut p = Progress::new();
         p.position(at(10));
         p.position(at(9));
@@ -261,7 +296,7 @@ mod tests {
     enum Op {
         Publish,
         Position(u64),
-        /// Acknowledges one of those in flight, chosen by the number.
+        /// Acknowledges the in-flight event at this index.
         Ack(prop::sample::Index),
     }
 

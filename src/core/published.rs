@@ -1,50 +1,58 @@
-//! What the last committed Kafka transaction has ended with.
+//! Describes the last event of the last committed Kafka transaction, for `delivery =
+//! "exactly_once"`.
 //!
-//! The witness's record is in the same transaction, and so is ahead of the position after a crash. That is also what a
-//! restored copy looks like: whoever starts before that event passes over what was published, and confirms nothing until the
-//! stream shows the very event.
+//! The witness record is committed in the same Kafka transaction, so after a crash it is ahead of
+//! the position row. A restored copy of the database looks the same. A session that starts before
+//! that event therefore skips the events that are already published, and confirms nothing until the
+//! stream delivers that exact event.
 
 use crate::core::aside::Way;
 use crate::core::place::{Lsn, RowAt};
 
-/// The last event that was published.
+/// The last event that a committed Kafka transaction published, as the witness record stores it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Published {
     pub timeline: u32,
     pub at: RowAt,
     pub xid: u32,
-    /// Microseconds since 2000-01-01 UTC.
+    /// The commit time of the event's transaction, in microseconds since 2000-01-01 UTC.
     pub commit_time_micros: i64,
     pub event_id: String,
-    /// The position that follows from it: what lies before is published, or set aside.
+    /// The position that this Kafka transaction reached: every event before it is published or
+    /// quarantined.
     pub through: Lsn,
-    /// Events before it that the database does not keep yet: their turn comes again.
+    /// Earlier quarantined events that were not committed to the database yet, and so must be
+    /// quarantined again in a replay.
     pub set_aside: Vec<(RowAt, Way)>,
-    /// The commit record of the last one that it kept then. A standby may not have it.
+    /// The commit LSN of the last quarantined event that was stored in the database at that time. A
+    /// standby server might not have it.
     pub kept: Option<Lsn>,
 }
 
 impl Published {
-    /// Everything that was published lies at or before.
+    /// Returns an LSN that no published event is beyond.
     pub fn end(&self) -> Lsn {
         self.through.max(self.at.commit_lsn)
     }
 }
 
-/// What a start passes over.
+/// Identifies the already published events that a new session must skip when the slot streams them
+/// again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Passing {
     pub published: Published,
-    /// The event is gone with the timeline that this server has left there: what was written since is new.
+    /// The LSN at which this server left the last published event's timeline, if the event was lost
+    /// in that failover. All WAL from this LSN on is new.
     pub left: Option<Lsn>,
-    /// It has come: what follows is new.
+    /// Whether the stream has reached the last published event, so that all further events are new.
     pub is_met: bool,
 }
 
 impl Passing {
-    /// An event that was set aside then has had its turn again.
+    /// Notes that the replay has quarantined or published `row`, so that later witness records need
+    /// not list it from here.
     pub fn dealt_with(&mut self, row: RowAt) {
         self.published.set_aside.retain(|(set_aside, _)| *set_aside != row);
     }

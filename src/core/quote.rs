@@ -6,8 +6,8 @@
 //! | a suggested shell command | [`Command`] |
 //! | a suggested SQL statement | [`identifier`], [`literal`], or [`sql`] if the server has quoted it |
 //!
-//! No result of these contains a control character, a bidirectional control or a backtick, so each can be placed between
-//! backticks in a message.
+//! The output of these functions never contains a control character, a bidirectional control or a
+//! backtick, so it can be placed between backticks in a message.
 
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};
@@ -90,8 +90,10 @@ fn escape(data: &str, escaped: impl Fn(char) -> bool) -> Cow<'_, str> {
 /// The program and its flags are constants. Everything else is an argument and is quoted.
 ///
 /// ```
-/// let command = Command::tailer("init").option("--adopt-slot", slot).flag("--from-now");
-/// let hint = format!("Run `{command}`.");
+/// use outbox_tailer::core::quote::Command;
+///
+/// let command = Command::tailer("init").option("--adopt-slot", "old slot").flag("--from-now");
+/// assert_eq!(command.to_string(), "outbox-tailer init --adopt-slot 'old slot' --from-now");
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[must_use]
@@ -261,7 +263,8 @@ fn delimited(content: &str, quote: char) -> String {
     out.push(quote);
     for c in content.chars() {
         if needs_escape(c) {
-            // All of these are in the Basic Multilingual Plane.
+            // Every character that needs an escape is in the Basic Multilingual Plane, so four
+            // digits suffice.
             let _ = write!(out, "{unicode}{:04X}", u32::from(c));
         } else if c == quote || (escapes && c == '\\') {
             out.extend([c, c]);
@@ -281,7 +284,8 @@ pub fn sql(quoted: &str) -> String {
     rewrite_sql(quoted, false)
 }
 
-/// Works like [`sql`], but keeps the newlines that are not part of an identifier.
+/// Makes an already quoted SQL script printable like [`sql`], but keeps the newlines that are not
+/// part of an identifier.
 pub fn sql_script(script: &str) -> String {
     rewrite_sql(script, true)
 }

@@ -1,8 +1,8 @@
-//! The WAL as a source of events: decodes pgoutput messages, submits each outbox row to the [`Driver`], and queues the
-//! positions that its acknowledgements make confirmable.
+//! Reads events from the WAL: decodes pgoutput messages, submits each outbox row to the [`Driver`],
+//! and queues the positions that become confirmable when the rows are acknowledged.
 //!
-//! One [`Relay`] lives as long as one `START_REPLICATION`. Dropping it drops everything in flight, so nothing of an earlier
-//! connection or producer can be mistaken for something of this one.
+//! A [`Relay`] lives as long as one `START_REPLICATION`. Dropping it drops all in-flight state, so
+//! an acknowledgement from an earlier connection or producer cannot be mistaken for a current one.
 
 mod error;
 mod relations;
@@ -30,7 +30,7 @@ pub use crate::core::routing::Poison;
 use crate::core::routing::{Options, Router};
 use crate::core::row::{Event, Origin, Row, RowFormat};
 
-/// Counts the messages that needed no record.
+/// Counts the replication messages that did not produce a Kafka record, by reason.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Ignored {
     pub updates: u64,
@@ -41,9 +41,9 @@ pub struct Ignored {
     pub other_tables: u64,
     pub logical_messages: u64,
     pub skipped: u64,
-    /// Inserts that pollers deliver.
+    /// Inserts of poller-owned rows.
     pub pollers: u64,
-    /// Inserts that an earlier session has published.
+    /// Inserts that an earlier streaming session has already published.
     pub passed_over: u64,
 }
 
@@ -64,34 +64,80 @@ impl std::ops::Add for Ignored {
     }
 }
 
-/// What an event waits for.
+/// The reason why a pending event cannot be sent yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Wait {
-    /// The number of partitions of this topic.
+    /// The event needs the partition count of this topic.
     Topic(String),
-    /// The acknowledgement of an earlier record in this partition.
+    /// The event must wait until an earlier record in this partition is acknowledged.
     Partition { topic: String, partition: i32 },
 }
 
 /// Turns the messages of one replication stream into events.
 ///
-/// Whenever the driver has room, the caller calls `resume` if an event is pending, and otherwise `read` with the next
-/// message. An event is pending while its outcome is not final, so its message is never needed again.
+/// Whenever the driver has capacity, call `resume` if [`Relay::waiting_for`] reports a pending
+/// event, and otherwise call `read` with the next message. The relay keeps a copy of a pending
+/// event, so no message is passed twice. Send each record that these calls return, and pass its
+/// delivery report to the driver. The end of a commit becomes confirmable once all earlier records
+/// are acknowledged.
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use outbox_tailer::core::driver::{Outcome, Report};
+/// use outbox_tailer::core::pgoutput::{Begin, Commit, encode};
+/// use outbox_tailer::core::router::{Limits, TopicMetadata};
+/// use outbox_tailer::core::topics::TopicPattern;
+/// use outbox_tailer::core::{Lsn, Outbox, Relay, RelayError, Source, Sources};
+///
+/// let oid = 16384;
+/// let outbox = Outbox::new("public", "outbox", TopicPattern::constant("orders"));
+/// let limits = Limits { topic: None, client: 1_000_000, compressed: false };
+/// let topic = TopicMetadata { name: "orders".into(), partitions: 3, limits };
+/// let sources = Sources::new(vec![Source::new(outbox, oid)], vec![topic]);
+/// let mut relay = Relay::with_options(sources, Default::default(), true);
+///
+/// // The server sends these messages for a transaction that inserts one row.
+/// let columns = ["id", "aggregateid", "payload"].map(|name| (name, 25, -1));
+/// let row = ["1", "order-7", "{}"].map(|value| Some(value.as_bytes()));
+/// let mut insert = Vec::new();
+/// encode::insert(oid, row.into_iter(), &mut insert);
+/// let commit = Commit { commit_lsn: 50.into(), end_lsn: 60.into(), commit_time_micros: 0 };
+/// let messages = [
+///     Begin { commit_lsn: commit.commit_lsn, commit_time_micros: 0, xid: 1 }.encode(),
+///     encode::relation(oid, "public", "outbox", columns.into_iter()),
+///     insert,
+///     commit.encode(),
+/// ];
+///
+/// let mut sent = Vec::new();
+/// for message in &messages {
+///     if let Some(Outcome::Publish { seq, record }) = relay.read(message, Duration::ZERO)? {
+///         assert_eq!(record.key, b"order-7");
+///         sent.push(seq);
+///     }
+/// }
+/// assert_eq!(relay.driver.progress().confirmable(), None);
+///
+/// relay.driver.report(Report::Acked(sent[0])).unwrap();
+/// assert_eq!(relay.driver.progress().confirmable().unwrap().lsn, Lsn::from(60));
+/// # Ok::<(), RelayError>(())
+/// ```
 #[non_exhaustive]
 pub struct Relay {
     #[doc(hidden)]
     pub driver: Driver,
     relations: Relations,
     replay: Replay,
-    transaction: Option<Transaction>,
+    transaction: Option<WalTransaction>,
     pub(crate) pending: Option<Pending>,
-    /// The greatest position so far.
+    /// The highest position that has been queued.
     position: Position,
     ignored: Ignored,
 }
 
-struct Transaction {
+struct WalTransaction {
     begin: Begin,
     /// Counts the inserts into outbox tables.
     events: u64,
@@ -99,11 +145,12 @@ struct Transaction {
     rows: u64,
 }
 
-/// The last event whose first outcome was not final.
+/// An event that had to wait or was unpublishable when it was first submitted.
 pub(crate) struct Pending {
     format: Arc<RowFormat>,
     origin: Origin,
-    /// Its Insert message. An unpublishable event, which may be of any size, is not copied.
+    /// A copy of the event's Insert message. It is empty for an unpublishable event, which may be
+    /// of any size.
     pub message: Vec<u8>,
     pub state: PendingState,
 }
@@ -111,14 +158,15 @@ pub(crate) struct Pending {
 #[derive(PartialEq)]
 pub(crate) enum PendingState {
     Waits(Wait),
-    /// The stream cannot get past the event.
+    /// The event is unpublishable, so the stream cannot continue past it.
     Unpublishable,
     /// The outcome is final. The message is only kept because its record borrows from it.
     Settled,
 }
 
 impl Relay {
-    /// Creates a relay whose driver has no window yet. With `check_names`, rows of a renamed table are an error.
+    /// Creates a relay whose driver has no in-flight limits yet. With `check_names`, a row of a
+    /// renamed table is an error.
     #[doc(hidden)]
     pub fn with_options(sources: Sources, options: Options, check_names: bool) -> Self {
         let mut relations = Relations::default();
@@ -134,7 +182,8 @@ impl Relay {
         }
     }
 
-    /// Sets what earlier sessions have set aside. Call it before the first message.
+    /// Sets the parked keys and dead letters of earlier sessions. Call this before the first
+    /// message.
     pub fn remember(&mut self, asides: Asides) {
         self.driver.asides = asides;
     }
@@ -148,17 +197,20 @@ impl Relay {
         &mut self.driver.asides
     }
 
-    /// Notes that a position is committed, together with what was set aside before it.
+    /// Notes that the position row was committed with `position`, together with the events
+    /// quarantined before it.
     pub fn persisted(&mut self, position: Lsn) {
         self.driver.asides.persisted(position);
     }
 
-    /// Ignores what an earlier session has published. Call it before the first message.
+    /// Makes the relay skip the events that an earlier session has published. Call this before the
+    /// first message.
     pub fn pass_over(&mut self, passing: Passing) {
         self.replay.passing = Some(Box::new(passing));
     }
 
-    /// Enables [`Relay::last_published`]. `kept` is the commit LSN of the last event that is set aside in the database.
+    /// Enables [`Relay::last_published`]. `kept` is the commit LSN of the last quarantined event
+    /// that is stored in the database.
     pub fn remember_last(&mut self, timeline: u32, kept: Option<Lsn>) {
         self.replay.track_last(timeline, kept);
     }
@@ -168,13 +220,14 @@ impl Relay {
         self.replay.last_published(self.asides(), self.published())
     }
 
-    /// Returns the position that [`Relay::last_published`] proves on this timeline.
+    /// Returns the position that [`Relay::last_published`] reaches, or 0 if that event is from an
+    /// earlier timeline.
     pub fn last_reached(&self) -> Lsn {
         let published = self.last_published().filter(|last| Some(last.timeline) == self.replay.timeline());
         published.map_or(Lsn::from(0), |published| published.through)
     }
 
-    /// Returns the position before which every event was given to the producer.
+    /// Returns the position before which every event has been passed to the producer.
     pub fn published(&self) -> Lsn {
         self.position.lsn
     }
@@ -188,7 +241,7 @@ impl Relay {
         self.transaction.as_ref().is_some_and(|transaction| transaction.events > 0)
     }
 
-    /// Returns what the pending event waits for, if there is one.
+    /// Returns what the pending event is waiting for, or `None` if no event is waiting.
     pub fn waits(&self) -> Option<&Wait> {
         match &self.pending.as_ref()?.state {
             PendingState::Waits(wait) => Some(wait),
@@ -196,7 +249,7 @@ impl Relay {
         }
     }
 
-    /// Identifies the event that waits for its topic, so that an operator can skip it.
+    /// Describes the event that is waiting for its topic, if any, so that an operator can skip it.
     #[doc(hidden)]
     pub fn event_without_topic(&self) -> Option<Box<Poison>> {
         let Wait::Topic(topic) = self.waits()? else { return None };
@@ -205,10 +258,12 @@ impl Relay {
         Some(self.driver.router.poison(&pending_event(format, message, *origin), why))
     }
 
-    /// Takes the payload of one XLogData message. Returns the outcome of an insert, and `None` for any other message.
+    /// Processes the payload of one XLogData message. Returns the outcome of an insert, and `None`
+    /// for any other message.
     ///
     /// # Panics
-    /// If an event is pending or unpublishable, because the stream would pass it; and as [`Driver::submit`] does.
+    /// Panics if an earlier event is still pending or was unpublishable, because the stream would
+    /// skip it. Also panics on an event that follows a failed delivery.
     #[doc(hidden)]
     pub fn read<'a>(&'a mut self, bytes: &'a [u8], now: Duration) -> Result<Option<Outcome<'a>>, RelayError> {
         self.assert_settled();
@@ -216,7 +271,7 @@ impl Relay {
         match pgoutput::decode(bytes).map_err(|source| RelayError::Decode { at: at(), source })? {
             Message::Insert { relation, new } => return self.insert(relation, new, bytes, now).map(Some),
             Message::Begin(begin) => {
-                if self.transaction.replace(Transaction { begin, events: 0, rows: 0 }).is_some() {
+                if self.transaction.replace(WalTransaction { begin, events: 0, rows: 0 }).is_some() {
                     return Err(protocol("Begin message inside a transaction"));
                 }
                 self.replay.reach(begin.commit_lsn)?;
@@ -235,7 +290,7 @@ impl Relay {
     /// Submits the pending event again.
     ///
     /// # Panics
-    /// If there is none.
+    /// Panics if no event is pending.
     #[doc(hidden)]
     pub fn resume(&mut self, now: Duration) -> Outcome<'_> {
         let pending = self.pending.as_mut().filter(|pending| pending.state != PendingState::Settled);
@@ -248,7 +303,8 @@ impl Relay {
         outcome
     }
 
-    /// Takes a primary keepalive: the server has sent everything before `wal_end`.
+    /// Processes a primary keepalive, which means that the server has sent everything before
+    /// `wal_end`.
     #[doc(hidden)]
     pub fn keepalive(&mut self, wal_end: Lsn) -> Result<(), RelayError> {
         // Inside a transaction the server may have sent only part of it.
@@ -293,7 +349,8 @@ impl Relay {
         transaction.events += u64::from(is_outbox);
 
         if self.replay.passing.is_some() {
-            // The row was handled before, so what is wrong with its table now does not matter.
+            // An earlier session has handled this row, so a current problem with its table is
+            // ignored.
             let format = described.format(begin.commit_lsn).ok().flatten();
             let event = format.and_then(|format| Event::new(format, Row::Tuple(row), origin));
             let earlier = self.replay.classify(begin, origin.row, event.as_ref())?;
@@ -335,7 +392,7 @@ impl Relay {
     }
 
     fn commit(&mut self, commit: Commit) -> Result<(), RelayError> {
-        let Transaction { begin, events, .. } =
+        let WalTransaction { begin, events, .. } =
             self.transaction.take().ok_or_else(|| protocol("Commit message without a Begin message"))?;
         if begin.commit_lsn != commit.commit_lsn || commit.end_lsn < commit.commit_lsn {
             return Err(protocol("the LSNs of a Commit message do not match its Begin message"));
@@ -351,7 +408,8 @@ impl Relay {
     #[inline]
     fn advance(&mut self, lsn: Lsn) -> Result<(), RelayError> {
         self.replay.reach(lsn)?;
-        // Nothing is confirmed before it is certain that this is the history in which we have published.
+        // Nothing is confirmed until the replay has shown that this is the history from which
+        // events were published.
         if lsn > self.position.lsn && self.replay.passing.is_none() {
             self.position.lsn = lsn;
             self.driver.window.progress.position(self.position);

@@ -1,4 +1,5 @@
-//! The [`Record`], its partition and its size. `core::plan` decides what goes into it.
+//! The Kafka [`Record`], its partitioner and its size limits. `core::plan` decides what goes into a
+//! record.
 
 pub use crate::compat::route::{Route, Timestamp, Topic, route};
 use crate::core::convert::ConvertError;
@@ -6,23 +7,25 @@ use crate::core::outbox::ColumnName;
 use crate::core::plural::counted;
 use crate::core::quote;
 
+/// A topic's name, partition count and record size limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopicName {
     pub name: String,
-    /// The recorded count: placement stays when the topic grows.
+    /// The recorded partition count. Keys keep their partitions when more are added to the topic.
     pub partitions: i32,
     pub limits: Limits,
 }
 
-/// How large a record may be, in bytes.
+/// The size limits for a record, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// The topic's `max.message.bytes`, for a batch as the broker gets it; `None` where its
-    /// configuration may not be read.
+    /// The topic's `max.message.bytes`, which applies to a batch as the broker receives it. It is
+    /// `None` if the worker lacks the ACL to read the topic's configuration.
     pub topic: Option<usize>,
     /// librdkafka's `message.max.bytes`.
     pub client: usize,
-    /// Batches are compressed: only the broker can tell whether one fits the topic.
+    /// Whether batches are compressed, in which case only the broker can decide whether one fits
+    /// the topic's limit.
     pub compressed: bool,
 }
 
@@ -36,26 +39,29 @@ impl std::fmt::Display for Limits {
     }
 }
 
-/// What goes to Kafka, borrowed from the WAL message and the mapping.
+/// A Kafka record that is ready to be produced, borrowed from the WAL message and the table's
+/// configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record<'a> {
     pub topic: &'a str,
     pub partition: i32,
     pub key: &'a [u8],
-    /// An empty key is a key, too.
+    /// Whether the record has a key, which distinguishes an empty key from a null one.
     pub has_key: bool,
-    /// `None`: SQL NULL, which becomes a null value (a tombstone on a compacted topic).
+    /// The record's value. `None` comes from SQL NULL and becomes a null value (a tombstone on a
+    /// compacted topic).
     pub value: Option<&'a [u8]>,
-    /// `id` first. A SQL NULL is a header with a null value, as Debezium's.
+    /// The headers, starting with the event id. SQL NULL becomes a header with a null value, as
+    /// with Debezium.
     pub headers: Vec<(&'a str, Option<&'a [u8]>)>,
-    /// Milliseconds since 1970-01-01 UTC; `None` leaves it to the producer.
+    /// The timestamp in milliseconds since 1970-01-01 UTC, or `None` to let the producer set it.
     pub timestamp_ms: Option<i64>,
-    /// Size of a batch that holds only this record: what a broker compares with the topic's
+    /// The size of a batch that holds only this record, which a broker compares with the topic's
     /// `max.message.bytes` (Kafka protocol, record batch version 2).
     pub batch_bytes: usize,
 }
 
-/// Why an event can never be published as it is.
+/// The reason why an event cannot be published, however often it is retried.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unpublishable {
     #[error("the event id is NULL")]
@@ -86,7 +92,7 @@ pub enum Unpublishable {
         quote::text(reason)
     )]
     Rejected { bytes: usize, reason: String },
-    /// What the broker has said of it before.
+    /// A reason that is already formatted, such as an earlier rejection by the broker.
     #[error("{0}")]
     Refused(String),
 }
@@ -103,18 +109,16 @@ fn describe_header(header: &str) -> String {
 /// Name of the header that carries the event id.
 pub const ID_HEADER: &str = "id";
 
-/// Where a record goes.
+/// The topic, partition and timestamp of a record.
 pub(crate) struct Placement<'a> {
     pub topic: &'a TopicName,
     pub partition: i32,
     pub timestamp_ms: Option<i64>,
 }
 
-/// Gives the bytes that the window counts, too.
-///
-/// # Errors
-/// When it is too large.
-#[inline(always)] // it is moved otherwise
+/// Builds a record, and returns it with the size that counts against the in-flight window. Fails if
+/// it exceeds a size limit.
+#[inline(always)] // saves copying the record
 pub(crate) fn record<'a>(
     placement: Placement<'a>,
     key: Option<&'a [u8]>,
@@ -162,7 +166,7 @@ impl Record<'_> {
         BATCH_HEADER + varint_bytes(body as i64) + body
     }
 
-    /// Bytes of key, value and headers: what the window counts.
+    /// Returns the total size of key, value and headers, which counts against the in-flight window.
     #[inline]
     pub fn payload_bytes(&self) -> usize {
         let headers = self.headers.iter().map(|(name, value)| name.len() + value.map_or(0, <[u8]>::len));
@@ -170,25 +174,26 @@ impl Record<'_> {
     }
 }
 
-/// Length of a zigzag varint.
+/// Returns the encoded length of `value` as a zigzag varint.
 fn varint_bytes(value: i64) -> usize {
     let zigzag = ((value << 1) ^ (value >> 63)) as u64;
     (64 - (zigzag | 1).leading_zeros() as usize).div_ceil(7)
 }
 
-/// Microseconds since 2000-01-01 → milliseconds since 1970-01-01, rounded down.
+/// Converts microseconds since 2000-01-01 to milliseconds since 1970-01-01, rounding down.
 pub fn unix_ms(postgres_micros: i64) -> i64 {
     const POSTGRES_EPOCH_UNIX_MS: i64 = 946_684_800_000;
     postgres_micros.div_euclid(1000).saturating_add(POSTGRES_EPOCH_UNIX_MS)
 }
 
-/// The partition that Java's default partitioner, and so Debezium, gives a key.
+/// Returns the partition that the Java client's default partitioner, and therefore Debezium,
+/// assigns to a key.
 pub fn partition(key: &[u8], partitions: i32) -> i32 {
     (murmur2(key) & 0x7fff_ffff) % partitions
 }
 
-/// MurmurHash2 with Kafka's seed, over signed arithmetic as `Utils.murmur2` of the Java client
-/// does it; the golden vectors in `tests/golden/murmur2.txt` come from there.
+/// Computes MurmurHash2 with Kafka's seed and signed arithmetic, as `Utils.murmur2` in the Java
+/// client does. The test vectors in `tests/golden/murmur2.txt` come from that client.
 pub fn murmur2(data: &[u8]) -> i32 {
     const M: u32 = 0x5bd1_e995;
     let mut h = 0x9747_b28c_u32 ^ data.len() as u32;

@@ -1,4 +1,5 @@
-//! Decides what becomes of one event. Routing changes no state, so it can be repeated and previewed.
+//! Decides whether an event is published, parked, dead-lettered or skipped. Routing changes no
+//! state, so it can be repeated and previewed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,29 +15,30 @@ use crate::core::router::{Record, TopicName, Unpublishable};
 use crate::core::row::{Event, RowFormat};
 use crate::core::topics::{TopicCache, TopicIndex, Topics};
 
-/// An event that can never be published as it is.
+/// An event that cannot be published however often it is retried, and the reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Poison {
     pub table: String,
-    /// The event's id; its place in the WAL when that is NULL.
+    /// The event's id, or its WAL position if the id is NULL.
     pub event_id: String,
     pub key: Option<String>,
     pub place: Place,
     pub why: Unpublishable,
 }
 
-/// What is to be done with an event.
+/// The router's decision on how to handle an event.
 pub enum Decision<'a> {
     Publish(Routed<'a>),
-    /// The event cannot be published, and this record takes its place.
+    /// The event is unpublishable, and this dead letter is sent instead.
     DeadLetter(Routed<'a>, Box<Aside>),
-    /// The event cannot be published, or an earlier event of its key is parked.
+    /// The event must be parked, because it is unpublishable or an earlier event of its key is
+    /// parked.
     Park(Box<Aside>),
     /// The partitions of this topic are not known yet.
     NeedsTopic(String),
-    /// The record's partition accepts nothing at the moment.
+    /// The record's partition is blocked until an earlier record is acknowledged.
     Blocked(Partition),
-    /// The event cannot be published, and `on_poison` does not get past it.
+    /// The event is unpublishable, and `on_poison` cannot park or dead-letter it.
     Unpublishable(Box<Poison>),
     /// An operator has skipped the event.
     Skip,
@@ -51,18 +53,19 @@ pub struct Routed<'a> {
     pub(super) topic: TopicIndex,
     /// The size of key, value and headers.
     pub(super) bytes: usize,
-    /// Why the payload has stayed a string although its format is an expanded one.
+    /// The reason why the payload was published as a string although its format is an expanded one.
     pub(super) unexpanded: Option<Reason>,
 }
 
-/// What the router does beyond building records.
+/// The router's settings for skipped events, UTF-8 validation and `on_poison`.
 #[derive(Default)]
 pub struct Options {
     /// The events that an operator has skipped, each with its id.
     pub skips: BTreeSet<(Place, String)>,
-    /// The values were not converted by the server, so some might not be valid UTF-8.
+    /// Whether to check that values are valid UTF-8, because the server has not converted them.
     pub check_text: bool,
-    /// Without it, an event that cannot be published is [`Decision::Unpublishable`] in every table.
+    /// Whether to apply each table's `on_poison`. If `false`, an event that cannot be published is
+    /// always [`RoutingDecision::Unpublishable`].
     pub apply_on_poison: bool,
 }
 
@@ -74,7 +77,7 @@ pub(super) struct Scratch {
     letter: Vec<u8>,
 }
 
-/// The outbox tables and the topics that are known so far.
+/// Routes events, using the outbox tables' configurations and the topics that are known so far.
 pub struct Router {
     pub(super) tables: Vec<Plan>,
     pub(crate) topics: Topics,
@@ -108,7 +111,8 @@ impl Router {
         self.rejected_topics.insert(topic, why);
     }
 
-    /// Makes the next event for each rejected topic ask for it again: the topic may exist by now.
+    /// Clears the rejected topics, so that the next event for each one requests it again. The topic
+    /// might exist by now.
     pub fn forget_rejected_topics(&mut self) {
         self.rejected_topics.clear();
     }
@@ -118,7 +122,7 @@ impl Router {
         self.tables[usize::from(table)].name()
     }
 
-    /// Decides what becomes of an event, given what is set aside and which partitions are blocked.
+    /// Decides how to handle an event, given the quarantine and the blocked partitions.
     #[inline(always)] // saves copying the record
     pub(super) fn route<'a>(
         &'a self,
@@ -134,7 +138,7 @@ impl Router {
         let skips = &self.options.skips;
         let rejected = || asides.is_refused(place).then(|| asides.refused(place, &event.name())).flatten();
 
-        // `None` is the reason of an event that only waits behind its key.
+        // The reason is `None` for an event that is only parked behind an earlier event of its key.
         let reason = if event.origin.has_dead_letter {
             Some("the event's dead letter was published by an earlier streaming session".to_owned())
         } else if !skips.is_empty() && skips.contains(&(place, event.name())) {

@@ -1,4 +1,5 @@
-//! An event as every source hands it to the driver: the WAL, a table scan, or a parked copy.
+//! The form in which every source passes an event to the driver: the WAL, a table scan, or a parked
+//! event's stored copy.
 
 use crate::core::outbox::{Mapping, OutboxEvent};
 use crate::core::pgoutput::{Relation, Tuple, Value, encode, texts};
@@ -17,24 +18,26 @@ pub struct RowFormat {
 #[derive(Clone, Copy)]
 pub enum Row<'a> {
     Tuple(Tuple<'a>),
-    /// `None` is SQL NULL.
+    /// One value for each column, where `None` is SQL NULL.
     Values(&'a [Option<&'a [u8]>]),
 }
 
-/// Where and when an event was written.
+/// The WAL position and commit time of an event.
 #[derive(Debug, Clone, Copy)]
 pub struct Origin {
     pub place: Place,
     /// The row's number among all inserts of its transaction, from 1; 0 if it does not come from the WAL.
     pub row: u64,
-    /// Microseconds since 2000-01-01 UTC.
+    /// The transaction's commit time, in microseconds since 2000-01-01 UTC.
     pub commit_time_micros: i64,
-    /// An earlier session has published the event's dead letter, but has not recorded it in the database.
+    /// Whether an earlier session published the event's dead letter without recording it in the
+    /// database.
     pub has_dead_letter: bool,
 }
 
 impl Origin {
-    /// Returns the origin of a stored row. It has no LSN, so its number in the scan stands in for one.
+    /// Returns the origin of a row that was read by a table scan. Such a row has no LSN, so its
+    /// number in the scan is used instead.
     pub fn stored(number: u64, commit_time_micros: i64) -> Self {
         let place = Place { commit_lsn: number.into(), ordinal: 0 };
         Origin { place, row: 0, commit_time_micros, has_dead_letter: false }
@@ -50,7 +53,7 @@ pub struct Event<'a> {
 }
 
 impl<'a> Event<'a> {
-    /// Returns `None` if the row does not have as many columns as its format.
+    /// Creates an event, or returns `None` if the row's column count differs from its format's.
     #[inline]
     pub fn new(format: &'a RowFormat, row: Row<'a>, origin: Origin) -> Option<Self> {
         let columns = match row {
@@ -78,12 +81,14 @@ impl<'a> Event<'a> {
         self.value(self.format.bound.binding.key)
     }
 
-    /// Returns the id as messages and `skip` have it. An event whose id is NULL is named by its place.
+    /// Returns the id that identifies the event in messages and to `outbox-tailer skip`. If the id
+    /// is NULL, returns the event's WAL position instead.
     pub(super) fn name(&self) -> String {
         self.id().map_or_else(|| self.origin.place.to_string(), |id| texts::display(id).into_owned())
     }
 
-    /// Returns pgoutput's Relation and Insert messages for the row, the format in which a parked copy is stored.
+    /// Returns pgoutput's Relation and Insert messages for the row, the format in which a parked
+    /// event is stored.
     pub(super) fn encode(&self) -> (Vec<u8>, Vec<u8>) {
         let relation = &self.format.relation;
         let mut insert = Vec::new();

@@ -1,9 +1,10 @@
-//! The start check: may the stream start at the persisted position, judged from what the server,
-//! the slot, the row and our own memory say. Pure; made at each connect and reconnect.
+//! The start check: decides whether streaming may resume at the stored position without losing
+//! events. It runs at every connect and reconnect, and does no I/O.
 //!
-//! C is the slot's confirmed flush LSN, P the row's position, W what we still know from before (this
-//! process's memory, the witness). In normal life C ≤ W ≤ P whatever crashes between, because the
-//! row is committed before the witness is written, and that before the slot is told.
+//! It compares the slot's `confirmed_flush_lsn` (C), the position row (P), and the checkpoints in
+//! this worker's memory and in the witness record (W). C ≤ W ≤ P holds after any crash, because the
+//! position row is committed before the witness record is written, and that before the LSN is
+//! confirmed to the slot.
 
 #[doc(hidden)]
 pub mod consistent_point;
@@ -13,12 +14,12 @@ use crate::core::published::{Passing, Published};
 use crate::core::quote;
 use crate::core::why::Why;
 
-/// `application_name` of the worker's sessions.
+/// The `application_name` of the worker's PostgreSQL connections.
 pub const WORKER_NAME: &str = "outbox-tailer";
 
 const RECOVER: &str = "; run `outbox-tailer recover`";
 
-/// Answer to `IDENTIFY_SYSTEM`.
+/// The server's response to `IDENTIFY_SYSTEM`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct System {
     pub identifier: String,
@@ -26,13 +27,14 @@ pub struct System {
     pub wal_end: Lsn,
 }
 
-/// Where a slot was found.
+/// The identity and timeline history of the PostgreSQL server, and the database that the worker is
+/// connected to.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Server {
     pub database: String,
     pub system: System,
-    /// (timeline, LSN at which it was left), oldest first.
+    /// Each earlier timeline with the LSN at which the server switched away from it, oldest first.
     pub history: Vec<(u32, Lsn)>,
 }
 
@@ -41,10 +43,7 @@ impl Server {
         Server { database, system, history }
     }
 
-    /// As [`judge`].
-    ///
-    /// # Errors
-    /// See [`NoStart`].
+    /// Runs the start check ([`check_start`]) against this server.
     pub fn judge(
         &self,
         slot_name: &str,
@@ -57,29 +56,31 @@ impl Server {
     }
 }
 
-/// A position known from outside the database's own WAL.
+/// A record of how far events were published, kept outside the database: in the worker's memory or
+/// in the witness record. It survives a failover or a restore, and so reveals what the database has
+/// lost.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Held {
     pub system_identifier: String,
     pub timeline: u32,
-    /// (timeline, LSN at which it was left), oldest first.
+    /// Each earlier timeline with the LSN at which the server switched away from it, oldest first.
     pub history: Vec<(u32, Lsn)>,
     pub lsn: Lsn,
-    /// The last position we asked for: its write may have been committed unseen. `None` where that
-    /// is not known.
+    /// The last position that the worker tried to write, which might have been committed without a
+    /// reply. It is `None` if unknown, as in a witness record.
     pub requested: Option<Lsn>,
     pub epoch: i64,
-    /// Who took the slot for that epoch.
+    /// The worker instance that claimed the position row for `epoch`.
     pub instance: String,
-    /// The commit record of the last event before `lsn` that the database keeps, set aside.
+    /// The commit LSN of the last quarantined event before `lsn` that is stored in the database.
     pub set_aside: Option<Lsn>,
-    /// With `delivery = "exactly_once"`: what the last Kafka transaction with events has published. It may be ahead of the row,
-    /// or of a timeline before this one.
+    /// The last event published in a Kafka transaction, with `delivery = "exactly_once"`. It may be
+    /// ahead of the position row, or on an earlier timeline.
     pub published: Option<Published>,
 }
 
 impl Held {
-    /// Of a slot from which nobody has published.
+    /// Returns the checkpoint of a slot from which nothing has been published.
     pub fn nothing() -> Self {
         Held {
             system_identifier: String::new(),
@@ -94,29 +95,32 @@ impl Held {
         }
     }
 
-    /// The position that the row had, or was about to get: so much may be confirmed.
+    /// Returns the position that the position row held or was about to receive. The slot may be
+    /// confirmed up to this LSN.
     pub fn reached(&self) -> Lsn {
         self.published_here().map_or(self.lsn, |published| published.through.max(self.lsn))
     }
 
-    /// Everything that is known to be published lies at or before.
+    /// Returns an LSN that no event known to be published is beyond.
     fn end(&self) -> Lsn {
         self.published_here().map_or(self.lsn, |published| published.end().max(self.lsn))
     }
 
-    /// An LSN of an older timeline may lie behind the point where that was left.
+    /// Returns the last published event if it is on this checkpoint's timeline. An LSN of an older
+    /// timeline may be beyond the switch point, so it is not comparable.
     fn published_here(&self) -> Option<&Published> {
         self.published.as_ref().filter(|published| published.timeline == self.timeline)
     }
 
-    /// Of two records of the witness the greater one counts: one of a worker that was held up, written after another
-    /// worker has taken the slot, would take the witness back.
+    /// Returns the key by which witness records are ordered: the greatest is current. Topic order
+    /// is not enough, because a stalled worker can write its record after another worker has taken
+    /// over the slot.
     pub fn rank(&self) -> (i64, u32, Lsn) {
         (self.epoch, self.timeline, self.lsn)
     }
 }
 
-/// The position row.
+/// The contents of the position row that the start check reads.
 #[derive(Debug, Clone, Copy)]
 pub struct Persisted<'a> {
     pub system_identifier: &'a str,
@@ -135,73 +139,77 @@ pub struct Slot {
     pub temporary: bool,
     pub two_phase: bool,
     pub active_pid: Option<i32>,
-    /// `application_name` of whoever has it.
+    /// The `application_name` of the connection that is using the slot.
     pub holder: Option<String>,
     pub wal_status: Option<String>,
     pub invalidation_reason: Option<String>,
     pub confirmed: Option<Lsn>,
 }
 
-/// What is compared.
+/// The inputs of the start check.
 #[derive(Debug, Clone)]
 pub struct Facts<'a> {
     pub slot_name: &'a str,
     pub database: &'a str,
     pub system: &'a System,
-    /// (timeline, LSN at which it was left), oldest first.
+    /// Each earlier timeline with the LSN at which the server switched away from it, oldest first.
     pub history: &'a [(u32, Lsn)],
     pub slot: Option<&'a Slot>,
     pub row: Option<Persisted<'a>>,
-    /// What this process and the witness know.
+    /// The checkpoints from this worker's memory and from the witness record.
     pub held: &'a [Held],
 }
 
-/// Where to start.
+/// The result of a successful start check: where streaming resumes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Start {
-    /// The row's position, or the slot's where it was synchronised ahead of the row: the row is to
-    /// follow, since what proves that the slot is right may be gone at the next start.
+    /// The LSN to start at: the stored position, or the slot's `confirmed_flush_lsn` if slot
+    /// synchronization put that ahead. The position row must then be advanced to it, because the
+    /// checkpoint that justifies it might be gone at the next startup.
     pub from: Lsn,
-    /// Events in this interval were published and are gone from the surviving database: a standby
-    /// that had not received them was promoted.
+    /// The LSN range whose events were published but no longer exist in the database, because a
+    /// standby server that had not received them was promoted.
     pub phantom: Option<(Lsn, Lsn)>,
-    /// Events that come again, and are published already.
+    /// The filter for already published events that the slot will stream again.
     pub passing: Option<Passing>,
 }
 
-/// Why the stream cannot start here.
+/// The reason why streaming cannot start on this server.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NoStart {
-    /// `init` was not run.
+    /// Neither the slot nor the position row exists, because `outbox-tailer init` has not been run.
     #[error("{0}")]
     NotSetUp(Why),
-    /// The slot is not ready.
+    /// The slot or the position row is temporarily unavailable, so the startup should be retried.
     #[error("{0}")]
     NotYet(String),
-    /// Another worker has the slot.
+    /// Another worker is using the slot.
     #[error("{0}")]
     InUse(String),
-    /// Events may be missing from the stream.
+    /// Events might be missing from the replication stream.
     #[error("{0}")]
     Gap(Why),
-    /// A gap too, unless something that was not asked yet knows that we confirmed so much.
+    /// The slot is confirmed beyond the stored position. This is a gap, unless a witness record
+    /// that has not been read yet proves that a worker confirmed that LSN.
     #[error("{0}")]
     Ahead(Why),
-    /// The position row was changed by another hand, which no later look would find again.
+    /// The position row was modified externally. A later check could not detect this again, so the
+    /// refusal must be stored.
     #[error("{0}")]
     ByHand(Why),
-    /// Another server, a copy, or a history that does not hold what was published.
+    /// This is a different server, a copy, or a server whose history lacks events that were
+    /// published.
     #[error("{0}")]
     Identity(String),
 }
 
-/// # Errors
-/// See [`NoStart`]; the text names the positions.
+/// Runs the start check, and returns where streaming resumes or why it cannot start.
 pub fn judge(facts: &Facts<'_>) -> Result<Start, NoStart> {
     decide(facts, true)
 }
 
-/// Runs the start check for a caller that does not need the slot itself, so that another session may have it.
+/// Runs the start check for a caller that does not stream, and so ignores whether the slot is in
+/// use.
 #[cfg(feature = "worker")]
 pub(crate) fn judge_history(facts: &Facts<'_>) -> Result<Start, NoStart> {
     decide(facts, false)
@@ -209,36 +217,38 @@ pub(crate) fn judge_history(facts: &Facts<'_>) -> Result<Start, NoStart> {
 
 fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, NoStart> {
     let name = facts.slot_name;
-    let (slot, row) = facts.set_up().map_err(|problem| facts.unless_a_copy(problem))?;
+    let (slot, row) = facts.slot_and_row().map_err(|problem| facts.prefer_identity_error(problem))?;
     if let Some(problem) = slot.unsuitable(name, facts.database) {
-        return Err(facts.unless_a_copy(problem));
+        return Err(facts.prefer_identity_error(problem));
     }
     if needs_slot {
-        facts.is_free(slot, &row)?;
+        facts.check_slot_is_free(slot, &row)?;
     }
-    facts.is_of_this_server(&row)?;
-    // What was published and is gone, and how far what was published is in this server's history.
+    facts.check_row_matches_server(&row)?;
+    // `phantom` is the published range that a failover lost. `proven` is how far this server's
+    // history was published.
     let (mut phantom, mut proven): (Option<(Lsn, Lsn)>, Option<Lsn>) = (None, None);
-    for held in facts.held {
-        facts.is_moved_by_us(&row, held)?;
-        let (survives, gone) = facts.survives(&row, held)?;
-        if gone.is_some_and(|(_, to)| phantom.is_none_or(|(_, known)| known < to)) {
-            phantom = gone;
+    for checkpoint in facts.held {
+        facts.check_not_modified(&row, checkpoint)?;
+        let (survives, lost) = facts.surviving_history(&row, checkpoint)?;
+        if lost.is_some_and(|(_, to)| phantom.is_none_or(|(_, known)| known < to)) {
+            phantom = lost;
         }
         proven = proven.max(Some(survives));
     }
     let position = row.position;
     let confirmed = slot.confirmed.ok_or_else(|| NoStart::NotYet(format!("replication slot {name} is not ready yet: it has no confirmed_flush_lsn")))?;
-    // After a failover the slot may have been synchronised before the row: fine where we know that
-    // we confirmed so much ourselves.
+    // After a failover, the synchronized slot can be ahead of the replicated position row. That is
+    // safe if a checkpoint proves that a worker confirmed this LSN.
     if confirmed > position && proven.is_none_or(|proven| proven < confirmed) {
         let cause = format!(
             "replication slot {name} is confirmed up to {confirmed}, ahead of the stored position {position}: the slot was advanced or recreated externally, and events in ({position}, {confirmed}] might never be streamed"
         );
         return Err(NoStart::Ahead(Why::new(cause, RECOVER)));
     }
-    // An event that was set aside went into the database with the row, and is nowhere else.
-    let set_aside = facts.held.iter().filter_map(|held| held.set_aside).max();
+    // A quarantined event is committed with the position row and exists nowhere else, so it is lost
+    // with that update.
+    let set_aside = facts.held.iter().filter_map(|checkpoint| checkpoint.set_aside).max();
     if let Some(last) = set_aside.filter(|last| confirmed > position && *last >= position) {
         let cause = format!(
             "replication slot {name} was synchronized up to {confirmed}, ahead of the stored position {position}: events that were parked or dead-lettered in between, the last one at {last}, might have been lost with the old primary"
@@ -247,7 +257,7 @@ fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, NoStart> {
     }
     let from = position.max(confirmed);
     let passing =
-        facts.held.iter().filter_map(|held| facts.passing(held, from).transpose()).next_back().transpose()?;
+        facts.held.iter().filter_map(|checkpoint| facts.replay_filter(checkpoint, from).transpose()).next_back().transpose()?;
     Ok(Start { from, phantom, passing })
 }
 
@@ -256,8 +266,8 @@ fn identity<T>(what: String) -> Result<T, NoStart> {
 }
 
 impl<'a> Facts<'a> {
-    /// Slot and row, where both are there.
-    fn set_up(&self) -> Result<(&'a Slot, Persisted<'a>), NoStart> {
+    /// Returns the slot and the position row, or an error if either is missing.
+    fn slot_and_row(&self) -> Result<(&'a Slot, Persisted<'a>), NoStart> {
         let name = self.slot_name;
         match (self.slot, self.row) {
             (Some(slot), Some(row)) => Ok((slot, row)),
@@ -285,22 +295,23 @@ impl<'a> Facts<'a> {
         }
     }
 
-    /// A copy of the server may come without its slots, and to recover there is to publish beside the original.
-    fn unless_a_copy(&self, problem: NoStart) -> NoStart {
+    /// Returns an identity error instead of `problem` if the server is a copy. A copy may lack its
+    /// slots, and running `recover` on it would publish alongside the original.
+    fn prefer_identity_error(&self, problem: NoStart) -> NoStart {
         let Some(row) = self.row.filter(|row| row.system_identifier == self.system.identifier) else {
             return problem;
         };
-        let judged = self.held.iter().try_for_each(|held| self.survives(&row, held).map(drop));
-        judged.err().unwrap_or(problem)
+        let checked = self.held.iter().try_for_each(|checkpoint| self.surviving_history(&row, checkpoint).map(drop));
+        checked.err().unwrap_or(problem)
     }
 
-    fn is_free(&self, slot: &Slot, row: &Persisted<'_>) -> Result<(), NoStart> {
+    fn check_slot_is_free(&self, slot: &Slot, row: &Persisted<'_>) -> Result<(), NoStart> {
         let Some(pid) = slot.active_pid else { return Ok(()) };
         let (name, last) = (self.slot_name, row.instance);
-        let held =
-            |held: &Held| held.requested.is_some() && (held.epoch, &*held.instance) == (row.epoch, last);
+        let is_own =
+            |checkpoint: &Held| checkpoint.requested.is_some() && (checkpoint.epoch, &*checkpoint.instance) == (row.epoch, last);
         Err(match slot.holder.as_deref() {
-            _ if self.held.iter().any(held) => NoStart::NotYet(format!(
+            _ if self.held.iter().any(is_own) => NoStart::NotYet(format!(
                 "replication slot {name} is in use by this worker's previous connection, which the server has not closed yet (active for PID {pid})"
             )),
             None | Some(WORKER_NAME) => NoStart::InUse(format!(
@@ -312,7 +323,7 @@ impl<'a> Facts<'a> {
         })
     }
 
-    fn is_of_this_server(&self, row: &Persisted<'_>) -> Result<(), NoStart> {
+    fn check_row_matches_server(&self, row: &Persisted<'_>) -> Result<(), NoStart> {
         let system = self.system;
         if row.system_identifier != system.identifier {
             return identity(format!(
@@ -320,7 +331,7 @@ impl<'a> Facts<'a> {
                 system.identifier, row.system_identifier
             ));
         }
-        // The row's own timeline only tells that the server is not older than it.
+        // The position row's timeline only shows that the server is not older than the row.
         if row.timeline > system.timeline {
             return identity(format!(
                 "this server is on timeline {}, but the position row was written on the later timeline {}",
@@ -329,12 +340,12 @@ impl<'a> Facts<'a> {
         }
         if row.position > system.wal_end {
             let limit = format!("is beyond the end of the server's WAL ({})", system.wal_end);
-            return Err(self.by_hand(row, &limit));
+            return Err(self.modified_externally(row, &limit));
         }
         Ok(())
     }
 
-    fn by_hand(&self, row: &Persisted<'_>, limit: &str) -> NoStart {
+    fn modified_externally(&self, row: &Persisted<'_>, limit: &str) -> NoStart {
         let cause = format!(
             "the position row of replication slot {} was modified externally: its position {} {limit}, so earlier events might not have been published",
             self.slot_name, row.position
@@ -342,56 +353,59 @@ impl<'a> Facts<'a> {
         NoStart::ByHand(Why::new(cause, RECOVER))
     }
 
-    fn is_moved_by_us(&self, row: &Persisted<'_>, held: &Held) -> Result<(), NoStart> {
-        if let Some(requested) = held.requested
-            && (held.epoch, &*held.instance) == (row.epoch, row.instance)
+    fn check_not_modified(&self, row: &Persisted<'_>, checkpoint: &Held) -> Result<(), NoStart> {
+        if let Some(requested) = checkpoint.requested
+            && (checkpoint.epoch, &*checkpoint.instance) == (row.epoch, row.instance)
             && row.position > requested
         {
-            return Err(self.by_hand(row, &format!("is beyond the last position that this worker wrote ({requested})")));
+            return Err(self.modified_externally(row, &format!("is beyond the last position that this worker wrote ({requested})")));
         }
         Ok(())
     }
 
-    /// Up to where what was published is in this server's history, and what is not: it was published on a server that is
-    /// lost.
-    fn survives(&self, row: &Persisted<'_>, held: &Held) -> Result<(Lsn, Option<(Lsn, Lsn)>), NoStart> {
+    /// Compares a checkpoint with this server's history. Returns the LSN up to which the published
+    /// WAL is part of that history, and the published range that was lost with the old primary, if
+    /// any.
+    fn surviving_history(&self, row: &Persisted<'_>, checkpoint: &Held) -> Result<(Lsn, Option<(Lsn, Lsn)>), NoStart> {
         let (system, history) = (self.system, self.history);
-        if held.system_identifier != system.identifier {
+        if checkpoint.system_identifier != system.identifier {
             return identity(format!(
                 "this server has system identifier {}, but events were published from a server with system identifier {}",
-                system.identifier, held.system_identifier
+                system.identifier, checkpoint.system_identifier
             ));
         }
-        if held.timeline > system.timeline {
+        if checkpoint.timeline > system.timeline {
             return identity(format!(
                 "this server is on timeline {}, but events were already published from timeline {}: the database is an older copy",
-                system.timeline, held.timeline
+                system.timeline, checkpoint.timeline
             ));
         }
-        // Two standbys can both become timeline 2.
+        // Two standby servers can both be promoted to timeline 2, so the switch points must match
+        // too.
         let left = |(timeline, _): &&(u32, Lsn)| history.iter().find(|(t, _)| t == timeline);
-        if let Some((timeline, was)) = held.history.iter().find(|h| left(h).is_some_and(|now| now.1 != h.1)) {
+        if let Some((timeline, was)) = checkpoint.history.iter().find(|h| left(h).is_some_and(|now| now.1 != h.1)) {
             return identity(format!(
                 "this server did not branch off timeline {timeline} at {was}, as did the server that events were published from: a different standby server was promoted"
             ));
         }
-        if held.timeline == system.timeline {
-            return self.is_the_original(row, held).map(|()| (held.reached(), None));
+        if checkpoint.timeline == system.timeline {
+            return self.check_not_a_copy(row, checkpoint).map(|()| (checkpoint.reached(), None));
         }
-        let Some((_, switch)) = history.iter().find(|(timeline, _)| *timeline == held.timeline) else {
+        let Some((_, switch)) = history.iter().find(|(timeline, _)| *timeline == checkpoint.timeline) else {
             return identity(format!(
                 "this server's timeline {} does not descend from timeline {}, from which events were published",
-                system.timeline, held.timeline
+                system.timeline, checkpoint.timeline
             ));
         };
-        let gone = (*switch < held.end()).then_some((*switch, held.end()));
-        let left = history.iter().filter(|(timeline, _)| *timeline >= held.timeline).map(|(_, lsn)| *lsn);
-        Ok((left.fold(held.reached(), Lsn::min), gone))
+        let lost = (*switch < checkpoint.end()).then_some((*switch, checkpoint.end()));
+        let left = history.iter().filter(|(timeline, _)| *timeline >= checkpoint.timeline).map(|(_, lsn)| *lsn);
+        Ok((left.fold(checkpoint.reached(), Lsn::min), lost))
     }
 
-    /// What was published, and comes again in a stream from there.
-    fn passing(&self, held: &Held, from: Lsn) -> Result<Option<Passing>, NoStart> {
-        let published = held.published.as_ref().filter(|published| published.at.commit_lsn >= from);
+    /// Returns the filter for already published events that a stream starting at `from` would
+    /// deliver again.
+    fn replay_filter(&self, checkpoint: &Held, from: Lsn) -> Result<Option<Passing>, NoStart> {
+        let published = checkpoint.published.as_ref().filter(|published| published.at.commit_lsn >= from);
         let Some(published) = published.cloned() else { return Ok(None) };
         let left = self.history.iter().filter(|(timeline, _)| *timeline >= published.timeline);
         let left = left.map(|(_, lsn)| *lsn).min();
@@ -415,18 +429,18 @@ impl<'a> Facts<'a> {
         Ok(Some(Passing { published, left, is_met: false }))
     }
 
-    /// On the timeline on which we have published: no copy, and no clone.
-    fn is_the_original(&self, row: &Persisted<'_>, held: &Held) -> Result<(), NoStart> {
-        if row.position < held.lsn {
+    /// Checks that a server on the checkpoint's own timeline is not an older copy or a clone.
+    fn check_not_a_copy(&self, row: &Persisted<'_>, checkpoint: &Held) -> Result<(), NoStart> {
+        if row.position < checkpoint.lsn {
             return identity(format!(
                 "the stored position is {}, but events were already published up to {}: the database is a restored or older copy",
-                row.position, held.lsn
+                row.position, checkpoint.lsn
             ));
         }
-        if row.epoch < held.epoch || (row.epoch == held.epoch && row.instance != held.instance) {
+        if row.epoch < checkpoint.epoch || (row.epoch == checkpoint.epoch && row.instance != checkpoint.instance) {
             return identity(format!(
                 "epoch {} was claimed by worker {} on a copy of this database: this server is the original or another clone, and only one of them may publish",
-                held.epoch, held.instance
+                checkpoint.epoch, checkpoint.instance
             ));
         }
         Ok(())
@@ -441,7 +455,7 @@ impl Slot {
         self.lost(name)
     }
 
-    /// What to do where it is not of the right kind.
+    /// Returns the hint for a slot that [`Slot::kind_mismatch`] rejects.
     pub fn right_kind(&self, database: &str) -> String {
         match &self.database {
             Some(other) if other != database => {
@@ -454,7 +468,7 @@ impl Slot {
         }
     }
 
-    /// Why this is no slot of ours; `None` when it is of the right kind.
+    /// Returns why the worker cannot use this kind of slot, or `None` if it can.
     pub fn wrong_kind(&self, name: &str, database: &str) -> Option<String> {
         if self.slot_type != "logical" {
             return Some(format!("replication slot {name} is a {} slot, but a logical slot is required", self.slot_type));
@@ -513,7 +527,8 @@ mod tests {
         held: Vec<Held>,
     }
 
-    /// C = 100, P = 100, W = 100 on timeline 1, WAL end 200.
+    /// Returns a state in which slot, position row and checkpoint are all at 100 on timeline 1, and
+    /// the WAL ends at 200.
     fn world() -> World {
         World {
             system: System { identifier: "7".into(), timeline: 1, wal_end: lsn(200) },
@@ -557,7 +572,7 @@ mod tests {
         }
     }
 
-    fn judged(edit: impl FnOnce(&mut World)) -> Result<Start, NoStart> {
+    fn checked(edit: impl FnOnce(&mut World)) -> Result<Start, NoStart> {
         let mut w = world();
         edit(&mut w);
         judge(&Facts {
@@ -572,15 +587,15 @@ mod tests {
     }
 
     fn starts(edit: impl FnOnce(&mut World), from: u64, phantom: Option<(u64, u64)>) {
-        let start = judged(edit).expect("should start");
+        let start = checked(edit).expect("should start");
         let phantom = phantom.map(|(a, b)| (lsn(a), lsn(b)));
         assert_eq!(start, Start { from: lsn(from), phantom, passing: None });
     }
 
-    fn refuses<T: From<String>>(edit: impl FnOnce(&mut World), kind: fn(T) -> NoStart, says: &str) {
-        let error = judged(edit).expect_err("should not start");
+    fn refuses<T: From<String>>(edit: impl FnOnce(&mut World), kind: fn(T) -> NoStart, expected: &str) {
+        let error = checked(edit).expect_err("should not start");
         assert_eq!(discriminant(&error), discriminant(&kind(String::new().into())));
-        assert!(error.to_string().contains(says), "{error} does not say {says:?}");
+        assert!(error.to_string().contains(expected), "{error} does not say {expected:?}");
     }
 
     const GAP: fn(Why) -> NoStart = NoStart::Gap;
@@ -591,13 +606,13 @@ mod tests {
     fn the_stream_starts_at_the_persisted_position() {
         starts(|_| {}, 100, None);
         starts(|w| w.held.clear(), 100, None);
-        // A crash of the server forgets confirmations that were not checkpointed.
+        // A server crash loses confirmations that were not checkpointed.
         starts(|w| w.slot.as_mut().unwrap().confirmed = Some(lsn(40)), 100, None);
-        // A write whose answer we did not get.
+        // A position write was committed, but its reply was lost.
         starts(|w| w.row().position = lsn(110), 110, None);
-        // Another worker moved on while we were away.
+        // Another worker advanced the position in the meantime.
         starts(|w| (w.row().position, w.row().epoch) = (lsn(150), 6), 150, None);
-        // The same, and the witness knows it.
+        // Another worker advanced the position and wrote a witness record.
         let other = |w: &mut World| {
             (w.row().position, w.row().epoch, w.row().instance) = (lsn(150), 6, "b");
             let witness =
@@ -605,7 +620,7 @@ mod tests {
             w.held.push(witness);
         };
         starts(other, 150, None);
-        // A crash between the row and the witness.
+        // Another worker crashed between the position write and the witness write.
         let behind = |w: &mut World| {
             w.held[0].requested = None;
             (w.row().position, w.row().epoch, w.row().instance) = (lsn(120), 6, "b");
@@ -614,7 +629,7 @@ mod tests {
     }
 
     #[test]
-    fn a_position_that_another_hand_has_raised_is_refused() {
+    fn an_externally_advanced_position_is_refused() {
         refuses(|w| w.row().position = lsn(111), BY_HAND, "beyond the last position that this worker wrote");
         refuses(
             |w| {
@@ -627,7 +642,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_or_a_row_alone_is_refused_and_neither_is_a_mistake() {
+    fn a_missing_slot_or_row_is_a_gap_unless_both_are_missing() {
         refuses(|w| (w.slot, w.row) = (None, None), NoStart::NotSetUp, "init");
         refuses(|w| w.row = None, GAP, "no position row");
         refuses(|w| w.slot = None, GAP, "slot s does not exist");
@@ -641,7 +656,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_that_is_lost_busy_or_of_another_kind_is_told_apart() {
+    fn lost_busy_and_unsuitable_slots_have_distinct_errors() {
         let slot = |edit: fn(&mut Slot)| move |w: &mut World| edit(w.slot.as_mut().unwrap());
         refuses(slot(|s| s.wal_status = Some("lost".into())), GAP, "is lost");
         refuses(slot(|s| s.invalidation_reason = Some("idle_timeout".into())), GAP, "idle_timeout");
@@ -675,14 +690,14 @@ mod tests {
         refuses(|w| w.row().timeline = 3, IDENTITY, "timeline 3");
     }
 
-    /// Timeline 2, left timeline 1 at `switch`.
+    /// Promotes the server to timeline 2, which branches off timeline 1 at `switch`.
     fn promoted(w: &mut World, switch: u64) {
         w.system.timeline = 2;
         w.history = vec![(1, lsn(switch))];
     }
 
     #[test]
-    fn a_promotion_that_lost_nothing_goes_on() {
+    fn a_promotion_that_lost_nothing_starts_normally() {
         starts(|w| promoted(w, 110), 100, None);
     }
 
@@ -697,7 +712,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_synchronised_ahead_of_the_row_is_fine_only_below_what_we_know() {
+    fn a_synchronized_slot_may_be_ahead_of_the_row_only_up_to_the_checkpoint() {
         let synced = |confirmed| {
             move |w: &mut World| {
                 promoted(w, 95);
@@ -710,7 +725,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clone_and_its_original_are_told_apart_by_the_epoch() {
+    fn a_clone_and_its_original_are_distinguished_by_the_epoch() {
         refuses(|w| w.row().epoch = 4, IDENTITY, "epoch 5 was claimed by worker a on a copy");
         refuses(|w| w.row().instance = "b", IDENTITY, "epoch 5 was claimed by worker a on a copy");
     }
@@ -726,7 +741,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeline_that_does_not_descend_from_ours_is_refused() {
+    fn a_timeline_that_does_not_descend_from_the_published_one_is_refused() {
         let fork = |w: &mut World| {
             w.system.timeline = 3;
             w.history = vec![(1, lsn(50))];
@@ -736,9 +751,9 @@ mod tests {
     }
 
     #[test]
-    fn what_was_set_aside_is_gone_where_the_slot_is_ahead_of_the_row() {
+    fn a_quarantined_event_between_the_row_and_the_slot_is_a_gap() {
         let start = |set_aside: Option<u64>| {
-            judged(|w| {
+            checked(|w| {
                 (w.system.timeline, w.history) = (2, vec![(1, lsn(150))]);
                 w.slot.as_mut().unwrap().confirmed = Some(lsn(130));
                 (w.held[0].lsn, w.held[0].set_aside) = (lsn(130), set_aside.map(lsn));

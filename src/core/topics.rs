@@ -1,4 +1,5 @@
-//! The topics that the stream has met, and how an event's is made out of its columns.
+//! The topics that a session knows, and the template that derives an event's topic from its
+//! columns.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
@@ -8,41 +9,42 @@ use regex::Regex;
 
 use crate::core::router::{TopicName, Unpublishable};
 
-/// A topic, by its place among those that are known.
+/// The index of a topic in [`Topics`].
 pub type TopicIndex = usize;
 
 #[derive(Debug, Default)]
 pub struct Topics {
     known: Vec<TopicName>,
-    places: HashMap<String, TopicIndex>,
+    indexes: HashMap<String, TopicIndex>,
 }
 
-/// Remembers which topic the column values of earlier events have led to.
+/// Caches the topic that each combination of column values has resolved to.
 #[derive(Default)]
 pub(super) struct TopicCache {
     /// The values of the current event, as the topic pattern has joined them.
     pub text: Vec<u8>,
-    /// By table. Many texts may lead to one topic.
+    /// The resolved topic for each joined text, by table. Many texts may resolve to one topic.
     seen: Vec<HashMap<Box<[u8]>, TopicIndex>>,
 }
 
-/// Of a table.
-const SEEN_MAX: usize = 10_000;
+/// The maximum number of cache entries for each table.
+const CACHE_MAX: usize = 10_000;
 
 impl Topics {
-    /// What is said later of a topic holds from then on; its partitions are those that were said first.
+    /// Adds a topic and returns its index. For a known topic, this updates the size limits and
+    /// keeps the partition count.
     pub fn add(&mut self, topic: TopicName) -> TopicIndex {
-        if let Some(&at) = self.places.get(&topic.name) {
+        if let Some(&at) = self.indexes.get(&topic.name) {
             self.known[at].limits = topic.limits;
             return at;
         }
-        self.places.insert(topic.name.clone(), self.known.len());
+        self.indexes.insert(topic.name.clone(), self.known.len());
         self.known.push(topic);
         self.known.len() - 1
     }
 
     pub fn find(&self, name: &str) -> Option<TopicIndex> {
-        self.places.get(name).copied()
+        self.indexes.get(name).copied()
     }
 
     pub fn get(&self, at: TopicIndex) -> &TopicName {
@@ -61,54 +63,55 @@ impl TopicCache {
             self.seen.resize_with(table + 1, HashMap::new);
         }
         let seen = &mut self.seen[table];
-        if seen.len() >= SEEN_MAX {
+        if seen.len() >= CACHE_MAX {
             seen.clear();
         }
         seen.insert(self.text.as_slice().into(), at);
     }
 }
 
-/// A topic's name with places for columns: `outbox.event.{aggregatetype}`.
+/// A template for topic names with placeholders for columns, such as
+/// `outbox.event.{aggregatetype}`.
 #[derive(Debug, Clone)]
 pub struct TopicPattern {
-    parts: Vec<Part>,
+    parts: Vec<TemplatePart>,
     rewrite: Option<Rewrite>,
     /// The only topics that events may go to.
     allowed: Option<Arc<BTreeSet<String>>>,
-    /// The topic, where it is the same for all events.
+    /// The topic name, if it is the same for all events.
     fixed: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Part {
+enum TemplatePart {
     Text(String),
     Column(String),
 }
 
-/// As Kafka's `RegexRouter`: where the whole name matches, what is found first in it becomes the replacement
-/// (`Matcher.replaceFirst`), which need not be all of it.
+/// A topic name rewrite that works like Kafka's `RegexRouter`. If the expression matches the whole
+/// name, its first match is replaced (`Matcher.replaceFirst`), which need not cover the whole name.
 #[derive(Debug, Clone)]
 struct Rewrite {
     whole: Regex,
     first: Regex,
-    replacement: Vec<Piece>,
+    replacement: Vec<ReplacementPart>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Piece {
+enum ReplacementPart {
     Text(String),
     Group(usize),
 }
 
 impl TopicPattern {
-    /// One topic, whatever its name.
+    /// Creates a pattern that always gives `topic`, without interpreting braces in it.
     pub fn constant(topic: &str) -> Self {
         let (text, fixed) = (topic.to_owned(), Some(topic.to_owned()));
-        TopicPattern { parts: vec![Part::Text(text)], rewrite: None, allowed: None, fixed }
+        TopicPattern { parts: vec![TemplatePart::Text(text)], rewrite: None, allowed: None, fixed }
     }
 
-    /// # Errors
-    /// What is wrong with the text.
+    /// Parses a template in which `{column}` stands for that column's value. The error describes
+    /// the syntax problem.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut parts = Vec::new();
         let mut rest = text;
@@ -118,26 +121,26 @@ impl TopicPattern {
                 return Err("the topic template has a {} without a column name".to_owned());
             }
             if !before.is_empty() {
-                parts.push(Part::Text(before.to_owned()));
+                parts.push(TemplatePart::Text(before.to_owned()));
             }
-            parts.push(Part::Column(column.to_owned()));
+            parts.push(TemplatePart::Column(column.to_owned()));
             rest = after;
         }
         if rest.contains('}') {
             return Err("the topic template has a } without an opening {".to_owned());
         }
         if !rest.is_empty() || parts.is_empty() {
-            parts.push(Part::Text(rest.to_owned()));
+            parts.push(TemplatePart::Text(rest.to_owned()));
         }
         let fixed = match &parts[..] {
-            [Part::Text(text)] => Some(text.clone()),
+            [TemplatePart::Text(text)] => Some(text.clone()),
             _ => None,
         };
         Ok(TopicPattern { parts, rewrite: None, allowed: None, fixed })
     }
 
-    /// # Errors
-    /// What is wrong with the expression or its replacement (`$1`, `${name}`, `\$`).
+    /// Adds a rewrite like that of Kafka's `RegexRouter`. `replacement` may contain `$1`, `${name}`
+    /// and `\$`. The error describes what is wrong with the expression or the replacement.
     pub fn rewritten(self, regex: &str, replacement: &str) -> Result<Self, String> {
         let regex = ascii(regex);
         let [whole, first] = [format!("^(?:{regex})$"), regex].map(|regex| Regex::new(&regex));
@@ -154,19 +157,16 @@ impl TopicPattern {
         TopicPattern { allowed: Some(Arc::new(topics.into_iter().collect())), ..self }
     }
 
-    /// Checks the text that is the same for all events: that of the replacement if there is one, which may remove any
-    /// part of the template, and otherwise that of the template.
-    ///
-    /// # Errors
-    /// Returns why no topic name can contain that text.
+    /// Checks that the constant text can be part of a Kafka topic name. With a rewrite, only the
+    /// replacement's text is checked, because it may remove any part of the template.
     #[doc(hidden)]
     pub fn check_constant_text(&self) -> Result<(), String> {
         let constant: String = match &self.rewrite {
             Some(rewrite) => (rewrite.replacement.iter())
-                .filter_map(|piece| if let Piece::Text(text) = piece { Some(&**text) } else { None })
+                .filter_map(|piece| if let ReplacementPart::Text(text) = piece { Some(&**text) } else { None })
                 .collect(),
             None => (self.parts.iter())
-                .filter_map(|part| if let Part::Text(text) = part { Some(&**text) } else { None })
+                .filter_map(|part| if let TemplatePart::Text(text) = part { Some(&**text) } else { None })
                 .collect(),
         };
         match constant.chars().find(|c| !is_legal_char(*c)) {
@@ -181,55 +181,53 @@ impl TopicPattern {
         }
     }
 
-    /// Whether events may go to a topic by this rule.
+    /// Returns whether this pattern might route an event to `topic`.
     pub fn may_be(&self, topic: &str) -> bool {
         match (&self.fixed, &self.allowed) {
             (Some(fixed), _) => fixed == topic,
             (None, Some(allowed)) => allowed.contains(topic),
-            (None, None) => self.rewrite.is_some() || self.frames(topic),
+            (None, None) => self.rewrite.is_some() || self.has_prefix_and_suffix(topic),
         }
     }
 
-    /// Whether it begins and ends as each topic does that columns complete.
-    fn frames(&self, topic: &str) -> bool {
-        let text = |part: Option<&Part>| match part {
-            Some(Part::Text(text)) => text.clone(),
+    /// Returns whether `topic` has the template's constant prefix and suffix.
+    fn has_prefix_and_suffix(&self, topic: &str) -> bool {
+        let text = |part: Option<&TemplatePart>| match part {
+            Some(TemplatePart::Text(text)) => text.clone(),
             _ => String::new(),
         };
         let (first, last) = (text(self.parts.first()), text(self.parts.last()));
         topic.len() >= first.len() + last.len() && topic.starts_with(&first) && topic.ends_with(&last)
     }
 
-    /// What each of its topics begins with, where that is known.
+    /// Returns the prefix that all of this pattern's topic names share, if it is known.
     pub fn prefix(&self) -> Option<&str> {
         match self.parts.first() {
-            Some(Part::Text(text)) if self.rewrite.is_none() => Some(text),
+            Some(TemplatePart::Text(text)) if self.rewrite.is_none() => Some(text),
             _ => None,
         }
     }
 
-    /// The columns that it is made of.
+    /// Returns the columns that the template refers to, in order.
     pub fn columns(&self) -> impl Iterator<Item = &str> {
         self.parts.iter().filter_map(|part| match part {
-            Part::Column(name) => Some(name.as_str()),
-            Part::Text(_) => None,
+            TemplatePart::Column(name) => Some(name.as_str()),
+            TemplatePart::Text(_) => None,
         })
     }
 
-    /// The topic, where it is the same for all events.
+    /// Returns the topic name if it is the same for all events.
     pub fn fixed(&self) -> Option<&str> {
         self.fixed.as_deref()
     }
 
-    /// The topics that events may go to, where the configuration says which.
+    /// Returns the configured list of allowed topics, which is empty if there is no restriction.
     pub fn allowed(&self) -> impl Iterator<Item = &str> {
         self.allowed.iter().flat_map(|topics| topics.iter()).map(String::as_str)
     }
 
-    /// The topic of a row with these values in [`TopicPattern::columns`].
-    ///
-    /// # Errors
-    /// When there is none.
+    /// Returns the topic for a row with these values in [`TopicPattern::columns`]. Fails if a value
+    /// is NULL, or if the name is invalid or not allowed.
     pub fn topic<'a>(
         &self,
         values: impl Iterator<Item = Option<&'a [u8]>>,
@@ -242,7 +240,7 @@ impl TopicPattern {
         self.name(&text).map(Cow::Owned)
     }
 
-    /// Writes the name, before it is rewritten. `values`: of the columns, in their order.
+    /// Writes the template with the column `values` filled in, before any rewrite.
     pub(super) fn write<'a>(
         &self,
         mut values: impl Iterator<Item = Option<&'a [u8]>>,
@@ -250,8 +248,8 @@ impl TopicPattern {
     ) -> Result<(), Unpublishable> {
         for part in &self.parts {
             match part {
-                Part::Text(text) => out.extend_from_slice(text.as_bytes()),
-                Part::Column(column) => match values.next().flatten() {
+                TemplatePart::Text(text) => out.extend_from_slice(text.as_bytes()),
+                TemplatePart::Column(column) => match values.next().flatten() {
                     Some(value) => out.extend_from_slice(value),
                     None => return Err(Unpublishable::NoTopic { column: column.clone() }),
                 },
@@ -260,7 +258,7 @@ impl TopicPattern {
         Ok(())
     }
 
-    /// The topic's name, made of what [`TopicPattern::write`] has written.
+    /// Rewrites and validates the output of [`TopicPattern::write`], and returns the topic name.
     pub(super) fn name(&self, text: &[u8]) -> Result<String, Unpublishable> {
         let illegal = |topic: &str, why| Unpublishable::Topic { topic: topic.to_owned(), why };
         let Ok(text) = std::str::from_utf8(text) else {
@@ -287,14 +285,14 @@ fn rewritten(rewrite: Option<&Rewrite>, text: &str) -> String {
     let mut topic = text[..begin].to_owned();
     for piece in replacement {
         topic.push_str(match piece {
-            Piece::Text(text) => text,
-            Piece::Group(group) => found.get(*group).map_or("", |group| group.as_str()),
+            ReplacementPart::Text(text) => text,
+            ReplacementPart::Group(group) => found.get(*group).map_or("", |group| group.as_str()),
         });
     }
     topic + &text[end..]
 }
 
-/// Kafka's own rule (`org.apache.kafka.common.internals.Topic`).
+/// Returns whether `topic` is a valid Kafka topic name (`org.apache.kafka.common.internals.Topic`).
 pub fn is_legal(topic: &str) -> bool {
     !topic.is_empty()
         && topic.len() <= NAME_MAX
@@ -309,7 +307,8 @@ fn is_legal_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')
 }
 
-/// `\w`, `\d`, `\s` and `\b` mean ASCII in Java.
+/// Restricts `\w`, `\d`, `\s` and `\b` in a regular expression to ASCII, which is their meaning in
+/// Java.
 fn ascii(regex: &str) -> String {
     let mut out = String::with_capacity(regex.len());
     let mut rest = regex;
@@ -340,17 +339,18 @@ impl std::fmt::Display for TopicPattern {
         match &self.fixed {
             Some(topic) => f.write_str(topic),
             None => self.parts.iter().try_for_each(|part| match part {
-                Part::Text(text) => f.write_str(text),
-                Part::Column(column) => write!(f, "{{{column}}}"),
+                TemplatePart::Text(text) => f.write_str(text),
+                TemplatePart::Column(column) => write!(f, "{{{column}}}"),
             }),
         }
     }
 }
 
-/// As `java.util.regex.Matcher` reads a replacement: a number of several digits only where there are so many groups.
-fn pieces(text: &str, regex: &Regex) -> Result<Vec<Piece>, String> {
+/// Parses a replacement as `java.util.regex.Matcher` does: a further digit extends a group number
+/// only if that group exists.
+fn pieces(text: &str, regex: &Regex) -> Result<Vec<ReplacementPart>, String> {
     let names: Vec<Option<&str>> = regex.capture_names().collect();
-    let mut pieces = vec![Piece::Text(String::new())];
+    let mut pieces = vec![ReplacementPart::Text(String::new())];
     let mut chars = text.chars().peekable();
     while let Some(c) = chars.next() {
         let group = match (c, chars.peek()) {
@@ -388,15 +388,15 @@ fn pieces(text: &str, regex: &Regex) -> Result<Vec<Piece>, String> {
                 continue;
             }
         };
-        pieces.push(Piece::Group(group));
+        pieces.push(ReplacementPart::Group(group));
     }
     Ok(pieces)
 }
 
-fn literal(pieces: &mut Vec<Piece>, c: char) {
+fn literal(pieces: &mut Vec<ReplacementPart>, c: char) {
     match pieces.last_mut() {
-        Some(Piece::Text(text)) => text.push(c),
-        _ => pieces.push(Piece::Text(c.into())),
+        Some(ReplacementPart::Text(text)) => text.push(c),
+        _ => pieces.push(ReplacementPart::Text(c.into())),
     }
 }
 
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_is_made_of_columns_with_their_case_kept() {
+    fn a_topic_is_built_from_columns_with_their_case_kept() {
         let pattern = TopicPattern::parse("outbox.event.{aggregatetype}").unwrap();
         assert_eq!(topic(&pattern, &["Order"]).unwrap(), "outbox.event.Order");
         assert_eq!(pattern.columns().collect::<Vec<_>>(), ["aggregatetype"]);
@@ -433,13 +433,13 @@ mod tests {
         let named = pattern("(?<routedByValue>.*)", "outbox.event.${routedByValue}");
         assert_eq!(topic(&named, &["user"]).unwrap(), "outbox.event.user");
         assert_eq!(topic(&pattern("(.)(.*)", r"$12\-$2"), &["abc"]).unwrap(), "a2-bc");
-        // Letters, digits and blanks are those of ASCII.
-        for (regex, replacement, text, topic_of_it) in [
+        // The classes for letters, digits and whitespace match only ASCII.
+        for (regex, replacement, text, expected) in [
             (r"(?<kind>.*?)(Event)?", "alt.${kind}", "OrderEvent", "alt.OrderEvent"),
             ("(a|ab)", "$1.x", "ab", "a.xb"),
             ("b|a.*", "x", "ab", "x"),
         ] {
-            assert_eq!(topic(&pattern(regex, replacement), &[text]).unwrap(), topic_of_it, "{regex}");
+            assert_eq!(topic(&pattern(regex, replacement), &[text]).unwrap(), expected, "{regex}");
         }
         for (regex, matching, other) in [
             (r"[\w-]+\.(.*)", "gr-2.a", "größe.a"),
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn an_illegal_or_unwanted_topic_is_the_events_fault() {
+    fn an_invalid_or_disallowed_topic_makes_the_event_unpublishable() {
         let pattern = TopicPattern::parse("{t}").unwrap();
         for wrong in ["", "..", "a b", "é", &"x".repeat(250)] {
             assert!(matches!(topic(&pattern, &[wrong]), Err(Unpublishable::Topic { .. })), "{wrong}");

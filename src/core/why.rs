@@ -1,17 +1,17 @@
-//! What keeps something from going on, and what to do about it.
+//! An error text that consists of a cause and an optional hint.
 
 use std::fmt;
 
-/// A text whose last part may be a remedy. Together they read as one sentence.
+/// A one-line explanation of a problem: its cause, optionally followed by a hint on how to fix it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Why {
     text: String,
-    /// Where the remedy begins.
+    /// The byte offset in `text` at which the hint begins.
     at: usize,
 }
 
 impl Why {
-    /// The remedy goes on from the cause, with the mark between them: `: run this`, `; or that`.
+    /// Joins a cause and a hint. The hint includes its leading separator, as in `; run this`.
     pub fn new(cause: impl Into<String>, remedy: &str) -> Self {
         let cause = cause.into();
         Why { at: cause.len(), text: cause + remedy }

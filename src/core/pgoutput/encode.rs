@@ -1,4 +1,5 @@
-//! Encodes pgoutput messages: parked copies are stored as Relation and Insert messages, and the tests play the server.
+//! Encodes pgoutput messages. Parked events are stored as Relation and Insert messages, and tests
+//! use this module to simulate a server.
 
 use super::{Begin, Commit, Relation};
 
@@ -17,14 +18,15 @@ impl Commit {
 }
 
 impl Relation {
-    /// With no type modifiers, which [`super::decode`] does not keep.
+    /// Encodes the Relation message without type modifiers, which [`super::decode`] discards.
     pub fn encode(&self) -> Vec<u8> {
         let columns = self.columns.iter().map(|column| (&*column.name, column.type_oid, -1));
         relation(self.oid, &self.schema, &self.name, columns)
     }
 }
 
-/// A table as the server describes it before its first row, with no column in a key. Of a column: name, type, type modifier.
+/// Encodes a Relation message in which no column is part of the key. Each column is given as its
+/// name, type OID and type modifier.
 pub fn relation<'a>(
     oid: u32,
     schema: &str,
@@ -48,7 +50,7 @@ pub fn relation<'a>(
     out
 }
 
-/// An insert, in place of what `out` holds. `None` is SQL NULL.
+/// Encodes an Insert message, replacing the contents of `out`. A value of `None` is SQL NULL.
 pub fn insert<'a>(relation: u32, values: impl Iterator<Item = Option<&'a [u8]>>, out: &mut Vec<u8>) {
     out.clear();
     out.push(b'I');
@@ -61,7 +63,7 @@ pub fn insert<'a>(relation: u32, values: impl Iterator<Item = Option<&'a [u8]>>,
             None => out.push(b'n'),
             Some(text) => {
                 out.push(b't');
-                out.extend(u32::try_from(text.len()).unwrap_or(u32::MAX).to_be_bytes()); // below 1 GiB
+                out.extend(u32::try_from(text.len()).unwrap_or(u32::MAX).to_be_bytes()); // PostgreSQL limits a value to 1 GiB
                 out.extend_from_slice(text);
             }
         }
@@ -69,7 +71,7 @@ pub fn insert<'a>(relation: u32, values: impl Iterator<Item = Option<&'a [u8]>>,
     out[at - 2..at].copy_from_slice(&count(columns));
 }
 
-/// A table has 1600 columns at most.
+/// Encodes a column count, which fits because a table has at most 1600 columns.
 fn count(columns: usize) -> [u8; 2] {
     u16::try_from(columns).unwrap_or(u16::MAX).to_be_bytes()
 }
@@ -81,7 +83,7 @@ mod tests {
     use crate::core::Lsn;
 
     #[test]
-    fn what_is_encoded_is_decoded_to_the_same() {
+    fn encoded_messages_decode_to_the_same_values() {
         let begin = Begin { commit_lsn: Lsn::from(3), commit_time_micros: -1, xid: 7 };
         assert_eq!(decode(&begin.encode()), Ok(Message::Begin(begin)));
         let commit = Commit { commit_lsn: Lsn::from(3), end_lsn: Lsn::from(4), commit_time_micros: 5 };

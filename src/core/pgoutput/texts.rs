@@ -1,17 +1,18 @@
-//! The texts in a message, for a stream whose server did not turn them into UTF-8.
+//! Finds and replaces the strings in a pgoutput message, for a stream that the server does not
+//! convert to UTF-8.
 
 use std::borrow::Cow;
 use std::ops::Range;
 
 use crate::core::pgoutput::{Cursor, DecodeError};
 
-/// A text that is not plain ASCII, by its bytes in the message.
+/// The byte range of a non-ASCII string in a pgoutput message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Text {
-    /// Ends with a zero byte.
+    /// A name, which is followed by a NUL byte.
     Name(Range<usize>),
-    /// The four bytes before it are its length.
+    /// A column value, which is preceded by its four-byte length.
     Value(Range<usize>),
 }
 
@@ -22,10 +23,8 @@ impl Text {
     }
 }
 
-/// Finds them in the messages that hold any: Relation, Type, Origin, Message and Insert.
-///
-/// # Errors
-/// When a message ends too early. What else is wrong with it shows when it is decoded.
+/// Finds the non-ASCII strings in a Relation, Type, Origin, Message or Insert message. Fails if the
+/// message is truncated; other defects are left for the decoder to report.
 pub fn texts(message: &[u8]) -> Result<Vec<Text>, DecodeError> {
     let mut found = Finder { message, reader: Cursor(message), texts: Vec::new() };
     match found.reader.u8()? {
@@ -66,7 +65,8 @@ pub fn texts(message: &[u8]) -> Result<Vec<Text>, DecodeError> {
     Ok(found.texts)
 }
 
-/// The message with other texts in the place of those that were found in it.
+/// Returns a copy of `message` in which each string found by [`texts`] is replaced with the given
+/// bytes.
 pub fn replace(message: &[u8], with: &[(Text, Vec<u8>)]) -> Vec<u8> {
     let mut out = Vec::with_capacity(message.len());
     let mut copied = 0;
@@ -76,7 +76,7 @@ pub fn replace(message: &[u8], with: &[(Text, Vec<u8>)]) -> Vec<u8> {
             Text::Name(_) => out.extend_from_slice(&message[copied..start]),
             Text::Value(_) => {
                 out.extend_from_slice(&message[copied..start - 4]);
-                out.extend_from_slice(&u32::try_from(new.len()).unwrap_or(u32::MAX).to_be_bytes()); // below 1 GiB
+                out.extend_from_slice(&u32::try_from(new.len()).unwrap_or(u32::MAX).to_be_bytes()); // PostgreSQL limits a value to 1 GiB
             }
         }
         out.extend_from_slice(new);
@@ -86,8 +86,8 @@ pub fn replace(message: &[u8], with: &[(Text, Vec<u8>)]) -> Vec<u8> {
     out
 }
 
-/// Precedes a value that cannot be converted to UTF-8, whose bytes might otherwise happen to be valid UTF-8. It is internal:
-/// whatever is published or shown goes through [`unmarked`] or [`display`].
+/// The prefix of a value that cannot be converted to UTF-8, whose bytes might otherwise happen to
+/// be valid UTF-8. It is never published or shown: [`unmarked`] and [`display`] remove it.
 const MARKER: u8 = 0xff;
 
 /// Marks the bytes of a value that cannot be converted to UTF-8.
@@ -96,7 +96,7 @@ pub fn marked(stored: &[u8]) -> Vec<u8> {
     [&[MARKER], stored].concat()
 }
 
-/// Returns the bytes that the row has.
+/// Returns a value's original bytes, without the prefix that [`marked`] adds.
 pub(crate) fn unmarked(value: &[u8]) -> &[u8] {
     value.strip_prefix(&[MARKER]).unwrap_or(value)
 }
@@ -118,12 +118,12 @@ struct Finder<'a> {
 }
 
 impl Finder<'_> {
-    fn place(&self) -> usize {
+    fn offset(&self) -> usize {
         self.message.len() - self.reader.0.len()
     }
 
     fn name(&mut self) -> Result<(), DecodeError> {
-        let start = self.place();
+        let start = self.offset();
         let len = self.reader.0.iter().position(|&b| b == 0).ok_or(DecodeError::UnterminatedString)?;
         if !self.reader.take(len + 1)?.is_ascii() {
             self.texts.push(Text::Name(start..start + len));
@@ -133,7 +133,7 @@ impl Finder<'_> {
 
     fn value(&mut self) -> Result<(), DecodeError> {
         let len = self.reader.u32()? as usize;
-        let start = self.place();
+        let start = self.offset();
         if !self.reader.take(len)?.is_ascii() {
             self.texts.push(Text::Value(start..start + len));
         }
@@ -150,8 +150,8 @@ mod tests {
     fn texts_are_found_and_replaced_by_longer_and_shorter_ones() {
         let insert = b"I\0\0\0\x07N\0\x04nt\0\0\0\x02abt\0\0\0\x02c\xe9t\0\0\0\x03\xe4\xf6\xfc";
         let found = texts(insert).unwrap();
-        let held: Vec<&[u8]> = found.iter().map(|text| &insert[text.range()]).collect();
-        assert_eq!(held, [&b"c\xe9"[..], b"\xe4\xf6\xfc"]);
+        let values_found: Vec<&[u8]> = found.iter().map(|text| &insert[text.range()]).collect();
+        assert_eq!(values_found, [&b"c\xe9"[..], b"\xe4\xf6\xfc"]);
         let new: Vec<_> = found.into_iter().zip(["cé".into(), b"-".to_vec()]).collect();
         let message = replace(insert, &new);
         let Ok(Message::Insert { new, .. }) = decode(&message) else { panic!("{message:?}") };

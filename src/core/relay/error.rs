@@ -7,10 +7,10 @@ use crate::core::published::Published;
 use crate::core::quote;
 use crate::core::routing::Poison;
 
-/// Why the stream cannot continue.
+/// The reason why the replication stream cannot continue.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RelayError {
-    /// The server (or something between) broke the protocol.
+    /// A pgoutput message is malformed, through a fault of the server or of a proxy.
     #[error("could not decode the replication stream in the transaction at {at}: {source}")]
     Decode { at: Lsn, source: DecodeError },
     #[error("protocol violation in the replication stream: {0}")]
@@ -28,7 +28,7 @@ pub enum RelayError {
     )]
     Renamed { table: String, now: String, at: Lsn },
     #[error(
-        "event {} of {}, key {}, transaction at {}, cannot be published: {}",
+        "event {} of {} (key {}, commit LSN {}) cannot be published: {}",
         quote::value(&.0.event_id), quote::text(&.0.table), quote::value(.0.key.as_deref().unwrap_or("NULL")),
         .0.place.commit_lsn, .0.why
     )]

@@ -1,4 +1,4 @@
-//! The relations that the stream has described.
+//! Tracks the tables that the stream's Relation messages have described.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,12 +12,13 @@ use crate::core::row::RowFormat;
 
 #[derive(Default)]
 pub(super) struct Relations {
-    /// A row that was written while its table had another name must not be published.
+    /// Whether to reject a row that was written while its table had a different name.
     pub check_names: bool,
     by_oid: BTreeMap<u32, Described>,
 }
 
-/// A relation is wrong only once a row is inserted into it, so its error waits here.
+/// The result of matching a Relation message against the configuration. A mismatch is stored here,
+/// because it only becomes an error once a row is inserted into that table.
 pub(super) enum Described {
     Outbox(Arc<RowFormat>),
     Other,
@@ -55,7 +56,8 @@ impl Relations {
 }
 
 impl Described {
-    /// Returns the format of an outbox table, or `None` for any other, for a row of the transaction committed `at`.
+    /// Returns the row format of an outbox table, `None` for any other table, or the stored
+    /// mismatch as an error for the transaction with commit LSN `at`.
     #[inline(always)]
     pub(super) fn format(&self, at: Lsn) -> Result<Option<&Arc<RowFormat>>, RelayError> {
         match self {

@@ -10,16 +10,17 @@ use crate::core::row::Event;
 
 #[derive(Default)]
 pub(super) struct Replay {
-    /// What an earlier session has published, until the stream has passed it.
+    /// The filter for events that an earlier session has published, until the stream is past them.
     pub passing: Option<Box<Passing>>,
-    /// `None` unless witness records name the last event.
-    last: Option<Last>,
+    /// The last event that was sent, which is only tracked if witness records name it.
+    last: Option<LastSentEvent>,
 }
 
-/// The last event that was given to the producer.
-struct Last {
+/// The last event that was passed to the producer.
+struct LastSentEvent {
     timeline: u32,
-    /// The commit LSN of the last event that was set aside in the database before this session.
+    /// The commit LSN of the last quarantined event that was stored in the database before this
+    /// session.
     kept: Option<Lsn>,
     /// The last event of an earlier session, which stays the last one until another is published.
     before: Option<Published>,
@@ -28,26 +29,27 @@ struct Last {
     id: Vec<u8>,
 }
 
-/// What an earlier session has done with a row.
+/// How an earlier session handled a row that the slot streams again.
 #[derive(PartialEq)]
 pub(super) enum Earlier {
-    /// Nothing that has lasted.
+    /// The earlier session left no durable result, so the row is handled as new.
     Nothing,
     Published,
-    /// It has published the dead letter, but has not recorded it in the database.
+    /// The earlier session published the row's dead letter, but did not record it in the database.
     DeadLetter,
 }
 
 impl Replay {
     pub(super) fn track_last(&mut self, timeline: u32, kept: Option<Lsn>) {
-        self.last = Some(Last { timeline, kept, before: None, row: 0, begin: None, id: Vec::new() });
+        self.last = Some(LastSentEvent { timeline, kept, before: None, row: 0, begin: None, id: Vec::new() });
     }
 
     pub(super) fn timeline(&self) -> Option<u32> {
         self.last.as_ref().map(|last| last.timeline)
     }
 
-    /// Returns the event that a Kafka transaction which ends now has to name. `position` follows from its commit.
+    /// Returns the last event for the witness record of a Kafka transaction that ends now.
+    /// `position` is the position that its commit reaches.
     pub(super) fn last_published(&self, asides: &Asides, position: Lsn) -> Option<Published> {
         let last = self.last.as_ref()?;
         let kept = last.kept.max(asides.kept());
@@ -62,7 +64,8 @@ impl Replay {
             let through = before.through.max(position);
             return Some(Published { set_aside, kept: kept.max(before.kept), through, ..before });
         };
-        // Within the first transaction of a session there is no position yet but the one that an earlier session has proved.
+        // During a session's first transaction, the only known position is the one that an earlier
+        // session reached.
         let before = last.before.as_ref().filter(|before| before.timeline == last.timeline);
         Some(Published {
             timeline: last.timeline,
@@ -76,10 +79,9 @@ impl Replay {
         })
     }
 
-    /// Classifies row number `row` of a transaction. `event` is `None` if the row cannot be read as one.
-    ///
-    /// # Errors
-    /// If another row stands where the last published event was.
+    /// Returns how an earlier session handled row number `row` of a transaction. `event` is `None`
+    /// if the row is not a readable outbox event. Fails if a different row appears at the position
+    /// of the last published event.
     pub(super) fn classify(
         &mut self,
         begin: Begin,
@@ -111,12 +113,12 @@ impl Replay {
         })
     }
 
-    /// Notes the final outcome of an event. `is_sent`: it has a record.
+    /// Notes the final outcome of an event. `is_sent` says whether a record was sent for it.
     #[inline]
     pub(super) fn settle(&mut self, begin: Begin, event: &Event<'_>, is_sent: bool) {
         let row = event.origin.row;
         if let Some(passing) = &mut self.passing {
-            // It does not become the last event, because later ones are published already.
+            // This event does not become the last one, because later events are already published.
             passing.dealt_with(RowAt { commit_lsn: begin.commit_lsn, row });
         } else if let Some(last) = self.last.as_mut().filter(|_| is_sent) {
             last.begin = Some(begin);
@@ -129,17 +131,15 @@ impl Replay {
         }
     }
 
-    /// Notes that the stream has sent everything before `lsn`.
-    ///
-    /// # Errors
-    /// If the last published event was not among it.
+    /// Notes that the stream has sent everything before `lsn`. Fails if that should have included
+    /// the last published event and did not.
     #[inline]
     pub(super) fn reach(&mut self, lsn: Lsn) -> Result<(), RelayError> {
-        if self.passing.is_none() { Ok(()) } else { self.reach_while_passing(lsn) }
+        if self.passing.is_none() { Ok(()) } else { self.reach_while_filtering(lsn) }
     }
 
     #[cold]
-    fn reach_while_passing(&mut self, lsn: Lsn) -> Result<(), RelayError> {
+    fn reach_while_filtering(&mut self, lsn: Lsn) -> Result<(), RelayError> {
         let Some(passing) = &self.passing else { return Ok(()) };
         if passing.is_met || passing.left.is_some_and(|left| lsn >= left) {
             self.finish();
@@ -151,7 +151,7 @@ impl Replay {
 
     fn finish(&mut self) {
         if let Some((passing, last)) = self.passing.take().zip(self.last.as_mut()) {
-            // An event that this stream has shown is on its timeline.
+            // An event that this stream has delivered again is on the current timeline.
             let timeline = if passing.is_met { last.timeline } else { passing.published.timeline };
             last.before = Some(Published { timeline, ..passing.published });
         }

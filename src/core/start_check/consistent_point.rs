@@ -5,22 +5,24 @@
 //! as Patroni does, comes without that snapshot. The server then builds a new one and silently skips every commit before it
 //! (`SnapBuildFindSnapshot` and `SnapBuildCommitTxn` in `snapbuild.c`), although slot, position row and witness agree.
 //!
-//! After `START_REPLICATION` the caller passes each [`Signal`] of the server to [`ConsistencyCheck::judge`] until it returns
-//! a verdict. Until that is [`Verdict::Complete`], the caller must publish and confirm nothing.
+//! After `START_REPLICATION` the caller passes each [`Signal`] from the server to
+//! [`ConsistencyCheck::evaluate`] until it returns a verdict. The caller must not publish or
+//! confirm anything before [`Verdict::Complete`].
 
 use crate::core::place::Lsn;
 use crate::core::why::Why;
 
-/// What the server reveals about its search for the consistent point.
+/// A message from the server that reveals the progress of its search for the slot's consistent
+/// point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Signal {
     /// The server started the stream without the LOG message that always comes with that, so it will not announce its
     /// consistent point either.
     Silent,
-    /// The record at this LSN was only a step towards the consistent point, which comes later.
+    /// The WAL record at this LSN was only a step towards the consistent point, which comes later.
     Searching(Lsn),
-    /// The server has read the WAL before this LSN: a keepalive.
+    /// A keepalive reports that the server has read the WAL before this LSN.
     ReadUpTo(Lsn),
     /// The search waits for a transaction that is still open.
     Blocked,
@@ -40,7 +42,7 @@ pub enum Verdict {
     Gap(Gap),
 }
 
-/// Why the stream might lack events.
+/// The reason why a slot's consistent point might cause events to be missing from the stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Gap {
@@ -56,7 +58,8 @@ pub enum Gap {
 #[non_exhaustive]
 pub struct ConsistencyCheck {
     from: Lsn,
-    /// The server is on a later timeline than the position row, so the slot might be a copy that no worker has checked.
+    /// Whether the server is on a later timeline than the position row, so that the slot might be a
+    /// copy which no worker has checked.
     promoted: bool,
 }
 
@@ -79,7 +82,8 @@ impl ConsistencyCheck {
             // The server announces the point while it processes that record, before a keepalive can pass it.
             Signal::ReadUpTo(end) if end <= self.from => return None,
             Signal::Searching(_) | Signal::ReadUpTo(_) | Signal::Blocked => Gap::Skipped(None),
-            // Such a server must stay usable. After a promotion, `recover` replaces the slot with one that is no copy.
+            // A server that sends no LOG messages must stay usable. After a promotion, `recover`
+            // replaces the slot with a newly created one.
             Signal::Silent if !self.promoted => return Some(Verdict::Complete),
             Signal::Silent | Signal::Decoded => Gap::Unannounced,
         };
