@@ -1,5 +1,5 @@
-//! Time and allocations of each stage of the core: `cargo bench --no-default-features --bench core`.
-//! A column is a thousand events.
+//! Measures the time and allocations of each stage of the core: `cargo bench --no-default-features
+//! --bench core`. Each figure is for a thousand events.
 
 mod stages;
 

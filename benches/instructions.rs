@@ -1,7 +1,8 @@
-//! Instructions of each stage of the core per event, counted by valgrind's callgrind: the same on a
-//! busy machine as on a quiet one. `make bench-instructions`.
+//! Counts the instructions per event of each stage of the core with valgrind's callgrind, which
+//! gives the same result on a busy machine as on an idle one. Run it with `make
+//! bench-instructions`.
 //!
-//! The count of eleven rounds less the count of one, so that the set-up does not count.
+//! The count for one round is subtracted from the count for eleven, which excludes the setup.
 
 mod stages;
 
@@ -10,7 +11,8 @@ use std::process::{Command, ExitCode};
 
 use stages::{EVENTS, STAGES};
 
-/// What was counted when the file was last written; more than this much above it fails.
+/// The file with the baseline counts. A stage fails if it exceeds its baseline by more than
+/// `TOLERANCE`.
 const RECORD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/instructions.txt");
 const TOLERANCE: f64 = 1.05;
 
@@ -23,7 +25,7 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     if Command::new("valgrind").arg("--version").output().is_err() {
-        eprintln!("no instruction counts here: valgrind is not installed");
+        eprintln!("could not count instructions: valgrind is not installed");
         return ExitCode::FAILURE;
     }
     let recorded = std::fs::read_to_string(RECORD).unwrap_or_default();

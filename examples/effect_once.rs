@@ -1,22 +1,25 @@
-//! A consumer that applies the effect of each event once, although Kafka may bring an event again.
+//! A consumer that applies the effect of each event once, although Kafka may deliver duplicates.
 //!
-//! After a crash the worker repeats what was in flight, and Kafka what this consumer had not confirmed, with the
-//! same ids. So the event's id is recorded in the transaction that applies the effect: both are there, or
-//! neither. The offset follows; if it is lost, the event comes again, and its id is known.
+//! After a crash, the worker republishes the events that were in flight, and Kafka redelivers those
+//! whose offsets this consumer had not committed. Duplicates have the same id, so the consumer
+//! records each id in the transaction that applies the effect. The offset is committed afterwards.
+//! If that commit is lost, the redelivered event is recognized by its id.
 //!
-//! An order's events come in order, each with the revision that follows the last one. Where one does not, events
-//! are missing or somebody else writes to the topic: that is told.
+//! The events of an order arrive in sequence, with consecutive revisions. The consumer logs any
+//! other revision, because it means that events are missing or that another producer writes to the
+//! topic.
 //!
-//! Here the effect is a sum, which shows whether one was applied twice. With the events of the sample tables
-//! (`outbox-tailer init --sample`) and a payload like `{"amount": 5}`:
+//! The effect here is a sum, which would reveal an event that was applied twice. Run it on the
+//! events of the sample tables (`outbox-tailer init --sample`), with a payload like `{"amount":
+//! 5}`:
 //!
 //! ```text
 //! DATABASE_URL=postgres://app@localhost/reports KAFKA_BROKERS=localhost:9092 TOPIC=outbox.event.order \
 //!     cargo run --example effect_once
 //! ```
 //!
-//! It ends at any error of the database, and at those that Kafka's client calls fatal. Have it started again, by
-//! systemd or the like: nothing is lost or doubled.
+//! The process exits on any database error and on fatal Kafka client errors. Restart it with a
+//! supervisor such as systemd: no effect is lost or duplicated.
 
 use rdkafka::ClientConfig;
 use rdkafka::consumer::{Consumer as _, StreamConsumer};
@@ -25,7 +28,8 @@ use tokio_postgres::{Client, NoTls};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// Ids may go once they cannot come again: after the topic's retention.
+/// The consumer's tables. An id may be deleted once the topic's retention has passed, because it
+/// cannot be redelivered.
 const TABLES: &str = "
     CREATE TABLE IF NOT EXISTS applied_event (event_id uuid PRIMARY KEY, applied_at timestamptz NOT NULL DEFAULT now());
     CREATE TABLE IF NOT EXISTS order_total (order_id bigint PRIMARY KEY, revision bigint NOT NULL, amount bigint NOT NULL)";
@@ -40,7 +44,8 @@ pub async fn main() -> Result<()> {
     let consumer: StreamConsumer = ClientConfig::new()
         .set("bootstrap.servers", setting("KAFKA_BROKERS")?)
         .set("group.id", "order-totals")
-        // Started again under this name, it has its partitions back at once. Each process needs its own.
+        // With static membership, a restarted process gets its partitions back immediately. Each
+        // process needs its own id.
         .set("group.instance.id", "order-totals-1")
         .set("auto.offset.reset", "earliest")
         .set("enable.auto.offset.store", "false")
@@ -50,15 +55,16 @@ pub async fn main() -> Result<()> {
     loop {
         let message = match consumer.recv().await {
             Err(e) if consumer.client().fatal_error().is_none() => {
-                eprintln!("Kafka: {e}"); // it connects again by itself
+                eprintln!("Kafka: {e}"); // the client reconnects automatically
                 continue;
             }
             received => received?,
         };
         apply(&mut database, &message).await?;
-        // Only now: stored offsets are confirmed to Kafka in the background.
+        // Store the offset only after the effect is applied, because stored offsets are committed
+        // in the background.
         if let Err(e) = consumer.store_offset_from_message(&message) {
-            eprintln!("the partition is no longer ours: {e}");
+            eprintln!("could not store the offset, probably because the partition was reassigned: {e}");
         }
     }
 }
@@ -67,7 +73,7 @@ async fn apply(database: &mut Client, message: &BorrowedMessage<'_>) -> Result<(
     let header = |name: &str| {
         let mut headers = message.headers().into_iter().flat_map(|headers| headers.iter());
         let value = headers.find(|header| header.key == name).and_then(|header| header.value);
-        std::str::from_utf8(value.ok_or_else(|| format!("a message without header {name}"))?)
+        std::str::from_utf8(value.ok_or_else(|| format!("the message has no {name} header"))?)
             .map_err(|e| e.to_string())
     };
     let (id, revision) = (header("id")?, header("revision")?.parse::<i64>()?);
@@ -77,7 +83,7 @@ async fn apply(database: &mut Client, message: &BorrowedMessage<'_>) -> Result<(
     let transaction = database.transaction().await?;
     let record = "INSERT INTO applied_event (event_id) VALUES ($1::text::uuid) ON CONFLICT DO NOTHING";
     if transaction.execute(record, &[&id]).await? == 0 {
-        return Ok(()); // a repeat
+        return Ok(()); // a duplicate
     }
     let last = "SELECT revision FROM order_total WHERE order_id = $1";
     let last: i64 = transaction.query_opt(last, &[&order]).await?.map_or(0, |row| row.get(0));

@@ -1,19 +1,21 @@
-//! A consumer that needs no table of ids: it keeps its offsets in the database in which it applies the effects.
+//! A consumer that needs no table of event ids, because it stores its offsets in the same database
+//! as its effects.
 //!
-//! With `kafka.delivery = "exactly_once"` the worker's topics hold each event once for whoever reads committed records. So it is
-//! enough to write the offset in the transaction that applies the effect, and to go on from there: Kafka's own record of offsets
-//! is not used.
+//! With `kafka.delivery = "exactly_once"`, a `read_committed` consumer sees each event once. It is
+//! therefore enough to write the offset in the transaction that applies the effect, and to resume
+//! from that offset. Kafka's committed offsets are not used.
 //!
-//! Here the effects are a count and a sum for each order. With the events of the sample tables (`outbox-tailer init --sample`) and a payload
-//! like `{"amount": 5}`:
+//! The effects here are a count and a sum for each order. Run it on the events of the sample tables
+//! (`outbox-tailer init --sample`), with a payload like `{"amount": 5}`:
 //!
 //! ```text
 //! DATABASE_URL=postgres://app@localhost/reports KAFKA_BROKERS=localhost:9092 TOPIC=outbox.event.order \
 //!     cargo run --example offset_with_effect
 //! ```
 //!
-//! One process reads all partitions; start a second one, and the primary key of `read_offset` lets neither apply anything twice.
-//! It ends at any error of the database. Have it started again, by systemd or the like.
+//! One process reads all partitions. If a second one is started, the primary key of `read_offset`
+//! prevents any event from being applied twice. The process exits on any database error, so restart
+//! it with a supervisor such as systemd.
 
 use std::time::Duration;
 
@@ -38,20 +40,20 @@ pub async fn main() -> Result<()> {
     let topic = setting("TOPIC")?;
     let consumer: StreamConsumer = ClientConfig::new()
         .set("bootstrap.servers", setting("KAFKA_BROKERS")?)
-        .set("isolation.level", "read_committed") // the default; here it is what counts
-        .set("group.id", "order-totals") // asked for, and not used
+        .set("isolation.level", "read_committed") // the default, which this example depends on
+        .set("group.id", "order-totals") // required by the client, but unused
         .set("enable.auto.commit", "false")
         .create()?;
     consumer.assign(&offsets(&database, &consumer, &topic).await?)?;
     loop {
         match consumer.recv().await {
             Ok(message) => apply(&mut database, &message).await?,
-            Err(e) => eprintln!("Kafka: {e}"), // it connects again by itself
+            Err(e) => eprintln!("Kafka: {e}"), // the client reconnects automatically
         }
     }
 }
 
-/// Where each partition is read on.
+/// Returns the offset at which to resume each partition.
 async fn offsets(database: &Client, consumer: &StreamConsumer, topic: &str) -> Result<TopicPartitionList> {
     let metadata = consumer.fetch_metadata(Some(topic), Duration::from_secs(10))?;
     let mut offsets = TopicPartitionList::new();
@@ -68,7 +70,7 @@ async fn apply(database: &mut Client, message: &BorrowedMessage<'_>) -> Result<(
     let order: i64 = std::str::from_utf8(message.key().unwrap_or_default())?.parse()?;
     let payload = std::str::from_utf8(message.payload().unwrap_or(b"{}"))?;
     let transaction = database.transaction().await?;
-    // Nothing where another process was here first.
+    // This changes no row if another process has already applied the event.
     let read = "INSERT INTO read_offset VALUES ($1, $2, $3::bigint + 1)
                 ON CONFLICT (topic, partition) DO UPDATE SET next = excluded.next WHERE read_offset.next <= $3::bigint";
     if transaction.execute(read, &[&message.topic(), &message.partition(), &message.offset()]).await? == 0 {

@@ -1,9 +1,9 @@
-//! What keeps the house in order: rules about `src/` that the compiler does not know.
+//! Checks the structural rules for `src/` that the compiler cannot enforce.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Each file of `src/` outside of this folder, with its words one space apart.
+/// Returns each file of `src/` outside `folder`, with runs of whitespace collapsed to one space.
 fn files_outside(folder: &str) -> Vec<(PathBuf, String)> {
     let (mut folders, mut files) = (vec![PathBuf::from("src")], Vec::new());
     while let Some(at) = folders.pop() {
@@ -20,7 +20,8 @@ fn files_outside(folder: &str) -> Vec<(PathBuf, String)> {
     files
 }
 
-/// It looks into every folder that is not hidden, and does not choose between two packages with programs.
+/// `cargo install --git` searches every directory that is not hidden, and fails if two packages
+/// have binaries.
 #[test]
 fn cargo_install_from_git_finds_one_package() {
     let (mut folders, mut packages) = (vec![PathBuf::from(".")], Vec::new());
@@ -38,56 +39,56 @@ fn cargo_install_from_git_finds_one_package() {
 }
 
 #[test]
-fn only_the_room_of_the_state_writes_to_the_position() {
+fn only_the_state_module_writes_the_position_row() {
     for (path, text) in files_outside("src/state") {
         let writes = ["INSERT INTO", "UPDATE", "DELETE FROM"]
             .into_iter()
             .find(|verb| text.contains(&format!("{verb} outbox_tailer.position")));
         if let Some(verb) = writes {
-            panic!("{}: {verb} outbox_tailer.position belongs into src/state/position.rs", path.display());
+            panic!("{}: {verb} outbox_tailer.position belongs in src/state/position.rs", path.display());
         }
     }
 }
 
-/// But for what was applied to make them: the first release has its own table of that.
+/// The table of applied migrations is exempt, because the first release has its own.
 #[test]
-fn only_the_room_of_the_state_asks_the_workers_tables() {
+fn only_the_state_module_queries_the_workers_tables() {
     for (path, text) in files_outside("src/state") {
-        // `handback` tells its user what to delete.
+        // `handback` prints a DELETE statement for the operator to run.
         let text = text.split("#[cfg(test)]").next().unwrap().replace("DELETE FROM", "");
         let is_ownership = path == Path::new("src/ownership.rs");
         let text = if is_ownership { text.replace("outbox_tailer.ownership", "") } else { text };
-        // Whether a slot that owns a table is still set up.
+        // The ownership module checks whether the slot that owns a table is still set up.
         let text = if is_ownership {
             text.replace("EXISTS (SELECT FROM outbox_tailer.position p", "")
         } else {
             text
         };
-        let asked = ["FROM", "JOIN", "INSERT INTO", "UPDATE"]
+        let queried = ["FROM", "JOIN", "INSERT INTO", "UPDATE"]
             .into_iter()
             .find(|verb| text.contains(&format!("{verb} outbox_tailer.")));
-        if let Some(verb) = asked {
-            panic!("{}: {verb} outbox_tailer.… belongs into src/state", path.display());
+        if let Some(verb) = queried {
+            panic!("{}: {verb} outbox_tailer.… belongs in src/state", path.display());
         }
     }
 }
 
 #[test]
-fn only_the_journal_knows_how_its_actions_are_written() {
-    let journal = fs::read_to_string("src/state/audit.rs").unwrap();
+fn only_the_state_module_uses_audit_action_names() {
+    let audit = fs::read_to_string("src/state/audit.rs").unwrap();
     let names: Vec<&str> =
-        journal.split("Action::").filter_map(|arm| arm.split_once(" => \"")?.1.split('"').next()).collect();
+        audit.split("Action::").filter_map(|arm| arm.split_once(" => \"")?.1.split('"').next()).collect();
     assert!(names.contains(&"start-over"), "no actions found: {names:?}");
     for (path, text) in files_outside("src/state") {
         let named = names.iter().find(|name| text.contains(&format!("'{name}'")));
         if let Some(name) = named {
-            panic!("{}: '{name}' is an Action, and a question for src/state/audit.rs", path.display());
+            panic!("{}: '{name}' is an Action, so the query belongs in src/state/audit.rs", path.display());
         }
     }
 }
 
-/// A room may use those before it.
-const ROOMS: [&str; 23] = [
+/// The top-level modules in dependency order: each may only use those listed before it.
+const LAYERS: [&str; 23] = [
     "core",
     "compat",
     "error",
@@ -113,13 +114,13 @@ const ROOMS: [&str; 23] = [
     "internal",
 ];
 
-/// `src/core/line.rs` is `core::line`.
+/// Returns a file's module path, such as `core::relay` for `src/core/relay.rs`.
 fn module(path: &Path) -> String {
     let inner = path.strip_prefix("src").unwrap().with_extension("");
     inner.to_str().unwrap().replace('/', "::")
 }
 
-/// The code of a file without its unit tests and comment lines.
+/// Returns the code of a file without its unit tests and comment lines.
 fn product_code(path: &Path) -> String {
     let text = fs::read_to_string(path).unwrap();
     let code =
@@ -167,7 +168,8 @@ fn parse_tree<'a>(text: &'a str, base: &[&'a str], paths: &mut Vec<String>) -> &
     }
 }
 
-/// The absolute form of each path that begins with `crate`, `super` or `self`, in imports and elsewhere.
+/// Returns the absolute form of each path that begins with `crate`, `super` or `self`, in imports
+/// and elsewhere.
 fn paths_in(code: &str, module: &str) -> Vec<String> {
     let base: Vec<&str> = module.split("::").collect();
     let mut paths = Vec::new();
@@ -181,12 +183,12 @@ fn paths_in(code: &str, module: &str) -> Vec<String> {
     paths
 }
 
-/// The paths of this crate that a file depends on.
+/// Returns the paths in this crate that a file depends on.
 fn used(path: &Path) -> Vec<String> {
     let module = module(path);
     let mut code = product_code(path);
     if module.split("::").next() == Some("core") {
-        // A re-export that keeps an old path of the library alive is no dependency.
+        // A re-export that preserves an old library path does not count as a dependency.
         code = code.replace("pub use crate::compat::", "");
     }
     paths_in(&code, &module)
@@ -199,13 +201,13 @@ fn relative_nested_and_inline_paths_are_seen() {
     assert_eq!(paths_in(code, "x::y::z"), expected);
 }
 
-/// The position in [`ROOMS`] of the top-level module of a path.
+/// Returns the index in [`LAYERS`] of a path's top-level module.
 fn layer(path: &str) -> usize {
     let top = path.split("::").next().unwrap();
-    ROOMS.iter().position(|room| *room == top).unwrap_or_else(|| panic!("add the module of {path} to ROOMS"))
+    LAYERS.iter().position(|layer| *layer == top).unwrap_or_else(|| panic!("add the module of {path} to LAYERS"))
 }
 
-/// Each Rust file below the crate's roots.
+/// Returns every Rust file in `src/` except the crate roots.
 fn module_files() -> Vec<PathBuf> {
     let is_root = |path: &PathBuf| ["src/lib.rs", "src/main.rs"].iter().any(|root| path == Path::new(root));
     let paths = files_outside("-").into_iter().map(|(path, _)| path);
@@ -215,7 +217,7 @@ fn module_files() -> Vec<PathBuf> {
 }
 
 #[test]
-fn each_room_uses_only_those_before_it() {
+fn each_module_uses_only_those_before_it() {
     for path in module_files() {
         let own = layer(&module(&path));
         for used in &used(&path) {
@@ -226,13 +228,13 @@ fn each_room_uses_only_those_before_it() {
 }
 
 #[test]
-fn only_the_command_line_knows_clap_and_the_terminal() {
+fn only_the_command_line_uses_clap_and_the_terminal() {
     for path in module_files().iter().filter(|path| layer(&module(path)) < layer("cli")) {
         let code = product_code(path);
         for name in ["clap::", "io::stdout", "io::stderr", "print!", "println!", "IsTerminal", "set_sink(&"] {
             assert!(
                 !code.contains(name),
-                "{} uses {name}; text for people goes through `output`",
+                "{} uses {name}; user-facing text must go through `output`",
                 path.display()
             );
         }
@@ -240,10 +242,11 @@ fn only_the_command_line_knows_clap_and_the_terminal() {
 }
 
 #[test]
-fn no_two_files_need_each_other() {
+fn no_two_files_depend_on_each_other() {
     let files = module_files();
     let modules: Vec<String> = files.iter().map(|path| module(path)).collect();
-    // A hub hands on what its files hold: whoever uses that needs the file, which the paths of the same room name.
+    // A path depends on the module that it names, or else on the module that contains the named
+    // item.
     let needs = |at: usize| {
         let own = modules[at].clone();
         let found = used(&files[at]).into_iter().filter_map(|path| {
@@ -258,7 +261,7 @@ fn no_two_files_need_each_other() {
     for start in 0..files.len() {
         let (mut open, mut seen) = (needs[start].clone(), vec![false; files.len()]);
         while let Some(at) = open.pop() {
-            assert!(at != start, "{} needs itself, by way of others", files[start].display());
+            assert!(at != start, "{} is part of a dependency cycle", files[start].display());
             if !std::mem::replace(&mut seen[at], true) {
                 open.extend(&needs[at]);
             }
@@ -266,7 +269,8 @@ fn no_two_files_need_each_other() {
     }
 }
 
-/// Of each file of the core, the types that the first release let other programs fill or match whole.
+/// The types in each core file that the first release let other programs construct or match
+/// exhaustively.
 const RELEASED: [(&str, &str); 9] = [
     ("line", "Bounds Lost Status Write Line"),
     ("outbox", "Mapping Shared Owner ColumnName OutboxEvent Binding BindError"),
@@ -280,13 +284,13 @@ const RELEASED: [(&str, &str); 9] = [
 ];
 
 #[test]
-fn a_new_type_of_the_core_can_grow_without_breaking_a_program() {
+fn new_public_core_types_are_non_exhaustive() {
     for (path, text) in files_outside("-") {
         let module = module(&path);
         let Some(file) = module.strip_prefix("core::") else { continue };
         let parent = fs::read_to_string(path.parent().unwrap().with_extension("rs")).unwrap();
         if parent.contains(&format!("#[doc(hidden)]\npub mod {};", path.file_stem().unwrap().display())) {
-            continue; // not offered to other programs
+            continue; // not part of the public API
         }
         let released = RELEASED.iter().find(|(name, _)| *name == file).map_or("", |(_, types)| types);
         for (at, kind) in text.match_indices("pub enum ").chain(text.match_indices("pub struct ")) {

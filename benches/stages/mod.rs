@@ -1,5 +1,6 @@
-//! The stages of the core, each over the same thousand events of 330 bytes in single-event
-//! transactions. A stage sets itself up and hands one round over its events to whoever measures.
+//! The benchmarked stages of the core, each run over the same thousand 330-byte events in
+//! single-event transactions. A stage does its setup, and passes the harness a closure that runs
+//! one round.
 
 use std::hint::black_box;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use outbox_tailer::core::{Lsn, Outbox, Place, Relay, Source, Sources, Table};
 #[allow(dead_code)] // the tests use the rest
 mod wire;
 
-/// In one round.
+/// The number of events in one round.
 pub const EVENTS: u64 = 1_000;
 
 pub type Measure<'a> = &'a mut dyn FnMut(&mut dyn FnMut());
@@ -31,14 +32,15 @@ pub const STAGES: [Stage; 9] = [
     ("route", route),
     ("progress", progress),
     ("relay", relay),
-    // What `on_poison` costs while every event can be published, and beside a parked key.
-    ("stops", |measure| sets_aside(measure, OnPoison::Stop, None)),
-    ("parks", |measure| sets_aside(measure, OnPoison::ParkKey, None)),
-    ("letters", |measure| sets_aside(measure, OnPoison::DeadLetter("dead".to_owned()), None)),
-    ("beside", |measure| sets_aside(measure, OnPoison::ParkKey, Some("another"))),
+    // These measure the overhead of `on_poison` when every event is publishable, and with one
+    // parked key.
+    ("stops", |measure| relay_with_policy(measure, OnPoison::Stop, None)),
+    ("parks", |measure| relay_with_policy(measure, OnPoison::ParkKey, None)),
+    ("letters", |measure| relay_with_policy(measure, OnPoison::DeadLetter("dead".to_owned()), None)),
+    ("beside", |measure| relay_with_policy(measure, OnPoison::ParkKey, Some("another"))),
 ];
 
-/// Bytes → message.
+/// Decodes bytes into messages.
 fn decode(measure: Measure<'_>) {
     let inserts = inserts();
     measure(&mut || {
@@ -48,7 +50,7 @@ fn decode(measure: Measure<'_>) {
     });
 }
 
-/// Message → event.
+/// Extracts events from messages.
 fn map(measure: Measure<'_>) {
     let (table, inserts) = (table(), inserts());
     let (binding, tuples) = (binding(&table), tuples(&inserts));
@@ -59,7 +61,8 @@ fn map(measure: Measure<'_>) {
     });
 }
 
-/// Message → event → record: a record takes its event's headers over.
+/// Extracts events and builds their records. The two are measured together because a record
+/// consumes its event's headers.
 fn route(measure: Measure<'_>) {
     let (table, inserts) = (table(), inserts());
     let (binding, tuples) = (binding(&table), tuples(&inserts));
@@ -71,7 +74,7 @@ fn route(measure: Measure<'_>) {
     });
 }
 
-/// Acknowledgements → position.
+/// Derives the confirmable position from acknowledgements.
 fn progress(measure: Measure<'_>) {
     let mut progress = Progress::new();
     let place = Place { commit_lsn: Lsn::from(1), ordinal: 0 };
@@ -87,12 +90,12 @@ fn progress(measure: Measure<'_>) {
     });
 }
 
-/// All of it: bytes and acknowledgements → records and position.
+/// Runs the whole path from bytes and acknowledgements to records and the confirmable position.
 fn relay(measure: Measure<'_>) {
-    sets_aside(measure, OnPoison::Stop, None);
+    relay_with_policy(measure, OnPoison::Stop, None);
 }
 
-fn sets_aside(measure: Measure<'_>, on_poison: OnPoison, parked: Option<&str>) {
+fn relay_with_policy(measure: Measure<'_>, on_poison: OnPoison, parked: Option<&str>) {
     let Table { mapping, route: Route { topic: Topic::Fixed(topic), .. } } = table();
     let mut outbox = Outbox::new(&mapping.schema, &mapping.table, TopicPattern::constant(&topic.name));
     (outbox.id, outbox.key, outbox.on_poison) = (mapping.id, mapping.key, on_poison);
@@ -105,24 +108,24 @@ fn sets_aside(measure: Measure<'_>, on_poison: OnPoison, parked: Option<&str>) {
         asides.remember(mapping.oid, Some(key.into()), 1);
     }
     relay.remember(asides);
-    passes(measure, relay);
+    measure_relay(measure, relay);
 }
 
-fn passes(measure: Measure<'_>, mut relay: Relay) {
+fn measure_relay(measure: Measure<'_>, mut relay: Relay) {
     let (begin, commit, inserts) = (wire::begin(1), wire::commit(1, 2), inserts());
     assert!(relay.read(&relation(), Duration::ZERO).unwrap().is_none());
     let mut published = Vec::new();
     measure(&mut || {
         for insert in &inserts {
             let None = relay.read(black_box(&begin), Duration::ZERO).unwrap() else {
-                panic!("it is no insert")
+                panic!("only an insert has an outcome")
             };
             match black_box(relay.read(black_box(insert), Duration::ZERO).unwrap()) {
                 Some(Outcome::Publish { seq, .. }) => published.push(seq),
                 other => panic!("{other:?}"),
             }
             let None = relay.read(black_box(&commit), Duration::ZERO).unwrap() else {
-                panic!("it is no insert")
+                panic!("only an insert has an outcome")
             };
         }
         for seq in published.drain(..) {

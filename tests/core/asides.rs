@@ -1,4 +1,4 @@
-//! Events that cannot be published and do not stop the others.
+//! Tests of unpublishable events that are parked or dead-lettered so that the stream can continue.
 
 use outbox_tailer::core::aside::{Aside, Asides, Limit, Way};
 use outbox_tailer::core::event::OnPoison;
@@ -9,9 +9,9 @@ use outbox_tailer::core::{Checks, Input, Lsn, Outbox, Output, Relay, RelayError,
 
 use crate::wire;
 
-const ROOM: Limit = Limit::new(3, 100_000);
+const LIMIT: Limit = Limit::new(3, 100_000);
 
-/// Topics take 200 bytes, but for that of the dead letters.
+/// Returns a relay whose event topic accepts 200 bytes and whose dead-letter topic accepts 1000.
 fn relay(on_poison: OnPoison, asides: Asides) -> Relay {
     let mut outbox = Outbox::new("public", "outbox", TopicPattern::constant("orders"));
     outbox.key = ColumnName::new("key");
@@ -30,46 +30,46 @@ fn relay(on_poison: OnPoison, asides: Asides) -> Relay {
     relay
 }
 
-/// What became of an event, as the session has it: topic and the names of its headers.
+/// The outcome of an event. A record is described by its topic and its header names.
 #[derive(Debug, PartialEq, Eq)]
-enum Became {
+enum EventOutcome {
     Record(String, Vec<String>),
     Aside,
     Stopped(String),
 }
 
-fn event(relay: &mut Relay, id: &str, key: Option<&str>, payload: &str) -> Became {
+fn event(relay: &mut Relay, id: &str, key: Option<&str>, payload: &str) -> EventOutcome {
     let row = wire::insert(7, &[Some(id), key, Some(payload)]);
-    // The event, its dead letter, and that without the payload.
+    // The three attempts are the event, its dead letter, and the dead letter without the payload.
     for _ in 0..3 {
         match relay.handle(Input::Wal(&row)) {
             Ok(Some(Output::Publish { record, .. })) => {
                 let headers = record.headers.iter().map(|(name, _)| (*name).to_owned()).collect();
-                return Became::Record(record.topic.to_owned(), headers);
+                return EventOutcome::Record(record.topic.to_owned(), headers);
             }
-            Ok(_) => return Became::Aside,
+            Ok(_) => return EventOutcome::Aside,
             Err(RelayError::Poison(poison)) => {
                 if !relay.sets_aside(&poison) {
-                    return Became::Stopped(RelayError::Poison(poison).to_string());
+                    return EventOutcome::Stopped(RelayError::Poison(poison).to_string());
                 }
                 relay.refuse(*poison);
             }
             Err(other) => panic!("{other}"),
         }
     }
-    panic!("event {id} is refused again and again");
+    panic!("event {id} is rejected repeatedly");
 }
 
-/// A transaction with these events.
-fn transaction(relay: &mut Relay, at: u64, events: &[(&str, Option<&str>, &str)]) -> Vec<Became> {
+/// Streams one transaction with these events, each given as id, key and payload.
+fn transaction(relay: &mut Relay, at: u64, events: &[(&str, Option<&str>, &str)]) -> Vec<EventOutcome> {
     relay.handle(Input::Wal(&wire::begin(at))).unwrap();
-    let became = events.iter().map(|(id, key, payload)| event(relay, id, *key, payload)).collect();
+    let outcomes = events.iter().map(|(id, key, payload)| event(relay, id, *key, payload)).collect();
     relay.handle(Input::Wal(&wire::commit(at, at + 5))).unwrap();
-    became
+    outcomes
 }
 
-fn published() -> Became {
-    Became::Record("orders".to_owned(), vec!["id".to_owned()])
+fn published() -> EventOutcome {
+    EventOutcome::Record("orders".to_owned(), vec!["id".to_owned()])
 }
 
 fn ids(asides: &[std::sync::Arc<Aside>]) -> Vec<&str> {
@@ -77,19 +77,19 @@ fn ids(asides: &[std::sync::Arc<Aside>]) -> Vec<&str> {
 }
 
 #[test]
-fn the_later_events_of_a_parked_key_wait_and_other_keys_go_on() {
-    let mut relay = relay(OnPoison::ParkKey, Asides::new(ROOM));
+fn later_events_of_a_parked_key_are_parked_and_other_keys_are_published() {
+    let mut relay = relay(OnPoison::ParkKey, Asides::new(LIMIT));
     let large = "x".repeat(300);
     let first = transaction(
         &mut relay,
         10,
         &[("1", Some("a"), "1"), ("2", Some("a"), &large), ("3", Some("b"), "1")],
     );
-    assert_eq!(first, [published(), Became::Aside, published()]);
+    assert_eq!(first, [published(), EventOutcome::Aside, published()]);
     let later = transaction(&mut relay, 20, &[("4", Some("a"), "1"), ("5", Some("b"), "1")]);
-    assert_eq!(later, [Became::Aside, published()]);
+    assert_eq!(later, [EventOutcome::Aside, published()]);
     let passed = relay.asides().passed(Lsn::from(15));
-    assert_eq!(ids(&passed), ["2"], "what is committed with the first position");
+    assert_eq!(ids(&passed), ["2"], "only event 2 is committed with the first position");
     assert!(passed[0].why.as_ref().unwrap().contains("max.message.bytes is 200"), "{passed:?}");
     assert_eq!(ids(&relay.asides().passed(Lsn::from(25))), ["2", "4"]);
     relay.persisted(Lsn::from(15));
@@ -98,20 +98,20 @@ fn the_later_events_of_a_parked_key_wait_and_other_keys_go_on() {
 }
 
 #[test]
-fn a_key_that_is_parked_stays_so_in_the_next_stream_and_its_events_can_be_published_from_what_is_kept() {
-    let mut first = relay(OnPoison::ParkKey, Asides::new(ROOM));
+fn a_key_stays_parked_in_the_next_session_and_its_stored_copy_can_be_replayed() {
+    let mut first = relay(OnPoison::ParkKey, Asides::new(LIMIT));
     transaction(&mut first, 10, &[("1", Some("a"), &"x".repeat(300))]);
     let kept = first.asides().passed(Lsn::from(15));
-    let mut asides = Asides::new(ROOM);
+    let mut asides = Asides::new(LIMIT);
     asides.remember(7, kept[0].key.clone(), kept[0].bytes);
-    // Also if nothing is set aside any more from now on.
+    // The key stays parked even if `on_poison` no longer parks events.
     let mut next = relay(OnPoison::Stop, asides);
     assert_eq!(
         transaction(&mut next, 20, &[("2", Some("a"), "1"), ("3", Some("b"), "1")]),
-        [Became::Aside, published()]
+        [EventOutcome::Aside, published()]
     );
 
-    let mut retried = relay(OnPoison::DeadLetter("dead".to_owned()), Asides::new(ROOM));
+    let mut retried = relay(OnPoison::DeadLetter("dead".to_owned()), Asides::new(LIMIT));
     let (relation, insert) = kept[0].messages.as_ref().unwrap();
     for message in [relation, &wire::begin(10)] {
         assert!(retried.handle(Input::Wal(message)).unwrap().is_none());
@@ -122,18 +122,18 @@ fn a_key_that_is_parked_stays_so_in_the_next_stream_and_its_events_can_be_publis
 
 #[test]
 fn an_event_without_a_key_is_parked_alone() {
-    let mut relay = relay(OnPoison::ParkKey, Asides::new(ROOM));
+    let mut relay = relay(OnPoison::ParkKey, Asides::new(LIMIT));
     let events = transaction(&mut relay, 10, &[("1", None, "1"), ("2", None, "1"), ("3", Some("a"), "1")]);
-    assert_eq!(events, [Became::Aside, Became::Aside, published()]);
+    assert_eq!(events, [EventOutcome::Aside, EventOutcome::Aside, published()]);
     assert!(relay.asides().passed(Lsn::from(15)).iter().all(|aside| aside.why.is_some()));
 }
 
 #[test]
-fn a_dead_letter_says_what_it_was_and_its_key_goes_on() {
-    let mut relay = relay(OnPoison::DeadLetter("dead".to_owned()), Asides::new(ROOM));
+fn a_dead_letter_identifies_its_event_and_does_not_block_its_key() {
+    let mut relay = relay(OnPoison::DeadLetter("dead".to_owned()), Asides::new(LIMIT));
     relay.handle(Input::Wal(&wire::begin(10))).unwrap();
     let row = wire::insert(7, &[Some("1"), Some("a"), Some(&"x".repeat(300))]);
-    let Err(RelayError::Poison(poison)) = relay.handle(Input::Wal(&row)) else { panic!("it is too large") };
+    let Err(RelayError::Poison(poison)) = relay.handle(Input::Wal(&row)) else { panic!("the event should be too large") };
     relay.refuse(*poison);
     let Some(Output::Publish { seq, record }) = relay.handle(Input::Wal(&row)).unwrap() else { panic!() };
     let text = |value: Option<&[u8]>| String::from_utf8_lossy(value.unwrap_or_default()).into_owned();
@@ -144,7 +144,7 @@ fn a_dead_letter_says_what_it_was_and_its_key_goes_on() {
     assert!(header("dead_letter_reason").contains("max.message.bytes is 200"));
     assert_eq!(event(&mut relay, "2", Some("a"), "1"), published());
     relay.handle(Input::Wal(&wire::commit(10, 15))).unwrap();
-    assert_eq!(relay.confirmable(), None, "it counts as delivered once it is acknowledged");
+    assert_eq!(relay.confirmable(), None, "a dead letter must be acknowledged before the position passes it");
     relay.handle(Input::Acked(seq)).unwrap();
     relay.handle(Input::Acked(seq + 1)).unwrap();
     assert_eq!(relay.confirmable().unwrap().lsn, Lsn::from(15));
@@ -153,23 +153,23 @@ fn a_dead_letter_says_what_it_was_and_its_key_goes_on() {
 }
 
 #[test]
-fn a_dead_letter_that_is_too_large_says_where_its_payload_is() {
-    let mut relay = relay(OnPoison::DeadLetter("dead".to_owned()), Asides::new(ROOM));
+fn an_oversized_dead_letter_names_the_table_that_holds_its_payload() {
+    let mut relay = relay(OnPoison::DeadLetter("dead".to_owned()), Asides::new(LIMIT));
     let events = transaction(&mut relay, 10, &[("1", Some("a"), &"x".repeat(2000))]);
-    let Became::Record(topic, headers) = &events[0] else { panic!("{events:?}") };
+    let EventOutcome::Record(topic, headers) = &events[0] else { panic!("{events:?}") };
     assert!(topic == "dead" && headers.contains(&"dead_letter_kept_in".to_owned()), "{headers:?}");
     assert!(relay.asides().passed(Lsn::from(15))[0].messages.is_some());
 }
 
 #[test]
-fn what_has_no_room_stops_the_stream() {
+fn reaching_the_quarantine_limit_halts_the_stream() {
     for on_poison in [OnPoison::ParkKey, OnPoison::DeadLetter("dead".to_owned())] {
-        let mut relay = relay(on_poison, Asides::new(Limit::new(1, ROOM.bytes)));
+        let mut relay = relay(on_poison, Asides::new(Limit::new(1, LIMIT.bytes)));
         let large = "x".repeat(300);
         relay.handle(Input::Wal(&wire::begin(10))).unwrap();
-        assert!(!matches!(event(&mut relay, "1", Some("a"), &large), Became::Stopped(_)));
-        let Became::Stopped(why) = event(&mut relay, "2", Some("b"), &large) else {
-            panic!("there is no room")
+        assert!(!matches!(event(&mut relay, "1", Some("a"), &large), EventOutcome::Stopped(_)));
+        let EventOutcome::Stopped(why) = event(&mut relay, "2", Some("b"), &large) else {
+            panic!("the limit should be reached")
         };
         assert!(
             why.contains("event 2 of public.outbox") && why.contains("set_aside_max_events is 1,"),
@@ -180,22 +180,22 @@ fn what_has_no_room_stops_the_stream() {
 
 #[test]
 fn a_dead_letter_waits_for_its_topic_like_any_event() {
-    let mut relay = relay(OnPoison::DeadLetter("later".to_owned()), Asides::new(ROOM));
+    let mut relay = relay(OnPoison::DeadLetter("later".to_owned()), Asides::new(LIMIT));
     relay.handle(Input::Wal(&wire::begin(10))).unwrap();
-    assert_eq!(event(&mut relay, "1", None, "1"), Became::Aside);
+    assert_eq!(event(&mut relay, "1", None, "1"), EventOutcome::Aside);
     assert_eq!(relay.waits(), Some(&Wait::Topic("later".to_owned())));
-    assert!(relay.asides().passed(Lsn::from(15)).is_empty(), "it is not set aside yet");
+    assert!(relay.asides().passed(Lsn::from(15)).is_empty(), "the event is not quarantined yet");
 }
 
 #[test]
-fn what_the_broker_has_refused_is_set_aside_at_its_place_and_nowhere_else() {
+fn a_rejected_event_is_quarantined_only_at_its_own_position() {
     let place = outbox_tailer::core::Place { commit_lsn: Lsn::from(20), ordinal: 1 };
-    let mut asides = Asides::new(ROOM);
-    asides.remember_refused(place, "2".to_owned(), "the broker refuses it".to_owned());
+    let mut asides = Asides::new(LIMIT);
+    asides.remember_refused(place, "2".to_owned(), "the broker rejected the record".to_owned());
     let mut relay = relay(OnPoison::ParkKey, asides);
     let before = transaction(&mut relay, 10, &[("9", Some("a"), "1"), ("2", Some("a"), "1")]);
     assert_eq!(before, [published(), published()]);
     let there =
         transaction(&mut relay, 20, &[("1", Some("a"), "1"), ("2", Some("a"), "1"), ("3", Some("a"), "1")]);
-    assert_eq!(there, [published(), Became::Aside, Became::Aside]);
+    assert_eq!(there, [published(), EventOutcome::Aside, EventOutcome::Aside]);
 }

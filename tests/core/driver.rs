@@ -1,4 +1,4 @@
-//! The driver with stored rows, and the relay's pending event.
+//! Tests of the driver with rows from a table scan, and of the relay's pending event.
 
 use std::time::Duration;
 
@@ -80,7 +80,7 @@ fn a_full_kafka_transaction_is_committed_unless_the_caller_wants_only_one() {
 }
 
 #[test]
-fn nobody_waits_after_a_failed_delivery() {
+fn every_goal_fails_after_a_failed_delivery() {
     let mut driver = driver();
     let seq = publish(&mut driver, 1);
     assert_eq!(driver.next_step(Goal::Room, NOW), NextStep::AwaitReport);
@@ -131,7 +131,7 @@ fn a_rejected_topic_parks_its_event_and_a_rejected_dead_letter_topic_halts() {
 }
 
 #[test]
-#[should_panic(expected = "a message is read past 0/A#0")]
+#[should_panic(expected = "0/A#0 is still pending")]
 fn the_stream_cannot_be_read_past_a_pending_event() {
     let _ = relay_with_pending_event(OnPoison::Stop).read(&wire::commit(10, 15), NOW);
 }

@@ -1,4 +1,4 @@
-//! The decoder on what PostgreSQL 14 to 18 really send for `tests/golden/scenario.sql`.
+//! Tests the decoder on the messages that PostgreSQL 14 to 18 sent for `tests/golden/scenario.sql`.
 
 use std::collections::BTreeMap;
 
@@ -27,11 +27,11 @@ fn every_message_of_every_version_decodes_and_the_counts_are_those_of_the_captur
             decode(&bytes).unwrap_or_else(|e| panic!("PostgreSQL {version}: {e}"));
             *counts.entry(char::from(bytes[0])).or_insert(0) += 1;
         }
-        let told =
+        let recorded =
             file.lines().find_map(|l| l.strip_prefix("# messages: ")).expect("the capture's own counts");
         let counted: Vec<String> = counts.iter().map(|(tag, n)| format!("{tag}={n}")).collect();
-        assert_eq!(counted.join(" "), told, "PostgreSQL {version}");
-        // Every message type of protocol 1 that the scenario makes.
+        assert_eq!(counted.join(" "), recorded, "PostgreSQL {version}");
+        // The scenario covers every message type of protocol version 1.
         assert_eq!(counts.keys().collect::<String>(), "BCDIMORTUY", "PostgreSQL {version}");
     }
 }
@@ -74,7 +74,7 @@ fn inserts_carry_the_rows_of_the_scenario() {
     }
 }
 
-/// Cut anywhere, a real message is an error and nothing worse.
+/// A real message that is truncated at any point must give an error, not a panic.
 #[test]
 fn truncated_messages_are_errors() {
     for (version, file) in FILES {

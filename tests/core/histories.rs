@@ -1,9 +1,10 @@
-//! Histories of any shape: transactions, foreign rows, keepalives, acknowledgements in any order,
-//! failed deliveries, and a crash and replay anywhere, against a model so naive that it can be read.
+//! Compares the relay with a simple model on random histories: transactions, rows of other tables,
+//! keepalives, acknowledgements in any order, failed deliveries, and a crash and replay at any
+//! point.
 //!
-//! The broker model keeps a list per partition. A record reaches it when the producer chooses; a
-//! crash or a failure cuts each partition's queue at any place. Acknowledgements come in order within
-//! a partition and in any order across them.
+//! The broker model keeps a list for each partition, which a record reaches when the producer sends
+//! it. A crash or a failure truncates each partition's queue at any point. Acknowledgements arrive
+//! in order within a partition and in any order across partitions.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -19,7 +20,7 @@ use proptest::sample::Index;
 use crate::wire::{self, OTHER_OID, OUTBOX_OID};
 
 const PARTITIONS: i32 = 3;
-/// The partitions of all topics, where each of five keys has one.
+/// The total number of partitions when each of the five keys has its own topic.
 const QUEUES: usize = 5 * PARTITIONS as usize;
 
 pub fn tables() -> Vec<Table> {
@@ -40,7 +41,7 @@ pub fn tables() -> Vec<Table> {
     }]
 }
 
-/// The same, where each key has a topic of its own, and none is known at the start.
+/// Returns a relay that routes each key to its own topic, none of which is known at the start.
 fn by_column() -> Relay {
     let mut outbox = Outbox::from(&tables()[0]);
     outbox.topic = TopicPattern::parse("t.{key}").unwrap();
@@ -48,15 +49,15 @@ fn by_column() -> Relay {
     Relay::of(Sources::new(vec![source], vec![]), BTreeSet::new(), Checks::default())
 }
 
-/// What the server streams, in order.
+/// One item of the replication stream.
 #[derive(Debug, Clone)]
 enum Item {
-    /// Inserts: `Some(key)` into the outbox, `None` into another table.
+    /// A transaction's inserts: `Some(key)` goes into the outbox, and `None` into another table.
     Transaction(Vec<Option<u8>>),
     Keepalive,
 }
 
-/// What happens next.
+/// One randomly chosen action of the model.
 #[derive(Debug, Clone)]
 enum Step {
     /// The server sends one more message.
@@ -65,18 +66,18 @@ enum Step {
     Send(Index),
     /// The broker acknowledges the oldest unacknowledged record of one partition.
     Ack(Index),
-    /// The position is committed as far as the relay says.
+    /// The relay's confirmable position is committed.
     Persist,
-    /// The process dies, or the connection; what is queued is lost.
+    /// The process or the connection dies, and all queued records are lost.
     Crash,
-    /// One record is given up by the producer; it may have reached the broker.
+    /// The producer fails one record. The flag says whether the record reached the broker anyway.
     Fail(Index, bool),
 }
 
 /// A message of the stream, with the LSN at which a restarted stream would skip it.
 struct Sent {
     bytes: Option<Vec<u8>>,
-    /// Replayed while this is greater than the start position.
+    /// A restarted stream sends the message again if this LSN is beyond its start position.
     end_lsn: u64,
     keepalive: Option<u64>,
 }
@@ -91,7 +92,7 @@ fn stream(history: &[Item]) -> (Vec<Sent>, Vec<(String, String, u64)>) {
                 lsn = end_lsn;
                 let mut push = |bytes| out.push(Sent { bytes: Some(bytes), end_lsn, keepalive: None });
                 push(wire::begin(commit_lsn));
-                // As pgoutput does after a restart, and may do any time.
+                // pgoutput repeats Relation messages after a restart, and may do so at any time.
                 push(wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]));
                 push(wire::relation(OTHER_OID, "other", &["id", "key"]));
                 for insert in inserts {
@@ -118,16 +119,16 @@ struct World {
     committed: Vec<(String, String, u64)>,
     /// Whether a column chooses the topic.
     by_column: bool,
-    /// The topics that were met, in all lives of the worker.
+    /// The topics that the worker has resolved, across all restarts.
     topics: Vec<String>,
     relay: Relay,
-    /// Next message to receive.
+    /// The index of the next message to receive.
     next: usize,
     start: u64,
     persisted: u64,
-    /// Per partition: (seq, key, id) not yet sent.
+    /// The unsent records of each partition, as (seq, key, id).
     queues: Vec<VecDeque<(u64, String, String)>>,
-    /// Per partition: sent, in the log, not yet acknowledged by this producer.
+    /// The records of each partition that are in its log but not yet acknowledged to this producer.
     unacked: Vec<VecDeque<u64>>,
     log: Vec<Vec<(String, String)>>,
     acked: BTreeSet<String>,
@@ -170,7 +171,7 @@ impl World {
     }
 
     fn receive(&mut self) {
-        // The server does not send again what the start position covers.
+        // The server does not resend transactions that end at or before the start position.
         while self
             .stream
             .get(self.next)
@@ -198,7 +199,7 @@ impl World {
             }
             let Topic::Fixed(known) = &tables()[0].route.topic;
             self.relay.meet(TopicName { name, ..known.clone() });
-            self.next -= 1; // the message comes again
+            self.next -= 1; // the same message must be passed again
         }
     }
 
@@ -219,7 +220,8 @@ impl World {
         }
     }
 
-    /// Only the first failure may have arrived: librdkafka is gapless, nothing follows it.
+    /// Fails one record. With librdkafka's gapless guarantee, only the first failed record can have
+    /// arrived, and nothing follows it.
     fn fail(&mut self, partition: usize, arrived: bool) {
         if self.failed {
             return;
@@ -251,7 +253,7 @@ impl World {
     fn check_confirmable(&self) {
         let Some(position) = self.relay.confirmable() else { return };
         let lsn: u64 = position.lsn.into();
-        assert!(self.stream.iter().any(|sent| sent.end_lsn == lsn), "{lsn} is no end of a commit");
+        assert!(self.stream.iter().any(|sent| sent.end_lsn == lsn), "{lsn} is not the end of a commit");
         for (_, id, end_lsn) in &self.committed {
             assert!(
                 *end_lsn > lsn || self.acked.contains(id),
@@ -284,7 +286,8 @@ impl World {
         self.check_order();
     }
 
-    /// For each key, first occurrences in the log are the commit order, and nothing else is there.
+    /// Checks that each key's events first appear in the log in commit order, and that the log has
+    /// no other events.
     fn check_order(&self) {
         let mut wanted: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for (key, id, _) in &self.committed {
@@ -336,7 +339,7 @@ proptest! {
     }
 }
 
-/// Feeds messages to a relay and gives the last result.
+/// Feeds messages to a relay and stops at the first error.
 fn feed(relay: &mut Relay, messages: &[Vec<u8>]) -> Result<(), RelayError> {
     messages.iter().try_for_each(|bytes| relay.handle(Input::Wal(bytes)).map(drop))
 }
@@ -350,7 +353,7 @@ fn outbox() -> Vec<u8> {
 }
 
 #[test]
-fn a_keepalive_inside_a_transaction_is_no_position() {
+fn a_keepalive_inside_a_transaction_does_not_advance_the_position() {
     let mut relay = relay();
     feed(&mut relay, &[wire::begin(50), outbox()]).unwrap();
     relay.handle(Input::Keepalive { wal_end: Lsn::from(70) }).unwrap();
@@ -387,7 +390,7 @@ fn no_event_is_published_after_a_failed_one() {
 }
 
 #[test]
-fn a_table_is_known_by_its_oid_through_a_rename_and_a_swapped_one_is_refused() {
+fn a_renamed_table_is_matched_by_oid_and_a_replaced_table_is_an_error() {
     let mut relay = relay();
     let renamed = wire::relation(OUTBOX_OID, "outbox_old", &["payload", "key", "id"]);
     feed(&mut relay, &[wire::begin(50), renamed]).unwrap();
@@ -404,13 +407,13 @@ fn a_table_is_known_by_its_oid_through_a_rename_and_a_swapped_one_is_refused() {
 
 #[test]
 fn a_missing_column_a_null_key_and_a_large_record_stop_the_stream_and_name_the_event() {
-    let check = |columns: &[&str], row: &[Option<&str>], says: &[&str]| {
+    let check = |columns: &[&str], row: &[Option<&str>], expected: &[&str]| {
         let mut relay = relay();
         let messages =
             [wire::begin(50), wire::relation(OUTBOX_OID, "outbox", columns), wire::insert(OUTBOX_OID, row)];
         let text = feed(&mut relay, &messages).expect_err("should stop").to_string();
-        for part in says {
-            assert!(text.contains(part), "{text:?} does not say {part:?}");
+        for part in expected {
+            assert!(text.contains(part), "{text:?} does not contain {part:?}");
         }
         assert_eq!(relay.confirmable(), None);
     };
@@ -418,12 +421,12 @@ fn a_missing_column_a_null_key_and_a_large_record_stop_the_stream_and_name_the_e
     check(&["id", "key", "payload"], &[Some("a"), None, None], &["event a", "public.outbox", "key is NULL"]);
     check(&["id", "key", "payload"], &[None, Some("k"), None], &["event 0/32#0", "id is NULL"]);
     let large = "x".repeat(1000);
-    let says = ["event a", "key k", "10", "max.message.bytes is 1000", "message.max.bytes is 1000"];
-    check(&["id", "key", "payload"], &[Some("a"), Some("k"), Some(&large)], &says);
+    let expected = ["event a", "key k", "10", "max.message.bytes is 1000", "message.max.bytes is 1000"];
+    check(&["id", "key", "payload"], &[Some("a"), Some("k"), Some(&large)], &expected);
 }
 
 #[test]
-fn messages_out_of_turn_are_errors() {
+fn out_of_order_messages_are_errors() {
     let row = wire::insert(OUTBOX_OID, &[Some("a"), Some("k"), None]);
     for messages in [
         vec![row.clone()],
@@ -452,19 +455,19 @@ fn an_event_that_an_operator_skips_counts_as_delivered() {
 }
 
 #[test]
-fn rows_of_pollers_are_left_to_them_before_the_fence_and_refused_after_it() {
+fn poller_owned_rows_are_ignored_before_the_cutover_lsn_and_an_error_after_it() {
     let mut tables = tables();
     tables[0].mapping.shared = Some(Shared { column: "who".into(), fence: Lsn::from(60) });
     let mut relay = Relay::new(tables, BTreeSet::new());
     let relation = wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload", "who"]);
     let row = |who| wire::insert(OUTBOX_OID, &[Some("a"), Some("k"), None, who]);
-    let ours = [row(Some("9000-01-01 00:00:00+00")), row(Some("9000-01-01"))];
-    let theirs = [row(None), row(Some("2026-01-01")), row(Some("9000-01-02 00:00:00"))];
-    feed(&mut relay, &[vec![wire::begin(50), relation], ours.to_vec(), theirs.to_vec()].concat()).unwrap();
+    let stream_owned = [row(Some("9000-01-01 00:00:00+00")), row(Some("9000-01-01"))];
+    let poller_owned = [row(None), row(Some("2026-01-01")), row(Some("9000-01-02 00:00:00"))];
+    feed(&mut relay, &[vec![wire::begin(50), relation], stream_owned.to_vec(), poller_owned.to_vec()].concat()).unwrap();
     assert_eq!((relay.in_flight_events(), relay.ignored().pollers), (2, 3));
-    feed(&mut relay, &[wire::commit(50, 59), wire::begin(60), theirs[2].clone(), ours[0].clone()]).unwrap();
+    feed(&mut relay, &[wire::commit(50, 59), wire::begin(60), poller_owned[2].clone(), stream_owned[0].clone()]).unwrap();
     assert_eq!((relay.in_flight_events(), relay.ignored().pollers), (3, 4));
-    for row in &theirs[..2] {
+    for row in &poller_owned[..2] {
         let refused = relay.handle(Input::Wal(row)).expect_err("should stop");
         assert!(matches!(refused, RelayError::Unfenced { .. }), "{refused}");
     }

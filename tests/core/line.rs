@@ -1,9 +1,9 @@
-//! What a session decides when it is asked to stop.
+//! Tests of a session's decisions at shutdown and for the first record of each partition.
 
 use std::time::Duration;
 
 use outbox_tailer::core::flush::Flush;
-use outbox_tailer::core::line::{Bounds, Line, Report};
+use outbox_tailer::core::line::{Bounds, DeliveryError, Line, Report};
 use outbox_tailer::core::router::partition;
 use outbox_tailer::core::{Lsn, Output, Relay};
 
@@ -27,8 +27,9 @@ fn bounds() -> Bounds {
     }
 }
 
-/// A line that was asked to stop, at 0 s, between two events of a transaction that begins at 1000.
-fn stopped_amid_events() -> Line {
+/// Returns a session that was asked to stop at time 0, between two events of a transaction with
+/// commit LSN 1000.
+fn stopped_mid_transaction() -> Line {
     let mut line = Line::new(Relay::new(tables(), [].into()), Flush::new(Lsn::from(1), None), bounds());
     feed(&mut line, &wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]));
     feed(&mut line, &wire::begin(1000));
@@ -49,14 +50,14 @@ fn publish(line: &mut Line, id: &str) {
 }
 
 #[test]
-fn a_stop_amid_a_transaction_waits_for_its_end() {
-    let mut line = stopped_amid_events();
+fn a_stop_inside_a_transaction_waits_for_its_end() {
+    let mut line = stopped_mid_transaction();
     assert!(line.reads(SOON) && !line.is_over(SOON));
     publish(&mut line, "2");
     assert!(line.reads(SOON) && !line.is_over(SOON));
     feed(&mut line, &wire::commit(1000, 1010));
     assert!(!line.reads(SOON));
-    assert!(!line.is_over(SOON), "the position comes first");
+    assert!(!line.is_over(SOON), "the position must be persisted first");
     line.write(SOON);
     line.persisted(Lsn::from(1010), SOON);
     assert!(line.is_over(SOON));
@@ -64,12 +65,24 @@ fn a_stop_amid_a_transaction_waits_for_its_end() {
 
 #[test]
 fn a_stop_does_not_wait_long_for_the_end_of_a_transaction() {
-    let mut line = stopped_amid_events();
+    let mut line = stopped_mid_transaction();
     assert!(!line.reads(LATE) && line.is_over(LATE));
 }
 
 #[test]
-fn the_first_record_of_a_partition_holds_up_only_that_partition() {
+fn a_refusal_after_a_failed_delivery_does_not_wait_for_acknowledgements() {
+    let mut line = stopped_mid_transaction();
+    let insert = wire::insert(OUTBOX_OID, &[Some("2"), Some("k"), Some("{}")]);
+    let output = line.wal(Lsn::from(1000), &insert, SOON).unwrap();
+    let Some(Output::Publish { seq, .. }) = output else { panic!("{output:?}") };
+    let why = Box::new(DeliveryError::Other("timed out".to_owned()));
+    line.report(Report::Failed { seq, why }, SOON).unwrap_err();
+    line.end(SOON, true);
+    assert!(line.is_over(SOON));
+}
+
+#[test]
+fn the_first_record_of_a_partition_blocks_only_that_partition() {
     let mut line = Line::new(Relay::new(tables(), [].into()), Flush::new(Lsn::from(1), None), bounds());
     feed(&mut line, &wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]));
     feed(&mut line, &wire::begin(1000));
@@ -85,16 +98,16 @@ fn the_first_record_of_a_partition_holds_up_only_that_partition() {
     let (first, partition) = sent(&mut line, "a").unwrap();
     let other =
         ('b'..='z').find_map(|key| sent(&mut line, &key.to_string()).filter(|sent| sent.1 != partition));
-    assert!(other.is_some(), "another partition takes its first record meanwhile");
+    assert!(other.is_some(), "another partition accepts its first record meanwhile");
     assert_eq!(sent(&mut line, "a"), None);
-    assert!(!line.has_room(SOON), "the event waits, and the stream behind it");
+    assert!(!line.has_room(SOON), "the blocked event also blocks the stream");
     line.report(Report::Acked(first), SOON).unwrap();
     assert_eq!(sent(&mut line, "a").map(|sent| sent.1), Some(partition));
     assert_eq!(sent(&mut line, "a").map(|sent| sent.1), Some(partition), "the broker knows the producer now");
 }
 
 #[test]
-fn an_acknowledgement_elsewhere_lets_nothing_follow_a_first_record() {
+fn an_acknowledgement_in_another_partition_does_not_unblock_a_first_record() {
     let mut line = Line::new(Relay::new(tables(), [].into()), Flush::new(Lsn::from(1), None), bounds());
     feed(&mut line, &wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]));
     feed(&mut line, &wire::begin(1000));
@@ -114,6 +127,6 @@ fn an_acknowledgement_elsewhere_lets_nothing_follow_a_first_record() {
     assert_eq!(
         line.wal(Lsn::from(1000), &insert, SOON).unwrap(),
         None,
-        "the last first record is on its way"
+        "this partition's first record is still unacknowledged"
     );
 }

@@ -1,4 +1,4 @@
-//! Topics that are met as the rows come, and partitions that take nothing for now.
+//! Tests of topics that are discovered as rows arrive, and of blocked partitions.
 
 use outbox_tailer::core::event::{Header, NullKey};
 use outbox_tailer::core::outbox::ColumnName;
@@ -28,7 +28,7 @@ fn outbox() -> Outbox {
     outbox
 }
 
-/// Topic, partition and key of what a row becomes.
+/// Returns the topic, partition and key of a row's record, if the row produces one.
 fn published(relay: &mut Relay, row: &[u8]) -> Option<(String, i32, Option<Vec<u8>>)> {
     match relay.handle(Input::Wal(row)).unwrap() {
         Some(Output::Publish { record, .. }) => {
@@ -39,23 +39,23 @@ fn published(relay: &mut Relay, row: &[u8]) -> Option<(String, i32, Option<Vec<u
 }
 
 #[test]
-fn an_event_waits_until_its_topic_is_told_and_then_keeps_its_place() {
+fn an_event_waits_until_its_topic_is_added_and_keeps_its_position() {
     let mut relay = relay(outbox());
     let row = wire::insert(7, &[Some("1"), Some("Order"), Some("k"), Some("{}")]);
     assert_eq!(published(&mut relay, &row), None);
     assert_eq!(relay.waits(), Some(&Wait::Topic("events.Order".to_owned())));
-    assert!(matches!(relay.handle(Input::Wal(&row)), Err(RelayError::Protocol(_))), "it was not told");
+    assert!(matches!(relay.handle(Input::Wal(&row)), Err(RelayError::Protocol(_))), "the topic has not been added");
     relay.meet(topic("events.Order", 6));
     let key = b"k".to_vec();
     assert_eq!(published(&mut relay, &row), Some(("events.Order".to_owned(), partition(&key, 6), Some(key))));
     assert_eq!(relay.waits(), None);
-    assert_eq!(relay.in_flight(0).unwrap().place.ordinal, 0, "the first look did not count");
+    assert_eq!(relay.in_flight(0).unwrap().place.ordinal, 0, "the first attempt did not use an ordinal");
     relay.meet(topic("events.Order", 12));
-    assert_eq!(published(&mut relay, &row).unwrap().1, partition(b"k", 6), "keys stay where they are");
+    assert_eq!(published(&mut relay, &row).unwrap().1, partition(b"k", 6), "keys keep their partitions");
 }
 
 #[test]
-fn a_held_partition_stops_only_what_goes_there() {
+fn a_blocked_partition_stops_only_its_own_events() {
     let mut relay = relay(outbox());
     relay.meet(topic("events.a", 1));
     relay.meet(topic("events.b", 1));
@@ -69,7 +69,7 @@ fn a_held_partition_stops_only_what_goes_there() {
 }
 
 #[test]
-fn events_without_a_key_are_spread_only_if_asked_for() {
+fn events_without_a_key_are_spread_only_if_configured() {
     let row = |id: &str| wire::insert(7, &[Some(id), Some("a"), None, None]);
     let mut refusing = relay(outbox());
     refusing.meet(topic("events.a", 6));
@@ -88,12 +88,12 @@ fn events_without_a_key_are_spread_only_if_asked_for() {
 }
 
 #[test]
-fn a_column_names_the_partition_and_where_it_is_null_the_key_does() {
+fn the_partition_column_overrides_the_key_unless_it_is_null() {
     let mut outbox = outbox();
     outbox.partition = Some(ColumnName::new("payload"));
     let mut relay = relay(outbox);
     relay.meet(topic("events.a", 6));
-    let row = |place: Option<&str>| wire::insert(7, &[Some("1"), Some("a"), Some("k"), place]);
+    let row = |number: Option<&str>| wire::insert(7, &[Some("1"), Some("a"), Some("k"), number]);
     let other = (partition(b"k", 6) + 1) % 6;
     assert_eq!(published(&mut relay, &row(Some(&other.to_string()))).unwrap().1, other);
     assert_eq!(published(&mut relay, &row(None)).unwrap().1, partition(b"k", 6));
@@ -101,7 +101,7 @@ fn a_column_names_the_partition_and_where_it_is_null_the_key_does() {
 }
 
 #[test]
-fn a_topic_out_of_null_or_of_no_legal_name_is_the_events_fault() {
+fn a_null_or_invalid_topic_name_makes_the_event_unpublishable() {
     for kind in [None, Some("a b")] {
         let mut relay = relay(outbox());
         let row = wire::insert(7, &[Some("1"), kind, Some("k"), None]);

@@ -1,4 +1,4 @@
-//! Messages of a server with two tables, in short.
+//! Helpers that encode the pgoutput messages of a server with two tables.
 
 use outbox_tailer::core::Lsn;
 use outbox_tailer::core::pgoutput::{Begin, Column, Commit, Relation, encode};
@@ -15,13 +15,13 @@ pub fn commit(commit_lsn: u64, end_lsn: u64) -> Vec<u8> {
     Commit { commit_lsn, end_lsn, commit_time_micros: 0 }.encode()
 }
 
-/// A relation with text columns.
+/// Encodes a Relation message whose columns all have type `text`.
 pub fn relation(oid: u32, name: &str, columns: &[&str]) -> Vec<u8> {
     let columns = columns.iter().map(|name| Column { name: (*name).into(), type_oid: 25 }).collect();
     Relation { oid, schema: "public".into(), name: name.into(), columns }.encode()
 }
 
-/// `None` is SQL NULL.
+/// Encodes an Insert message. A value of `None` is SQL NULL.
 pub fn insert(oid: u32, values: &[Option<&str>]) -> Vec<u8> {
     let mut bytes = Vec::new();
     encode::insert(oid, values.iter().map(|value| value.map(str::as_bytes)), &mut bytes);

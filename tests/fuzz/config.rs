@@ -1,12 +1,11 @@
-//! Any file, and any environment (in lines `#!NAME=VALUE`), is a configuration or a mistake told in
-//! one line that names the place. The line does not depend on a password: with another one it is the
-//! same.
+//! Any file with any environment (given in lines `#!NAME=VALUE`) must give either a configuration
+//! or a one-line error that names the location. The error must not change when a password changes.
 
 use outbox_tailer::internal::config::{Config, Overrides, parse};
 use outbox_tailer::internal::{Kind, Result};
 use toml::{Table, Value};
 
-/// Stands for a password, and becomes each of two others.
+/// The placeholder for a password, which is replaced with each of two other values.
 const PASSWORD: &str = "S3cr3t";
 const OTHERS: [&str; 2] = ["pa55word", "k3yphr4s"];
 
@@ -15,11 +14,12 @@ pub fn check(bytes: &[u8]) {
     let _ = line(&load(text, |_, value| value));
     let secret = ["password", "sasl_password", "url"];
     let lines = OTHERS.map(|other| line(&replaced(text, &secret, other)));
-    assert_eq!(lines[0], lines[1], "a password shows");
-    // A configuration may show its URL, which hides the password by itself.
+    assert_eq!(lines[0], lines[1], "the output depends on a password");
+    // A configuration's Debug output may include the URL, whose own Debug output hides the
+    // password.
     let shown =
         OTHERS.map(|other| replaced(text, &secret[..2], other).ok().map(|config| format!("{config:?}")));
-    assert_eq!(shown[0], shown[1], "a password shows");
+    assert_eq!(shown[0], shown[1], "the output depends on a password");
 }
 
 fn load(text: &str, env: impl Fn(&str, String) -> String) -> Result<Config> {
@@ -34,12 +34,13 @@ fn line(config: &Result<Config>) -> Option<String> {
     assert_eq!(error.kind, Kind::Mistake, "{line}");
     assert!(!line.chars().any(char::is_control), "{line:?}");
     let sections = ["postgres", "kafka", "witness", "worker", "outbox", "prune", "observe"];
-    let places = [&sections[..], &["OUTBOX_TAILER_", "c.toml, line "]].concat();
-    assert!(places.iter().any(|place| line.contains(place)), "names no place: {line:?}");
+    let locations = [&sections[..], &["OUTBOX_TAILER_", "c.toml, line "]].concat();
+    assert!(locations.iter().any(|location| line.contains(location)), "the error names no location: {line:?}");
     Some(line)
 }
 
-/// Loads the text with another password under these keys; everywhere, when it is no TOML.
+/// Loads the text with a different password under these keys, or everywhere if the text is not
+/// valid TOML.
 fn replaced(text: &str, keys: &[&str], other: &str) -> Result<Config> {
     let env = |name: &str, value: String| {
         let secret = keys.iter().any(|key| name.ends_with(&key.to_uppercase()));
@@ -55,11 +56,11 @@ fn replaced(text: &str, keys: &[&str], other: &str) -> Result<Config> {
     }
     let variables: String =
         text.lines().filter(|line| line.starts_with("#!")).flat_map(|l| [l, "\n"]).collect();
-    let table = toml::to_string(&table).expect("what was read can be written");
+    let table = toml::to_string(&table).expect("a parsed table can be serialized");
     load(&format!("{variables}{table}"), env)
 }
 
-/// A password may stand in quotes, or not, or too deep.
+/// Replaces a password that is given as a string, as a number, or nested in an array or table.
 fn replace(value: &mut Value, other: &str) {
     match value {
         Value::String(text) => *text = text.replace(PASSWORD, other),

@@ -1,12 +1,14 @@
-//! Any text in a column of any type has a form or an error, nothing before it is touched, and what should be JSON is JSON, in which a string is the
-//! text that it was.
+//! Any text in a column of any type must either convert or give an error, without changing the
+//! bytes already in the buffer. JSON output must be valid, and a string in it must decode to the
+//! original text.
 
 use outbox_tailer::core::convert::{
     Column, Decimals, EmptyArrays, Form, Nulls, Precision, Unit, Written, span_context, spread, time_ms,
     write, write_envelope,
 };
 
-/// `pg_type.dat`: all types with a form of their own, some arrays of them, and one that only an extension has.
+/// Type OIDs from `pg_type.dat`: every type with its own conversion, some of their array types, and
+/// one extension type.
 const TYPES: [u32; 32] = [
     25, 3802, 114, 16, 17, 20, 21, 23, 26, 700, 701, 790, 1082, 1083, 1114, 1184, 1186, 1266, 1560, 1562,
     1700, 142, 2950, 3614, 1009, 1231, 1022, 1115, 1185, 1182, 1001, 16_385,
@@ -19,12 +21,13 @@ const PRECISIONS: [Precision; 6] = [
     Precision::Microseconds,
     Precision::Nanoseconds,
 ];
-/// A struct in an array in an envelope, and more: far from what Jackson takes.
+/// The maximum nesting depth of the input. It leaves a margin for the envelope below the limit of
+/// Jackson's parser.
 const DEPTH: usize = 900;
 
 pub fn check(bytes: &[u8]) {
     let &[ty, modifier, how, ref text @ ..] = bytes else { return };
-    // PostgreSQL sends nothing else to a client with this encoding.
+    // PostgreSQL sends only valid UTF-8 to a client with this encoding.
     let Ok(text) = std::str::from_utf8(text) else { return };
     let (text, default) =
         text.split_once('\0').map_or((text, None), |(text, default)| (text, Some(default.to_owned())));
@@ -58,7 +61,7 @@ pub fn check(bytes: &[u8]) {
         let flat = text.matches(['{', '[']).count() < DEPTH;
         for json in [one, all].into_iter().flatten().filter(|_| json && flat) {
             let members = members(&[b"{\"v\":", &json[..], b"}"].concat());
-            assert_eq!(members.expect("no JSON").len(), 1);
+            assert_eq!(members.expect("invalid JSON").len(), 1);
         }
     }
     if is_text && let Some(value) = value {
@@ -74,7 +77,7 @@ pub fn check(bytes: &[u8]) {
 
 type Result<T> = std::result::Result<T, outbox_tailer::core::convert::ConvertError>;
 
-/// What was appended; `None`: nothing.
+/// Runs `write` and returns the bytes that it appended, if any.
 fn appended(write: impl FnOnce(&mut Vec<u8>) -> Result<Written>) -> Option<Vec<u8>> {
     let mut out = b"before".to_vec();
     let written = write(&mut out);
@@ -90,7 +93,7 @@ fn members(object: &[u8]) -> Option<Vec<(String, Option<Vec<u8>>)>> {
     read.ok().map(|()| members)
 }
 
-/// The payloads and columns of the golden files.
+/// Returns the payloads and column values of the golden files as seeds.
 pub fn seeds() -> Vec<Vec<u8>> {
     let expanded = include_str!("../golden/connect-expanded.txt");
     let columns = include_str!("../golden/connect-columns.txt");

@@ -1,5 +1,5 @@
-//! Any bytes are a message or an error, and a message is all of its bytes: encoding what was decoded
-//! gives them back, and with a byte less or more they are an error.
+//! Any bytes must decode to a message or give an error. A message must account for all of its
+//! bytes: encoding it gives them back, and one byte more or less is an error.
 
 use outbox_tailer::core::pgoutput::{Message, Value, decode, encode};
 
@@ -18,7 +18,8 @@ pub fn check(bytes: &[u8]) {
             assert_eq!(relation.oid.to_be_bytes(), bytes[1..5]);
             let names: usize = relation.columns.iter().map(|c| c.name.len()).sum();
             let schema = if bytes[5] == 0 { 0 } else { relation.schema.len() };
-            // Names end with a NUL; replica identity, count; flags, type and modifier of each column.
+            // Each name ends with a NUL. Then come the replica identity, the column count, and each
+            // column's flags, type and modifier.
             let len = 5 + schema + 1 + relation.name.len() + 1 + 3 + names + 10 * relation.columns.len();
             assert_eq!(len, bytes.len());
         }

@@ -1,14 +1,15 @@
-//! What is read back from outside: the witness's records and the descriptor of the publication. Any
-//! bytes are one or an error; one is written as it is read, and can be compared with another.
+//! Fuzzes the stored JSON documents: witness records and the publication definition. Any bytes must
+//! parse or give an error, and a parsed document must survive a round trip and be comparable with
+//! another.
 //!
-//! The first byte says where the input is cut in two.
+//! The first byte of the input says where the rest is split into two documents.
 
 use outbox_tailer::internal::{Descriptor, Difference};
 use outbox_tailer::internal::{Record, greater};
 
 pub fn check(input: &[u8]) {
     let Some((&cut, bytes)) = input.split_first() else { return };
-    // In 256ths; 0 makes both the same.
+    // The split point is in 256ths of the input. With 0, both documents are the whole input.
     let (one, other) = match cut {
         0 => (bytes, bytes),
         cut => bytes.split_at(bytes.len() * usize::from(cut) / 256),
@@ -28,7 +29,7 @@ fn records(one: &[u8], other: &[u8]) {
     let rank = |record: Record| (record.epoch, record.timeline, record.position);
     match (read(one).map(rank), read(other).map(rank)) {
         (Some(first), Some(second)) => assert_eq!(read(&counts).map(rank), Some(first.max(second))),
-        // What cannot be read is the last, or goes unheard.
+        // If either record is unreadable, the later one wins.
         _ => assert_eq!(counts, other),
     }
 }
@@ -47,7 +48,7 @@ fn descriptors(one: &[u8], other: &[u8]) {
         Difference::None => {
             assert_eq!(accepted.publication, now.publication);
             let suits = |d: &Descriptor| d.tables.values().all(|table| table.is_some());
-            assert!(accepted.tables.keys().eq(now.tables.keys()) && suits(&now), "a table goes by");
+            assert!(accepted.tables.keys().eq(now.tables.keys()) && suits(&now), "a changed table was not detected");
             let is_known = |(name, leaf)| accepted.leaves.get(name).is_some_and(|was| was.is_same(leaf));
             assert!(now.leaves.iter().all(is_known));
         }

@@ -1,6 +1,6 @@
-//! What `make fuzz` runs, on what it has found so far and on what PostgreSQL sent: a target is a
-//! function of any bytes that panics when something does not hold. `fuzz/` gives the same functions
-//! to libFuzzer.
+//! Runs the targets of `make fuzz` on the saved corpus and on messages captured from PostgreSQL. A
+//! target is a function of arbitrary bytes that panics if an invariant is violated. `fuzz/` passes
+//! the same functions to libFuzzer.
 
 #[cfg(feature = "worker")]
 mod config;
@@ -34,7 +34,7 @@ const TARGETS: &[Target] = &[
 ];
 
 #[test]
-fn everything_found_so_far_still_holds() {
+fn every_target_passes_on_its_corpus_and_seeds() {
     for (name, check, seeds) in TARGETS {
         let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(name);
         let mut paths: Vec<_> =
@@ -55,7 +55,7 @@ fn everything_found_so_far_still_holds() {
     }
 }
 
-/// Writes what the fuzzer starts from beside the corpus.
+/// Writes the seed inputs that the fuzzer uses in addition to the corpus.
 #[test]
 #[ignore = "scripts/fuzz.sh runs it, with FUZZ_SEEDS"]
 fn write_seeds() {

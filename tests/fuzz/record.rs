@@ -1,5 +1,5 @@
-//! A row of any relation, under any mapping, becomes the record that a slow and simple reading of the
-//! documentation gives, or is refused by the name of what is wrong with it.
+//! A row of any relation, under any mapping, must give the same record or the same error as a
+//! simple reference implementation of the documented behavior.
 #![allow(deprecated, reason = "the released entry points are adapters over the driver, so this covers both")]
 
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ const TEXT: u32 = 25;
 const JSON: u32 = 114;
 
 pub fn check(bytes: &[u8]) {
-    // What runs out of bytes goes on with zeros, so there is always a case.
+    // `Unstructured` continues with zeros when it runs out of bytes, so every input gives a case.
     let _ = case(&mut Unstructured::new(bytes));
 }
 
@@ -75,7 +75,7 @@ fn case(u: &mut Unstructured<'_>) -> Result<()> {
             let (batch, payload) = (batch(&record).len(), payload(&record));
             assert_eq!((record.batch_bytes, record.payload_bytes()), (batch, payload));
             assert!(payload <= limits.client, "too large for the client");
-            assert!(limits.compressed || limits.topic.is_none_or(|limit| batch <= limit), "for the topic");
+            assert!(limits.compressed || limits.topic.is_none_or(|limit| batch <= limit), "too large for the topic");
             Some(payload)
         }
         (Err(RelayError::Poison(poison)), Expected::Record(wanted)) => {
@@ -95,7 +95,7 @@ fn case(u: &mut Unstructured<'_>) -> Result<()> {
             assert_eq!(source, why);
             None
         }
-        (Err(RelayError::Protocol("Insert does not fit its Relation")), Expected::Misfit) => None,
+        (Err(RelayError::Protocol(what)), Expected::WrongColumnCount) if what.contains("column counts") => None,
         (outcome, _) => panic!("{outcome:?}"),
     };
     assert_eq!(relay.in_flight_events(), usize::from(record.is_some()));
@@ -107,7 +107,7 @@ enum Expected<'a> {
     Record(Record<'a>),
     Unpublishable(Unpublishable),
     Unbound(BindError),
-    Misfit,
+    WrongColumnCount,
 }
 
 fn naive<'a>(mapping: &'a Mapping, columns: &[Column], row: &'a [Option<Vec<u8>>]) -> Expected<'a> {
@@ -127,7 +127,7 @@ fn naive<'a>(mapping: &'a Mapping, columns: &[Column], row: &'a [Option<Vec<u8>>
         }
     }
     if row.len() != columns.len() {
-        return Expected::Misfit;
+        return Expected::WrongColumnCount;
     }
     let value = |at: usize| row[at].as_deref();
     let (id, key) = (value(found[0]), value(found[1]));
@@ -150,7 +150,7 @@ fn naive<'a>(mapping: &'a Mapping, columns: &[Column], row: &'a [Option<Vec<u8>>
     })
 }
 
-/// Kafka protocol, "Record Batch", version 2: the bytes of a batch of one.
+/// Encodes a batch of one record (Kafka protocol, "Record Batch", version 2).
 fn batch(record: &Record<'_>) -> Vec<u8> {
     let mut body = vec![0, 0, 0]; // attributes, timestamp delta, offset delta
     field(&mut body, Some(record.key));
@@ -185,7 +185,7 @@ fn payload(record: &Record<'_>) -> usize {
     [Some(record.key), record.value].into_iter().chain(headers).flatten().flatten().count()
 }
 
-/// One of a few, so that names meet.
+/// Picks a column name from a small set, so that names often match.
 fn name(u: &mut Unstructured<'_>) -> Result<String> {
     Ok(["id", "key", "payload", "type", "", "é表"][u.choose_index(6)?].to_owned())
 }
@@ -195,7 +195,8 @@ fn column_name(u: &mut Unstructured<'_>) -> Result<ColumnName> {
     Ok(ColumnName((0..several).map(|_| name(u)).collect::<Result<_>>()?))
 }
 
-/// Short ones of any bytes, and long ones around the lengths at which a varint grows.
+/// Generates NULL, a short value of arbitrary bytes, or a long value near a length at which its
+/// varint grows.
 fn value(u: &mut Unstructured<'_>) -> Result<Option<Vec<u8>>> {
     Ok(match u.int_in_range(0..=7)? {
         0 => None,

@@ -1,5 +1,5 @@
-//! Any sequence of WAL messages, keepalives, acknowledgements and failures, from a server that keeps
-//! to the protocol or does not, against a list of what came.
+//! Compares the relay with a plain list on any sequence of WAL messages, keepalives,
+//! acknowledgements and failures, from a server that may or may not follow the protocol.
 #![allow(deprecated, reason = "the released entry points are adapters over the driver, so this covers both")]
 
 use std::collections::BTreeSet;
@@ -15,15 +15,15 @@ pub fn check(bytes: &[u8]) {
     let mut u = Unstructured::new(bytes);
     if let Ok(mut history) = History::new(&mut u) {
         while !u.is_empty() && history.step(&mut u).is_ok() {
-            history.judge();
+            history.check_invariants();
         }
         history.acknowledge_all();
     }
 }
 
-/// What the stream has brought, in order.
+/// An entry in the model's list of what the stream has delivered.
 #[derive(Debug)]
-enum Came {
+enum Entry {
     Event { seq: u64, bytes: usize, commit_lsn: u64, place: Place, acked: bool },
     End { lsn: u64 },
 }
@@ -31,25 +31,26 @@ enum Came {
 struct History {
     relay: Relay,
     /// Whether LSNs grow from message to message, as PostgreSQL's do.
-    honest: bool,
+    well_behaved: bool,
     lsn: u64,
     greatest_end: u64,
     transaction: Option<(u64, u64)>,
     transactions: u64,
     described: bool,
     skip: BTreeSet<(u64, u64)>,
-    list: Vec<Came>,
+    list: Vec<Entry>,
     failed: bool,
-    /// The relay has given an error: it is told of no more WAL.
+    /// Whether the relay has returned an error, after which it receives no more WAL.
     over: bool,
-    given_up: BTreeSet<u64>,
+    failed_seqs: BTreeSet<u64>,
     confirmed: u64,
 }
 
 impl History {
     fn new(u: &mut Unstructured<'_>) -> Result<Self> {
-        let honest = u.ratio(3, 4)?;
-        // Transactions and ordinals; an honest server's LSNs are known beforehand.
+        let well_behaved = u.ratio(3, 4)?;
+        // Each skip is a transaction number and an ordinal. A well-behaved server's LSNs are known
+        // in advance.
         let skip: BTreeSet<(u64, u64)> = (0..u.int_in_range(0..=2)?)
             .map(|_| Ok((u.int_in_range(0..=3)?, u.int_in_range(0..=3)?)))
             .collect::<Result<_>>()?;
@@ -74,7 +75,7 @@ impl History {
         });
         Ok(History {
             relay: Relay::new(vec![table], places.collect()),
-            honest,
+            well_behaved,
             lsn: 0,
             greatest_end: 0,
             transaction: None,
@@ -84,7 +85,7 @@ impl History {
             list: Vec::new(),
             failed: false,
             over: false,
-            given_up: BTreeSet::new(),
+            failed_seqs: BTreeSet::new(),
             confirmed: 0,
         })
     }
@@ -103,13 +104,13 @@ impl History {
         Ok(())
     }
 
-    /// The message that a server sends next.
+    /// Sends the next message that the protocol calls for.
     fn next(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
         match self.transaction {
             None => self.begin(u),
             Some(_) if !self.described => {
-                self.quiet(&wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]));
-                self.quiet(&wire::relation(OTHER_OID, "other", &["id", "key"]));
+                self.send_without_output(&wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]));
+                self.send_without_output(&wire::relation(OTHER_OID, "other", &["id", "key"]));
                 self.described = true;
                 Ok(())
             }
@@ -119,9 +120,9 @@ impl History {
     }
 
     fn begin(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
-        let commit_lsn = if self.honest { commit_lsn(self.transactions) } else { lsn(u)? };
+        let commit_lsn = if self.well_behaved { commit_lsn(self.transactions) } else { lsn(u)? };
         self.lsn = self.lsn.max(commit_lsn - 50);
-        if self.quiet(&wire::begin(commit_lsn)) {
+        if self.send_without_output(&wire::begin(commit_lsn)) {
             self.transaction = Some((commit_lsn, 0));
         }
         Ok(())
@@ -131,7 +132,7 @@ impl History {
         let Some((commit_lsn, ordinal)) = self.transaction else { return Ok(()) };
         let (id, key) = (event_id(self.transactions, ordinal), format!("k{}", u.int_in_range(0..=3)?));
         let large = "x".repeat(200);
-        let (id_value, key_value, payload, poisonous) = match u.int_in_range(0..=63)? {
+        let (id_value, key_value, payload, unpublishable) = match u.int_in_range(0..=63)? {
             0 => (None, Some(key.as_str()), None, true),
             1 => (Some(id.as_str()), None, None, true),
             2 => (Some(id.as_str()), Some(key.as_str()), Some(large.as_str()), true),
@@ -151,14 +152,14 @@ impl History {
         match outcome {
             Ok(Some(Output::Skipped(at))) => assert!(skipped && at == place, "{at} is skipped"),
             Ok(Some(Output::Publish { seq, record })) => {
-                assert!(!skipped && !poisonous, "{place} is published");
+                assert!(!skipped && !unpublishable, "{place} is published");
                 assert_eq!((record.key, record.value), (key.as_bytes(), payload.map(str::as_bytes)));
                 assert_eq!(record.headers.first().and_then(|header| header.1), Some(id.as_bytes()));
                 let bytes = record.payload_bytes();
-                self.list.push(Came::Event { seq, bytes, commit_lsn, place, acked: false });
+                self.list.push(Entry::Event { seq, bytes, commit_lsn, place, acked: false });
             }
             Err(RelayError::Poison(poison)) => {
-                assert!(!skipped && poisonous && poison.place == place, "{poison:?}");
+                assert!(!skipped && unpublishable && poison.place == place, "{poison:?}");
                 self.over = true;
             }
             other => panic!("{other:?}"),
@@ -170,9 +171,9 @@ impl History {
     fn commit(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
         let Some((commit_lsn, _)) = self.transaction else { return Ok(()) };
         let end =
-            if self.honest { commit_lsn + 10 } else { commit_lsn.saturating_add(u.int_in_range(0..=300)?) };
+            if self.well_behaved { commit_lsn + 10 } else { commit_lsn.saturating_add(u.int_in_range(0..=300)?) };
         self.lsn = self.lsn.max(end);
-        if self.quiet(&wire::commit(commit_lsn, end)) {
+        if self.send_without_output(&wire::commit(commit_lsn, end)) {
             self.transaction = None;
             self.transactions += 1;
             self.end(end);
@@ -181,9 +182,10 @@ impl History {
     }
 
     fn keepalive(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
-        // An honest one may repeat an older position, and stands within a transaction, too.
+        // Even a well-behaved server may repeat an older position, or send a keepalive inside a
+        // transaction.
         let wal_end =
-            if self.honest { self.lsn.saturating_sub(u.int_in_range(0..=2)? * 30) } else { lsn(u)? };
+            if self.well_behaved { self.lsn.saturating_sub(u.int_in_range(0..=2)? * 30) } else { lsn(u)? };
         assert_eq!(self.relay.handle(Input::Keepalive { wal_end: Lsn::from(wal_end) }), Ok(None));
         if self.transaction.is_none() && !self.failed {
             self.end(wal_end);
@@ -191,7 +193,8 @@ impl History {
         Ok(())
     }
 
-    /// What is no event: rows of another table, and what only counts.
+    /// Sends a message that is not an event: a row of another table, or a message that is only
+    /// counted.
     fn foreign(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
         let update = [&b"U"[..], &OUTBOX_OID.to_be_bytes(), b"N\0\x01u"].concat();
         let truncate = [&b"T"[..], &1u32.to_be_bytes(), b"\0", &OUTBOX_OID.to_be_bytes()].concat();
@@ -200,14 +203,14 @@ impl History {
         let choices = [update, truncate, logical, row];
         let row_allowed = self.transaction.is_some() && self.described;
         let choice = u.choose_index(if row_allowed { 4 } else { 3 })?;
-        self.quiet(&choices[choice]);
+        self.send_without_output(&choices[choice]);
         Ok(())
     }
 
-    /// Bytes of no meaning; none of them is taken for an event.
+    /// Sends arbitrary bytes, which must never be treated as an event.
     fn anything(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
         let len = u.int_in_range(0..=40)?.min(u.len());
-        // Not in the stream's own tables and transactions, whose state the model keeps.
+        // Begin, Commit, Insert and Relation are excluded, because the model tracks their state.
         let mut bytes = u.bytes(len)?.to_vec();
         if let Some(first) = bytes.first_mut()
             && b"BCIR".contains(first)
@@ -222,7 +225,7 @@ impl History {
         Ok(())
     }
 
-    /// Messages where they may not stand.
+    /// Sends a message at a point where the protocol does not allow it.
     fn out_of_order(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
         let bytes = match (self.transaction, u.arbitrary()?) {
             (None, true) => wire::commit(1, 2),
@@ -249,7 +252,7 @@ impl History {
     }
 
     fn acknowledge_one(&mut self, at: usize) {
-        let Came::Event { seq, acked, .. } = &mut self.list[at] else { unreachable!("open gives events") };
+        let Entry::Event { seq, acked, .. } = &mut self.list[at] else { unreachable!("open gives events") };
         assert_eq!(self.relay.handle(Input::Acked(*seq)), Ok(None));
         *acked = true;
     }
@@ -259,73 +262,74 @@ impl History {
         if open.is_empty() {
             return Ok(());
         }
-        let Came::Event { seq, .. } = &self.list[open[u.choose_index(open.len())?]] else { return Ok(()) };
+        let Entry::Event { seq, .. } = &self.list[open[u.choose_index(open.len())?]] else { return Ok(()) };
         assert_eq!(self.relay.handle(Input::Failed(*seq)), Ok(None));
-        self.given_up.insert(*seq);
+        self.failed_seqs.insert(*seq);
         self.failed = true;
         Ok(())
     }
 
-    /// Events that may still be acknowledged.
+    /// Returns the indexes of the events that can still be acknowledged.
     fn open(&self) -> impl Iterator<Item = usize> + '_ {
-        self.list.iter().enumerate().filter_map(|(at, came)| match came {
-            Came::Event { seq, acked: false, .. } if !self.given_up.contains(seq) => Some(at),
+        self.list.iter().enumerate().filter_map(|(at, entry)| match entry {
+            Entry::Event { seq, acked: false, .. } if !self.failed_seqs.contains(seq) => Some(at),
             _ => None,
         })
     }
 
-    /// Hands a message over that makes no output; whether it was taken note of.
-    fn quiet(&mut self, bytes: &[u8]) -> bool {
+    /// Passes a message that produces no output, and returns whether the relay has processed it.
+    fn send_without_output(&mut self, bytes: &[u8]) -> bool {
         assert_eq!(self.relay.handle(Input::Wal(bytes)), Ok(None));
         !self.failed
     }
 
-    /// A place that may be confirmed once all before it is acknowledged.
+    /// Adds a position that becomes confirmable once all earlier events are acknowledged.
     fn end(&mut self, lsn: u64) {
         if lsn > self.greatest_end {
             self.greatest_end = lsn;
-            self.list.push(Came::End { lsn });
+            self.list.push(Entry::End { lsn });
         }
     }
 
-    fn judge(&mut self) {
-        let before = self.list.iter().take_while(|came| !matches!(came, Came::Event { acked: false, .. }));
-        let ends = before.filter_map(|came| match came {
-            Came::End { lsn } => Some(*lsn),
-            Came::Event { .. } => None,
+    fn check_invariants(&mut self) {
+        let before = self.list.iter().take_while(|entry| !matches!(entry, Entry::Event { acked: false, .. }));
+        let ends = before.filter_map(|entry| match entry {
+            Entry::End { lsn } => Some(*lsn),
+            Entry::Event { .. } => None,
         });
         let expected = ends.last();
         let confirmable = self.relay.confirmable().map(|position| u64::from(position.lsn));
         assert_eq!(confirmable, expected, "{:?}", self.list);
-        assert!(confirmable.unwrap_or(0) >= self.confirmed, "it goes back from {}", self.confirmed);
+        assert!(confirmable.unwrap_or(0) >= self.confirmed, "the confirmable LSN fell below {}", self.confirmed);
         self.confirmed = confirmable.unwrap_or(0);
 
         let (mut events, mut bytes, mut last) = (0, 0, None);
-        for came in &self.list {
-            let Came::Event { seq, bytes: size, commit_lsn, place, acked } = came else { continue };
+        for entry in &self.list {
+            let Entry::Event { seq, bytes: size, commit_lsn, place, acked } = entry else { continue };
             assert!(last.is_none_or(|last| last < *seq), "{seq} after {last:?}");
             last = Some(*seq);
-            let told = self.relay.poison(*seq, "id", None, Unpublishable::NullKey);
-            assert_eq!(told.map(|poison| poison.place), (!acked).then_some(*place));
+            let described = self.relay.poison(*seq, "id", None, Unpublishable::NullKey);
+            assert_eq!(described.map(|poison| poison.place), (!acked).then_some(*place));
             if !acked {
                 (events, bytes) = (events + 1, bytes + size);
                 assert!(self.relay.oldest() <= *seq);
-                // Said without the list: its transaction ends behind what may be confirmed.
-                assert!(!self.honest || self.confirmed < *commit_lsn, "{} passes {seq}", self.confirmed);
+                // Independently of the list: an unacknowledged event's transaction must commit
+                // after the confirmable LSN.
+                assert!(!self.well_behaved || self.confirmed < *commit_lsn, "{} passes {seq}", self.confirmed);
             }
         }
         assert_eq!((self.relay.in_flight_events(), self.relay.in_flight_bytes()), (events, bytes));
         assert!(self.relay.queued() >= events);
     }
 
-    /// With everything acknowledged, everything that came can be confirmed.
+    /// Acknowledges every event, and checks that the last position is then confirmable.
     fn acknowledge_all(&mut self) {
         let open: Vec<usize> = self.open().collect();
         for at in open.into_iter().rev() {
             self.acknowledge_one(at);
-            self.judge();
+            self.check_invariants();
         }
-        if self.given_up.is_empty() {
+        if self.failed_seqs.is_empty() {
             assert_eq!(self.confirmed, self.greatest_end);
             assert_eq!((self.relay.queued(), self.relay.in_flight_bytes()), (0, 0));
         }
@@ -340,7 +344,7 @@ fn event_id(transaction: u64, ordinal: u64) -> String {
     format!("e{transaction}.{ordinal}")
 }
 
-/// Few, so that they collide, and the last one.
+/// Picks an LSN from a small set, so that LSNs collide. The set includes the maximum.
 fn lsn(u: &mut Unstructured<'_>) -> Result<u64> {
     Ok(match u.int_in_range(0..=7)? {
         0 => u64::MAX,

@@ -1,5 +1,5 @@
-//! What the fuzzer starts from: what PostgreSQL 14 to 18 sent, the manual's configurations, and the
-//! documents that the worker writes.
+//! Seed inputs for the fuzzer: messages captured from PostgreSQL 14 to 18, the manual's
+//! configurations, and the documents that the worker stores.
 
 const CAPTURES: [&str; 5] = [
     include_str!("../golden/pgoutput-14.txt"),
@@ -31,7 +31,8 @@ pub use worker::*;
 mod worker {
     use super::{CAPTURES, capture};
 
-    /// Each capture as a stream in one piece, with a keepalive, a notice and an end.
+    /// Returns each capture as an unsplit stream with a keepalive and a notice, plus streams that
+    /// end or fail.
     pub fn streams() -> Vec<Vec<u8>> {
         let message =
             |tag: u8, body: &[u8]| [&[tag][..], &(body.len() as u32 + 4).to_be_bytes(), body].concat();
@@ -57,7 +58,8 @@ mod worker {
         streams
     }
 
-    /// The manual's examples, and one mistake each.
+    /// Returns the manual's example configurations, and variants that each exercise one setting or
+    /// error.
     pub fn configurations() -> Vec<Vec<u8>> {
         let manual = [include_str!("../../README.md"), include_str!("../../docs/setup.md")].concat();
         let examples = manual.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next());
@@ -113,7 +115,7 @@ mod worker {
         let mut documents: Vec<Vec<u8>> = Vec::new();
         for [one, other] in halves {
             documents.push([&[0], one.as_bytes()].concat());
-            // Both are made of one length, with spaces.
+            // Pad both documents to the same length, so that the split falls between them.
             let width = one.len().max(other.len());
             documents.push([vec![128], format!("{one:width$}{other:width$}").into_bytes()].concat());
         }

@@ -1,7 +1,7 @@
-//! The bytes of a replication stream, in whatever pieces they come, give what they give at once, and
-//! that is what cutting them by hand gives.
+//! A replication stream must give the same messages however its bytes are split into reads, and
+//! those must match a reference parser.
 //!
-//! The first byte of the input says how many pieces there are, the next ones how long they are.
+//! The first byte of the input is the number of pieces, and the following bytes are their lengths.
 
 use bytes::BytesMut;
 use outbox_tailer::core::Lsn;
@@ -28,10 +28,11 @@ pub fn check(input: &[u8]) {
     assert_eq!(received, at_once);
     assert_eq!(ended, end);
     assert!(ended.is_some() || buffer == whole, "the rest is kept");
-    by_hand(stream, &received, ended.as_deref());
+    check_against_reference(stream, &received, ended.as_deref());
 }
 
-/// What there is; the error that ends the stream, as it is told.
+/// Parses all complete messages in `buffer`, and returns the text of the error that ends the
+/// stream, if any.
 fn take_all(buffer: &mut BytesMut, received: &mut Vec<Received>) -> Option<String> {
     loop {
         let before = buffer.len();
@@ -45,18 +46,19 @@ fn take_all(buffer: &mut BytesMut, received: &mut Vec<Received>) -> Option<Strin
                 return Some(line);
             }
         }
-        assert!(buffer.len() < before, "no message without bytes");
+        assert!(buffer.len() < before, "a message consumed no bytes");
     }
 }
 
-/// PostgreSQL manual, "Message Formats" and "Streaming Replication Protocol".
-fn by_hand(stream: &[u8], received: &[Received], ended: Option<&str>) {
+/// Checks the messages against a reference parser (PostgreSQL manual, "Message Formats" and
+/// "Streaming Replication Protocol").
+fn check_against_reference(stream: &[u8], received: &[Received], ended: Option<&str>) {
     let (mut rest, mut received) = (stream, received.iter());
     let u64_at = |body: &[u8], at: usize| u64::from_be_bytes(body[at..at + 8].try_into().expect("eight"));
     while rest.len() >= 5 {
         let len = u32::from_be_bytes(rest[1..5].try_into().expect("four")) as usize;
         if !(4..=1 << 30).contains(&len) {
-            assert!(ended.is_some_and(|line| line.contains("impossible length")), "{ended:?}");
+            assert!(ended.is_some_and(|line| line.contains("invalid length")), "{ended:?}");
             break;
         }
         let Some(body) = rest.get(5..1 + len) else { break };
@@ -78,7 +80,7 @@ fn by_hand(stream: &[u8], received: &[Received], ended: Option<&str>) {
                 let Some(Received::Notice { .. }) = received.next() else { panic!("no notice") };
             }
             _ => {
-                assert!(ended.is_some(), "{:?} goes by", char::from(tag));
+                assert!(ended.is_some(), "message type {:?} was ignored", char::from(tag));
                 break;
             }
         }

@@ -1,5 +1,4 @@
-//! Events that cannot be published in some histories, what the database keeps of them, and the operator who has them
-//! delivered.
+//! Models unpublishable events, their rows in the database, and an operator who retries them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,12 +21,12 @@ use crate::worker;
 use crate::world::Env;
 
 pub const LETTERS: &str = "dead";
-/// Larger than any record that a topic takes before the operator has raised its limit.
+/// A payload size that the router rejects until the operator raises the topic's limit.
 pub const TOO_LARGE: u16 = 4000;
-/// Too large for the broker only.
+/// A payload size that the router accepts and the broker rejects.
 pub const REFUSED: u16 = 1500;
 
-/// The key under which dead letters are in the log.
+/// The key that marks a dead letter in the broker's log.
 const LETTER: u8 = 255;
 
 impl Event {
@@ -35,23 +34,25 @@ impl Event {
         self.key == LETTER
     }
 
-    /// As it goes to the topic of dead letters.
+    /// Returns this event as it appears in the dead-letter topic.
     pub fn letter(self) -> Self {
         Event { key: LETTER, ..self }
     }
 }
 
-/// What the application and the operator do about events that cannot be published.
+/// Generates unpublishable events, and the operator's reactions to them.
 pub struct Poisoning {
     pub on_poison: OnPoison,
-    /// The topic's limit is not known: an event that is too large comes into a batch with others.
+    /// Whether the topic's size limit is unknown, so that an oversized event shares a batch with
+    /// others.
     pub limit_unknown: bool,
-    /// By its own draws: histories without poison are what they were.
+    /// A separate generator, so that these draws do not change histories without unpublishable
+    /// events.
     rng: Rng,
 }
 
 impl Poisoning {
-    /// In one of three histories.
+    /// Returns a generator for one in three seeds.
     pub fn new(seed: u64) -> Option<Self> {
         let mut rng = Rng::with_seed(seed.rotate_left(17) ^ 0x5eed);
         let on_poison = match rng.u8(..6) {
@@ -63,7 +64,7 @@ impl Poisoning {
         Some(Poisoning { on_poison, limit_unknown, rng })
     }
 
-    /// Of an event that is written now.
+    /// Returns the payload size of the next event.
     pub fn bytes(&mut self) -> u16 {
         match self.rng.u8(..24) {
             0 => TOO_LARGE,
@@ -72,7 +73,7 @@ impl Poisoning {
         }
     }
 
-    /// Now and then an operator asks for a key, or raises the limits.
+    /// Occasionally lets the operator retry a parked key or raise the size limits.
     pub fn operate(&mut self, server: &mut Server, is_mended: &mut bool) {
         match self.rng.u16(..1000) {
             0 => *is_mended = true,
@@ -94,7 +95,7 @@ pub struct Parked {
     pub is_wanted: bool,
 }
 
-/// An event that the broker has refused, where the next stream will come to it.
+/// An event that the broker has rejected, which the next session quarantines when it reaches it.
 #[derive(Debug, Clone)]
 pub struct Refused {
     place: Place,
@@ -124,17 +125,18 @@ impl Server {
         self.parked.iter().any(|parked| parked.is_wanted)
     }
 
-    /// With the statement that moves the position to `to`.
+    /// Stores the parked events that are committed with the statement that advances the position to
+    /// `to`.
     ///
     /// # Panics
-    /// When an event is parked although nothing of its key waits.
+    /// Panics if a publishable event is parked although no earlier event of its key is.
     pub fn keep(&mut self, asides: &[Arc<Aside>], to: u64) {
         self.refused.retain(|refused| u64::from(refused.place.commit_lsn) >= to);
         for aside in asides.iter().filter(|aside| aside.way == Way::Parked) {
             let number = |text: &[u8]| std::str::from_utf8(text).unwrap().parse::<u32>().unwrap();
             let (id, key) = (number(aside.event_id.as_bytes()), number(aside.key.as_ref().unwrap()) as u8);
             let waits = self.parked.iter().any(|parked| parked.event.key == key);
-            assert!(aside.why.is_some() || waits, "event {id} is parked, and nothing of key {key} waits");
+            assert!(aside.why.is_some() || waits, "event {id} is parked, but no earlier event of key {key} is");
             let event = Event { id, key, bytes: 0 };
             self.parked.push(Parked { event, copy: Arc::clone(aside), is_wanted: false });
         }
@@ -144,7 +146,7 @@ impl Server {
         self.parked.iter().map(|parked| parked.copy.place.commit_lsn).filter(|lsn| *lsn < position).max()
     }
 
-    /// What a stream is told before its first event.
+    /// Returns the quarantine that a session loads before its first event.
     pub fn asides(&self) -> Asides {
         let mut asides = Asides::new(Limit::new(1_000_000, u64::MAX));
         for parked in &self.parked {
@@ -157,7 +159,8 @@ impl Server {
     }
 }
 
-/// `parked --retry`: publishes the parked copies through the driver that every command for stored rows uses.
+/// Models `parked --retry`, which publishes the parked events through the same driver as the real
+/// command.
 pub struct Delivery {
     pub producer: usize,
     driver: Driver,
@@ -186,10 +189,11 @@ impl Delivery {
         }
     }
 
-    /// Returns whether nothing is left to do, or an error if Kafka does not accept an event.
+    /// Takes one step, and returns whether the retry is finished. Fails if Kafka does not accept an
+    /// event.
     pub fn turn(&mut self, server: &mut Server, broker: &mut Broker) -> Result<bool, &'static str> {
         for report in broker.take_reports(self.producer) {
-            let _ = self.driver.report(report); // the next step says so
+            let _ = self.driver.report(report); // `next_step` reports the failure
         }
         let oldest = self.driver.progress().front().map_or(u64::MAX, |event| event.place.commit_lsn.into());
         while let Some((_, id)) = self.sent.front().copied().filter(|(number, _)| *number < oldest) {
@@ -204,7 +208,7 @@ impl Delivery {
         match self.driver.next_step(if next.is_some() { Goal::Room } else { Goal::Drained }, Duration::ZERO) {
             NextStep::Done => {}
             NextStep::AwaitReport => return Ok(false),
-            NextStep::Failed => return Err("Kafka does not take what is parked"),
+            NextStep::Failed => return Err("Kafka did not accept a parked event"),
             NextStep::Commit => unreachable!("the producer has no transactions"),
         }
         let Some(next) = next else { return Ok(true) };
@@ -213,7 +217,7 @@ impl Delivery {
         }
         if !self.is_mended {
             let of_key = server.parked.iter_mut().filter(|parked| parked.event.key == next.event.key);
-            of_key.for_each(|parked| parked.is_wanted = false); // it stays
+            of_key.for_each(|parked| parked.is_wanted = false); // the key stays parked
             return Ok(false);
         }
         let (relation, insert) = next.copy.messages.as_ref().expect("a parked event has a copy");
@@ -229,7 +233,7 @@ impl Delivery {
                 self.rows += 1;
                 self.sent.push_back((self.rows, next.event.id));
                 let sent = broker.send(self.producer, record.partition as usize, seq, worker::event(&record));
-                sent.map_err(|()| "the producer has given up")?;
+                sent.map_err(|()| "the producer has failed")?;
             }
             Outcome::Blocked { .. } => {}
             other => panic!("{other:?}"),

@@ -1,12 +1,12 @@
-//! Kafka and librdkafka as far as the session sees them: a log per partition, idempotent producers
-//! with sequence numbers, and reports.
+//! Models Kafka and librdkafka as a session sees them: a log for each partition, idempotent
+//! producers with sequence numbers, and delivery reports.
 //!
-//! What a partition has only on its leader can be lost with the leader; what is replicated can be
-//! read and is acknowledged. A leader may forget a producer at any time, and then accepts any sequence
-//! number (`ProducerAppendInfo.checkSequence`). librdkafka sends the batches that it is given in order, up
-//! to five at once, sends them again in order after a retriable error, and gives up with the first other
-//! error (`enable.gapless.guarantee`). When a batch succeeds, it reports the earlier ones as delivered
-//! without an offset (`rd_kafka_dr_implicit_ack`).
+//! Records that only the leader has can be lost with it. Replicated records are readable and are
+//! acknowledged. A leader may forget a producer at any time, and then accepts any sequence number
+//! (`ProducerAppendInfo.checkSequence`). librdkafka sends its batches in order, up to five at once,
+//! resends them in order after a retriable error, and fails at the first other error
+//! (`enable.gapless.guarantee`). When a batch succeeds, librdkafka reports the earlier ones as
+//! delivered without an offset (`rd_kafka_dr_implicit_ack`).
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use outbox_tailer::core::line::{DeliveryError, Report};
 use outbox_tailer::core::progress::Seq;
 
 use crate::server::Event;
-use crate::transactions::{State as Ended, Transactions};
+use crate::transactions::{State as TransactionState, Transactions};
 
 pub const PARTITIONS: usize = 3;
 /// `max.in.flight.requests.per.connection`.
@@ -26,17 +26,17 @@ const BATCH_BYTES: usize = 100;
 /// `RD_KAFKA_OFFSET_INVALID`.
 const NO_OFFSET: i64 = -1001;
 /// `producer.id.expiration.ms`.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(24 * 3600);
+const PRODUCER_EXPIRATION: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Default)]
 pub struct Broker {
     pub partitions: [Partition; PARTITIONS],
     pub producers: Vec<Producer>,
-    /// Ids of which some producer was told that they are stored.
+    /// The ids of the events that were acknowledged to any producer.
     pub acked: Vec<u32>,
-    /// The topic takes events of any size.
+    /// Whether the topic's size limit has been raised, so that it accepts events of any size.
     pub is_mended: bool,
-    /// Large events are in batches with others.
+    /// Whether large events share batches with other events.
     pub mixes: bool,
     pub transactions: Transactions,
 }
@@ -44,43 +44,46 @@ pub struct Broker {
 #[derive(Default)]
 pub struct Partition {
     pub log: Vec<Event>,
-    /// Of each, the transaction that it was written in.
+    /// The Kafka transaction in which each record of `log` was written.
     pub written_in: Vec<Option<usize>>,
-    /// Replicated: everything before is visible and stays.
+    /// The high watermark: the records before it are replicated, visible and durable.
     pub high: usize,
-    /// Where each batch ends.
+    /// The end offset of each batch.
     ends: Vec<usize>,
-    known: HashMap<usize, Known>,
+    known: HashMap<usize, ProducerState>,
 }
 
-/// What a leader knows of a producer.
+/// A partition leader's state for one producer.
 #[derive(Default)]
-struct Known {
-    /// Base sequence, number of records, and end in the log of the batches; the last five count.
+struct ProducerState {
+    /// The base sequence, record count and end offset of each batch. Only the last five are checked
+    /// for duplicates.
     batches: VecDeque<(u32, u32, usize)>,
     last: Duration,
 }
 
 /// One session's producer.
 pub struct Producer {
-    /// The worker's own queues in front of librdkafka, and how many records wait there.
+    /// The worker's own queues in front of librdkafka. `waiting` counts the records in them.
     batches: Batches<Event>,
     waiting: usize,
-    /// The open one.
+    /// The open Kafka transaction, if any.
     pub transaction: Option<usize>,
-    lanes: [Lane; PARTITIONS],
+    queues: [PartitionQueue; PARTITIONS],
     reports: Vec<Report>,
-    /// It has given up and takes nothing more.
+    /// Whether the producer has failed fatally and accepts no more records.
     fatal: bool,
-    /// It has given up some records only; takes nothing until somebody has looked at the reports.
+    /// Whether some records have failed locally. The producer accepts nothing until its reports are
+    /// taken.
     failed_locally: bool,
-    /// Purged, or gone with its process: only what is on the wire can still arrive.
+    /// Whether the producer was purged or its process died. Only requests already on the wire can
+    /// still arrive.
     gone: bool,
 }
 
 /// The queue of one partition.
 #[derive(Default)]
-struct Lane {
+struct PartitionQueue {
     /// Batches that librdkafka has not built a request for yet.
     queue: VecDeque<Vec<(Seq, Event)>>,
     batches: VecDeque<Batch>,
@@ -97,18 +100,18 @@ struct Batch {
 enum State {
     Waiting,
     Sent,
-    /// In the leader's log up to there.
+    /// The batch is in the leader's log and ends at this offset.
     Appended(usize),
-    /// Answered with DUPLICATE_SEQUENCE_NUMBER, although it was never appended.
+    /// The broker answered DUPLICATE_SEQUENCE_NUMBER, although the batch was never appended.
     Duplicate,
-    Refused(Refused),
+    Rejected(Rejected),
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Refused {
-    ForNow,
+enum Rejected {
+    Retriable,
     OutOfOrder,
-    ForGood,
+    Fatal,
     TooLarge,
 }
 
@@ -124,7 +127,7 @@ impl Broker {
             batches: Batches::new(limits),
             waiting: 0,
             transaction: None,
-            lanes: Default::default(),
+            queues: Default::default(),
             reports: Vec::new(),
             fatal: false,
             failed_locally: false,
@@ -133,14 +136,13 @@ impl Broker {
         self.producers.len() - 1
     }
 
-    /// # Errors
-    /// When the producer has given up.
+    /// Queues a record. Fails if the producer has failed or was purged.
     pub fn send(&mut self, producer: usize, partition: usize, seq: Seq, event: Event) -> Result<(), ()> {
         let producer = &mut self.producers[producer];
         if producer.fatal || producer.gone || producer.failed_locally {
             return Err(());
         }
-        // One that fills a batch comes into a batch of its own.
+        // A record that fills a batch is sent in a batch of its own.
         let fills = event.bytes > 0 && !self.mixes;
         let record =
             Queued { seq, bytes: if fills { BATCH_BYTES } else { 1 }, since: Duration::ZERO, record: event };
@@ -168,25 +170,25 @@ impl Broker {
         reports
     }
 
-    /// Drops what is queued; what is on the wire may arrive, but nobody is told.
+    /// Drops the queued records. Requests on the wire may still arrive, but produce no report.
     pub fn purge(&mut self, producer: usize) {
         let producer = &mut self.producers[producer];
         producer.gone = true;
         producer.close();
-        for lane in &mut producer.lanes {
-            lane.queue.clear();
-            lane.batches.retain(|batch| batch.state == State::Sent);
+        for partition_queue in &mut producer.queues {
+            partition_queue.queue.clear();
+            partition_queue.batches.retain(|batch| batch.state == State::Sent);
         }
     }
 
-    /// Everything goes on without a fault.
+    /// Advances every producer and partition without any fault.
     pub fn heal(&mut self, now: Duration) {
         for producer in 0..self.producers.len() {
             for partition in 0..PARTITIONS {
-                if self.producers[producer].lanes[partition].is_idle() {
+                if self.producers[producer].queues[partition].is_idle() {
                     continue;
                 }
-                self.form(producer, partition);
+                self.build_batch(producer, partition);
                 self.transmit(producer, partition);
                 while self.receive(producer, partition, None, now) {}
                 self.replicate(partition, usize::MAX);
@@ -195,13 +197,13 @@ impl Broker {
         }
     }
 
-    /// One thing happens, of those that need no fault.
+    /// Performs one randomly chosen action that is not a fault.
     pub fn step(&mut self, rng: &mut Rng, now: Duration) {
         let Some((producer, partition)) = self.busy(rng) else { return };
         let first = rng.u8(..5);
         for what in first..first + 5 {
             let done = match what % 5 {
-                0 => self.form(producer, partition),
+                0 => self.build_batch(producer, partition),
                 1 => self.transmit(producer, partition),
                 2 => self.receive(producer, partition, None, now),
                 3 => self.replicate(partition, rng.usize(1..4)),
@@ -213,48 +215,50 @@ impl Broker {
         }
     }
 
-    /// Queued records become a batch. This and what follows give whether there was something to do.
-    fn form(&mut self, producer: usize, partition: usize) -> bool {
+    /// Builds a batch from queued records. Like the following actions, returns whether there was
+    /// anything to do.
+    fn build_batch(&mut self, producer: usize, partition: usize) -> bool {
         let producer = &mut self.producers[producer];
-        let lane = &mut producer.lanes[partition];
-        if producer.fatal || lane.queue.is_empty() || lane.batches.len() >= IN_FLIGHT {
+        let partition_queue = &mut producer.queues[partition];
+        if producer.fatal || partition_queue.queue.is_empty() || partition_queue.batches.len() >= IN_FLIGHT {
             return false;
         }
-        let records = lane.queue.pop_front().expect("it is not empty");
-        let base = lane.next_base;
-        lane.next_base += records.len() as u32;
-        lane.batches.push_back(Batch { base, records, state: State::Waiting });
+        let records = partition_queue.queue.pop_front().expect("it is not empty");
+        let base = partition_queue.next_base;
+        partition_queue.next_base += records.len() as u32;
+        partition_queue.batches.push_back(Batch { base, records, state: State::Waiting });
         true
     }
 
-    /// The first waiting batch goes out: after an error, once all after it are back.
+    /// Sends the first waiting batch. After an error, this waits until all later batches have been
+    /// answered.
     fn transmit(&mut self, producer: usize, partition: usize) -> bool {
         let producer = &mut self.producers[producer];
-        let batches = &mut producer.lanes[partition].batches;
+        let batches = &mut producer.queues[partition].batches;
         let Some(first) = batches.iter().position(|b| b.state == State::Waiting) else { return false };
         let is_free = batches.iter().skip(first).all(|b| b.state == State::Waiting)
-            && batches.iter().take(first).all(|b| !matches!(b.state, State::Refused(_)));
+            && batches.iter().take(first).all(|b| !matches!(b.state, State::Rejected(_)));
         if is_free && !producer.fatal {
             batches[first].state = State::Sent;
         }
         is_free && !producer.fatal
     }
 
-    /// The leader takes the oldest batch on the wire, or refuses it.
+    /// Lets the leader append or reject the oldest batch on the wire.
     fn receive(&mut self, producer: usize, partition: usize, fault: Option<State>, now: Duration) -> bool {
         let id = producer;
         let producer = &mut self.producers[producer];
-        let batches = &mut producer.lanes[partition].batches;
+        let batches = &mut producer.queues[partition].batches;
         let Some(at) = batches.iter().position(|b| b.state == State::Sent) else { return false };
         let batch = &mut batches[at];
         let transaction = producer.transaction;
-        let is_fenced = transaction.is_some() && self.transactions.state(transaction) != Ended::Open;
+        let is_fenced = transaction.is_some() && self.transactions.state(transaction) != TransactionState::Open;
         let is_large = |(_, event): &(Seq, Event)| event.bytes > 0 && !event.is_letter();
         batch.state = match fault {
             Some(fault) => fault,
-            None if is_fenced => State::Refused(Refused::ForGood),
+            None if is_fenced => State::Rejected(Rejected::Fatal),
             None if !self.is_mended && batch.records.iter().any(is_large) => {
-                State::Refused(Refused::TooLarge)
+                State::Rejected(Rejected::TooLarge)
             }
             None => self.partitions[partition].append(id, transaction, batch, now),
         };
@@ -267,7 +271,8 @@ impl Broker {
     fn replicate(&mut self, partition: usize, records: usize) -> bool {
         let partition = &mut self.partitions[partition];
         let before = partition.high;
-        // Followers copy whole batches. Without transactions a part is allowed, too: more comes again then.
+        // Followers copy whole batches. Without transactions the model also allows a partial batch,
+        // which causes more duplicates.
         let wanted = partition.high.saturating_add(records).min(partition.log.len());
         let is_whole = partition.written_in.last().copied().flatten().is_some();
         let end = partition.ends.iter().copied().find(|end| is_whole && *end >= wanted);
@@ -275,12 +280,13 @@ impl Broker {
         partition.high > before
     }
 
-    /// The oldest answer arrives.
+    /// Delivers the oldest response to the producer.
     fn respond(&mut self, producer: usize, partition: usize) -> bool {
         let high = self.partitions[partition].high;
         let producer = &mut self.producers[producer];
-        let batches = &mut producer.lanes[partition].batches;
-        // Answers come in the order of the requests; those before have been answered with an error.
+        let batches = &mut producer.queues[partition].batches;
+        // Responses arrive in request order. Any earlier batches have already been answered with an
+        // error.
         let Some(at) = batches.iter().position(|b| b.state != State::Waiting) else { return false };
         match batches[at].state {
             State::Appended(end) if end <= high => {
@@ -299,48 +305,49 @@ impl Broker {
                 let batch = batches.remove(at).expect("it is there");
                 producer.reports.extend(batch.records.iter().map(|(seq, _)| delivered(*seq, NO_OFFSET)));
             }
-            State::Refused(Refused::ForNow) => batches[at].state = State::Waiting,
-            State::Refused(Refused::OutOfOrder) if at > 0 => batches[at].state = State::Waiting,
-            State::Refused(Refused::TooLarge) => {
+            State::Rejected(Rejected::Retriable) => batches[at].state = State::Waiting,
+            State::Rejected(Rejected::OutOfOrder) if at > 0 => batches[at].state = State::Waiting,
+            State::Rejected(Rejected::TooLarge) => {
                 let batch = batches.remove(at).expect("it is there");
                 assert!(batch.records.len() == 1 || self.mixes, "a large event is alone");
                 producer.reports.extend(batch.records.iter().map(|(seq, event)| too_large(*seq, event)));
                 producer.give_up(partition);
             }
-            State::Refused(_) => producer.give_up(partition),
+            State::Rejected(_) => producer.give_up(partition),
             _ => return false,
         }
         true
     }
 
-    /// Where there is something to do.
+    /// Picks a random producer and partition that have work to do.
     fn busy(&self, rng: &mut Rng) -> Option<(usize, usize)> {
-        let lanes = self.producers.iter().enumerate().flat_map(|(producer, of)| {
-            of.lanes.iter().enumerate().map(move |(partition, lane)| (producer, partition, lane))
+        let queues = self.producers.iter().enumerate().flat_map(|(producer, of)| {
+            of.queues.iter().enumerate().map(move |(partition, partition_queue)| (producer, partition, partition_queue))
         });
-        let busy: Vec<_> = lanes.filter(|(_, _, lane)| !lane.is_idle()).map(|(p, n, _)| (p, n)).collect();
+        let busy: Vec<_> = queues.filter(|(_, _, partition_queue)| !partition_queue.is_idle()).map(|(p, n, _)| (p, n)).collect();
         rng.choice(busy)
     }
 
-    /// A fault of some kind, at some producer or partition.
+    /// Injects a random fault at a random producer or partition.
     pub fn fault(&mut self, rng: &mut Rng, now: Duration) {
         let Some((producer, partition)) = self.busy(rng) else { return };
         match rng.u8(..16) {
             0..5 => {
-                let _ = self.receive(producer, partition, Some(State::Refused(Refused::ForNow)), now);
+                let _ = self.receive(producer, partition, Some(State::Rejected(Rejected::Retriable)), now);
             }
             5..8 => self.lose_connections(Some(producer), partition, rng, now),
             8 | 9 => self.lose_leader(partition, rng, now),
             10 if rng.u8(..) < 100 => {
-                let _ = self.receive(producer, partition, Some(State::Refused(Refused::ForGood)), now);
+                let _ = self.receive(producer, partition, Some(State::Rejected(Rejected::Fatal)), now);
             }
-            10 => self.lose_patience(producer, partition),
+            10 => self.time_out(producer, partition),
             11 => self.fail_locally(producer, partition),
             12 if rng.u8(..) < 60 => {
                 let _ = self.receive(producer, partition, Some(State::Duplicate), now);
             }
             12 => {
-                // A recreated topic. The log stays as the record of what consumers have read.
+                // The topic is recreated. The model keeps the log, as the record of what consumers
+                // have read.
                 self.lose_leader(partition, rng, now);
                 self.forget_producers(partition);
             }
@@ -348,17 +355,17 @@ impl Broker {
         }
     }
 
-    /// `producer.id.expiration.ms` can be any time, but spares producers with an open transaction
-    /// (`ProducerStateManager.isProducerExpired`).
+    /// Expires the partition's producer state. `producer.id.expiration.ms` can have any value, but
+    /// it spares producers with an open transaction (`ProducerStateManager.isProducerExpired`).
     fn forget_producers(&mut self, partition: usize) {
         let Partition { known, written_in, .. } = &mut self.partitions[partition];
-        let is_open = |transaction: &Option<usize>| self.transactions.state(*transaction) == Ended::Open;
+        let is_open = |transaction: &Option<usize>| self.transactions.state(*transaction) == TransactionState::Open;
         if !written_in.iter().rev().any(is_open) {
             known.clear();
         }
     }
 
-    /// Requests on the wire arrive or not, answers do not.
+    /// Drops connections: requests on the wire may or may not arrive, and all responses are lost.
     fn lose_connections(&mut self, only: Option<usize>, partition: usize, rng: &mut Rng, now: Duration) {
         for producer in 0..self.producers.len() {
             if only.is_some_and(|only| only != producer) {
@@ -368,15 +375,15 @@ impl Broker {
                 self.receive(producer, partition, None, now);
             }
             let producer = &mut self.producers[producer];
-            let lane = &mut producer.lanes[partition];
+            let partition_queue = &mut producer.queues[partition];
             if producer.gone {
-                lane.batches.clear();
+                partition_queue.batches.clear();
             }
-            lane.batches.iter_mut().for_each(|batch| batch.state = State::Waiting);
+            partition_queue.batches.iter_mut().for_each(|batch| batch.state = State::Waiting);
         }
     }
 
-    /// Another replica leads, without what was not replicated.
+    /// Elects another replica as the leader, which loses the records that were not replicated.
     fn lose_leader(&mut self, partition: usize, rng: &mut Rng, now: Duration) {
         self.lose_connections(None, partition, rng, now);
         let partition = &mut self.partitions[partition];
@@ -390,31 +397,31 @@ impl Broker {
         partition.known.retain(|_, known| !known.batches.is_empty());
     }
 
-    /// The producer reports the first batch as failed, whatever became of it.
-    fn lose_patience(&mut self, producer: usize, partition: usize) {
+    /// Makes the producer report its first batch as failed, whether or not the broker appended it.
+    fn time_out(&mut self, producer: usize, partition: usize) {
         let producer = &mut self.producers[producer];
-        if !producer.gone && !producer.lanes[partition].batches.is_empty() {
+        if !producer.gone && !producer.queues[partition].batches.is_empty() {
             producer.give_up(partition);
         }
     }
 
-    /// What was never sent is given up; the producer itself goes on.
+    /// Fails records that were never sent, without a fatal error in the producer.
     fn fail_locally(&mut self, producer: usize, partition: usize) {
         let producer = &mut self.producers[producer];
-        let lane = &mut producer.lanes[partition];
-        if lane.batches.is_empty() && !lane.queue.is_empty() {
+        let partition_queue = &mut producer.queues[partition];
+        if partition_queue.batches.is_empty() && !partition_queue.queue.is_empty() {
             producer.failed_locally = true;
-            producer.reports.extend(lane.queue.drain(..).flatten().map(|(seq, _)| failed(seq)));
+            producer.reports.extend(partition_queue.queue.drain(..).flatten().map(|(seq, _)| failed(seq)));
         }
     }
 
-    /// Brokers forget a producer that was idle for a day; nothing stays on the wire for so long.
+    /// Expires producers that were idle for a day. No request stays on the wire for that long.
     pub fn forget(&mut self, now: Duration) {
         for producer in self.producers.iter_mut().filter(|producer| producer.gone) {
-            producer.lanes.iter_mut().for_each(|lane| lane.batches.clear());
+            producer.queues.iter_mut().for_each(|partition_queue| partition_queue.batches.clear());
         }
         for partition in &mut self.partitions {
-            partition.known.retain(|_, known| now < known.last + FORGOTTEN_AFTER);
+            partition.known.retain(|_, known| now < known.last + PRODUCER_EXPIRATION);
         }
     }
 }
@@ -428,7 +435,7 @@ impl Partition {
                 return State::Appended(*end);
             }
             if known.batches.back().is_some_and(|(base, count, _)| base + count != batch.base) {
-                return State::Refused(Refused::OutOfOrder);
+                return State::Rejected(Rejected::OutOfOrder);
             }
         }
         self.log.extend(batch.records.iter().map(|(_, event)| *event));
@@ -443,14 +450,14 @@ impl Partition {
 
 impl Producer {
     pub fn is_idle(&self) -> bool {
-        self.waiting == 0 && self.lanes.iter().all(Lane::is_idle)
+        self.waiting == 0 && self.queues.iter().all(PartitionQueue::is_idle)
     }
 
     fn dispatch(&mut self) {
         while let Some(batch) = self.batches.next_batch(Duration::ZERO) {
             self.waiting -= batch.records.len();
             let records = batch.records.into_iter().map(|queued| (queued.seq, queued.record));
-            self.lanes[batch.partition as usize].queue.push_back(records.collect());
+            self.queues[batch.partition as usize].queue.push_back(records.collect());
         }
     }
 
@@ -467,19 +474,19 @@ impl Producer {
     fn give_up(&mut self, partition: usize) {
         self.fatal = true;
         for at in 0..PARTITIONS {
-            let lane = &mut self.lanes[(partition + at) % PARTITIONS];
-            for batch in &mut lane.batches {
+            let partition_queue = &mut self.queues[(partition + at) % PARTITIONS];
+            for batch in &mut partition_queue.batches {
                 self.reports.extend(batch.records.iter().map(|(seq, _)| failed(*seq)));
             }
-            self.reports.extend(lane.queue.drain(..).flatten().map(|(seq, _)| failed(seq)));
-            // On the wire it may arrive; nobody is told a second time.
-            lane.batches.retain(|batch| batch.state == State::Sent);
+            self.reports.extend(partition_queue.queue.drain(..).flatten().map(|(seq, _)| failed(seq)));
+            // A batch on the wire may still arrive, but produces no second report.
+            partition_queue.batches.retain(|batch| batch.state == State::Sent);
         }
         self.gone = true;
     }
 }
 
-impl Lane {
+impl PartitionQueue {
     fn is_idle(&self) -> bool {
         self.queue.is_empty() && self.batches.is_empty()
     }
@@ -490,7 +497,7 @@ fn delivered(seq: Seq, offset: i64) -> Report {
 }
 
 fn failed(seq: Seq) -> Report {
-    Report::Failed { seq, why: Box::new(DeliveryError::Other("the broker does not take it".to_owned())) }
+    Report::Failed { seq, why: Box::new(DeliveryError::Other("delivery failed".to_owned())) }
 }
 
 fn too_large(seq: Seq, event: &Event) -> Report {

@@ -1,17 +1,17 @@
-//! The simulator: the real core, and models of all it talks to, under every fault that the models
-//! know, in virtual time. One seed is one history.
+//! The simulator runs the real core against models of PostgreSQL and Kafka, in virtual time and
+//! with injected faults. Each seed determines one history.
 //!
-//! - [`server`]: PostgreSQL with slot, walsender and position row.
-//! - [`broker`]: partitions, idempotent producers, delivery reports.
-//! - [`transactions`]: those of Kafka, in histories of their own.
-//! - [`worker`]: a process that does what the real `Opening` and `Line` say.
-//! - [`aside`]: events that cannot be published, and who has them delivered.
-//! - [`recovery`]: ids that are issued again, and `recover` at the end of each history.
-//! - [`world`]: what happens next, other hands, and what must hold at each step and in the end.
+//! - [`server`]: PostgreSQL with its slot, walsender and position row.
+//! - [`broker`]: partitions, idempotent producers and delivery reports.
+//! - [`transactions`]: Kafka transactions, which only the `exactly_once` histories use.
+//! - [`worker`]: a process that follows the real `Startup` and `SessionState`.
+//! - [`quarantine`]: unpublishable events, and an operator who retries them.
+//! - [`recovery`]: reissued ids, and a `recover` at the end of each history.
+//! - [`world`]: the scheduler, external changes, and the invariants at each step and at the end.
 //!
 //! ```text
-//! make sim SEEDS=1000000 SEED=1      any number of histories
-//! make sim SEEDS=1 SEED=4711 TRACE=1 one again, step by step
+//! make sim SEEDS=1000000 SEED=1      run many histories
+//! make sim SEEDS=1 SEED=4711 TRACE=1 trace one history step by step
 //! ```
 
 mod aside;
@@ -57,32 +57,38 @@ fn history(seed: u64, exactly_once: bool, trace: bool) -> Result<Ended, String> 
     catch_unwind(AssertUnwindSafe(|| world.run())).map_err(|_| LAST_PANIC.with_borrow(String::clone))
 }
 
-/// What the simulator has found in the real code, by the mutant that brings it back. The patch names a history that shows
-/// it, for as long as core and models make the same choices; `scripts/mutants.sh` sees whether it still does.
-const FOUND: [&str; 9] = [
-    // `recover` took a record of a sibling timeline for a row that was older than the last position update.
+/// The bugs that the simulator has found, each named by the mutant patch that reintroduces it. A
+/// patch includes a seed that exposes the bug as long as the core and the models make the same
+/// choices, which `scripts/mutants.sh` verifies.
+const FIXED_BUGS: [&str; 9] = [
+    // `recover` accepted a record from a sibling timeline as proof for a row older than the last
+    // position update.
     "record-of-unknown-age-is-old",
-    // The row was read before the witness: a worker that was slower than another one took it for a clone.
+    // The position row was read before the witness record, so the slower of two workers mistook the
+    // server for a clone.
     "row-before-witness",
-    // A slot synchronised ahead of the row was refused before the witness was asked.
+    // A slot synchronized ahead of the position row was refused before the witness record was read.
     "judge-without-witness",
-    // The row stayed behind such a slot, and the second start after the failover was refused.
+    // The position row was left behind such a slot, so the second start after a failover was
+    // refused.
     "start-behind-the-slot",
-    // An epoch that was given twice, on both sides of a failover, was taken for ours.
+    // An epoch that was issued on both sides of a failover was mistaken for this worker's own.
     "epoch-without-instance",
     // A second batch overtook the first at a broker that had forgotten the producer.
     "two-batches-in-flight",
-    // A record written late took the witness back, and a restored copy was not recognised.
+    // A late write moved the witness record backwards, so a restored copy was not detected.
     "witness-goes-back",
-    // The next worker did not know how far events were set aside. After a failover they were missing, and nobody told.
+    // The next worker did not know the LSN of the last quarantined event, so a failover lost such
+    // events unreported.
     "set-aside-by-another-worker",
-    // The same of a worker without a witness that had taken the row, and lost the server before its session began.
+    // Quarantined events were also lost unreported if a worker without a witness claimed the
+    // position row and lost the server before its session began.
     "position-remembered-alone",
 ];
 
 #[test]
-fn what_was_found_stays_mended() {
-    for mutant in FOUND {
+fn the_seeds_of_fixed_bugs_pass() {
+    for mutant in FIXED_BUGS {
         let patch = format!("{}/tests/sim/mutants/{mutant}.patch", env!("CARGO_MANIFEST_DIR"));
         let patch = std::fs::read_to_string(patch).unwrap();
         let seed = patch.lines().find_map(|line| line.strip_prefix("SEED=")).expect("a seed in the patch");
@@ -91,21 +97,21 @@ fn what_was_found_stays_mended() {
 }
 
 #[test]
-fn every_history_keeps_the_promise() {
-    keep_the_promise(variable("SEEDS", 5_000), false);
+fn every_history_satisfies_the_invariants() {
+    run_histories(variable("SEEDS", 5_000), false);
 }
 
-/// Where the same seed is another history.
+/// With `exactly_once`, the same seed gives a different history.
 #[test]
-fn every_history_with_exactly_once_keeps_the_promise() {
-    keep_the_promise(variable("SEEDS", 5_000).div_ceil(4), true);
+fn every_history_with_exactly_once_satisfies_the_invariants() {
+    run_histories(variable("SEEDS", 5_000).div_ceil(4), true);
 }
 
-/// Each takes all processors, and what panics say.
-static TURN: Mutex<()> = Mutex::new(());
+/// Serializes the runs, because each one uses all processors and replaces the panic hook.
+static RUN_LOCK: Mutex<()> = Mutex::new(());
 
-fn keep_the_promise(seeds: u64, exactly_once: bool) {
-    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+fn run_histories(seeds: u64, exactly_once: bool) {
+    let _guard = RUN_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let (first, trace) = (variable("SEED", 1), variable("TRACE", 0) > 0);
     let enough = variable("VIOLATIONS", 20);
     std::panic::set_hook(Box::new(|info| LAST_PANIC.set(info.to_string())));
@@ -164,5 +170,5 @@ fn keep_the_promise(seeds: u64, exactly_once: bool) {
         println!("sim: seed {seed}: {}", why.replace('\n', " "));
         println!("sim:   again: make sim SEEDS=1 SEED={seed} TRACE=1");
     }
-    assert!(totals.violations.is_empty(), "{} histories break the promise", totals.violations.len());
+    assert!(totals.violations.is_empty(), "{} histories violate an invariant", totals.violations.len());
 }

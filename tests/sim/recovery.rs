@@ -1,4 +1,5 @@
-//! Ids that a sequence issues again after the server has lost history, and a `recover` that has to cope with them.
+//! Models a sequence that reissues ids after the server has lost history, and a `recover` that must
+//! handle them.
 //!
 //! [`Event::id`] identifies an event across all histories, and only the oracle may use it. `recover` sees the key and the value
 //! of the sequence. A transaction's id is the LSN of its first row: like a real one it grows, and recurs after a failover.
@@ -18,7 +19,7 @@ const TOPIC: &str = "events";
 #[derive(Debug, Clone, Default)]
 pub struct Counters {
     sequence: u32,
-    /// The transaction that last moved the position, and the server's incarnation then.
+    /// The transaction that last advanced the position, and the server's incarnation at that time.
     position_update: (u64, u32),
 }
 
@@ -28,7 +29,7 @@ impl Server {
         self.counters.sequence
     }
 
-    /// Notes that the next transaction moves the position.
+    /// Notes that the next transaction advances the position.
     pub fn position_moves(&mut self) {
         self.counters.position_update = (self.end, self.incarnation);
     }
@@ -92,11 +93,12 @@ fn unproven(env: &Env, forks: &[Fork], topic: &[Event]) -> Vec<Event> {
 
 /// Runs `recover` on a copy of the topic as it is at the end of a history.
 ///
-/// `is_torn`: a late EndTxn has committed events without their witness record. The real producer prevents that (`kafka::end_txn`),
-/// and the real `recover` relies on it.
+/// `is_torn` means that a late EndTxn has committed events without their witness record. The real
+/// producer prevents that (`kafka::end_txn`), and the real `recover` relies on it.
 ///
 /// # Panics
-/// If it skips an event that was never published, duplicates one although no history can be lost, or repeats itself in a rerun.
+/// Panics if `recover` skips an event that was never published, duplicates one although no history
+/// can be lost, or publishes again in a second run.
 pub fn recover(env: &Env, is_torn: bool) {
     let mut topic: Vec<Event> = Vec::new();
     for partition in &env.broker.partitions {

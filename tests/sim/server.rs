@@ -1,5 +1,5 @@
-//! A PostgreSQL server as far as the worker sees it: committed transactions in the order of their
-//! commits, the slot, its walsender, and the position row.
+//! Models a PostgreSQL server as the worker sees it: transactions in commit order, the replication
+//! slot, its walsender, and the position row.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -14,7 +14,7 @@ use crate::aside::{Parked, Refused};
 use crate::recovery::Counters;
 use crate::wire::{self, OTHER_OID, OUTBOX_OID};
 
-/// Room that a commit record takes, and after it the next record begins.
+/// The size of a commit record in the WAL.
 const COMMIT_BYTES: u64 = 40;
 
 /// One row of the outbox.
@@ -22,7 +22,7 @@ const COMMIT_BYTES: u64 = 40;
 pub struct Event {
     pub id: u32,
     pub key: u8,
-    /// Of its payload.
+    /// The size of the payload.
     pub bytes: u16,
 }
 
@@ -30,7 +30,7 @@ pub struct Event {
 pub struct Transaction {
     pub commit_lsn: u64,
     pub end_lsn: u64,
-    /// With the LSN of each; `None` is a row of another published table.
+    /// Each row with its LSN. `None` is a row of another published table.
     pub rows: Vec<(u64, Option<Event>)>,
 }
 
@@ -43,11 +43,12 @@ impl Transaction {
 #[derive(Debug, Clone)]
 pub struct Slot {
     pub confirmed: u64,
-    /// What a crash goes back to: confirmations are saved now and then only.
+    /// The confirmed LSN on disk, to which a crash reverts. The server only saves it occasionally.
     pub saved: u64,
-    /// The connection whose walsender has it.
+    /// The connection whose walsender is using the slot.
     pub active: Option<usize>,
-    /// For a copy without a saved snapshot: where decoding becomes consistent. It skips every commit before that.
+    /// The LSN at which decoding becomes consistent, for a copied slot without a saved snapshot.
+    /// Every earlier commit is skipped.
     pub consistent_point: Option<u64>,
 }
 
@@ -57,7 +58,7 @@ pub struct Row {
     pub position: u64,
     pub epoch: i64,
     pub instance: String,
-    /// `handover --seal`: the stream has ended here.
+    /// Whether `handover --seal` has ended streaming on this server.
     pub sealed: bool,
 }
 
@@ -65,29 +66,30 @@ pub struct Row {
 pub struct Server {
     pub timeline: u32,
     pub history: Vec<(u32, Lsn)>,
-    /// End of the WAL.
+    /// The end of the WAL.
     pub end: u64,
     pub open: Vec<Vec<(u64, Option<Event>)>>,
     pub committed: Vec<Rc<Transaction>>,
-    /// End of the last commit that is not of the position row: where we are a standby, somebody waits until
-    /// the slot has confirmed it.
+    /// The end of the last commit other than a position update. If the worker counts as a
+    /// synchronous standby, that commit waits until the slot has confirmed this LSN.
     pub awaited: u64,
     pub slot: Option<Slot>,
     pub row: Row,
     /// `outbox_tailer.set_aside`.
     pub parked: Vec<Parked>,
     pub refused: Vec<Refused>,
-    /// Changes when every connection of before is gone.
+    /// A counter that changes whenever all existing connections are lost.
     pub incarnation: u32,
-    /// Version 14 streams a Begin and a Commit for a transaction without a published row.
+    /// Whether a transaction without published rows is streamed as Begin and Commit, as in
+    /// PostgreSQL 14.
     pub streams_empty: bool,
-    /// Standbys get the slot as a copy of its state file, as under Patroni.
+    /// Whether standby servers get the slot as a copy of its state file, as under Patroni.
     pub copies_slots: bool,
     pub counters: Counters,
 }
 
 impl Server {
-    /// As `init` leaves it.
+    /// Creates a server in the state that `init` leaves.
     pub fn new(streams_empty: bool) -> Self {
         let start = 1000;
         Server {
@@ -125,7 +127,8 @@ impl Server {
         self.committed.push(Rc::new(Transaction { commit_lsn, end_lsn: self.end, rows }));
     }
 
-    /// The one statement that moves the position: compare-and-swap on epoch and old LSN.
+    /// Advances the position with a compare-and-swap on the epoch and the old LSN, and returns
+    /// whether it succeeded.
     pub fn advance(&mut self, epoch: i64, from: u64, to: u64) -> bool {
         let moves = self.row.epoch == epoch && self.row.position == from;
         if moves {
@@ -137,7 +140,7 @@ impl Server {
         moves
     }
 
-    /// Power is back: what was not saved is gone.
+    /// Restarts the server. With `rewinds`, the slot loses the confirmations that were not saved.
     pub fn restart(&mut self, rewinds: bool) {
         self.open.clear();
         self.incarnation += 1;
@@ -150,7 +153,7 @@ impl Server {
         }
     }
 
-    /// A standby that had replayed so much becomes the primary.
+    /// Promotes this standby server at the end of the WAL that it has replayed.
     pub fn promote(&mut self, incarnation: u32) {
         self.history.push((self.timeline, Lsn::from(self.end)));
         self.timeline += 1;
@@ -158,7 +161,8 @@ impl Server {
         self.restart(false);
         self.incarnation = incarnation;
         if let Some(slot) = self.slot.as_mut().filter(|_| self.copies_slots) {
-            // Any record between two commits can be the one, from shortly before the confirmed LSN to the end of the WAL.
+            // The consistent point can be any record between two commits, from shortly before the
+            // confirmed LSN to the end of the WAL.
             let ends = self.committed.iter().map(|t| t.end_lsn).chain([slot.confirmed, self.end]);
             let candidates: Vec<u64> = ends.filter(|lsn| lsn + 500 >= slot.confirmed).collect();
             slot.consistent_point = slot.consistent_point.max(Rng::with_seed(self.end).choice(candidates));
@@ -206,7 +210,7 @@ impl Server {
         })
     }
 
-    /// The last transaction with an outbox row.
+    /// Returns the end LSN of the last transaction with an outbox row.
     pub fn last_event_end(&self) -> u64 {
         let with_event = self.committed.iter().rev().find(|t| t.events().next().is_some());
         with_event.map_or(0, |t| t.end_lsn)
@@ -230,7 +234,7 @@ pub enum Message {
     Keepalive { wal_end: u64, reply_requested: bool },
 }
 
-/// The process that serves a connection.
+/// Returns the PID of the walsender that serves a connection.
 pub fn walsender(connection: usize) -> i32 {
     connection as i32
 }
@@ -238,32 +242,35 @@ pub fn walsender(connection: usize) -> i32 {
 /// One replication connection, with the walsender at the other end.
 pub struct Connection {
     pub server: usize,
-    /// Sent, and not read yet.
+    /// The messages that the server has sent and the worker has not read yet.
     pub socket: VecDeque<Message>,
-    /// On their way to the server.
+    /// The status updates that the worker has sent and the server has not read yet.
     pub statuses: VecDeque<Status>,
-    /// The server is gone from it: what is in the socket can still be read.
+    /// Whether the server has closed the connection. Messages in the socket can still be read.
     pub closed: bool,
-    /// The client is gone from it; the server may not know yet.
+    /// Whether the client has dropped the connection, which the server might not know yet.
     pub abandoned: bool,
-    /// Nothing passes any more, and nobody is told.
+    /// Whether the network silently drops all traffic.
     pub black_hole: bool,
-    /// Where the stream began.
+    /// The LSN at which the stream began.
     pub start: u64,
-    /// What the walsender sends before the first transaction.
+    /// The signals that the walsender sends before the first transaction.
     pub signals: Vec<Signal>,
-    /// What may be confirmed by this connection: ends of commits and keepalives between them.
+    /// The LSNs that this connection may confirm: the ends of commits, and keepalives between
+    /// transactions.
     pub confirmable: BTreeSet<u64>,
-    /// The most that was sent.
+    /// The highest LSN that was sent.
     sent: u64,
-    /// The next transaction to send, and what is left to send of the one being sent.
+    /// The index of the next transaction to send. `rest` holds the unsent messages of the current
+    /// one.
     next: usize,
     rest: VecDeque<Message>,
     described: bool,
 }
 
 impl Connection {
-    /// `START_REPLICATION`: at the requested LSN, the confirmed one or the consistent point, whichever is greatest.
+    /// Runs `START_REPLICATION` from the requested LSN, the confirmed LSN or the consistent point,
+    /// whichever is greatest.
     pub fn start(server: &Server, index: usize, requested: u64) -> Self {
         let start = server
             .slot
@@ -286,15 +293,15 @@ impl Connection {
         }
     }
 
-    /// The walsender puts one more message into the socket, if it has one.
+    /// Lets the walsender put its next message, if any, into the socket.
     pub fn send(&mut self, server: &Server, rng: &mut Rng) {
         if self.closed || self.black_hole {
             return;
         }
         let reply_requested = rng.u8(..) < 40;
         if !self.rest.is_empty() {
-            // Inside a transaction: only the end of the WAL that was read is known, not that all
-            // before it was sent (the protocol's own words: the current end of WAL on the server).
+            // Inside a transaction, a keepalive does not mean that everything before it was sent.
+            // The protocol only defines its LSN as the current end of WAL on the server.
             if rng.u8(..) < 25 {
                 let wal_end = rng.u64(self.sent..=server.end);
                 self.socket.push_back(Message::Keepalive { wal_end, reply_requested });
@@ -310,7 +317,7 @@ impl Connection {
             self.sent = self.sent.max(transaction.end_lsn);
         }
         let transaction = server.committed.get(self.next);
-        // What lies between commits is read without sending anything.
+        // The WAL between commits is read without sending anything.
         let read_to = transaction.map_or(server.end, |t| t.commit_lsn);
         if rng.u8(..) < 50 || (transaction.is_none() && self.sent < read_to) {
             self.sent = rng.u64(self.sent..=read_to).max(self.sent);
@@ -329,7 +336,7 @@ impl Connection {
         }
     }
 
-    /// The server takes note of one status. Gives what the slot is confirmed up to by it.
+    /// Processes one status update, and returns the slot's new confirmed LSN if it has advanced.
     pub fn hear(&mut self, server: &mut Server, rng: &mut Rng) -> Option<u64> {
         let status = self.statuses.pop_front()?;
         let slot = server.slot.as_mut()?;
@@ -339,7 +346,7 @@ impl Connection {
         }
         slot.confirmed = flushed;
         if rng.u8(..) < 80 {
-            slot.saved = flushed; // the restart point moved, too
+            slot.saved = flushed; // restart_lsn advanced too, which saves the slot
         }
         Some(flushed)
     }

@@ -1,7 +1,7 @@
-//! Kafka transactions, as the session and whoever reads committed records see them.
+//! Models Kafka transactions as a session and a `read_committed` consumer see them.
 //!
-//! One `transactional.id` for all workers of the slot, a clone's too. What a transaction has written is in the log at once, and
-//! hides what follows it until it is committed or aborted.
+//! All workers of the slot, including a clone's, share one `transactional.id`. A transaction's
+//! records are in the log immediately, and hide all later records until it is committed or aborted.
 
 use outbox_tailer::core::start_check::Held;
 
@@ -10,9 +10,9 @@ use crate::broker::Broker;
 #[derive(Default)]
 pub struct Transactions {
     all: Vec<Transaction>,
-    /// Who has the `transactional.id`.
+    /// The producer that currently owns the `transactional.id`.
     producer: Option<usize>,
-    /// A producer that has repeated an EndTxn request, whose first copy is still on its way.
+    /// A producer that has retried an EndTxn request whose first copy is still in transit.
     repeated: Option<usize>,
 }
 
@@ -29,7 +29,7 @@ pub enum State {
     Aborted,
 }
 
-/// A request to commit that may still arrive although nobody waits for the answer.
+/// A commit request that may still arrive although its session has ended.
 pub struct Late {
     transaction: usize,
     pub record: Held,
@@ -59,7 +59,8 @@ impl Transactions {
 }
 
 impl Broker {
-    /// `init_transactions`: whoever had the `transactional.id` is fenced off, and its open transaction aborted.
+    /// Models `init_transactions`: fences the previous owner of the `transactional.id` and aborts
+    /// its open transaction.
     pub fn fence(&mut self) -> usize {
         self.abort();
         let producer = self.connect();
@@ -68,7 +69,7 @@ impl Broker {
         producer
     }
 
-    /// The coordinator gives up what is open (`transaction.timeout.ms`), or is asked to.
+    /// Aborts the open transaction, on request or after `transaction.timeout.ms`.
     pub fn abort(&mut self) {
         let owner = self.transactions.producer;
         if let Some(transaction) = owner.and_then(|owner| self.producers[owner].transaction) {
@@ -76,7 +77,8 @@ impl Broker {
         }
     }
 
-    /// `None`: records are still on their way. Else whether the transaction is committed.
+    /// Tries to commit, and returns whether that succeeded. Returns `None` while records are still
+    /// in flight.
     pub fn commit(&mut self, producer: usize) -> Option<bool> {
         let transaction = self.producers[producer].transaction?;
         if self.producers[producer].has_given_up()
@@ -87,12 +89,12 @@ impl Broker {
         if !self.producers[producer].is_idle() {
             return None;
         }
-        self.take_for_committed(transaction);
+        self.mark_committed(transaction);
         self.producers[producer].transaction = Some(self.transactions.begin());
         Some(true)
     }
 
-    fn take_for_committed(&mut self, transaction: usize) -> bool {
+    fn mark_committed(&mut self, transaction: usize) -> bool {
         let is_committed = self.transactions.end(transaction, State::Committed);
         if is_committed {
             self.acked.append(&mut self.transactions.all[transaction].stored);
@@ -100,7 +102,7 @@ impl Broker {
         is_committed
     }
 
-    /// The request of a session that is gone, if all its records had arrived.
+    /// Returns the commit request of a session that has ended, if all of its records had arrived.
     pub fn late_commit(&self, producer: usize, record: Held) -> Option<Late> {
         let is_sent = self.producers[producer].is_idle() && !self.producers[producer].has_given_up();
         let transaction = self.producers[producer].transaction.filter(|_| is_sent)?;
@@ -113,14 +115,15 @@ impl Broker {
         self.transactions.repeated = Some(producer);
     }
 
-    /// Delivers the first copy, which commits whatever the producer's open transaction holds. Returns the producer if so.
+    /// Delivers the first copy of a retried EndTxn, which commits whatever the producer's open
+    /// transaction holds. Returns the producer if that happened.
     pub fn deliver_repeated_end_txn(&mut self) -> Option<usize> {
         let producer = self.transactions.repeated.take()?;
-        self.take_for_committed(self.producers[producer].transaction?).then_some(producer)
+        self.mark_committed(self.producers[producer].transaction?).then_some(producer)
     }
 
-    /// It arrives, unless somebody was quicker.
+    /// Delivers a late commit request, and returns whether its transaction was still open.
     pub fn arrives(&mut self, late: &Late) -> bool {
-        self.take_for_committed(late.transaction)
+        self.mark_committed(late.transaction)
     }
 }

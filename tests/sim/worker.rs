@@ -1,7 +1,8 @@
-//! The worker process: what it does is asked of the core (`Opening`, `Line`); here it is done to the models.
+//! Models the worker process, which applies the decisions of the real `Startup` and `SessionState`
+//! to the models.
 //!
-//! [`Worker::step`] is one step of the way to a stream, or one turn of the session's loop; a crash, a
-//! stall or another worker can come between any two.
+//! [`Worker::step`] performs one startup step or one iteration of the session's loop. A crash, a
+//! stall or another worker can intervene between any two steps.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -33,13 +34,13 @@ pub struct Worker {
     pub phase: Phase,
     pub stalled: bool,
     opening: Opening<()>,
-    /// How far the last session has published, by its own account.
+    /// The position that the previous session persisted, as far as this worker knows.
     published: Lsn,
     wait_until: Duration,
 }
 
 pub enum Phase {
-    /// No process.
+    /// The process is not running.
     Down,
     Idle,
     Starting(Box<Start>),
@@ -47,7 +48,7 @@ pub enum Phase {
     Refused,
 }
 
-/// What a start has at hand besides what the core knows.
+/// The state of a startup attempt that the core does not hold.
 pub struct Start {
     incarnation: u32,
     row: Option<Row>,
@@ -56,7 +57,7 @@ pub struct Start {
     taken: Option<Taken>,
     asides: Option<Asides>,
     delivery: Option<Delivery>,
-    /// With the `transactional.id`.
+    /// The producer that owns the `transactional.id`.
     producer: Option<usize>,
 }
 
@@ -66,19 +67,19 @@ pub struct Session {
     pub producer: usize,
     pub epoch: i64,
     incarnation: u32,
-    /// What the position row says by all we know: the old value of the next compare-and-swap.
+    /// The last known value of the position row, which the next compare-and-swap expects.
     position: u64,
     pub keeper: Option<Task<Advance>>,
-    /// With what the witness is to hold.
+    /// The witness write in progress, with its record.
     pub notary: Option<Task<Held>>,
     pub commit: Option<Task<Held>>,
     buffer: VecDeque<Message>,
-    /// Why it ends once it is over.
+    /// The reason to report when the session ends.
     why: Option<End>,
-    /// The next one is to set it aside.
+    /// A rejected event that the next session must quarantine.
     refused: Option<Poison>,
-    /// An operator asks for what is parked.
-    begins_anew: bool,
+    /// Whether the session is restarting because an operator has asked to retry parked events.
+    is_restarting: bool,
     began: Duration,
     ticked: Duration,
 }
@@ -93,7 +94,7 @@ pub struct Task<T> {
 pub enum Outcome {
     Done,
     Busy,
-    /// The answer is an error; what was asked for may have been done or not.
+    /// The request returned an error, and may or may not have taken effect.
     Error,
 }
 
@@ -152,7 +153,7 @@ impl Worker {
         note!(env, "{} ends its session: {end}", self.name);
         self.opening.ended(session.line.ended());
         self.published = session.line.flush.position();
-        let (refused, begins_anew) = (session.refused.take(), session.begins_anew);
+        let (refused, is_restarting) = (session.refused.take(), session.is_restarting);
         session.drop_all(env);
         if let Some(poison) = refused
             && !env.faulty(40)
@@ -160,7 +161,7 @@ impl Worker {
             env.servers[self.server].refused.push(poison.into());
         }
         match end {
-            End::Stopped if begins_anew => self.wait(env),
+            End::Stopped if is_restarting => self.wait(env),
             End::Stopped => self.exit(),
             End::Failed(_) => self.wait(env),
             End::Refused(why) => {
@@ -175,7 +176,7 @@ impl Worker {
         self.wait_until = env.now + Duration::from_millis(env.rng.u64(0..20));
     }
 
-    /// SIGKILL: what is on the wire may arrive, all else is gone.
+    /// Models SIGKILL: requests on the wire may still arrive, and all other state is lost.
     pub fn kill(&mut self, env: &mut Env) {
         match &mut self.phase {
             Phase::Starting(start) => start.abandon(env),
@@ -190,7 +191,7 @@ impl Worker {
         self.stalled = false;
     }
 
-    /// SIGTERM.
+    /// Models SIGTERM.
     pub fn stop(&mut self, env: &mut Env) {
         match &mut self.phase {
             Phase::Streaming(session) => {
@@ -203,10 +204,10 @@ impl Worker {
         }
     }
 
-    /// Nothing happens for a long time, but for the ticks.
+    /// Models a long period in which only the timer ticks.
     pub fn idle(&mut self, env: &mut Env) {
         if let Phase::Streaming(session) = &mut self.phase
-            && !session.lasts(env)
+            && !session.survives_idle(env)
         {
             self.end(env, End::Failed("nothing is acknowledged".to_owned()));
         }
@@ -258,7 +259,7 @@ impl Start {
         if let Some(delivery) = &mut self.delivery {
             let epoch = self.taken.as_ref().map(|taken| taken.record.epoch);
             if epoch != Some(env.servers[at].row.epoch) {
-                return not_yet("the position was taken from this worker");
+                return not_yet("another worker claimed the position row");
             }
             match delivery.turn(&mut env.servers[at], &mut env.broker) {
                 Ok(false) => return Ok(None),
@@ -270,7 +271,7 @@ impl Start {
         if let Some(session) = self.next(env, at, opening, published)? {
             return Ok(Some(session));
         }
-        // Where nothing is ever set aside, nothing comes between the last steps, either.
+        // In histories without quarantined events, the last steps run without interruption.
         while self.taken.is_some() && env.settings.poisoning.is_none() {
             if let Some(session) = self.next(env, at, opening, published)? {
                 return Ok(Some(session));
@@ -289,7 +290,8 @@ impl Start {
         let not_yet = |why: &str| Err(NoStart::NotYet(why.to_owned()));
         let server = &env.servers[at];
         match opening.next_step()? {
-            // Nobody decides anything, the publication stays what it is, and a session comes with a producer.
+            // The model has no operator decisions or publication changes, and creates the producer
+            // with the session.
             Step::Decision | Step::Publication | Step::Kafka => {}
             Step::Slot => opening.slot(server.slot_facts())?,
             Step::Row => {
@@ -317,19 +319,19 @@ impl Start {
                 opening.streams(walsender(connection));
             }
             Step::Fence => {
-                assert!(self.connection.is_some(), "a worker fences others off, and has not got the slot");
+                assert!(self.connection.is_some(), "a worker fences the producer without holding the slot");
                 self.producer = Some(env.broker.fence());
             }
             Step::Take => self.take(env, at, opening, published)?,
             Step::Parked => self.delivery = server.is_asked().then(|| Delivery::new(sources(env), env)),
             Step::SetAside => self.asides = Some(server.asides()),
             Step::Begin => return Ok(Some(self.session(env, at, opening))),
-            other => panic!("the models know nothing of {other:?}"),
+            other => panic!("the simulator does not model {other:?}"),
         }
         Ok(None)
     }
 
-    /// The statement that takes the row: compare-and-swap on epoch and old LSN.
+    /// Claims the position row with a compare-and-swap on the epoch and the old LSN.
     fn take(
         &mut self,
         env: &mut Env,
@@ -339,7 +341,7 @@ impl Start {
     ) -> Result<(), NoStart> {
         let not_yet = |why: &str| Err(NoStart::NotYet(why.to_owned()));
         let (Some(seen), Some(connection)) = (&self.row, self.connection) else {
-            panic!("the row is taken before it was read, or before the slot is ours");
+            panic!("the position row is claimed before it was read, or before the slot was acquired");
         };
         let (position, phantom) = (opening.start().from, opening.start().phantom);
         let check = ConsistencyCheck::new(position, seen.timeline, opening.here().system.timeline);
@@ -347,18 +349,18 @@ impl Start {
         if let Verdict::Gap(gap) = verdict.expect("the last signal is the consistent point") {
             return Err(NoStart::Gap(gap.why("s", position)));
         }
-        let (instance, unseen) = (env.instance(), env.faulty(4));
+        let (instance, is_reply_lost) = (env.instance(), env.faulty(4));
         let kept = env.servers[at].last_kept(position);
         let row = &mut env.servers[at].row;
         if (row.epoch, row.position) != (seen.epoch, seen.position) {
-            return not_yet("another worker took the position at the same time");
+            return not_yet("another worker claimed the position row at the same time");
         }
         row.position = position.into();
         row.epoch = row.epoch.max(opening.known_epoch()) + 1;
         row.instance.clone_from(&instance);
         row.timeline = opening.here().system.timeline;
-        if unseen {
-            return not_yet("no answer to the statement that takes the position");
+        if is_reply_lost {
+            return not_yet("no reply to the statement that claims the position row");
         }
         self.taken = Some(opening.taken(row.epoch, instance, kept));
         env.started(at, connection, position.into(), phantom, published.max(self.witnessed));
@@ -367,12 +369,12 @@ impl Start {
 
     fn session(&mut self, env: &mut Env, at: usize, opening: &Opening<()>) -> Session {
         let (Some(taken), Some(connection)) = (self.taken.take(), self.connection) else {
-            panic!("the stream goes on, and the row was not taken");
+            panic!("the session begins without having claimed the position row");
         };
         let mut relay =
             Relay::with_options(sources(env), Options { apply_on_poison: true, ..Options::default() }, false);
-        relay.remember(self.asides.take().expect("what is set aside is known"));
-        note!(env, "passes over: {:?}", opening.start().passing);
+        relay.remember(self.asides.take().expect("the quarantine was loaded"));
+        note!(env, "replay filter: {:?}", opening.start().passing);
         if let Some(passing) = &opening.start().passing {
             relay.pass_over(passing.clone());
         }
@@ -390,7 +392,7 @@ impl Start {
             incarnation: self.incarnation,
             position,
             refused: None,
-            begins_anew: false,
+            is_restarting: false,
             keeper: None,
             notary: None,
             commit: None,
@@ -411,18 +413,18 @@ enum End {
 impl std::fmt::Display for End {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            End::Stopped => write!(f, "it was asked to"),
+            End::Stopped => write!(f, "stop requested"),
             End::Failed(why) => write!(f, "{why}"),
             End::Refused(why) => write!(f, "refused: {why}"),
         }
     }
 }
 
-/// What one turn waits for.
+/// An input that the session's loop can wait for.
 #[derive(Clone, Copy)]
 enum Ready {
-    Keeper,
-    Notary,
+    PositionWrite,
+    WitnessWrite,
     Commit,
     Reports,
     Tick,
@@ -431,7 +433,7 @@ enum Ready {
 }
 
 impl Session {
-    /// One turn of the session's loop.
+    /// Runs one iteration of the session's loop.
     fn turn(&mut self, env: &mut Env) -> Option<End> {
         let now = env.now - self.began;
         self.publish_buffered(env);
@@ -441,15 +443,15 @@ impl Session {
                 Act::Persist(advance) => self.persist(env, advance),
                 Act::Witness(record) => self.notary = Some(Task { request: *record, result: None }),
                 Act::Commit(record) => self.commit = Some(Task { request: *record, result: None }),
-                Act::Tell(status) => self.tell(env, status),
+                Act::Tell(status) => self.send_status(env, status),
                 Act::Wait { reads, .. } => break reads,
                 Act::End => return Some(self.why.take().unwrap_or(End::Stopped)),
-                other => panic!("the models know nothing of {other:?}"),
+                other => panic!("the simulator does not model {other:?}"),
             }
         };
         let ready = self.ready(env, reading);
         match *env.rng.choice(&ready)? {
-            Ready::Keeper => {
+            Ready::PositionWrite => {
                 let Task { request, result } = self.keeper.take()?;
                 match result {
                     Some(Outcome::Done) => {
@@ -466,7 +468,7 @@ impl Session {
                     },
                 }
             }
-            Ready::Notary => {
+            Ready::WitnessWrite => {
                 let Task { request, result } = self.notary.take()?;
                 if result != Some(Outcome::Done) {
                     return Some(End::Failed("the witness cannot be written".to_owned()));
@@ -495,11 +497,11 @@ impl Session {
                 self.ticked = env.now;
                 let at = env.connections[self.connection].server;
                 if env.servers[at].is_asked() && !self.line.is_ending() {
-                    self.begins_anew = true;
+                    self.is_restarting = true;
                     self.line.stop(now);
                 }
                 match self.line.tick(now) {
-                    Ok(status) => status.into_iter().for_each(|status| self.tell(env, status)),
+                    Ok(status) => status.into_iter().for_each(|status| self.send_status(env, status)),
                     Err(lost) => return Some(End::Failed(format!("{lost:?}"))),
                 }
             }
@@ -531,8 +533,8 @@ impl Session {
         let readable = !connection.black_hole && (connection.closed || !connection.socket.is_empty());
         let at = connection.server;
         let candidates = [
-            (Ready::Keeper, self.keeper.as_ref().is_some_and(|task| task.result.is_some())),
-            (Ready::Notary, self.notary.as_ref().is_some_and(|task| task.result.is_some())),
+            (Ready::PositionWrite, self.keeper.as_ref().is_some_and(|task| task.result.is_some())),
+            (Ready::WitnessWrite, self.notary.as_ref().is_some_and(|task| task.result.is_some())),
             (Ready::Commit, self.commit.as_ref().is_some_and(|task| task.result.is_some())),
             (Ready::Reports, env.broker.has_reports(self.producer)),
             (Ready::Tick, env.now >= self.ticked + TICK),
@@ -568,7 +570,7 @@ impl Session {
                     let (partition, event) = (record.partition as usize, event(&record));
                     note!(env, "event {} of key {} is sent as number {seq}", event.id, event.key);
                     if env.broker.send(self.producer, partition, seq, event).is_err() {
-                        let why = DeliveryError::Other("the producer has given up".to_owned());
+                        let why = DeliveryError::Other("the producer has failed".to_owned());
                         self.report(env, Report::Failed { seq, why: Box::new(why) });
                         return;
                     }
@@ -601,12 +603,12 @@ impl Session {
         }
     }
 
-    fn tell(&self, env: &mut Env, status: Status) {
-        assert!(status.flushed <= status.received, "{status:?} tells more than was received");
+    fn send_status(&self, env: &mut Env, status: Status) {
+        assert!(status.flushed <= status.received, "{status:?} confirms more than was received");
         env.connections[self.connection].statuses.push_back(status);
     }
 
-    /// Why the row did not move, or why nobody knows whether it did.
+    /// Returns how the session ends after a position write that failed or whose result is unknown.
     fn explain(&self, env: &Env) -> End {
         let server = &env.servers[env.connections[self.connection].server];
         let row = &server.row;
@@ -615,16 +617,16 @@ impl Session {
             && row.position != self.position
             && row.position != self.requested()
         {
-            return End::Refused(NoStart::ByHand("the position was changed by another hand".into()));
+            return End::Refused(NoStart::ByHand("the position row was modified externally".into()));
         }
-        End::Failed("the position was not moved, or nobody knows".to_owned())
+        End::Failed("the position write failed, or its result is unknown".to_owned())
     }
 
     fn requested(&self) -> u64 {
         self.line.flush.requested().into()
     }
 
-    /// Everything in flight ends with the session.
+    /// Drops the session's in-flight state. Requests that were already sent may still take effect.
     fn drop_all(&mut self, env: &mut Env) {
         if let Some(Task { request, result: None }) = self.commit.take() {
             env.late_commits.extend(env.broker.late_commit(self.producer, request));
@@ -637,7 +639,7 @@ impl Session {
         }
     }
 
-    /// The statement for the keeper's request.
+    /// Returns the statement for the position write in progress, if the server can still run it.
     pub fn statement(&self, env: &Env) -> Option<Statement> {
         let task = self.keeper.as_ref().filter(|task| task.result.is_none())?;
         let server = env.connections[self.connection].server;
@@ -652,12 +654,12 @@ impl Session {
         })
     }
 
-    /// Time goes by, with a keepalive now and then. Gives whether the session lasts.
-    fn lasts(&mut self, env: &mut Env) -> bool {
+    /// Lets time pass with occasional keepalives, and returns whether the session survives.
+    fn survives_idle(&mut self, env: &mut Env) -> bool {
         let now = env.now - self.began;
         self.line.heard(now);
         match self.line.tick(now) {
-            Ok(status) => status.into_iter().for_each(|status| self.tell(env, status)),
+            Ok(status) => status.into_iter().for_each(|status| self.send_status(env, status)),
             Err(_) => return false,
         }
         true
@@ -665,9 +667,9 @@ impl Session {
 }
 
 fn sources(env: &Env) -> Sources {
-    let most = if env.broker.is_mended { 100_000 } else { 3000 };
-    let topic = |name: &str, most| {
-        let limits = Limits { topic: Some(most), client: 100_000, compressed: false };
+    let limit = if env.broker.is_mended { 100_000 } else { 3000 };
+    let topic = |name: &str, limit| {
+        let limits = Limits { topic: Some(limit), client: 100_000, compressed: false };
         TopicName { name: name.into(), partitions: PARTITIONS as i32, limits }
     };
     let mut outbox = Outbox::new("public", "outbox", TopicPattern::constant("t"));
@@ -676,7 +678,7 @@ fn sources(env: &Env) -> Sources {
         outbox.on_poison = poisoning.on_poison.clone();
     }
     let source = Source::new(outbox, OUTBOX_OID);
-    let topics = vec![topic("t", most), topic(LETTERS, 100_000)];
+    let topics = vec![topic("t", limit), topic(LETTERS, 100_000)];
     Sources::new(vec![source], topics)
 }
 
@@ -688,7 +690,7 @@ pub fn event(record: &Record<'_>) -> Event {
     if record.topic == LETTERS { event.letter() } else { event }
 }
 
-/// What a session keeps within.
+/// Picks random limits for a session.
 pub fn bounds(rng: &mut fastrand::Rng) -> Bounds {
     Bounds {
         window_events: rng.usize(1..12),

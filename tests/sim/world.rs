@@ -1,4 +1,5 @@
-//! One history: everything around the workers, what happens next, and what must hold at each step.
+//! Runs one history: schedules the workers, their environment and the faults, and checks the
+//! invariants at each step.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::server::{Connection, Event, Server};
 use crate::transactions::{Late, State};
 use crate::worker::{self, Outcome, Phase, Task, Worker};
 
-/// One line of a history that is being looked at.
+/// Prints one line of the trace, if tracing is enabled.
 macro_rules! note {
     ($env:expr, $($what:tt)*) => {
         if $env.trace {
@@ -30,7 +31,8 @@ pub(crate) use note;
 
 const KEYS: u8 = 4;
 
-/// What another hand does once in some histories. From then on a start has to be refused.
+/// An external change that happens once in some histories, after which the worker is expected to
+/// halt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Foreign {
     AdvanceSlot,
@@ -38,11 +40,11 @@ pub enum Foreign {
     DropSlot,
     /// A standby without the slot is promoted.
     PromoteWithoutSlot,
-    /// Another standby takes the place of the promoted one, on a timeline of the same number.
+    /// Another standby server replaces the promoted one, on a timeline with the same number.
     Fork,
-    /// The data directory is put back from a copy.
+    /// The data directory is restored from a backup.
     Restore,
-    /// A copy runs beside the original, with a worker of its own.
+    /// A copy runs alongside the original, with a worker of its own.
     Clone,
     /// The stream is sealed for the move to another server.
     Seal,
@@ -59,13 +61,14 @@ const FOREIGN: [Foreign; 8] = [
     Foreign::Seal,
 ];
 
-/// What this history is made of; each fault is left out of some, so that others get further.
+/// The parameters of one history. Each fault is disabled in some histories, so that the other
+/// faults get further.
 pub struct Settings {
     pub bounds: Bounds,
     pub witness: bool,
-    /// Events go in Kafka transactions.
+    /// Whether events are published in Kafka transactions.
     pub exactly_once: bool,
-    /// The server counts the worker as a standby.
+    /// Whether the server counts the worker as a synchronous standby.
     standby: bool,
     foreign: Option<Foreign>,
     steps: usize,
@@ -76,7 +79,7 @@ pub struct Settings {
 
 #[derive(Debug, Clone, Copy)]
 enum Fault {
-    /// A statement, a question or a connection fails at any time.
+    /// A statement, a query or a connection fails at any time.
     Sql,
     Kafka,
     Witness,
@@ -131,36 +134,37 @@ impl Settings {
 }
 
 impl Settings {
-    fn becomes_letter(&self) -> bool {
+    fn uses_dead_letters(&self) -> bool {
         let on_poison = self.poisoning.as_ref().map(|poisoning| &poisoning.on_poison);
         matches!(on_poison, Some(OnPoison::DeadLetter(_)))
     }
 }
 
-/// The statement that moves the position.
+/// The statement that advances the position.
 #[derive(Debug, Clone)]
 pub struct Statement {
     pub server: usize,
     pub epoch: i64,
     pub from: u64,
     pub to: u64,
-    /// Kept with it.
+    /// The quarantined events that are committed with the position.
     pub asides: Vec<Arc<Aside>>,
 }
 
-/// Everything outside of the workers.
+/// The state of everything outside the workers.
 pub struct Env {
     pub rng: Rng,
     pub trace: bool,
     pub now: Duration,
     pub settings: Settings,
-    /// The first is the original, or what has taken its place; a second one is a clone.
+    /// The original server or its replacement, optionally followed by a clone.
     pub servers: Vec<Server>,
     pub connections: Vec<Connection>,
     pub broker: Broker,
-    /// The record outside of the database.
+    /// The current witness record.
     pub witness: Option<Held>,
-    /// Statements and records of sessions that are gone, which may still be carried out.
+    /// The statements of ended sessions, which may still take effect, as may their witness writes
+    /// and commits.
     pub left: Vec<Statement>,
     pub late_witness: Vec<Held>,
     pub late_commits: Vec<Late>,
@@ -171,41 +175,44 @@ pub struct Env {
     standby: Option<Server>,
     backup: Option<Server>,
     events: u32,
-    known: Known,
+    known: Oracle,
 }
 
-/// What only the oracle knows.
+/// The true state of the history, which only the invariant checks may use.
 #[derive(Default)]
-struct Known {
+struct Oracle {
     committed: HashSet<u32>,
     acked: HashSet<u32>,
     visible: HashSet<u32>,
-    /// Events whose keys may go on without them.
+    /// The events that may be dead-lettered, so that later events of their keys need not wait for
+    /// them.
     letters: HashSet<u32>,
     set_aside: u64,
     parked: HashSet<u32>,
-    /// The row of the new primary is older than some of them.
-    lost_aside: bool,
-    /// Of the first server, in the order of the commits.
+    /// Whether a promoted server's position row is older than some quarantined events.
+    lost_quarantined: bool,
+    /// The event ids of each key on the first server, in commit order.
     order: HashMap<u8, Vec<u32>>,
-    /// Per partition, how far the log was looked at.
-    looked: [usize; PARTITIONS],
-    /// Events of aborted transactions.
+    /// The offset up to which each partition's log has been checked.
+    checked_offsets: [usize; PARTITIONS],
+    /// The number of events in aborted Kafka transactions.
     aborted: usize,
-    /// A late EndTxn has committed events without their witness record, so they may be duplicated.
+    /// Whether a late EndTxn has committed events without their witness record, so that they may be
+    /// duplicated.
     torn: bool,
-    /// The greatest record that the witness has had, and the greatest position.
+    /// The highest-ranking witness record ever written. `witnessed` is the highest position.
     best: Option<Held>,
     witnessed: u64,
-    /// Published events end there, and are gone since the WAL was left at the first position.
+    /// The timeline switch point and the end of the published events that a promotion has lost.
     phantom: Option<(u64, u64)>,
     promoted: bool,
     foreign: Option<Foreign>,
-    /// By server, why no stream may start there.
+    /// The reason why no stream may start, for each server.
     must_refuse: [Option<&'static str>; 2],
     refusals: u32,
-    /// On a copy a stream may start, and confirm nothing.
-    must_stay: bool,
+    /// Whether the server is a restored copy on which a stream may start but must not confirm
+    /// anything.
+    must_not_advance: bool,
 }
 
 pub struct World {
@@ -213,7 +220,7 @@ pub struct World {
     workers: Vec<Worker>,
 }
 
-/// What became of a history.
+/// The statistics of a finished history.
 pub struct Ended {
     pub steps: u64,
     pub events: u64,
@@ -225,7 +232,7 @@ pub struct Ended {
 }
 
 impl Env {
-    /// Whether something fails now, in `n` of 256 cases where it can.
+    /// Returns whether an operation fails now, with probability `n`/256 if SQL faults are enabled.
     pub fn faulty(&mut self, n: u8) -> bool {
         !self.healing && self.settings.faults[Fault::Sql as usize] > 0 && self.rng.u8(..) < n
     }
@@ -245,8 +252,9 @@ impl Env {
         index
     }
 
-    /// A session begins: nothing that it will not be sent may be missing from Kafka. `remembered`: the greatest position
-    /// that the worker or the witness knows.
+    /// Checks at the start of a session that every event which it will not receive is already in
+    /// Kafka or parked. `remembered` is the highest position that the worker or the witness record
+    /// knows.
     pub fn started(
         &mut self,
         at: usize,
@@ -273,17 +281,18 @@ impl Env {
         if let Some((left, to)) = self.known.phantom
             && u64::from(remembered) >= to
         {
-            let told = phantom.is_some_and(|(from, until)| u64::from(from) <= left && u64::from(until) >= to);
-            assert!(told, "events in ({left}, {to}] are gone, and {phantom:?} is told");
+            let is_reported = phantom.is_some_and(|(from, until)| u64::from(from) <= left && u64::from(until) >= to);
+            assert!(is_reported, "events in ({left}, {to}] are lost, but the start check reports {phantom:?}");
             self.known.phantom = None;
         }
     }
 
     pub fn refused(&mut self, at: usize, why: &NoStart) {
         self.known.refusals += 1;
-        // After a promotion nothing else proves that a slot ahead of the row was confirmed by us.
+        // After a promotion, only a witness record can prove that a worker confirmed a slot that is
+        // ahead of the position row.
         let unproven = self.known.promoted && !self.settings.witness && matches!(why, NoStart::Ahead(_));
-        let unproven = unproven || (self.known.lost_aside && matches!(why, NoStart::Gap(_)));
+        let unproven = unproven || (self.known.lost_quarantined && matches!(why, NoStart::Gap(_)));
         let unproven = unproven || (self.servers[at].skips_commits() && matches!(why, NoStart::Gap(_)));
         let expected = self.known.foreign.is_some() || self.known.must_refuse[at].is_some() || unproven;
         assert!(expected, "refused without a cause: {why}");
@@ -297,23 +306,24 @@ impl Env {
         );
     }
 
-    /// Whether somebody's commit waits for more than the slot has confirmed.
+    /// Returns whether a synchronous commit is waiting for an LSN beyond the position row.
     pub fn is_awaited(&self, connection: usize) -> bool {
         let server = &self.servers[self.connections[connection].server];
         self.settings.standby && server.awaited > server.row.position
     }
 
-    /// Persisted ≤ acknowledged prefix.
+    /// Runs a position update, and checks that every event before the new position is acknowledged
+    /// or parked.
     fn execute(&mut self, statement: Statement) -> bool {
         let Statement { server, epoch, from, to, asides } = statement;
         let server = &mut self.servers[server];
         if !server.advance(epoch, from, to) {
             return false;
         }
-        assert!(!self.known.must_stay, "position {to} is persisted on a restored copy");
+        assert!(!self.known.must_not_advance, "position {to} is persisted on a restored copy");
         server.keep(&asides, to);
         for aside in &asides {
-            note!(self, "event {} is set aside at {}: {:?}", aside.event_id, aside.place, aside.why);
+            note!(self, "event {} is quarantined at {}: {:?}", aside.event_id, aside.place, aside.why);
         }
         self.known.set_aside += asides.len() as u64;
         self.known.parked.extend(server.parked.iter().map(|parked| parked.event.id));
@@ -330,7 +340,7 @@ impl Env {
         true
     }
 
-    /// Witnessed ≤ persisted.
+    /// Writes a witness record, and checks that it is not ahead of the position row.
     fn write_witness(&mut self, at: Option<usize>, record: Held) {
         let position = u64::from(record.lsn);
         let reached = u64::from(record.reached());
@@ -343,16 +353,18 @@ impl Env {
         }
         note!(self, "the witness has {position} of epoch {}, published {:?}", record.epoch, record.published);
         self.known.witnessed = self.known.witnessed.max(reached);
-        // As in `promote`, of a Kafka transaction that is committed only after it.
+        // This is the check in `promote`, for a Kafka transaction that commits only after the
+        // promotion.
         let (timeline, row) = (self.servers[0].timeline, self.servers[0].row.position);
         let is_late = self.settings.exactly_once && record.timeline < timeline;
-        self.known.lost_aside |= is_late && record.set_aside.is_some_and(|at| u64::from(at) >= row);
+        self.known.lost_quarantined |= is_late && record.set_aside.is_some_and(|at| u64::from(at) >= row);
         let rank = |record: &Held| (record.epoch, record.timeline, record.lsn);
         self.known.best = self.known.best.take().into_iter().chain([record.clone()]).max_by_key(rank);
         self.witness = self.witness.take().into_iter().chain([record]).max_by_key(Held::rank);
     }
 
-    /// Confirmed ≤ witnessed, persisted.
+    /// Processes one status update, and checks that the confirmed LSN is both persisted and
+    /// witnessed.
     fn hear(&mut self, connection: usize) {
         let at = &mut self.connections[connection];
         let server = &mut self.servers[at.server];
@@ -366,7 +378,8 @@ impl Env {
         }
     }
 
-    /// The server ends a connection; what has arrived before is heard or not.
+    /// Closes a connection from the server's side. Pending status updates may or may not be
+    /// processed.
     fn close(&mut self, connection: usize) {
         if self.connections[connection].closed {
             return;
@@ -398,21 +411,21 @@ impl Env {
         self.servers[server].slot.as_ref()?.active
     }
 
-    /// What the log shows: nothing that was not committed, and each key in the order of its commits.
-    fn look(&mut self) {
+    /// Checks that the topic has only committed events, and each key's events in commit order.
+    fn check_topic(&mut self) {
         self.known.acked.extend(self.broker.acked.drain(..));
-        for (partition, looked) in self.broker.partitions.iter().zip(&mut self.known.looked) {
-            for at in *looked..partition.high {
+        for (partition, checked_offsets) in self.broker.partitions.iter().zip(&mut self.known.checked_offsets) {
+            for at in *checked_offsets..partition.high {
                 match self.broker.transactions.state(partition.written_in[at]) {
-                    State::Open => break, // nobody who reads committed records gets further
+                    State::Open => break, // a read_committed consumer stops here
                     State::Committed => {}
                     State::Aborted => {
-                        *looked = at + 1;
+                        *checked_offsets = at + 1;
                         self.known.aborted += 1;
                         continue;
                     }
                 }
-                *looked = at + 1;
+                *checked_offsets = at + 1;
                 let event @ Event { id, key, .. } = &partition.log[at];
                 assert!(self.known.committed.contains(id), "event {id} was never committed");
                 note!(self, "event {id} of key {key} is in Kafka");
@@ -423,13 +436,13 @@ impl Env {
                         || self.known.foreign.is_some()
                         || self.known.torn
                         || self.known.parked.contains(id),
-                    "event {id} comes twice"
+                    "event {id} is duplicated"
                 );
                 if !is_new || self.known.foreign.is_some() || event.is_letter() {
                     continue;
                 }
                 let order = self.known.order.get(key).map_or(&[][..], Vec::as_slice);
-                // What a promotion has lost has no place in the order.
+                // An event that was lost in a promotion has no place in the order.
                 let Some(at) = order.iter().position(|other| other == id) else { continue };
                 let is_missing =
                     |other: &&u32| !self.known.visible.contains(other) && !self.known.letters.contains(other);
@@ -439,7 +452,7 @@ impl Env {
         }
     }
 
-    /// The application and the server's own life.
+    /// Performs one random action of the application or the server.
     fn work(&mut self) {
         let at = self.rng.usize(..self.servers.len());
         let server = &mut self.servers[at];
@@ -453,7 +466,7 @@ impl Env {
                     let poisoning = self.settings.poisoning.as_mut();
                     let bytes = poisoning.map_or(0, Poisoning::bytes);
                     let event = Event { id: self.events, key, bytes };
-                    if bytes > 0 && self.settings.becomes_letter() {
+                    if bytes > 0 && self.settings.uses_dead_letters() {
                         self.known.letters.insert(event.id);
                     }
                     self.issued.insert(event.id, (key, server.nextval()));
@@ -483,7 +496,7 @@ impl Env {
                 self.standby = Some(self.copy());
             }
             _ => {
-                // The slot is synchronised only as far as the standby has the WAL.
+                // The slot is synchronized only as far as the standby server has the WAL.
                 if let (Some(standby), Some(slot)) = (&mut self.standby, &self.servers[0].slot)
                     && let Some(synced) = &mut standby.slot
                     && slot.confirmed <= standby.end
@@ -517,14 +530,16 @@ impl Env {
             let earlier = self.known.phantom.take();
             self.known.phantom = last.map(|t| (left, t.end_lsn)).or(earlier);
         }
-        // Whether the slot has passed them is not told from outside.
+        // The model does not distinguish whether the slot has already passed the lost parked
+        // events.
         let behind = self.servers[0].committed.iter().filter(|t| t.commit_lsn >= standby.row.position);
         let is_lost = behind.flat_map(|t| t.events()).any(|event| self.known.parked.contains(&event.id));
-        // The witness may know of one that the row was only about to pass.
+        // The witness record may list a quarantined event that the position row was only about to
+        // pass.
         let last = self.witness.as_ref().and_then(|witness| witness.set_aside);
         let may_be =
             self.settings.exactly_once && last.is_some_and(|at| u64::from(at) >= standby.row.position);
-        self.known.lost_aside |= is_lost || may_be;
+        self.known.lost_quarantined |= is_lost || may_be;
         self.known.promoted = true;
         self.known.witnessed = self.known.witnessed.min(left);
         self.replace(standby);
@@ -543,10 +558,10 @@ impl Env {
         let position = self.servers[0].row.position;
         let free = self.walsender(0).is_none();
         match foreign {
-            // PostgreSQL lets nobody touch a slot in use.
+            // PostgreSQL does not allow changes to a slot that is in use.
             Foreign::AdvanceSlot if free && end > position => {
                 let to = self.rng.u64(position + 1..=end);
-                // It stops between two records.
+                // The slot always stops between two WAL records.
                 let cut = self.servers[0].committed.iter().find(|t| (t.commit_lsn..t.end_lsn).contains(&to));
                 let to = cut.map_or(to, |t| t.end_lsn);
                 let Some(slot) = &mut self.servers[0].slot else { return false };
@@ -589,12 +604,13 @@ impl Env {
                     return false;
                 };
                 let is_old = u64::from(witness.lsn) > backup.row.position || witness.epoch > backup.row.epoch;
-                // The row does not tell, but the last event is not there.
+                // Even if the position row looks current, the backup can lack the last published
+                // event.
                 let published = witness.published.as_ref().filter(|last| last.timeline == backup.timeline);
                 let published = published.map(|last| last.at.commit_lsn);
                 let lacks_event = published.is_some_and(|at| u64::from(at) >= backup.end);
-                let is_told = if self.settings.exactly_once { lacks_event && !is_old } else { is_old };
-                if !is_told || backup.timeline != witness.timeline {
+                let is_detectable = if self.settings.exactly_once { lacks_event && !is_old } else { is_old };
+                if !is_detectable || backup.timeline != witness.timeline {
                     return false;
                 }
                 self.close_all(0);
@@ -603,7 +619,7 @@ impl Env {
                 if is_old {
                     self.known.must_refuse[0] = Some("the database is a restored copy");
                 } else {
-                    self.known.must_stay = true;
+                    self.known.must_not_advance = true;
                 }
                 self.replace(backup);
             }
@@ -618,8 +634,8 @@ impl Env {
             }
             _ => return false,
         }
-        note!(self, "another hand: {foreign:?}");
-        (self.standby, self.backup) = (None, None); // what comes of them is another story
+        note!(self, "external change: {foreign:?}");
+        (self.standby, self.backup) = (None, None); // no promotion or restore follows an external change
         self.known.foreign = Some(foreign);
         true
     }
@@ -628,7 +644,7 @@ impl Env {
 impl World {
     pub fn new(seed: u64, exactly_once: bool, trace: bool) -> Self {
         let mut rng = Rng::with_seed(seed);
-        // Not by the same draws, so that older seeds go on meaning what they meant.
+        // A separate generator keeps the histories of existing seeds unchanged.
         let standby = Rng::with_seed(!seed).u8(..4) == 3;
         let settings = Settings::new(seed, &mut rng, standby, exactly_once);
         let servers = vec![Server { copies_slots: seed % 16 == 14, ..Server::new(rng.bool()) }];
@@ -653,13 +669,12 @@ impl World {
             standby: None,
             backup: None,
             events: 0,
-            known: Known::default(),
+            known: Oracle::default(),
         };
         World { env, workers }
     }
 
-    /// # Panics
-    /// When something does not hold.
+    /// Runs the history to its end, and panics if an invariant is violated.
     pub fn run(mut self) -> Ended {
         let steps = self.env.settings.steps;
         let mut foreign_from = self.env.rng.usize(..steps);
@@ -670,7 +685,8 @@ impl World {
             if step == backup_at {
                 self.env.backup = Some(self.env.copy());
             }
-            // A copy that is hardly older than the witness: only the last event tells them apart.
+            // Take a backup that is barely older than the witness record, so that only the last
+            // event distinguishes them.
             let is_copied =
                 self.env.settings.exactly_once && self.env.settings.foreign == Some(Foreign::Restore);
             if is_copied && self.env.known.foreign.is_none() && self.env.rng.u8(..) < 2 {
@@ -686,17 +702,17 @@ impl World {
                 }
             }
             self.step();
-            self.env.look();
+            self.env.check_topic();
         }
         let healed = self.heal();
-        // A clone that publishes beside the original is no lost history.
+        // `recover` does not apply to a clone that publishes alongside the original.
         if self.env.servers.len() == 1 {
             recover(&self.env, self.env.known.torn);
         }
         Ended {
             steps: (steps + healed) as u64,
             events: self.env.known.visible.len() as u64,
-            repeats: (self.env.known.looked.iter().sum::<usize>()
+            repeats: (self.env.known.checked_offsets.iter().sum::<usize>()
                 - self.env.known.aborted
                 - self.env.known.visible.len()) as u64,
             sessions: self.env.broker.producers.len() as u64,
@@ -718,7 +734,7 @@ impl World {
                 self.workers[worker].step(&mut self.env);
             }
             45..57 => self.serve(),
-            57..63 => self.carry_out(),
+            57..63 => self.run_position_update(),
             63..68 if self.env.settings.exactly_once => self.commit(),
             63..68 => self.write_witness(),
             68..94 => {
@@ -733,7 +749,7 @@ impl World {
         }
     }
 
-    /// The servers send and hear.
+    /// Lets a server send messages and process status updates.
     fn serve(&mut self) {
         let env = &mut self.env;
         let at = env.rng.usize(..env.servers.len());
@@ -746,7 +762,7 @@ impl World {
         let connection = last - env.rng.usize(..=last.min(2));
         let at = &env.connections[connection];
         if at.closed || at.black_hole {
-            // The server may not know that nobody is there.
+            // The server might not notice that the client is gone.
             if at.black_hole && !at.closed && env.rng.u8(..) < 30 {
                 env.close(connection);
             }
@@ -757,8 +773,8 @@ impl World {
         }
     }
 
-    /// A position statement is carried out, of a session or of one that is gone.
-    fn carry_out(&mut self) {
+    /// Runs a position update of a current session or of one that has ended.
+    fn run_position_update(&mut self) {
         let env = &mut self.env;
         if !env.left.is_empty() && env.rng.u8(..) < 100 {
             let statement = env.left.swap_remove(env.rng.usize(..env.left.len()));
@@ -813,7 +829,7 @@ impl World {
         }
     }
 
-    /// The coordinator of the Kafka transactions answers, or gives one up.
+    /// Lets the Kafka transaction coordinator commit or abort a transaction.
     fn commit(&mut self) {
         let env = &mut self.env;
         if !env.late_commits.is_empty() && env.rng.u8(..) < 100 {
@@ -856,9 +872,9 @@ impl World {
         if is_committed && env.faulty(20) {
             env.broker.repeat_end_txn(session.producer);
         }
-        let is_heard = is_committed && !env.faulty(10);
+        let is_answered = is_committed && !env.faulty(10);
         if let Some(task) = &mut session.commit {
-            task.result = Some(if is_heard { Outcome::Done } else { Outcome::Error });
+            task.result = Some(if is_answered { Outcome::Done } else { Outcome::Error });
         }
     }
 
@@ -871,7 +887,7 @@ impl World {
         let index = env.rng.usize(..self.workers.len());
         let worker = &mut self.workers[index];
         match FAULTS[at] {
-            Fault::Sql | Fault::Witness | Fault::Kafka => {} // where they happen
+            Fault::Sql | Fault::Witness | Fault::Kafka => {} // injected where these operations run
             Fault::Kill => {
                 note!(env, "{} is killed", worker.name);
                 worker.kill(env);
@@ -892,7 +908,7 @@ impl World {
             Fault::Stall => {
                 worker.stalled = !worker.stalled;
                 note!(env, "{} stalls: {}", worker.name, worker.stalled);
-                // The server waits for a sign of life for so long only.
+                // The server closes a silent connection after a timeout.
                 if worker.stalled
                     && let Some(session) = worker.session()
                     && env.rng.bool()
@@ -908,7 +924,8 @@ impl World {
                 env.servers[at].restart(rewinds);
             }
             Fault::Promote => env.promote(),
-            // No process is stopped for a day and wakes up with what it was about to send.
+            // The model assumes that no process is suspended for a day and then sends what it had
+            // prepared.
             Fault::Idle if self.workers.iter().any(|worker| worker.stalled) => {}
             Fault::Idle => {
                 for hours in [2, 25] {
@@ -916,45 +933,45 @@ impl World {
                     self.workers.iter_mut().for_each(|worker| worker.idle(env));
                 }
                 env.broker.forget(env.now);
-                (0..20).for_each(|_| env.work()); // then all at once
+                (0..20).for_each(|_| env.work()); // a burst follows the idle period
             }
         }
     }
 
-    /// No fault any more: what was committed must arrive, or a refusal must say why not.
+    /// Runs without faults until every committed event is published or a worker halts.
     fn heal(&mut self) -> usize {
         note!(self.env, "healing");
         self.env.healing = true;
         self.env.broker.is_mended = true;
         self.workers.iter_mut().for_each(|worker| worker.stalled = false);
-        // Nobody looks at the history of a server but at a start.
-        let looks = if self.env.known.foreign.is_some() { 6 } else { 0 };
-        for look in 0..looks {
-            let index = look % self.workers.len();
+        // A worker only checks the server's history at startup, so force some restarts.
+        let restarts = if self.env.known.foreign.is_some() { 6 } else { 0 };
+        for restart in 0..restarts {
+            let index = restart % self.workers.len();
             if let Some(session) = self.workers[index].session() {
                 let connection = session.connection;
                 self.env.close(connection);
             }
             for _ in 0..60 {
-                self.calm();
+                self.step_without_faults();
             }
         }
         for round in 0..5000 {
             if self.is_done() {
-                self.env.look();
+                self.env.check_topic();
                 return round;
             }
-            self.calm();
+            self.step_without_faults();
             if round % 100 == 99 {
                 self.env.servers[0].want_all();
                 self.env.now += Duration::from_secs(10);
             }
         }
         let missing: Vec<u32> = self.missing();
-        panic!("it does not heal: events {missing:?} are missing, {:?}", self.env.servers[0].row);
+        panic!("the history does not converge: events {missing:?} are missing, {:?}", self.env.servers[0].row);
     }
 
-    fn calm(&mut self) {
+    fn step_without_faults(&mut self) {
         let env = &mut self.env;
         env.now += Duration::from_millis(5);
         for at in 0..env.servers.len() {
@@ -974,7 +991,7 @@ impl World {
             }
         }
         env.broker.heal(env.now);
-        env.look();
+        env.check_topic();
         for worker in &mut self.workers {
             if let Phase::Down = worker.phase {
                 *worker = Worker::new(worker.name, worker.server, &env.settings);
@@ -982,7 +999,7 @@ impl World {
             worker.step(env);
         }
         for _ in 0..4 {
-            self.carry_out();
+            self.run_position_update();
             if self.env.settings.exactly_once { self.commit() } else { self.write_witness() }
         }
     }
