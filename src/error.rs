@@ -95,7 +95,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 pub(crate) fn other_server(diagnostic: impl Into<Diagnostic>) -> Diagnostic {
     let accept = Command::tailer("recover --accept-identity");
     let hint =
-        format!("point the worker at the right server, or, if this one is right from now on, run `{accept}`");
+        format!("connect to the original server; or, if this server replaces it, run `{accept}`");
     diagnostic.into().with_hint(hint).suggesting(accept)
 }
 
@@ -223,24 +223,24 @@ pub(crate) fn stopped(error: RelayError) -> Error {
         RelayError::Decode { .. } | RelayError::Protocol(_) => Error::wait(problem),
         RelayError::Columns { source: BindError::NoOwner(_), .. } => {
             let cutover = Command::tailer("cutover --for-good");
-            let hint = format!("stop the pollers for good and run `{cutover}`");
-            Error::refusal(Refusal::Columns, problem.with_hint_after(": ", hint).suggesting(cutover))
+            let hint = format!("stop the pollers permanently and run `{cutover}`");
+            Error::refusal(Refusal::Columns, problem.with_hint(hint).suggesting(cutover))
         }
         RelayError::Columns { .. } => {
-            let hint = "name the column that has it now in [[outbox]], beside the old one, and restart; or change the table back and run `outbox-tailer recover`";
-            Error::refusal(Refusal::Columns, problem.with_hint_after(": ", hint).suggesting(recover))
+            let hint = "if the column was renamed, list both its old and its new name in [[outbox]] and restart the worker; or revert the change to the table and run `outbox-tailer recover`";
+            Error::refusal(Refusal::Columns, problem.with_hint(hint).suggesting(recover))
         }
         RelayError::Renamed { at, .. } => {
-            let hint = "if the table was renamed, put its new name into [[outbox]] and restart; if another one has its name now, put that one into the publication; then run `outbox-tailer recover`";
-            let problem = problem.with_detail_after("; ", "that is not published");
-            Error::refusal(Refusal::Publication, problem.with_hint_after(": ", hint).suggesting(recover))
+            let hint = "if the table was renamed, set its new name in [[outbox]] and restart the worker; if another table now has its name, add that table to the publication; then run `outbox-tailer recover`";
+            let problem = problem.with_detail("these rows were not published");
+            Error::refusal(Refusal::Publication, problem.with_hint(hint).suggesting(recover))
                 .with_detail(serde_json::json!({ RENAMED_AT: at.to_string() }))
         }
         RelayError::Swapped { .. } => Error::refusal(Refusal::Publication, problem.run(recover)),
         RelayError::Unmet(_) => Error::refusal(Refusal::Identity, other_server(problem))
             .with_detail(serde_json::json!({ UNMET: true })),
         RelayError::Unfenced { .. } => {
-            let hint = "run `outbox-tailer cutover` again: what is not ours is delivered first, then the stream goes on";
+            let hint = "run `outbox-tailer cutover` again to publish the rows that the pollers own and resume streaming";
             Error::refusal(Refusal::Fence, problem.with_hint(hint).suggesting(Command::tailer("cutover")))
         }
         RelayError::Poison(poison) => Error::refusal(Refusal::Poison, halted_at(&poison, &poison.why))
@@ -251,18 +251,18 @@ pub(crate) fn stopped(error: RelayError) -> Error {
 /// Describes the event at which the stream halts.
 pub(crate) fn halted_at(event: &Poison, why: impl fmt::Display) -> Diagnostic {
     let mut diagnostic = Diagnostic::new(format!(
-        "event {} of {}, key {}, transaction at {}, cannot be published",
+        "event {} of {} (key {}, commit LSN {}) cannot be published",
         quote::value(&event.event_id),
         quote::text(&event.table),
         quote::value(event.key.as_deref().unwrap_or("NULL")),
         event.place.commit_lsn
     ))
-    .with_detail(format!("{why}; nothing after it is published"));
+    .with_detail(format!("{why}; no later event is published until this is resolved"));
     if matches!(event.why, Unpublishable::TooLarge { .. }) {
-        diagnostic = diagnostic.with_hint("raise that limit and restart the worker");
+        diagnostic = diagnostic.with_hint("raise that size limit and restart the worker");
     }
     let skip = skip_command(&event.event_id, Some(event.place));
-    diagnostic.with_hint(format!("to go past it: {skip}")).suggesting(skip)
+    diagnostic.with_hint(format!("to skip the event, run `{skip}`")).suggesting(skip)
 }
 
 fn poison_detail(poison: &Poison) -> serde_json::Value {

@@ -17,7 +17,7 @@ use crate::config::{self, Config, Overrides};
 use crate::error::{Error, Result};
 use crate::output::{self, Sink as _, visible};
 use crate::signals;
-use crate::terminal::Terminal;
+use crate::terminal::{Terminal, suggestions};
 use crate::terminal::logs::{EscapedFields, EscapedJson};
 use crate::worker::run;
 
@@ -28,15 +28,20 @@ const FORCED: i32 = 5;
 pub fn main() -> ExitCode {
     let cli = Cli::parse();
     if !matches!(cli.command, Command::Run(_)) {
-        output::set_sink(&Terminal);
+        output::set_sink(if prints_data(&cli.command) { &Terminal::Data } else { &Terminal::Text });
+    }
+    // A file that the environment names applies to the next command too.
+    let inherited = std::env::var_os("OUTBOX_TAILER_CONFIG").map(PathBuf::from);
+    if let Some(path) = cli.common.config.as_ref().filter(|_| cli.common.config != inherited) {
+        suggestions::set_config_file(path);
     }
     let result = set_up_logs(&cli).and_then(|()| {
         let runtime = match cli.command {
-            // Stream, position and witness on one thread: nothing is handed from one to another.
+            // One thread runs the stream and both writers, which avoids cross-thread wakeups.
             Command::Run(_) => tokio::runtime::Builder::new_current_thread().enable_all().build(),
             _ => tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build(),
         };
-        let runtime = runtime.map_err(|e| Error::bug("cannot start the runtime").because(e))?;
+        let runtime = runtime.map_err(|e| Error::bug("could not start the async runtime").because(e))?;
         let result = runtime.block_on(command(cli));
         // A blocked call into librdkafka must not hold up the exit.
         runtime.shutdown_timeout(std::time::Duration::from_secs(1));
@@ -51,7 +56,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Gives the exit code of a command that has done its work.
+/// Runs the command and returns its exit code.
 async fn command(cli: Cli) -> Result<u8> {
     if changes_something(&cli.command) {
         signals::end_when_interrupted()?;
@@ -92,13 +97,30 @@ async fn command(cli: Cli) -> Result<u8> {
     Ok(0)
 }
 
-/// Whoever ends it wants to know that it can go on. `run` and `demo` stop in their own way.
+/// Returns whether the command's standard output is JSON, event data or a manual page.
+fn prints_data(command: &Command) -> bool {
+    match command {
+        Command::Peek(_) | Command::Manual(_) => true,
+        Command::Parked(args) => args.json,
+        Command::Check(args) => args.json,
+        Command::Status(args) => args.json,
+        Command::Recover(args) => args.json,
+        Command::Backfill(args) => args.json,
+        Command::Prune(args) => args.json,
+        Command::AcceptGap(args) => args.json,
+        _ => false,
+    }
+}
+
+/// Returns whether Ctrl-C should print that the command can be rerun. `run` and `demo` handle
+/// signals themselves.
 fn changes_something(command: &Command) -> bool {
     use Command::{Check, Demo, Manual, Peek, Run, Status};
     !matches!(command, Run(_) | Demo(_) | Check(_) | Status(_) | Peek(_) | Manual(_))
 }
 
-/// The one that is named, else the one that is here, else the system's.
+/// Returns the file that `--config` names, else the one in the current directory, else the one
+/// in `/etc/outbox-tailer`.
 fn configuration_file(cli: &Cli, overrides: &Overrides) -> Result<Option<PathBuf>> {
     if let Some(named) = &cli.common.config {
         return Ok(Some(named.clone()));
@@ -107,8 +129,8 @@ fn configuration_file(cli: &Cli, overrides: &Overrides) -> Result<Option<PathBuf
     let found = config::file_in(&config::FOLDERS, &environment, overrides)?;
     if let Some(path) = &found {
         let line = match path.strip_prefix(".") {
-            Ok(name) => format!("the configuration is {}, which is in this directory", name.display()),
-            Err(_) => format!("the configuration is {}", path.display()),
+            Ok(name) => format!("using configuration file {} in the current directory", name.display()),
+            Err(_) => format!("using configuration file {}", path.display()),
         };
         match cli.command {
             Command::Run(_) => tracing::info!("{line}"),
@@ -118,9 +140,9 @@ fn configuration_file(cli: &Cli, overrides: &Overrides) -> Result<Option<PathBuf
     Ok(found)
 }
 
-/// The first SIGTERM or SIGINT asks to stop, the second one forces.
+/// Returns a flag that the first SIGTERM or SIGINT sets. The second signal exits at once.
 fn stop_on_signals() -> Result<watch::Receiver<bool>> {
-    let failed = |e| Error::bug("cannot listen for signals").because(e);
+    let failed = |e| Error::bug("could not install signal handlers").because(e);
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     let (stop, stopped) = watch::channel(false);
@@ -131,22 +153,22 @@ fn stop_on_signals() -> Result<watch::Receiver<bool>> {
                 _ = interrupt.recv() => {}
             }
             if forced {
-                say("forced to stop; what was in flight follows at the next start");
+                say("forced to stop by a second signal; unconfirmed events are published again at the next start");
                 std::process::exit(FORCED);
             }
             let _ = stop.send(true);
-            signals::interrupt_who_waits(); // the demo's `init`
+            signals::interrupt_who_waits(); // interrupts the `init` step of `demo`
         }
     });
     Ok(stopped)
 }
 
 fn say(line: &str) {
-    Terminal.note(&format!("outbox-tailer: {}", visible(line)));
+    Terminal::Text.note(&format!("outbox-tailer: {}", visible(line)));
 }
 
 fn set_up_logs(cli: &Cli) -> Result<()> {
-    // Commands print what they do; only the worker's log is for reading along.
+    // Commands print their own progress, so only the worker logs at the info level.
     let default = if matches!(cli.command, Command::Run(_)) { "info" } else { "warn" };
     let given = cli.common.log.as_deref().filter(|given| !given.trim().is_empty());
     let filter = config::log_filter(given.unwrap_or(default))?;
@@ -154,7 +176,7 @@ fn set_up_logs(cli: &Cli) -> Result<()> {
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .with_target(false)
-        // It would say on stderr that stderr cannot be written, and panic.
+        // Otherwise a failed write to stderr is reported on stderr, which panics.
         .log_internal_errors(false);
     match cli.common.log_format {
         LogFormat::Json => logs.json().flatten_event(true).with_writer(|| EscapedJson).init(),

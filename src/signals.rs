@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use crate::error::{Error, Result};
 use crate::output::note;
 
-const RUN_AGAIN: &str = "interrupted; run it again to go on";
+const RUN_AGAIN: &str = "interrupted; run the command again to resume";
 
 static SENT: LazyLock<watch::Sender<()>> = LazyLock::new(|| watch::channel(()).0);
 
@@ -17,7 +17,7 @@ static SENT: LazyLock<watch::Sender<()>> = LazyLock::new(|| watch::channel(()).0
 /// # Errors
 /// A bug when the system does not let us listen.
 pub(crate) fn end_when_interrupted() -> Result<()> {
-    let failed = |e| Error::bug("cannot listen for signals").because(e);
+    let failed = |e| Error::bug("could not install signal handlers").because(e);
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
     tokio::spawn(async move {

@@ -1,27 +1,36 @@
 //! Standard output and standard error. Nothing else writes to them.
 
 pub(crate) mod logs;
+pub(crate) mod suggestions;
 
 use std::io::{ErrorKind, IsTerminal as _, Write as _, stderr, stdout};
 
 use crate::error::{Error, Result};
 use crate::output::Sink;
+use suggestions::with_config_file;
 
-/// Nobody may be there to read it, so `println!` and `eprintln!`, which would panic, are not used.
-pub(crate) struct Terminal;
+/// Writes to the standard streams without `println!` and `eprintln!`, which panic on a closed pipe.
+#[derive(PartialEq)]
+pub(crate) enum Terminal {
+    /// Standard output is text for people.
+    Text,
+    /// Standard output is JSON or event data, and is written unchanged.
+    Data,
+}
 
 impl Sink for Terminal {
     fn print(&self, text: &str) -> Result<bool> {
+        let text = if *self == Terminal::Text { with_config_file(text) } else { text.into() };
         let mut out = stdout().lock();
         match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
             Ok(()) => Ok(true),
             Err(e) if e.kind() == ErrorKind::BrokenPipe => Ok(false),
-            Err(e) => Err(Error::wait("the output cannot be written").because(e)),
+            Err(e) => Err(Error::wait("could not write to standard output").because(e)),
         }
     }
 
     fn note(&self, line: &str) {
-        let _ = writeln!(stderr(), "{line}");
+        let _ = writeln!(stderr(), "{}", with_config_file(line));
     }
 
     fn progress(&self, line: &str) {

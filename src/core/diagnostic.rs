@@ -11,8 +11,10 @@ use super::why::Why;
 /// read the fields and never search it.
 ///
 /// ```
+/// use outbox_tailer::core::{Diagnostic, quote::Command};
+///
 /// let diagnostic = Diagnostic::new("slot s is lost").with_detail("its WAL was removed").run(Command::tailer("recover"));
-/// assert_eq!(diagnostic.to_string(), "slot s is lost: its WAL was removed: run `outbox-tailer recover`");
+/// assert_eq!(diagnostic.to_string(), "slot s is lost: its WAL was removed; run `outbox-tailer recover`");
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "worker", derive(serde::Serialize, serde::Deserialize), serde(default))]
@@ -70,12 +72,12 @@ impl Diagnostic {
 
     /// Adds the hint to run `command`.
     pub fn run(self, command: Command) -> Self {
-        self.with_hint_after(": ", format!("run `{command}`")).suggesting(command)
+        self.with_hint(format!("run `{command}`")).suggesting(command)
     }
 
     /// Adds the hint that `command` fixes what the line has said so far.
     pub fn fixed_by(self, command: Command) -> Self {
-        self.with_hint_in_parentheses(format!("`{command}` puts that right")).suggesting(command)
+        self.with_hint_in_parentheses(format!("run `{command}` to fix this")).suggesting(command)
     }
 
     pub fn message(&self) -> &str {

@@ -6,6 +6,7 @@ use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 
+use super::suggestions::{with_config_file, with_config_file_in_json};
 use crate::core::quote;
 
 /// Formats the message and the fields of a text log line, with hidden characters escaped.
@@ -15,7 +16,7 @@ impl<'w> FormatFields<'w> for EscapedFields {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> std::fmt::Result {
         let mut line = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut line), fields)?;
-        writer.write_str(&quote::visible(&line))
+        writer.write_str(&with_config_file(&quote::visible(&line)))
     }
 }
 
@@ -25,7 +26,8 @@ pub(crate) struct EscapedJson;
 impl Write for EscapedJson {
     /// `line` is a whole log line: tracing-subscriber formats an event into a buffer and writes that once.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        io::stderr().write_all(quote::lines(&String::from_utf8_lossy(line)).as_bytes())?;
+        let text = String::from_utf8_lossy(line);
+        io::stderr().write_all(with_config_file_in_json(&quote::lines(&text)).as_bytes())?;
         Ok(line.len())
     }
 

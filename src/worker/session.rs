@@ -149,7 +149,7 @@ impl Course {
 
     fn noticed(&mut self, text: &str) {
         if self.notice_log.allows(text) {
-            tracing::warn!("PostgreSQL says: {}", quote::text(text));
+            tracing::warn!("PostgreSQL sent a notice: {}", quote::text(text));
         }
     }
 
@@ -237,7 +237,7 @@ impl Session {
         tracing::debug!(
             reads = reads.all,
             reads_of_what_had_gathered = reads.gathered,
-            "how the stream was read"
+            "replication socket read statistics"
         );
         Outcome {
             line: self.line.ended(),
@@ -343,14 +343,14 @@ impl Session {
 
     fn stop(&mut self, course: &Course) {
         let in_flight = self.line.progress().in_flight_events();
-        tracing::info!(in_flight, "stopping: waiting for what is in flight");
+        tracing::info!(in_flight, "stopping: waiting for Kafka to acknowledge the events in flight");
         self.line.stop(course.now());
         self.board.enter(State::Stopping, "");
     }
 
     /// Takes what the keeper says; `None`: it is gone.
     fn moved(&mut self, course: &mut Course, moved: Option<Result<Moved>>) -> Result<()> {
-        match moved.unwrap_or_else(|| Err(Error::bug("the position task ended without a word"))) {
+        match moved.unwrap_or_else(|| Err(Error::bug("the position writer task ended unexpectedly"))) {
             Ok(Moved::To { lsn, wal_end }) => {
                 self.line.persisted(lsn, course.now());
                 self.server_end = wal_end;
@@ -360,7 +360,7 @@ impl Session {
             Ok(Moved::Busy(why)) => {
                 self.line.not_persisted(course.now());
                 if course.busy_log.allows("") {
-                    tracing::warn!(position = %self.line.flush.position(), "the position does not move: {why}");
+                    tracing::warn!(position = %self.line.flush.position(), "the position row cannot be updated: {why}");
                 }
                 course.busy = Some(why);
             }
@@ -371,13 +371,13 @@ impl Session {
             Ok(Moved::Asked | Moved::Skipped) if self.line.is_ending() => {}
             Ok(Moved::Skipped) => {
                 tracing::info!(
-                    "an operator has skipped the blocked event: starting a new session without it"
+                    "an operator skipped the blocked event: restarting the stream without it"
                 );
                 course.begins_anew = true;
                 self.line.end(course.now(), false);
             }
             Ok(Moved::Asked) => {
-                tracing::info!("an operator asks for what is parked: beginning anew with that");
+                tracing::info!("an operator requested a retry of parked events: restarting the stream to publish them first");
                 course.begins_anew = true;
                 self.line.stop(course.now());
             }
@@ -394,7 +394,7 @@ impl Session {
         match &self.kafka.borrow_and_update().fault {
             None => {
                 course.answers_since = course.now();
-                tracing::info!(ready = !course.stuck, "Kafka answers again");
+                tracing::info!(ready = !course.stuck, "Kafka is reachable again");
             }
             Some(fault) => tracing::warn!(ready = false, "{fault}"),
         }
@@ -430,7 +430,7 @@ async fn written(notary: &mut Option<Notary>) -> Result<Lsn> {
     match notary {
         None => std::future::pending().await,
         Some(notary) => {
-            let gone = || Err(Error::bug("the witness task ended without a word"));
+            let gone = || Err(Error::bug("the witness writer task ended unexpectedly"));
             notary.results.recv().await.unwrap_or_else(gone)
         }
     }

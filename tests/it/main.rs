@@ -114,6 +114,7 @@ mod standbys;
 mod status;
 mod steady;
 mod stored;
+mod suggestions;
 mod tls;
 mod topics;
 mod transactions;

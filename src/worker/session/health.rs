@@ -16,7 +16,7 @@ const STUCK_AFTER: Duration = Duration::from_secs(8);
 /// A broker may report a topic as missing for a while, before it has caught up with the cluster's metadata.
 const MISSING_TOPIC_AFTER: Duration = Duration::from_secs(20);
 
-const UNWITNESSED: &str = "the witness does not take the position: `outbox-tailer check` looks for the cause";
+const UNWITNESSED: &str = "the position has not been written to the witness, so it is not confirmed to the slot; run `outbox-tailer check` to find the cause";
 
 impl Session {
     /// Leaves the figures on the board.
@@ -50,10 +50,10 @@ impl Session {
         } else if let Some(why) = self.untaken.as_ref().filter(|_| !course.stuck) {
             self.board.enter(State::Blocked, why.clone());
         } else if course.stuck {
-            let text = format!("Kafka does not acknowledge the oldest event{}", why(&kafka));
+            let text = format!("Kafka has not acknowledged the oldest event{}", why(&kafka));
             self.board.enter(State::Blocked, self.with_blocked(&text));
         } else if course.held_up.is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER) {
-            let busy = course.busy.as_ref().map(|why| format!("the position does not move: {why}"));
+            let busy = course.busy.as_ref().map(|why| format!("the position row cannot be updated: {why}"));
             self.board.enter(State::Blocked, busy.as_deref().unwrap_or(UNWITNESSED));
         } else {
             self.board.enter(if behind { State::CatchingUp } else { State::Streaming }, "");
@@ -77,7 +77,7 @@ impl Session {
             Lost::Silent(silent) => {
                 course.server_silent = true;
                 let silent = silent.as_secs();
-                Error::wait(format!("PostgreSQL has said nothing for {silent} s, although asked"))
+                Error::wait(format!("PostgreSQL has sent nothing on the replication connection for {silent} s, although a reply was requested"))
             }
             Lost::Stuck(stuck) => {
                 let stuck = stuck.as_secs();
@@ -129,11 +129,11 @@ impl Session {
             tracing::warn!(
                 ready = false,
                 position = %persisted,
-                "{UNWITNESSED}; nothing is confirmed, WAL is kept"
+                "{UNWITNESSED}"
             );
         }
         if course.held_up_told && !is_held_up {
-            tracing::info!(ready = true, "the witness takes the position again");
+            tracing::info!(ready = true, "writes to the witness succeed again");
         }
         course.held_up_told = is_held_up;
     }
@@ -143,7 +143,7 @@ impl Session {
         let is_idle = self.line.progress().in_flight_events() == 0 && course.now() >= STUCK_AFTER;
         if self.untaken.is_some() && (course.counts.acknowledged > 0 || is_idle) {
             self.untaken = None;
-            tracing::info!(ready = true, "streaming: Kafka takes events again");
+            tracing::info!(ready = true, "streaming: Kafka accepts events again");
         }
     }
 
@@ -155,14 +155,14 @@ impl Session {
         let answers = self.kafka.borrow().fault.is_none();
         if was_stuck && !is_stuck {
             course.stuck_told = false;
-            tracing::info!(ready = answers, "Kafka acknowledges again");
+            tracing::info!(ready = answers, "Kafka acknowledges events again");
         }
         if is_stuck && !course.stuck_told && answers && now - course.answers_since >= STUCK_AFTER {
             course.stuck_told = true;
             tracing::warn!(
                 ready = false,
                 in_flight = self.line.progress().in_flight_events(),
-                "Kafka does not acknowledge the oldest event, for {} s now{}; nothing is confirmed, WAL is kept",
+                "Kafka has not acknowledged the oldest event for {} s{}; the slot does not advance and retains WAL",
                 STUCK_AFTER.as_secs(),
                 why(&self.kafka.borrow())
             );
@@ -175,6 +175,6 @@ fn why(kafka: &Answer) -> String {
     match (&kafka.gone[..], kafka.held_back) {
         ([], None) => String::new(),
         ([], Some(pause)) => format!(": {}", quota(pause)),
-        (gone, _) => format!(", and there is no topic {} any more", gone.join(", ")),
+        (gone, _) => format!(": topic {} no longer exists", gone.join(", ")),
     }
 }

@@ -111,7 +111,7 @@ impl Session {
                     self.published(course, seq, shown);
                 }
                 Outcome::Ignored(IgnoreReason::Skipped(place)) => {
-                    tracing::warn!(%place, "event skipped, as an operator decided");
+                    tracing::warn!(%place, "event skipped at an operator's request");
                 }
                 Outcome::NeedsTopic(topic) => self.meeting.ask(topic)?,
                 Outcome::Unpublishable(poison) => return Err(stopped(RelayError::Poison(poison))),
@@ -129,7 +129,7 @@ impl Session {
                 self.line.keepalive(wal_end, reply_requested).map_err(stopped)?;
             }
             Received::Notice { rows_skipped: true, text } => {
-                return Err(publication_refusal(&format!("the server skips rows: {text}")));
+                return Err(publication_refusal(&format!("PostgreSQL is omitting rows from the replication stream: {text}")));
             }
             Received::Notice { text, .. } => course.noticed(&text),
         }
@@ -215,9 +215,9 @@ fn shortened(mut text: String) -> String {
 fn fault_error(fault: Fault, producer: &Producer) -> Error {
     match fault {
         Fault::Event(poison) => stopped(RelayError::Poison(poison)),
-        Fault::ToSetAside(poison) => Error::wait(format!("{}; it is set aside", RelayError::Poison(poison))),
-        Fault::Batch(reason) => Error::wait(format!("the broker refused a batch: {reason}")),
+        Fault::ToSetAside(poison) => Error::wait(format!("{}; restarting the stream to apply on_poison to it", RelayError::Poison(poison))),
+        Fault::Batch(reason) => Error::wait(format!("the broker rejected a record batch: {reason}")),
         Fault::Delivery(why) => Error::wait(producer.diagnose(why)),
-        Fault::Unknown(seq) => Error::bug(format!("a report for event {seq}, which is not in flight")),
+        Fault::Unknown(seq) => Error::bug(format!("received a delivery report for sequence number {seq}, which is not in flight")),
     }
 }

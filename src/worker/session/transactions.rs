@@ -18,9 +18,9 @@ pub(crate) struct Transactions {
 impl Session {
     pub(super) fn commit(&mut self, held: Held) -> Result<()> {
         let transactions =
-            self.transactions.as_mut().ok_or_else(|| Error::bug("nothing is published in transactions"))?;
+            self.transactions.as_mut().ok_or_else(|| Error::bug("a commit was requested, but Kafka transactions are not in use"))?;
         let record = Record::new(&transactions.slot, held, true);
-        let value = serde_json::to_vec(&record).map_err(|e| Error::bug("the witness").because(e))?;
+        let value = serde_json::to_vec(&record).map_err(|e| Error::bug("could not serialize the witness record").because(e))?;
         let key = Record::key(&record.slot, &record.system_identifier);
         let topic = transactions.topic.clone();
         transactions.commit = Some(self.producer.commit(Some(WitnessRecord { topic, key, value })));

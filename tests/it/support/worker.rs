@@ -39,6 +39,8 @@ pub fn program(config: &Path, arguments: &[&str]) -> Command {
     command
         .env_clear()
         .env("PATH", "/usr/bin:/bin")
+        // With the file in the environment too, suggested commands do not repeat its temporary path.
+        .env("OUTBOX_TAILER_CONFIG", config)
         .arg("--config")
         .arg(config)
         .args(arguments)
@@ -48,7 +50,19 @@ pub fn program(config: &Path, arguments: &[&str]) -> Command {
 
 /// Runs a command to its end.
 pub fn run(config: &Path, arguments: &[&str]) -> Ended {
-    end(&mut program(config, arguments))
+    let output = end(&mut program(config, arguments));
+    assert_no_advice_to_run_itself(arguments, &output);
+    output
+}
+
+/// Fails if a command advises running exactly itself, other than "again" after some other step.
+fn assert_no_advice_to_run_itself(arguments: &[&str], output: &Ended) {
+    let arguments = arguments.strip_prefix(&["--log", "error"]).unwrap_or(arguments);
+    let itself = format!("`outbox-tailer {}`", arguments.join(" "));
+    for text in [&output.stdout, &output.stderr] {
+        let advises = text.split(&itself).skip(1).any(|rest| !rest.starts_with(" again"));
+        assert!(!advises, "{itself} advises running itself: {text}");
+    }
 }
 
 /// Runs a command that finds its settings in the environment, with no configuration file.
@@ -136,7 +150,12 @@ impl Worker {
 
     /// Waits until it streams, for the `n`th time.
     pub fn streams_again(&mut self, n: usize) {
-        self.waits("streaming", |worker| (worker.logged("streaming").len() >= n).then_some(()));
+        let has_started = |line: &&Value| {
+            line["message"].as_str().is_some_and(|text| text == "streaming" || text.starts_with("streaming: "))
+        };
+        self.waits("streaming", |worker| {
+            (worker.logged("streaming").iter().filter(has_started).count() >= n).then_some(())
+        });
     }
 
     fn waits<T>(&mut self, text: &str, found: impl Fn(&Self) -> Option<T>) -> T {
