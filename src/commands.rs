@@ -1,4 +1,4 @@
-//! The commands, one file each.
+//! The subcommands of the command line, one module each.
 
 pub(crate) mod accept_gap;
 pub(crate) mod adopt;

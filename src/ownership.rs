@@ -1,16 +1,17 @@
-//! Who delivers an outbox that pollers have delivered before: each row says it.
+//! Tracks whether the pollers or the worker deliver each row of an outbox that was migrated from
+//! pollers.
 //!
-//! | the column | the row |
+//! | Ownership column | State of the row |
 //! |---|---|
-//! | NULL | is the pollers', and pending |
-//! | 9000-01-01 | is ours |
-//! | 9000-01-02 | is held: the pollers' once we have finished |
-//! | any other time | was delivered by a poller |
+//! | NULL | poller-owned and pending |
+//! | 9000-01-01 | stream-owned |
+//! | 9000-01-02 | held: becomes pending once a handback has stopped the worker |
+//! | any other time | delivered by a poller |
 //!
-//! A trigger stamps the rows, whatever a producer writes. Pollers find nothing in what is not NULL, so
-//! they are fenced before they publish, not after. The stamps are days in the future, because a clean-up
-//! job that deletes old times must not take what is not delivered; and finite ones, because many drivers
-//! cannot read `infinity`.
+//! The cutover trigger writes these markers, overriding the application's value. Pollers select
+//! only rows where the column is NULL, so they never see a stream-owned row. The markers lie in the
+//! future so that jobs that delete old rows keep undelivered ones, and are finite because many
+//! drivers cannot read `infinity`.
 //!
 //! ```text
 //! draining ──cutover──▶ ours ──handback──▶ returning ──▶ returned ──cutover──▶ draining
@@ -29,19 +30,19 @@ use crate::core::{Lsn, Source};
 use crate::error::{Error, Kind, Result};
 use crate::postgres::sql_error;
 
-/// In which pollers mark what they have delivered, unless an operator says otherwise.
+/// The default ownership column, in which pollers record when they delivered a row.
 pub(crate) const POLLERS_COLUMN: &str = "published_at";
 
-/// How far an outbox has changed hands.
+/// The stage that an outbox has reached in a cutover or handback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// The pollers finish what is theirs; nothing is streamed.
+    /// The pollers are delivering their remaining rows, and streaming has not started.
     Draining,
-    /// The stream delivers.
+    /// The worker delivers all new rows.
     Ours,
-    /// The stream finishes what is ours; new rows are held.
+    /// The worker is publishing the remaining stream-owned rows, and new rows are held back.
     Returning,
-    /// The pollers deliver; nothing is streamed.
+    /// The pollers deliver again, and nothing is streamed.
     Returned,
 }
 
@@ -58,24 +59,28 @@ impl Phase {
     }
 }
 
-/// Said wherever somebody looks: a handback that was interrupted leaves the outbox so.
+/// The warning that the worker, `status` and `check` show during a handback, since an interrupted
+/// one leaves events held.
 pub(crate) const HELD_BACK: &str =
     "new events are held back until the handback finishes; run `outbox-tailer handback` again unless it is still running";
 
-/// What is on record for the tables of a slot, which change hands together.
+/// The cutover state of a slot's tables, as stored in `outbox_tailer.ownership`. All its tables
+/// change phase together.
 #[derive(Debug, Clone)]
 pub(crate) struct Ownership {
     pub slot: String,
     pub phase: Phase,
-    /// No row of the pollers was committed after it; `None`: rows are not stamped yet, or the cutover was given
-    /// up and what is stamped is the pollers'.
+    /// The cutover LSN, after which no poller-owned row was committed. It is `None` before the
+    /// trigger exists, and after a cancelled cutover, whose stream-owned rows return to the
+    /// pollers.
     pub fence: Option<Lsn>,
-    /// By the table's OID.
+    /// The ownership column of each table, by table OID.
     pub columns: BTreeMap<u32, OwnerColumn>,
 }
 
 impl Ownership {
-    /// `None`: no pollers have ever shared the tables of this slot.
+    /// Reads the cutover state of a slot. Returns `None` if its tables were never taken over from
+    /// pollers.
     pub(crate) async fn read(client: &impl GenericClient, slot: &str) -> Result<Option<Self>> {
         let sql = "SELECT phase, fence_lsn, table_oid::oid, column_name FROM outbox_tailer.ownership WHERE slot = $1";
         let rows = client.query(sql, &[&slot]).await.map_err(unreadable)?;
@@ -89,7 +94,8 @@ impl Ownership {
         }))
     }
 
-    /// Tells the relay which rows are not ours.
+    /// Sets the ownership column and cutover LSN of each source table, so that the relay skips rows
+    /// that are not stream-owned.
     pub(crate) fn apply(&self, tables: &mut [Source]) {
         for table in tables {
             let shared = |column: &OwnerColumn| Shared {
@@ -100,10 +106,8 @@ impl Ownership {
         }
     }
 
-    /// An error while the pollers deliver.
-    ///
-    /// # Errors
-    /// Says who delivers, and until when.
+    /// Returns a standby error, which says when streaming will start, while the pollers still
+    /// deliver the outbox.
     pub(crate) async fn allows_stream(&self, client: &Client) -> Result<()> {
         let standby = |text: String| Err(Error::new(Kind::Standby, text));
         match (self.phase, self.fence) {
@@ -135,12 +139,12 @@ impl Ownership {
         Ok(client.query_one(sql, &[&self.slot]).await.map_err(unreadable)?.get(0))
     }
 
-    /// How many rows the pollers have still to deliver.
+    /// Counts the rows that the pollers have not delivered yet.
     pub(crate) async fn pending(&self, client: &impl GenericClient) -> Result<u64> {
         self.count(client, OwnerColumn::is_pending).await
     }
 
-    /// How many rows are ours, delivered or not.
+    /// Counts the stream-owned rows, whether published or not.
     pub(crate) async fn ours(&self, client: &impl GenericClient) -> Result<u64> {
         self.count(client, OwnerColumn::is_ours).await
     }
@@ -156,11 +160,11 @@ impl Ownership {
         Ok(all.unsigned_abs())
     }
 
-    /// From now on the stream delivers. To be called once nothing is pending; the fence keeps it so. Worker and
-    /// command may both do it.
+    /// Enters the streaming phase. Call it once no row is pending; the cutover trigger prevents new
+    /// pending rows.
     ///
-    /// # Errors
-    /// A wait when the outbox has changed hands again.
+    /// Both the worker and `cutover` may call it. Returns a transient error if another command has
+    /// changed the phase.
     pub(crate) async fn take_over(&mut self, client: &impl GenericClient) -> Result<()> {
         let sql = "UPDATE outbox_tailer.ownership SET phase = 'ours'
                    WHERE slot = $1 AND phase = 'draining' AND fence_lsn IS NOT NULL";
@@ -174,7 +178,8 @@ impl Ownership {
     }
 }
 
-/// In the transaction that writes the position row: no worker may stream what pollers deliver.
+/// Records the start of a cutover. Call it in the transaction that creates the position row, so
+/// that no worker streams rows that the pollers deliver.
 pub(crate) async fn begin(
     client: &impl GenericClient,
     slot: &str,
@@ -190,8 +195,9 @@ pub(crate) async fn begin(
     Ok(())
 }
 
-/// From here on every new row is stamped: gives the place in the log. Whoever wrote without the trigger has committed
-/// before it, and everybody else will after it.
+/// Stores the current WAL position as the cutover LSN and returns it. The caller holds the table
+/// lock, so transactions that wrote without the trigger commit before that LSN and all others after
+/// it.
 pub(crate) async fn raise_fence(
     client: &impl GenericClient,
     slot: &str,
@@ -203,14 +209,14 @@ pub(crate) async fn raise_fence(
     Ok(fences.first().map(|row| row.get(0)))
 }
 
-/// A fence that is up stands here from now on.
+/// Moves the cutover LSN to `to`, if the slot has one.
 pub(crate) async fn move_fence(client: &impl GenericClient, slot: &str, to: Lsn) -> Result<()> {
     let fence = "UPDATE outbox_tailer.ownership SET fence_lsn = $2 WHERE slot = $1 AND fence_lsn IS NOT NULL";
     let moved = client.execute(fence, &[&slot, &to]).await;
     moved.map(drop).map_err(|e| sql_error("could not update the cutover LSN", e))
 }
 
-/// The statement that ends a phase and begins another one.
+/// Returns the UPDATE that moves a slot from phase `from` to phase `to`.
 pub(crate) fn entering(slot: &str, from: Phase, to: Phase) -> String {
     format!(
         "UPDATE outbox_tailer.ownership SET phase = {} WHERE slot = {} AND phase = {}",
@@ -220,8 +226,8 @@ pub(crate) fn entering(slot: &str, from: Phase, to: Phase) -> String {
     )
 }
 
-/// Gives a cutover up before the stream has begun. That there is no fence any more tells that what is stamped for the
-/// stream was delivered by nobody. Gives whether there was one to give up.
+/// Cancels a cutover after which streaming has not started, and returns whether there was one.
+/// Clearing the cutover LSN records that the stream-owned rows were never delivered.
 pub(crate) async fn give_up_cutover(client: &Client, slot: &str) -> Result<bool> {
     let give_up = "UPDATE outbox_tailer.ownership SET phase = 'returned', fence_lsn = NULL
                    WHERE slot = $1 AND phase = 'draining'";
@@ -229,7 +235,7 @@ pub(crate) async fn give_up_cutover(client: &Client, slot: &str) -> Result<bool>
     Ok(given_up.map_err(|e| sql_error("could not cancel the cutover in outbox_tailer.ownership", e))? > 0)
 }
 
-/// Another slot that has taken one of the tables over from its pollers.
+/// Returns the name of another slot that has taken over one of the tables from its pollers.
 pub(crate) async fn other_owner(client: &Client, slot: &str, tables: &[u32]) -> Result<Option<String>> {
     let others = "SELECT slot FROM outbox_tailer.ownership
                   WHERE slot <> $1 AND table_oid = ANY ($2) AND phase <> 'returned' LIMIT 1";
@@ -237,20 +243,21 @@ pub(crate) async fn other_owner(client: &Client, slot: &str, tables: &[u32]) -> 
     Ok(other.map(|row| row.get(0)))
 }
 
-/// Whether anything can be on record: an older schema has no such table.
+/// Returns whether `outbox_tailer.ownership` exists. Older schema versions lack it.
 pub(crate) async fn is_there(client: &Client) -> Result<bool> {
     let sql = "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
                WHERE n.nspname = 'outbox_tailer' AND c.relname = 'ownership')";
     Ok(client.query_one(sql, &[]).await.map_err(unreadable)?.get(0))
 }
 
-/// What there still is of a slot whose outbox the pollers have back.
+/// The objects of a slot that still exist after its outbox was handed back to the pollers.
 pub(crate) struct Left {
     pub has_row: bool,
     pub has_slot: bool,
 }
 
-/// `None`: no pollers have these tables back, or their column is gone, and so are they.
+/// Returns the slot's remaining objects if its tables were handed back to pollers. Returns `None`
+/// otherwise, or if the ownership column was dropped, which means that the pollers are gone.
 pub(crate) async fn returned(client: &Client, slot: &str, tables: &[TableConfig]) -> Result<Option<Left>> {
     let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.position p WHERE p.slot = o.slot),
                       EXISTS (SELECT FROM pg_replication_slots s WHERE s.slot_name::text = o.slot)
@@ -264,12 +271,13 @@ pub(crate) async fn returned(client: &Client, slot: &str, tables: &[TableConfig]
     Ok(found.map(|row| Left { has_row: row.get(0), has_slot: row.get(1) }))
 }
 
-/// The statement that forgets the pollers for good.
+/// Returns the DELETE that removes a slot's cutover state.
 pub(crate) fn forgetting(slot: &str) -> String {
     format!("DELETE FROM outbox_tailer.ownership WHERE slot = {}", escape_literal(slot))
 }
 
-/// Where a slot is set up without pollers: what is left of earlier ones does not count.
+/// Deletes the state of a returned or cancelled cutover, which does not apply to a slot that is set
+/// up without pollers.
 pub(crate) async fn forget_returned(client: &impl GenericClient, slot: &str) -> Result<()> {
     let forget =
         "DELETE FROM outbox_tailer.ownership WHERE slot = $1 AND (phase = 'returned' OR fence_lsn IS NULL)";
@@ -277,7 +285,7 @@ pub(crate) async fn forget_returned(client: &impl GenericClient, slot: &str) -> 
     forgotten.map(drop).map_err(|e| sql_error("could not delete the earlier cutover from outbox_tailer.ownership", e))
 }
 
-/// A table's name, for a statement; `None` when it is gone.
+/// Returns a table's name, quoted for SQL, or `None` if the table was dropped.
 async fn name(client: &impl GenericClient, table: u32) -> Result<Option<String>> {
     let sql = "SELECT oid::regclass::text FROM pg_class WHERE oid = $1";
     Ok(client.query_opt(sql, &[&table]).await.map_err(unreadable)?.map(|row| row.get(0)))
@@ -287,8 +295,8 @@ fn unreadable(e: tokio_postgres::Error) -> Error {
     sql_error("could not read the cutover state from outbox_tailer.ownership", e)
 }
 
-/// The column in which the rows of a table say who delivers them. Its conditions are for statements in which
-/// a row is `r`; none of them is ever NULL.
+/// The ownership column of an outbox table, which records whether the pollers or the worker deliver
+/// each row. Its methods return SQL conditions on the alias `r` that never evaluate to NULL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct OwnerColumn(String);
 
@@ -297,8 +305,9 @@ impl OwnerColumn {
         OwnerColumn(name.to_owned())
     }
 
-    /// That of a table, by the table's OID; `None`: every row is ours. Once pollers have the outbox back and the
-    /// slot is forgotten, their part says nothing about another slot's rows.
+    /// Returns the ownership column of the table with this OID, or `None` if every row is
+    /// stream-owned. A completed handback is ignored, because it says nothing about the rows of
+    /// another slot.
     pub(crate) async fn of(client: &impl GenericClient, table: u32) -> Result<Option<Self>> {
         let sql = "SELECT column_name FROM outbox_tailer.ownership o WHERE table_oid = $1
                      AND (phase <> 'returned' OR EXISTS (SELECT FROM outbox_tailer.position p WHERE p.slot = o.slot))";
@@ -309,7 +318,7 @@ impl OwnerColumn {
         &self.0
     }
 
-    /// For a statement.
+    /// Returns the column name, quoted for SQL.
     pub(crate) fn quoted(&self) -> String {
         escape_identifier(&self.0)
     }
@@ -326,7 +335,7 @@ impl OwnerColumn {
         self.is(HELD)
     }
 
-    /// Delivered by a poller, or ours.
+    /// Returns the condition for rows that a poller has delivered or that are stream-owned.
     pub(crate) fn is_settled(&self) -> String {
         format!("(r.{} IS NOT NULL AND NOT {})", self.quoted(), self.is_held())
     }
@@ -337,7 +346,8 @@ impl OwnerColumn {
     }
 }
 
-/// The literal means the same day to a date and to a time with or without a zone, whatever the session's.
+/// Returns a literal for midnight UTC of a marker date. It denotes the same day as a date,
+/// timestamp or timestamptz, whatever the session's time zone.
 pub(crate) fn midnight(stamp: &str) -> String {
     format!("{stamp} 00:00:00+00")
 }

@@ -1,8 +1,8 @@
-//! `prune`: deletes stored events that are in Kafka for certain and older than the retention.
+//! Deletes outbox rows that Kafka has acknowledged and that are older than the retention period.
 //!
-//! What is certain is decided in [`crate::state::acknowledged`]. Rows go in small transactions, page after page, so
-//! that nobody waits long and each page is read once. A partition whose time is over goes as a whole when
-//! every row in it is proven.
+//! [`crate::state::acknowledged`] decides which rows are proven to be published. They are deleted
+//! in small transactions, in page order, so that locks are short and each page is read once. An
+//! expired partition is dropped as a whole if all its rows are proven.
 
 pub(crate) mod bounds;
 mod references;
@@ -30,23 +30,26 @@ use crate::state::heap::Heap;
 use crate::state::lost_topics::{self, TopicNotes, publishes_to};
 use crate::state::position;
 
-/// Without `--retention` and `prune.retention`.
+/// The retention period if neither `--retention` nor `prune.retention` is set.
 pub(crate) const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Somebody may hold a row; it is left for the next time.
+/// The lock timeout for deletes. Rows that another session has locked are left for the next pass.
 const ROW_LOCK: &str = "2s";
-/// Writers wait as long as a partition's own table waits to be locked.
+/// The lock timeout for dropping a partition. It is short because writers queue behind the lock
+/// request on the parent table.
 const PARTITION_LOCK: &str = "300ms";
 const PARTITION_TRIES: u32 = 5;
-/// What would wait for the look through a whole partition waits no longer than that; its rows go one by
-/// one then.
+/// The timeout for scanning a locked partition, which blocks its writers. After a timeout, its rows
+/// are deleted in batches instead.
 const PARTITION_LOOK: &str = "10s";
-/// All partitions wait while the server looks for rows of other tables that refer to this one.
+/// The timeout for DETACH PARTITION, which blocks all partitions while the server checks foreign
+/// keys that reference this one.
 const DETACH_LOOK: &str = "1s";
 
-/// How long Kafka may take to show that its topics still have their events.
+/// The timeout for verifying with Kafka that the topics still have their events.
 const KAFKA_LIMIT: Duration = Duration::from_secs(20);
 
-/// The look took too long; another one owns it; something depends on it, or refers to its rows.
+/// Errors after which a partition is kept instead of dropped: a timeout, another owner, or
+/// dependent objects or rows.
 const NOT_FOR_US: &[SqlState] = &[
     SqlState::QUERY_CANCELED,
     SqlState::INSUFFICIENT_PRIVILEGE,
@@ -54,10 +57,8 @@ const NOT_FOR_US: &[SqlState] = &[
     SqlState::FOREIGN_KEY_VIOLATION,
 ];
 
-/// Prunes while the worker runs: whenever a newer watermark is old enough.
-///
-/// # Errors
-/// None: what goes wrong is told and tried again.
+/// Prunes in the background of the worker, each time a newer watermark passes the retention period.
+/// Errors are logged and retried, so it never returns.
 pub(crate) async fn keep_pruning(config: Config, retention: Duration) -> Result<()> {
     let bounds = Bounds {
         retention,
@@ -98,7 +99,8 @@ pub(crate) async fn keep_pruning(config: Config, retention: Duration) -> Result<
     }
 }
 
-/// A session in which a look through a large table may take its time; locks are waited for briefly.
+/// Opens a connection with no statement timeout, for scans of large tables, and a short lock
+/// timeout.
 pub(crate) async fn connect(config: &Config) -> Result<postgres::Sql> {
     let sql = postgres::connect(&config.postgres).await?;
     let set = format!("SET statement_timeout = 0; SET lock_timeout = '{ROW_LOCK}'");
@@ -106,7 +108,8 @@ pub(crate) async fn connect(config: &Config) -> Result<postgres::Sql> {
     Ok(sql)
 }
 
-/// Goes through all tables once; not again for the watermark `done`.
+/// Prunes every outbox table once. Does nothing if the newest eligible watermark has the
+/// transaction id `done`.
 pub(crate) async fn pass(
     config: &Config,
     client: &mut Client,
@@ -115,7 +118,7 @@ pub(crate) async fn pass(
 ) -> Result<Report> {
     let mut report = Report { dry_run: bounds.dry_run, ..Report::default() };
     if !bounds.dry_run {
-        // One that has just ended may hold it for a moment.
+        // Wait briefly for the lock, because a process that has just exited can still hold it.
         let lock = "SELECT pg_advisory_lock(hashtextextended('outbox-tailer prune', 0))";
         client.execute(lock, &[]).await.map_err(|e| match e.code() {
             Some(&SqlState::LOCK_NOT_AVAILABLE) => Error::new(
@@ -137,8 +140,8 @@ pub(crate) async fn pass(
         return Err(problem.error());
     }
     let lost = lost_topics(config, client, &carriers).await?;
-    // From here on the rule holds whatever happens: what comes into these heaps later is younger than the
-    // watermark.
+    // Concurrent changes cannot invalidate the proof: any row added to these tables later is newer
+    // than the watermark.
     for table in &config.tables {
         if keeps_table(table, &lost, &mut report) {
             continue;
@@ -181,7 +184,7 @@ pub(crate) async fn pass(
     Ok(report)
 }
 
-/// Returns the topics that have lost events of any slot that carries the tables.
+/// Returns the topics that have lost events of any slot that streams the tables.
 ///
 /// Kafka is asked because no worker may have run since the loss. If it does not answer, the recorded losses decide.
 async fn lost_topics(config: &Config, client: &Client, carriers: &[Carrier]) -> Result<BTreeSet<String>> {
@@ -215,8 +218,8 @@ fn keeps_table(table: &TableConfig, lost: &BTreeSet<String>, report: &mut Report
     report.left.len() > before
 }
 
-/// Whether a partition is for a time that ended before the retention began: nobody writes to it any
-/// more. A day is for writers with other time zones.
+/// Returns whether a partition's time range ended before the retention period began, so that it
+/// receives no more rows. One extra day allows for writers in other time zones.
 async fn is_over(client: &Client, heap: &Heap, retention: Duration) -> Result<bool> {
     let sql = "SELECT coalesce(CASE WHEN a.atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype)
                  THEN (regexp_match(pg_get_expr(c.relpartbound, c.oid), 'TO \\(''([^'']+)'''))[1]::timestamptz
@@ -229,10 +232,10 @@ async fn is_over(client: &Client, heap: &Heap, retention: Duration) -> Result<bo
     Ok(row.map_err(|e| sql_error("could not read the partition's bounds", e))?.is_some_and(|row| row.get(0)))
 }
 
-/// What became of a partition.
+/// The result of an attempt to drop a whole partition.
 enum Whole {
     Dropped(u64),
-    /// Not every row in it may go, or the partition is not ours to drop.
+    /// The partition has rows that must be kept, or this role cannot drop it.
     Kept,
     Locked,
 }
@@ -264,7 +267,8 @@ async fn try_drop(
         heap.name
     );
     let parameters = proof.parameters(heap);
-    // Most partitions that stay do so for a row that is never proven: that needs no lock.
+    // Check without a lock first: most partitions that must be kept contain a row that will never
+    // be proven.
     let proven = |row: &tokio_postgres::Row| {
         let rows: u64 = row.get::<_, i64>(0).unsigned_abs();
         (row.get::<_, bool>(1) && rows <= bounds.rows_max).then_some(rows)
@@ -278,14 +282,15 @@ async fn try_drop(
         "SET LOCAL lock_timeout = '{PARTITION_LOCK}'; SET LOCAL statement_timeout = '{PARTITION_LOOK}'"
     );
     transaction.batch_execute(&limits).await?;
-    // Keeps writers out until the end.
+    // The SHARE lock blocks writers until the transaction ends.
     if !lock(&transaction, heap, "SHARE").await? {
         return Ok(Whole::Kept);
     }
     let Some(rows) = proven(&transaction.query_one(&look, &parameters).await?) else {
         return Ok(Whole::Kept);
     };
-    // The constraints of a partition that is referred to depend on it; without the others' rows they go with it.
+    // Foreign keys that reference the partition would block DROP TABLE. Detaching removes them,
+    // provided that no row is referenced.
     if references.are_there() {
         let parent = "SELECT inhparent::regclass::text FROM pg_inherits WHERE inhrelid = $1";
         let parent: String = transaction.query_one(parent, &[&heap.oid]).await?.get(0);

@@ -1,4 +1,5 @@
-//! Publication, slot, position row and a cutover's fence: made, changed and removed.
+//! Creates, changes and removes the publication, the replication slot, the position row and the
+//! cutover trigger.
 
 pub(crate) mod errors;
 mod exclusion;

@@ -1,9 +1,12 @@
-//! `accept-gap`: an operator decides that the stream goes on although events may be missing from it.
+//! `accept-gap`: an operator decides to resume streaming although events might be missing from the
+//! stream.
 //!
-//! That is so after a slot was advanced or made anew, after the position row was changed by hand, after a change of the
-//! publication or of a partition, and when a copied slot skips commits. The stream goes on at the first place from which it
-//! is whole; the stored rows that are in no part of it are put on record, in one transaction with the new
-//! position. They are not deleted by `prune`, and can still be published from the table.
+//! A gap arises when the slot was advanced or recreated, the position row was modified externally,
+//! the publication or a partition changed, or a copied slot skips commits. Streaming resumes at the
+//! first LSN from which the slot is complete. The ids of outbox rows that were neither published
+//! nor remain in the slot are recorded in `outbox_tailer.not_streamed`, in the transaction that
+//! stores the new position. `prune` keeps those rows, so they can still be published from the
+//! table.
 
 use std::time::Duration;
 
@@ -36,24 +39,28 @@ use crate::state::refusal::LastRefusal;
 use crate::state::snapshot::Snapshot;
 use crate::stored::slot_changes;
 
-/// Where the stream is torn.
+/// A range of WAL whose events might not have been published, and the point where streaming
+/// resumes.
 #[derive(Debug)]
 struct Gap {
     what: String,
-    /// Everything at or below was delivered.
+    /// Every event committed at or before this LSN was published.
     delivered: Lsn,
-    /// Where the stream goes on; `None`: behind everything that is committed now.
+    /// The LSN at which streaming resumes. `None` means the current end of the WAL.
     resume: Option<Lsn>,
-    /// The timeline for the position row. The server's own timeline records that a copied slot has been dealt with.
+    /// The timeline to store in the position row. Storing the server's current timeline records
+    /// that the gap of a copied slot was accepted.
     timeline: u32,
 }
 
-/// Goes on behind the gap that the worker refuses to pass, and prints what was left out.
+/// Moves the position past the gap at which the worker has halted, and prints how many events were
+/// left out.
 ///
-/// # Errors
-/// A mistake when there is no gap; a refusal when the slot is lost or gone, or the server is another one.
+/// Returns a usage error if there is no gap, and a refusal if the slot is invalidated or missing or
+/// the server is a different one.
 pub(crate) async fn accept_gap(config: &Config, args: &AcceptGapArgs) -> Result<()> {
-    // The worker may write into its row that it is refused, after our snapshot of it: then everything anew.
+    // The worker can write its refusal into the position row after our snapshot, which causes a
+    // serialization failure. Start over in that case.
     while !accept(config, args).await? {}
     Ok(())
 }
@@ -75,8 +82,8 @@ async fn accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
         ));
     }
 
-    // One snapshot for all that follows, taken while no writer is in flight: whoever wrote before the
-    // publication was put right has ended.
+    // All later steps share one snapshot. It is taken under the table lock, so every transaction
+    // that wrote before the publication was repaired has ended.
     lock_out_writers(&reader.client, &config.tables, Duration::from_secs(args.wait)).await?;
     let build = sql.client.build_transaction().isolation_level(IsolationLevel::RepeatableRead);
     let transaction = build.start().await.map_err(failed)?;
@@ -95,9 +102,10 @@ async fn accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
             .await?;
     let mut descriptor = now.trace();
     for (key, leaf) in &row.descriptor.leaves {
-        descriptor.leaves.entry(key.clone()).or_insert_with(|| leaf.clone()); // a detached one stays known
+        descriptor.leaves.entry(key.clone()).or_insert_with(|| leaf.clone()); // remember detached partitions
     }
-    // With a new epoch, nothing that a worker remembers of the old position is held against this one.
+    // The epoch is incremented, so that workers do not compare the new position with the one that
+    // they remember.
     let moved = position::pass_gap(&transaction, name, row, resume, gap.timeline, &descriptor).await;
     if moved.as_ref().is_err_and(|e| e.code() == Some(&SqlState::T_R_SERIALIZATION_FAILURE)) {
         return Ok(false);
@@ -135,14 +143,16 @@ fn text(gap: &Gap, resume: Lsn, left_out: u64, dry_run: bool) -> String {
     format!("{accepted} the gap: {}\nstreaming {resumes} at {resume}: {rows}\n", gap.what)
 }
 
-/// What slot, position and witness say.
+/// The state of the slot, the position row and the witness record, from which the gap is
+/// determined.
 struct Known {
     server: Server,
     confirmed: Lsn,
     row: PositionRow,
-    /// Why slot and position do not fit, and up to where everything was delivered nevertheless.
+    /// Why the slot and the position disagree, and the LSN up to which events are still known to be
+    /// published.
     torn: Option<(String, Lsn)>,
-    /// How the search for the slot's consistent point ended.
+    /// The result of the search for the slot's consistent point.
     search: Signal,
 }
 
@@ -174,7 +184,8 @@ impl Known {
             row.refusal.as_ref().filter(|_| has_lasting_refusal).map(|record| record.error().cause());
         let torn = match (problem, by_hand) {
             (Some(Problem::Ahead(what)), None) => Some((what, row.confirmed)),
-            // Neither of the two can be relied on.
+            // Neither the slot nor the position row can be trusted, so only the witness record
+            // counts.
             (Some(Problem::Ahead(what)), Some(_)) => Some((what, witnessed)),
             (Some(Problem::ByHand(what)), _) | (_, Some(what)) => Some((what, witnessed.max(confirmed))),
             _ => None,
@@ -183,7 +194,7 @@ impl Known {
         Ok(Known { server, confirmed, row, torn, search })
     }
 
-    /// The gap, by the description of the publication as it is `now`.
+    /// Determines the gap, given the current publication definition `now`.
     fn gap(&self, config: &Config, now: &Descriptor) -> Result<Gap> {
         let (name, publication) = (&config.postgres.slot, &config.postgres.publication);
         let position = self.row.confirmed;
@@ -205,7 +216,8 @@ impl Known {
         }
         let delivered = torn.as_ref().map_or(position, |(_, delivered)| *delivered);
         let (from, timeline) = (delivered.max(self.confirmed), self.row.timeline);
-        // Rows are decoded with the catalogs of their time, in which these objects are not there.
+        // Logical decoding uses historical catalogs, in which a recreated publication or table does
+        // not exist yet.
         let resume = (!is_made_anew(accepted, now)).then_some(from);
         if let Some(skips) = self.skips(from) {
             let resume = match skips {
@@ -220,7 +232,8 @@ impl Known {
             return Ok(Gap { what, delivered, resume, timeline: self.server.system.timeline });
         }
         if torn.is_none() && changed.is_none() {
-            // Shows in the stream only. What that one transaction has written is given up.
+            // A table rename is visible only in the WAL. Skip just the transaction that wrote under
+            // the other name.
             let record = self.row.refusal.as_ref();
             let renamed = record.and_then(LastRefusal::renamed_at);
             if let Some(at) = renamed.filter(|at| *at >= position) {

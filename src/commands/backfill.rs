@@ -1,9 +1,10 @@
-//! `backfill`: publishes stored events once more, with a header that marks them, beside the stream.
+//! `backfill`: republishes events from the outbox table, marked with a header, while the worker
+//! keeps streaming.
 //!
-//! What it publishes was published before, so it cannot come between events of the stream: it takes a
-//! snapshot, reads the end of the log after it, and waits until the position has passed that. A snapshot
-//! that is held for long keeps the server from cleaning up; so a new one is taken now and then, between two
-//! keys. The place is kept in the audit record: a key before which everything is acknowledged.
+//! To preserve per-key order, it republishes only events that the worker has already published: it
+//! takes a snapshot, reads the end of the WAL, and waits until the position has passed that LSN. A
+//! long-lived snapshot holds back vacuum, so a new one is taken periodically, between two keys. The
+//! resume point is stored in the audit record: a key before which every event is acknowledged.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -43,19 +44,18 @@ use crate::stored::reading::{self, unreadable, without_limits};
 use crate::stored::rows::Stored;
 use crate::stored::topics::led_to;
 
-/// Marks the events; its value tells one backfill from another.
+/// The Kafka header that marks republished events. Its value is the id of the backfill run.
 const HEADER: &str = "backfill";
-/// How long one snapshot is used, or ten times as long as its rows took to sort.
+/// How long one snapshot is used. The limit rises to ten times the time to sort the rows, if that
+/// is longer.
 const SNAPSHOT_TIME: Duration = Duration::from_secs(60);
-/// Rows that are asked for at a time.
+/// The number of rows fetched from the server per round trip.
 const FETCH: i32 = 1000;
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Publishes what the arguments select, or goes on where the same backfill has stopped.
+/// Republishes the selected events, or resumes an interrupted backfill of the same selection.
 ///
-/// # Errors
-/// A mistake in what is selected, a refusal for an event that cannot be published, a wait when the stream
-/// or a server does not follow. It can be run again after any of them.
+/// The command can safely be rerun after any error.
 pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()> {
     let config = narrowed(config, args)?;
     let sql = postgres::connect(&config.postgres).await?;
@@ -86,7 +86,7 @@ pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()>
         };
         return print(&text).map(drop);
     }
-    // The worker goes on beside it.
+    // A separate transactional id keeps this producer from fencing the running worker.
     let (producer, facts) = producer(&config, client, "/backfill").await?;
     let placement = kafka::check_placement(row.kafka_cluster.as_deref(), &row.partitions, &facts)?;
     let mut marked = config.clone();
@@ -97,7 +97,7 @@ pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()>
     let bound = tables(client, &marked, &now, &facts, &placement, producer.max_message_bytes).await?;
 
     if !args.not_streamed {
-        keep_rows(client, args.wait).await?; // what is on record is not pruned
+        keep_rows(client, args.wait).await?; // prune never deletes rows listed in not_streamed
     }
     let run = Run::begin(client, slot, &selection(&config, args), args.again).await?;
     let total =
@@ -123,7 +123,7 @@ pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()>
     backfill.report(&counts)
 }
 
-/// The rows that the arguments are about.
+/// Returns the rows of each outbox table that the command-line arguments select.
 async fn select(
     client: &Client,
     config: &Config,
@@ -136,7 +136,7 @@ async fn select(
         let missing = || Error::mistake(format!("table {} does not exist", table.name()));
         let oid = now.table(&table.name()).ok_or_else(missing)?.oid;
         for keyless in [false, true] {
-            // Else an event without a key was never published.
+            // An event with a NULL key can have been published only if `null_key` is `spread`.
             if keyless && table.null_key != NullKey::Spread {
                 continue;
             }
@@ -146,7 +146,7 @@ async fn select(
                 selection = format!("{selection} AND {}", stored.on_record);
             }
             let has_key = format!("{} IS {}NULL", stored.key, if keyless { "" } else { "NOT " });
-            // Without an id an event was never published.
+            // An event with a NULL id can never have been published.
             let mut condition = format!("{} IS NOT NULL AND {has_key} AND {selection}", stored.id);
             if let Some(column) = &stored.shared {
                 condition = format!("{condition} AND {}", column.is_settled());
@@ -161,7 +161,8 @@ async fn select(
     Ok(selected)
 }
 
-/// Leaves out what earlier processes have published; gives whether that was anything.
+/// Removes from `selected` the rows that an interrupted run has already published. Returns whether
+/// there was a resume point.
 fn go_on(run: &Run, selected: &mut Vec<Part>) -> bool {
     if run.goes_on {
         let from = match &run.place {
@@ -177,12 +178,13 @@ fn go_on(run: &Run, selected: &mut Vec<Part>) -> bool {
     let Some(place) = &run.place else { return false };
     let is_there = |part: &Part| part.stored.name == place.table && part.keyless == place.keyless;
     let Some(at) = selected.iter().position(is_there) else { return false };
-    selected.drain(..at); // they are done
+    selected.drain(..at); // the interrupted run finished these
     selected[0].from.clone_from(&place.at);
     true
 }
 
-/// An event that the server cannot send was never published, either: it is left out where it was skipped.
+/// Rejects selected rows that the server cannot convert to UTF-8. Rows that an operator has skipped
+/// are excluded instead, because the worker never published them either.
 async fn check_texts(config: &Config, selected: &mut [Part]) -> Result<()> {
     let Some(encoding) = Encoding::of(&config.postgres).await? else { return Ok(()) };
     for part in selected {
@@ -200,7 +202,7 @@ async fn check_texts(config: &Config, selected: &mut [Part]) -> Result<()> {
     Ok(())
 }
 
-/// Keeps `prune` from deleting what is still to be published, as long as the session lasts.
+/// Takes a session-level advisory lock that keeps `prune` from deleting rows during the backfill.
 async fn keep_rows(client: &Client, wait: u64) -> Result<()> {
     let waiting = Waiting::new(Duration::from_secs(wait));
     let lock = "SELECT pg_try_advisory_lock_shared(hashtextextended('outbox-tailer prune', 0))";
@@ -211,12 +213,12 @@ async fn keep_rows(client: &Client, wait: u64) -> Result<()> {
     Ok(())
 }
 
-/// The configuration for the table and the topic that are asked for.
+/// Returns a copy of the configuration with `--table` and `--topic` applied.
 fn narrowed(config: &Config, args: &BackfillArgs) -> Result<Config> {
     let mut config = config.clone();
     if let Some(wanted) = &args.table {
         let known: Vec<String> = config.tables.iter().map(|table| table.name()).collect();
-        // As messages name it, or as the file spells it.
+        // Accept the name as messages print it or as the configuration file spells it.
         let spelled = split_name(wanted).ok();
         let is_meant = |table: &TableConfig| {
             table.name() == *wanted
@@ -240,7 +242,8 @@ fn narrowed(config: &Config, args: &BackfillArgs) -> Result<Config> {
     Ok(config)
 }
 
-/// What tells one backfill from another.
+/// Returns the selection arguments as JSON. A run resumes an earlier one only if this value is
+/// equal.
 fn selection(config: &Config, args: &BackfillArgs) -> Value {
     let tables: Vec<String> = config.tables.iter().map(|table| table.name()).collect();
     json!({
@@ -250,7 +253,8 @@ fn selection(config: &Config, args: &BackfillArgs) -> Value {
     })
 }
 
-/// The rows of one table that are selected. Values are compared as the column's type does it.
+/// Returns the SQL condition for the selected rows of one table. Values are compared in the
+/// column's own type.
 async fn condition(client: &Client, args: &BackfillArgs, table: &Stored) -> Result<String> {
     let (key, id) = (&table.key, &table.id);
     let mut all = vec!["true".to_owned()];
@@ -286,7 +290,8 @@ async fn condition(client: &Client, args: &BackfillArgs, table: &Stored) -> Resu
     Ok(all.join(" AND "))
 }
 
-/// Of old transactions the server has forgotten the time.
+/// Returns the SQL expression for a row's commit time. It is `-infinity` if the server has
+/// discarded the timestamp.
 async fn commit_time(client: &Client) -> Result<String> {
     let tracked = client.query_one("SELECT current_setting('track_commit_timestamp')::boolean", &[]).await;
     if !tracked.map_err(unreadable)?.get::<_, bool>(0) {
@@ -299,14 +304,15 @@ async fn commit_time(client: &Client) -> Result<String> {
     Ok("coalesce(pg_xact_commit_timestamp(r.xmin), '-infinity')".to_owned())
 }
 
-/// What is selected of one table: the events with a key, or those without one, which come last.
+/// The selected rows of one table: either those with a key, or those with a NULL key, which are
+/// published last.
 struct Part {
     stored: Stored,
     /// The rows that the arguments select, including those that are omitted.
     selection: String,
     condition: String,
     keyless: bool,
-    /// The key, or the id, to go on from.
+    /// The key to resume from, or the event id for rows without a key.
     from: Option<String>,
 }
 
@@ -315,7 +321,7 @@ impl Part {
         self.remaining(&self.condition)
     }
 
-    /// Restricts a condition to the rows that earlier processes have not published.
+    /// Restricts a condition to the rows that an interrupted run has not published yet.
     fn remaining(&self, condition: &str) -> String {
         let key = &self.stored.key;
         match &self.from {
@@ -345,9 +351,11 @@ struct Backfill<'a> {
     slot: &'a str,
     client: &'a Client,
     publisher: Publisher,
-    /// Keys that are not acknowledged whole, and how many events were published before each.
+    /// Keys whose events are not all acknowledged yet, each with the number of events published
+    /// before it.
     keys: VecDeque<(u64, String)>,
-    /// With `--not-streamed`, events that are not known to be acknowledged: the number of each and its id.
+    /// With `--not-streamed`: the sequence number and id of each published event that is still
+    /// listed in `outbox_tailer.not_streamed`.
     on_record: VecDeque<(u64, String)>,
     run: Run,
     saved: Instant,
@@ -357,24 +365,26 @@ struct Backfill<'a> {
 impl Backfill<'_> {
     async fn publish(&mut self, reader: &mut Client, selected: &mut [Part]) -> Result<()> {
         let mut at = 0;
-        // One snapshot and one wait serve all tables, or as many as its time allows.
+        // Tables share one snapshot, and one wait for the worker, until `SNAPSHOT_TIME` has passed.
         while at < selected.len() {
             let transaction = reader.build_transaction().isolation_level(IsolationLevel::RepeatableRead);
             let transaction = transaction.read_only(true).start().await.map_err(unreadable)?;
             without_limits(&transaction).await?;
-            // After the snapshot was taken: whatever it holds was committed before.
+            // Read after the snapshot was taken, so every row in the snapshot committed before this
+            // LSN.
             let end = transaction.query_one("SELECT pg_current_wal_insert_lsn()", &[]).await;
             let end: Lsn = end.map_err(unreadable)?.get(0);
             self.run.boundary.get_or_insert_with(|| end.to_string());
-            // Nobody else publishes to a topic of its own.
+            // The worker does not publish to a separate `--topic`, so there is no order to
+            // preserve.
             if self.args.topic.is_none() {
-                // Before that, events of a key could get out of order.
+                // Publishing ahead of the worker could reorder the events of a key.
                 let wait = Duration::from_secs(self.args.wait);
                 coming::wait_until_published(self.client, self.slot, end, wait).await?;
             }
             let taken = Instant::now();
             while let Some(part) = selected.get_mut(at) {
-                part.check_order(self.config, &transaction).await?; // of what has come since the last look, too
+                part.check_order(self.config, &transaction).await?; // also covers rows added since the first check
                 let statement = transaction.prepare(&part.stored.select(&part.condition())).await;
                 let portal =
                     transaction.bind(&statement.map_err(unreadable)?, &[]).await.map_err(unreadable)?;
@@ -386,7 +396,7 @@ impl Backfill<'_> {
                 }
                 self.publisher.settle().await?;
                 self.take_off_record(&part.stored).await?;
-                self.keys.clear(); // the next table has others
+                self.keys.clear(); // the next table has its own keys
                 at += 1;
                 if taken.elapsed() > SNAPSHOT_TIME {
                     break;
@@ -396,7 +406,8 @@ impl Backfill<'_> {
         self.run.finish(self.client, self.published()).await
     }
 
-    /// Publishes until the snapshot is old, and gives the key to go on from; `None` at the end.
+    /// Publishes rows until the snapshot's time is up. Returns the key to resume from, or `None` if
+    /// no rows are left.
     async fn publish_snapshot(
         &mut self,
         transaction: &Transaction<'_>,
@@ -411,13 +422,13 @@ impl Backfill<'_> {
             while let Some(row) = reading::next(&mut rows).await? {
                 is_over = false;
                 if next.is_some() {
-                    continue; // the server has sent it already
+                    continue; // discard the rest of the fetched batch
                 }
                 let until =
                     *until.get_or_insert_with(|| Instant::now() + SNAPSHOT_TIME.max(began.elapsed() * 10));
                 let found = table.key_of(&row).unwrap_or_default();
                 if key.as_ref().is_none_or(|key| key != found) {
-                    // One that is no text cannot be gone on from.
+                    // A key that is not valid UTF-8 cannot serve as a resume point.
                     if let Ok(text) = std::str::from_utf8(found) {
                         if key.is_some() && Instant::now() > until {
                             next = Some(text.to_owned());
@@ -448,7 +459,8 @@ impl Backfill<'_> {
         self.run.published + self.publisher.acknowledged()
     }
 
-    /// Writes down now and then which key is the first that is not acknowledged whole.
+    /// Reports progress, and periodically stores the first key that is not fully acknowledged as
+    /// the resume point.
     async fn keep_place(&mut self, part: &Part) -> Result<()> {
         self.progress.tell(self.publisher.acknowledged());
         if self.saved.elapsed() < SAVE_INTERVAL {
@@ -468,7 +480,8 @@ impl Backfill<'_> {
         self.run.save(self.client, place.as_ref(), self.published()).await
     }
 
-    /// What Kafka has is delivered like any other event: `prune` may delete it.
+    /// Removes acknowledged events from `outbox_tailer.not_streamed`, which allows `prune` to
+    /// delete their rows.
     async fn take_off_record(&mut self, table: &Stored) -> Result<()> {
         let acknowledged = self.publisher.acknowledged();
         let there = self.on_record.partition_point(|(number, _)| *number <= acknowledged);

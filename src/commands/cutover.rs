@@ -1,13 +1,15 @@
-//! `cutover`: takes an outbox over from pollers, without a gap and without an overlap. Producers never stop,
-//! pollers need not.
+//! `cutover`: takes over an outbox from pollers without losing or duplicating events. The
+//! application keeps writing, and the pollers may keep running.
 //!
-//! 1. Publication, slot and position, as `init` makes them. On record is that the pollers deliver.
-//! 2. The fence: a trigger stamps every new row as ours (see [`crate::ownership`]). It is made under a lock
-//!    that waits for writers in flight, so no row of the pollers commits after the fence's place in the log.
-//! 3. The pollers finish what is theirs; or, where they are stopped, this command does it.
-//! 4. The stream begins. What it finds before the fence is the pollers', and delivered.
+//! 1. Create the publication, slot and position row as `init` does, and record that the pollers
+//!    deliver.
+//! 2. Create the cutover trigger, which marks every new row as stream-owned (see
+//!    [`crate::ownership`]). The table lock waits for open writers, so no poller-owned row commits
+//!    after the cutover LSN.
+//! 3. Wait for the pollers to deliver their remaining rows, or deliver them with `--drain`.
+//! 4. Let streaming start. The worker skips rows from before the cutover LSN, which are delivered.
 //!
-//! Each step looks at what is there, so that a run after a kill goes on with it.
+//! Each step checks the current state first, so an interrupted cutover can be rerun.
 
 mod after;
 pub(crate) mod drain;
@@ -49,14 +51,13 @@ use crate::stored::reading::unreadable;
 use crate::stored::rows::Stored;
 use crate::stored::slot_changes;
 
-/// Pollers that deliver nothing for so long may not be running.
+/// If the pollers deliver nothing for this long, the command warns that they might not be running.
 const IDLE_POLLERS: Duration = Duration::from_secs(30);
 
-/// Makes the stream the one that delivers, and prints each step.
+/// Switches delivery from the pollers to the worker, and prints each step.
 ///
-/// # Errors
-/// A mistake when pollers could not be kept away from new rows (nothing was changed); a wait when somebody
-/// holds the table for long. It can be run again after any of them.
+/// Returns a usage error, without changing anything, if the cutover trigger cannot hide new rows
+/// from the pollers. The command can safely be rerun after any error.
 pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
     let plan =
         InitOptions { dry_run: args.dry_run, from_now: true, wait: args.wait, ..InitOptions::default() };
@@ -81,7 +82,7 @@ pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
     let mut tables = fenced(&init, args, &column).await?;
     let begun = begun(&init, &tables).await?;
     if let Some(ownership) = &begun {
-        tables.retain(|table| ownership.columns.contains_key(&table.oid)); // the others never had pollers
+        tables.retain(|table| ownership.columns.contains_key(&table.oid)); // the other tables never had pollers
     }
     if config.postgres.row_filter {
         return Err(Error::mistake(
@@ -131,7 +132,7 @@ pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
     Ok(())
 }
 
-/// Refuses whatever a later step is known to refuse. It changes nothing.
+/// Runs the checks of the later steps in advance, without changing anything.
 async fn validate(
     init: &Init<'_>,
     args: &CutoverArgs,
@@ -151,7 +152,8 @@ async fn validate(
     if needs_slot && args.dry_run {
         preflight::witness(init).await?;
     } else if needs_slot && init.is_fresh().await? {
-        // The slot has to wait for these anyway, and this wait does not block producers as the trial's lock does.
+        // Slot creation must wait for these transactions anyway. Waiting here does not block the
+        // application, unlike the table lock of the trial.
         interruptible(init.outlast_open_transactions()).await?;
     }
     if needs_trigger {
@@ -168,17 +170,17 @@ async fn fenced(init: &Init<'_>, args: &CutoverArgs, column: &str) -> Result<Vec
 
 async fn make_slot(init: &mut Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
     if !args.dry_run && tables.iter().any(|table| table.flag.is_some()) {
-        // Before the slot, which would have to read the log of it.
+        // Update the rows before the slot exists, so that it does not have to decode these updates.
         init.prepare().await?;
         flagged::time(init, args, tables).await?;
         for values in FlagValues::of(&init.sql.client, tables) {
-            values.refuse_pending_with_a_time().await?; // again: that may have taken hours
+            values.refuse_pending_with_a_time().await?; // recheck: the updates can take hours
         }
     }
     init.set_up().await
 }
 
-/// That of an earlier cutover, else the usual one.
+/// Returns the ownership column of an earlier cutover, or the default column if there was none.
 async fn recorded_column(client: &Client, slot: &str) -> Result<String> {
     let recorded =
         if ownership::is_there(client).await? { Ownership::read(client, slot).await? } else { None };
@@ -187,7 +189,8 @@ async fn recorded_column(client: &Client, slot: &str) -> Result<String> {
     Ok(column.unwrap_or_else(|| POLLERS_COLUMN.to_owned()))
 }
 
-/// What an earlier run has left.
+/// Returns the state that an earlier run of this cutover recorded, or an error if the current state
+/// rules out a cutover.
 async fn begun(init: &Init<'_>, tables: &[Fenced]) -> Result<Option<Ownership>> {
     let (client, name) = (&init.sql.client, &init.config.postgres.slot);
     let row = init.row().await?;
@@ -241,11 +244,13 @@ async fn on_record(init: &Init<'_>) -> Result<Ownership> {
     ownership.ok_or_else(|| Error::bug("outbox_tailer.ownership has no row for this cutover"))
 }
 
-/// Whether every new row is stamped, and has been since the fence.
+/// Returns whether the cutover trigger is enabled on every table and no row is known to have
+/// bypassed it.
 async fn stands(init: &Init<'_>, ownership: &Ownership, tables: &[Fenced]) -> Result<bool> {
     let client = &init.sql.client;
     let refusal = init.row().await?.and_then(|row| row.refusal);
-    // What was written past the fence may be delivered by now; the stream needs another fence to pass it.
+    // Even if a poller has since delivered the row that bypassed the trigger, the worker needs a
+    // new cutover LSN to get past it.
     let is_passed = refusal.is_some_and(|refusal| refusal.is(Refusal::Fence));
     if ownership.fence.is_none() || is_passed {
         return Ok(false);
@@ -258,8 +263,9 @@ async fn stands(init: &Init<'_>, ownership: &Ownership, tables: &[Fenced]) -> Re
     Ok(true)
 }
 
-/// Whether the stream delivers everything. While it does, the fence must stay: another one ends the worker's
-/// session, and what is in flight would come twice.
+/// Returns whether no row is pending, so that the cutover is complete. The cutover LSN must not
+/// move under a running worker: that would end its streaming session and duplicate the events in
+/// flight.
 async fn is_done(init: &Init<'_>, ownership: &Ownership) -> Result<bool> {
     let pending = ownership.pending(&init.sql.client).await?;
     let slot = read_slot(&init.sql.client, &init.config.postgres.slot).await?;
@@ -277,8 +283,8 @@ async fn is_done(init: &Init<'_>, ownership: &Ownership) -> Result<bool> {
     }
 }
 
-/// What was written past the trigger comes after what the stream has still to deliver: the worker goes up to the
-/// first such event, and refuses it.
+/// Fails while the slot holds stream-owned events that precede the rows that bypassed the trigger.
+/// The worker must publish those first; it halts at the first row that bypassed the trigger.
 async fn stream_comes_first(init: &Init<'_>) -> Result<()> {
     let (client, config) = (&init.sql.client, init.config);
     let carrier = Carrier::find(client, &config.postgres.slot).await?;
@@ -304,8 +310,9 @@ async fn stream_comes_first(init: &Init<'_>) -> Result<()> {
     }
 }
 
-/// Where the trigger was off twice, events of the stream may lie between those that were written past it. Then none
-/// of the two may come first.
+/// Fails if a stream-owned event that is still in the slot precedes a pending row with the same
+/// key. This happens if the trigger was disabled twice, and then neither group can be published
+/// first.
 async fn check_order(init: &Init<'_>, tables: &[Fenced]) -> Result<()> {
     let (client, config) = (&init.sql.client, init.config);
     let Some(row) = position::read(client, &config.postgres.slot).await? else { return Ok(()) };
@@ -321,7 +328,8 @@ async fn check_order(init: &Init<'_>, tables: &[Fenced]) -> Result<()> {
         let Stored { key, id, order, from, .. } =
             Stored::read(&transaction, &config.postgres.slot, table, fenced.oid).await?;
         let pending = fenced.column.is_pending();
-        // Where nothing tells the order, any event of the stream may lie between them.
+        // Without an ordering column, any stream-owned event of the key might precede the pending
+        // row.
         let order = if order.is_empty() { String::new() } else { format!("ORDER BY {}", order.join(", ")) };
         let sql = format!(
             "SELECT EXISTS (SELECT FROM (
@@ -343,7 +351,7 @@ async fn check_order(init: &Init<'_>, tables: &[Fenced]) -> Result<()> {
     Ok(())
 }
 
-/// Puts the fence up, or up again.
+/// Creates or recreates the cutover trigger, and records the cutover LSN in the same transaction.
 async fn raise(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced], keys_move: bool) -> Result<()> {
     let (client, slot) = (&init.sql.client, &init.config.postgres.slot);
     let failed = |e| sql_error("could not create the cutover trigger", e);
@@ -352,7 +360,8 @@ async fn raise(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced], keys_move
     trial::create_triggers(client, tables).await?;
     let fence = ownership::raise_fence(client, slot).await.map_err(failed)?;
     let fence = fence.ok_or_else(|| Error::bug("outbox_tailer.ownership has no row for this cutover"))?;
-    // A worker that goes by an older fence has to look again; what it refused for is behind the new one.
+    // A worker that uses an older cutover LSN must reread it. The row at which it halted precedes
+    // the new LSN.
     position::clear_fence_refusal(client, slot).await.map_err(failed)?;
     let detail = Cutover {
         column: init.shared.map(str::to_owned),
@@ -366,7 +375,7 @@ async fn raise(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced], keys_move
     Ok(())
 }
 
-/// Waits until nothing is pending, or delivers it.
+/// Waits until no poller-owned row is pending. With `--drain`, delivers those rows first.
 async fn finish_pollers(
     init: &mut Init<'_>,
     args: &CutoverArgs,
@@ -403,7 +412,8 @@ async fn finish_pollers(
             }
             idle = Waiting::for_ever();
         }
-        // Without an index a look reads the whole table.
+        // Without an index, each count scans the whole table, so sleep in proportion to its
+        // duration.
         sleep((began.elapsed() * 10).clamp(Duration::from_millis(200), Duration::from_secs(10))).await;
     }
 }
@@ -436,7 +446,8 @@ async fn tell_plan(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Re
     Ok(())
 }
 
-/// Ends the stamping: from then on every row is ours, whatever it says. The column may be gone already.
+/// Makes the cutover permanent by removing the trigger. From then on every row is streamed
+/// regardless of its ownership column, which may already have been dropped.
 async fn for_good(init: &Init<'_>, args: &CutoverArgs) -> Result<()> {
     let (client, name) = (&init.sql.client, &init.config.postgres.slot);
     let row = position::read(client, name).await?;

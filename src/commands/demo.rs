@@ -1,5 +1,6 @@
-//! `demo`: the whole way on a sample database of its own. A producer pays orders, the worker tails
-//! them, a consumer checks what arrives; database, slot and topic are removed again at the end.
+//! `demo`: runs the whole pipeline on a temporary sample database. A producer updates orders, the
+//! worker streams their events, and a consumer verifies them. The database, slot and topic are
+//! removed at the end.
 
 mod audience;
 mod database;
@@ -25,8 +26,7 @@ use crate::postgres::{self, sql_error};
 use crate::setup::init::InitOptions;
 use crate::worker::run;
 
-/// # Errors
-/// When an event is lost or out of order, or the servers are not to be had.
+/// Runs the demo. Fails if an event is lost or out of order, or a server is unreachable.
 pub(crate) async fn demo(common: &Common, args: &DemoArgs, mut stop: watch::Receiver<bool>) -> Result<()> {
     let mut overrides = common.overrides();
     let mut file = config::load(common.config.as_deref(), config::environment(), &overrides);
@@ -41,7 +41,7 @@ pub(crate) async fn demo(common: &Common, args: &DemoArgs, mut stop: watch::Rece
     let mut config = file?;
     match &mock {
         Some(cluster) => {
-            // It has no admin protocol.
+            // The mock broker does not implement the admin API.
             let made = cluster.create_topic(TOPIC, PARTITIONS, 1);
             made.map_err(|e| Error::bug("could not create the topic on the mock broker").because(e))?;
             tell!("broker: librdkafka's mock broker, inside this process (no Kafka brokers are configured)");
@@ -49,8 +49,8 @@ pub(crate) async fn demo(common: &Common, args: &DemoArgs, mut stop: watch::Rece
         None => tell!("broker: Kafka at {}", config.kafka.brokers),
     }
     config.kafka.knows_limits = mock.is_none();
-    config.witness = config::Witness::None; // its topic would stay
-    config.kafka.exactly_once = false; // which needs one
+    config.witness = config::Witness::None; // its topic would be left behind
+    config.kafka.exactly_once = false; // requires a witness topic
     let server = postgres::connect(&config.postgres).await?;
     tell!(
         "database: {NAME}, created for the demo, on PostgreSQL {} at {}",
@@ -61,7 +61,7 @@ pub(crate) async fn demo(common: &Common, args: &DemoArgs, mut stop: watch::Rece
     config.postgres.url.dbname(NAME);
     NAME.clone_into(&mut config.postgres.slot);
     NAME.clone_into(&mut config.postgres.publication);
-    // A file that is given for its logins describes tables of another database.
+    // A configuration file supplied for its credentials describes the tables of another database.
     let sample = config::sample_table()?;
     config.tables.retain(|table| table.name() == sample.name());
     if config.tables.is_empty() {
@@ -71,13 +71,13 @@ pub(crate) async fn demo(common: &Common, args: &DemoArgs, mut stop: watch::Rece
         table.outbox.topic = TopicPattern::constant(TOPIC);
     }
     if mock.is_none() {
-        make_topic(&config).await?; // nothing else is there yet
+        make_topic(&config).await?; // first, so that a failure leaves nothing to clean up
     }
     let result = in_database(&server.client, &config, args, &mut stop).await;
-    // Whatever has failed, nothing stays.
+    // Clean up even if the demo has failed.
     let removed = match remove(&server.client).await {
         Ok(()) => Ok(()),
-        // The session may have ended meanwhile.
+        // The connection might have been closed in the meantime, so retry on a new one.
         Err(_) => match postgres::connect(&elsewhere).await {
             Ok(server) => remove(&server.client).await,
             Err(e) => Err(Error::new(e.kind, format!("could not drop the demo's database {NAME}: {}", e.line()))),
@@ -95,7 +95,7 @@ async fn in_database(
     args: &DemoArgs,
     stop: &mut watch::Receiver<bool>,
 ) -> Result<()> {
-    remove(server).await?; // of a demo that was killed
+    remove(server).await?; // left over from an interrupted demo
     let make = format!("CREATE DATABASE {NAME}");
     server.batch_execute(&make).await.map_err(|e| sql_error("could not create the demo's database", e))?;
     show(config, args, stop).await
@@ -125,7 +125,7 @@ async fn show(config: &Config, args: &DemoArgs, stop: &mut watch::Receiver<bool>
         .await;
     let _ = stop_producer.send(true);
     let _ = stop_worker.send(true);
-    // Both have to end before anything is removed.
+    // Both tasks must end before the database is dropped.
     let (produced, worked) = (producer.await, worker.await);
     let produced = produced.map_err(|e| Error::bug("the demo's producer task failed").because(e))?;
     let worked = worked.map_err(|e| Error::bug("the demo's worker task failed").because(e))?;

@@ -1,7 +1,8 @@
-//! `drop`: removes the slot, the publication and what is known of the position.
+//! `drop`: removes the replication slot, the publication and the position row, and keeps the audit
+//! records.
 //!
-//! The slot goes first and the position last: after a kill between them nothing but this command, run
-//! again, finds its way. The audit records stay.
+//! The slot is dropped first and the position row last. After an interruption between the two, the
+//! worker halts and this command can be rerun.
 
 use std::time::Duration;
 
@@ -33,11 +34,10 @@ use crate::state::diagnosis;
 use crate::state::position;
 use crate::stored::slot_changes;
 
-/// Removes everything that `init` has made for the slot, except the schema with the audit records.
+/// Removes everything that `init` created for the slot, except the schema with the audit records.
 ///
-/// # Errors
-/// A refusal when events are not delivered, or nobody can tell, and the slot is not named for it; a mistake
-/// when it is in use, not ours, or not there.
+/// Without `--give-up-undelivered`, returns a refusal if events are, or might be, undelivered.
+/// Returns a usage error if the slot is in use, missing, or of the wrong kind.
 pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     let name = &config.postgres.slot;
     let sql = postgres::connect(&config.postgres).await?;
@@ -60,7 +60,7 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
         return leave_slot(&sql.client, name, args, slot, &now, publication.as_deref()).await;
     }
     let mut reader = postgres::connect(&config.postgres).await?;
-    // By an earlier run that was ended behind the slot.
+    // An earlier run may have dropped the slot and then been interrupted.
     let begun = slot.is_none() && audit::newest(&sql.client, name, Action::Drop).await?.is_some();
     let left = if begun { Ok(0) } else { undelivered(config, &mut reader.client, &now).await };
     if !given_up {
@@ -76,7 +76,7 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     }
     if slot.is_some() {
         if !given_up {
-            // Nobody writes to the outbox between the last look and the end of the slot.
+            // The lock prevents writes to the outbox between the last check and the drop.
             lock_out_writers(&sql.client, &config.tables, Duration::from_secs(args.wait)).await?;
             refuse_undelivered(name, &undelivered(config, &mut reader.client, &now).await)?;
         }
@@ -137,7 +137,7 @@ async fn refuse_others_slot(client: &Client, name: &str, slot: &Slot) -> Result<
 
 async fn refuse_beside_pollers(client: &Client, name: &str, has_row: bool) -> Result<()> {
     let ownership = Ownership::read(client, name).await?;
-    // While the position is there, new events may still be held.
+    // While the position row exists, the handback might still be holding back new events.
     if ownership.as_ref().is_some_and(|ownership| ownership.phase == Phase::Returned && has_row) {
         return Err(handback_unfinished());
     }
@@ -153,7 +153,8 @@ async fn refuse_beside_pollers(client: &Client, name: &str, has_row: bool) -> Re
     Ok(())
 }
 
-/// The slot goes back to whoever had it before, who goes on where it is confirmed; nothing is lost by that.
+/// Removes the worker's state but keeps an adopted slot. Its previous consumer resumes at the
+/// confirmed_flush_lsn, so no event is lost.
 async fn leave_slot(
     client: &Client,
     name: &str,
@@ -181,7 +182,8 @@ async fn leave_slot(
     Ok(())
 }
 
-/// It would go on from its own offset, for which the server may have no log any more.
+/// Prints how to make the Debezium connector resume from the slot. By default it resumes from its
+/// stored offset, whose WAL the server might have removed.
 fn tell_debezium(confirmed: Lsn) {
     tell!(
         "before you start the Debezium connector, set offset.mismatch.strategy = trust_slot in its configuration, or set lsn, lsn_proc and lsn_commit in its offset to {} (PATCH /connectors/NAME/offsets)",
@@ -189,7 +191,7 @@ fn tell_debezium(confirmed: Lsn) {
     );
 }
 
-/// How many events the slot still holds; an error where that cannot be told.
+/// Counts the undelivered events in the slot. Fails if the count cannot be determined.
 async fn undelivered(config: &Config, client: &mut Client, now: &Descriptor) -> Result<u64> {
     let carrier = Carrier::find(client, &config.postgres.slot).await?;
     if let Some(problem) = diagnosis::publication(config, &carrier.row, now).pop() {

@@ -1,12 +1,13 @@
-//! `handback`: gives an outbox back to pollers, while they and the producers run.
+//! `handback`: returns an outbox to its pollers while they and the application keep running.
 //!
-//! 1. New rows are held: nobody delivers them yet.
-//! 2. The stream goes on until it has delivered everything that was committed before.
-//! 3. The worker leaves the slot, and all that is held becomes the pollers' at once.
-//! 4. What we have delivered gets an ordinary time; trigger, slot, publication and position go, so that the
-//!    server keeps no log for nobody.
+//! 1. The cutover trigger marks new rows as held, so that neither the worker nor the pollers
+//!    deliver them.
+//! 2. The worker publishes every event that was committed before the first held row.
+//! 3. The worker releases the slot, and one transaction turns all held rows into pending ones.
+//! 4. Streamed rows get an ordinary delivery timestamp. The trigger, slot, publication and position
+//!    row are removed, so that the server does not retain WAL for an unused slot.
 //!
-//! Each step looks at what is there, so that a run after a kill goes on with it.
+//! Each step checks the current state first, so an interrupted handback can be rerun.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -41,17 +42,17 @@ use crate::state::position;
 use crate::state::refusal::LastRefusal;
 use crate::stored::catch_up::nudge;
 
-/// An idle worker moves the position only now and then, and only once so much was written.
+/// How often to write WAL that prompts the worker to advance. An idle worker stores its position
+/// only periodically, and only after enough WAL was written.
 const NUDGE_INTERVAL: Duration = Duration::from_secs(5);
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
-/// Rest between two transactions that mark what was delivered.
+/// The pause between two transactions that mark rows as delivered.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Makes the pollers the ones that deliver, and prints each step.
+/// Switches delivery from the worker back to the pollers, and prints each step.
 ///
-/// # Errors
-/// A mistake when the outbox was not taken over from pollers; a wait when somebody holds the table for long.
-/// It can be run again after any of them.
+/// Returns a usage error if the outbox was not taken over from pollers. The command can safely be
+/// rerun after any error.
 pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()> {
     let plan = InitOptions { dry_run: args.dry_run, wait: args.wait, ..InitOptions::default() };
     let sql = postgres::connect(&config.postgres).await?;
@@ -75,7 +76,7 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
         return Err(Error::bug("outbox_tailer.ownership records no ownership column"));
     };
     let now = init.describe().await?;
-    // Its events would be nobody's.
+    // A table that never had pollers would have no publisher after the handback.
     let never = |table: &&TableConfig| {
         now.table(&table.name()).is_some_and(|table| !ownership.columns.contains_key(&table.oid))
     };
@@ -118,7 +119,7 @@ struct Handback<'a> {
     init: Init<'a>,
     args: &'a HandbackArgs,
     tables: Vec<Fenced>,
-    /// Nobody delivers new events.
+    /// Whether new events are currently held back, which an error must mention.
     holds: Cell<bool>,
 }
 
@@ -127,7 +128,7 @@ impl Handback<'_> {
         &self.init.config.postgres.slot
     }
 
-    /// From wherever an earlier run has come to.
+    /// Runs the remaining steps, starting from the phase that an earlier run reached.
     async fn go_on(&self, mut ownership: Ownership) -> Result<()> {
         if ownership.phase == Phase::Draining {
             ownership = self.give_up_cutover().await?;
@@ -164,7 +165,8 @@ impl Handback<'_> {
         })
     }
 
-    /// Runs statements while nobody writes to the outbox, and nobody who has written is still at it.
+    /// Runs statements in one transaction, under a table lock that waits for open writers and
+    /// blocks new ones.
     async fn between_writers(&self, wait: Duration, statements: &[String]) -> Result<()> {
         let tables = &self.init.config.tables;
         let all = format!("{};\n{}", lock_command(tables), statements.join(";\n"));
@@ -179,10 +181,12 @@ impl Handback<'_> {
         self.tables.iter().map(statement).collect()
     }
 
-    /// Before the stream has begun.
+    /// Cancels a cutover after which streaming has not started yet, and returns the resulting
+    /// ownership.
     async fn give_up_cutover(&self) -> Result<Ownership> {
         let (client, slot) = (&self.init.sql.client, self.slot());
-        // A worker may have begun this moment: it changes the same row.
+        // A worker might be starting to stream right now. It updates the same row, so only one of
+        // the two succeeds.
         if ownership::give_up_cutover(client, slot).await? {
             tell!("cancelled the unfinished cutover of replication slot {slot}");
         }
@@ -190,7 +194,8 @@ impl Handback<'_> {
         ownership.ok_or_else(|| Error::bug("outbox_tailer.ownership has no row for this handback"))
     }
 
-    /// Pollers would deliver the later events of a key first, and never those that wait.
+    /// Fails if events are parked. The pollers would deliver later events of their keys, but never
+    /// the parked ones.
     async fn check_parked(&self) -> Result<()> {
         match aside::waiting(&self.init.sql.client, self.slot()).await? {
             0 => Ok(()),
@@ -202,7 +207,8 @@ impl Handback<'_> {
         }
     }
 
-    /// What `accept-gap` has left out would be marked as delivered with all that is ours.
+    /// Fails if stream-owned rows are listed in `outbox_tailer.not_streamed`, as after
+    /// `accept-gap`. The handback would mark them as delivered although they were never published.
     async fn check_record(&self) -> Result<()> {
         let (client, slot) = (&self.init.sql.client, self.slot());
         let now = self.init.describe().await?;
@@ -231,7 +237,8 @@ impl Handback<'_> {
         Ok(())
     }
 
-    /// Without one, what is held would stay so.
+    /// Waits until a worker is streaming. Without one the handback could not finish, and new events
+    /// would stay held.
     async fn worker_is_there(&self) -> Result<()> {
         let (client, slot, began) = (&self.init.sql.client, self.slot(), Instant::now());
         let mut waiting = Waiting::for_ever();
@@ -303,7 +310,8 @@ impl Handback<'_> {
         Ok(())
     }
 
-    /// It must not see the rows of the pollers.
+    /// Waits until the worker has released the slot, because it must not stream the poller-owned
+    /// rows that follow.
     async fn worker_leaves(&self) -> Result<()> {
         let (mut waiting, slot) = (Waiting::for_ever(), self.slot());
         loop {
@@ -317,8 +325,9 @@ impl Handback<'_> {
         }
     }
 
-    /// In one transaction, so that pollers see all of it or nothing; and after the lock, so that nothing stays
-    /// held. Until it has succeeded nobody delivers what is held: it does not give up.
+    /// Turns all held rows into pending rows. One transaction makes them visible to the pollers
+    /// together, and the table lock ensures that no row stays held. The lock wait has no timeout,
+    /// because held rows are not delivered until it succeeds.
     async fn release(&self, ownership: &Ownership) -> Result<()> {
         let (stamp, undelivered): (_, fn(&OwnerColumn) -> String) = match ownership.fence {
             Some(_) => (Stamp::Delivered, OwnerColumn::is_held),
@@ -341,7 +350,8 @@ impl Handback<'_> {
         Ok(())
     }
 
-    /// For jobs that clean up by age, and for a later cutover.
+    /// Replaces the stream-owned marker with the current time, for jobs that delete rows by age and
+    /// for a later cutover.
     async fn mark_delivered(&self) -> Result<()> {
         let (client, config) = (&self.init.sql.client, self.init.config);
         let now = self.init.describe().await?;

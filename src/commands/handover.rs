@@ -1,16 +1,18 @@
-//! `handover`: the stream ends on one server and goes on on another one that has the same tables: after a
-//! major upgrade, a dump and its restore, or in a copy.
+//! `handover`: stops streaming on one server and resumes on another that has the same tables, such
+//! as after a major upgrade, a dump and restore, or a copy.
 //!
-//! Positions in the log mean nothing there. So the stream is *sealed* where it is, with producers stopped:
-//! everything is delivered, the audit record says so, and the worker stays away. That record moves along
-//! with the tables. Where it is *accepted*, only what was written since can be missing.
+//! LSNs of the old server are meaningless on the new one. So, with the application's writes
+//! stopped, `--seal` waits until every event is published and writes an audit record that keeps
+//! workers from streaming. That record moves with the tables, so `--accept` on the new server has
+//! to publish only rows written since.
 //!
-//! A seal is written twice. The first record only keeps the worker away; the second one is written while nobody
-//! can write to the outbox and nothing is left in the slot, and says what the tables hold. Without it nothing
-//! is taken for delivered, and no other server accepts the stream.
+//! The seal is written twice. The first record only stops the worker. The second is written while
+//! the outbox is locked and the slot is empty, and holds a checksum of each table. Without the
+//! second record, no row is assumed to be published and no other server accepts the handover.
 //!
-//! `pg_upgrade` keeps a slot (PostgreSQL 17) only if that is confirmed up to the end of the log, our own last
-//! commit included. This is the one case in which a slot is told more than the position row says.
+//! `pg_upgrade` (PostgreSQL 17) keeps a slot only if its confirmed_flush_lsn is at the end of the
+//! WAL, including the commit of the seal. This is the only case in which the slot is advanced past
+//! the position.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -53,11 +55,10 @@ use crate::stored::reading::without_limits;
 use crate::stored::rows::Stored;
 use crate::stored::slot_changes;
 
-/// Ends the stream on the old server, or goes on with it on the new one.
+/// Seals the slot on the old server (`--seal`), or resumes streaming on the new one (`--accept`).
 ///
-/// # Errors
-/// A mistake when producers still write, or nothing was sealed; a wait when a server does not follow. It can
-/// be run again after any of them.
+/// Returns a usage error if the application is still writing, or the slot was not sealed. The
+/// command can safely be rerun after any error.
 pub(crate) async fn handover(config: &Config, args: &HandoverArgs) -> Result<()> {
     if args.seal { interruptible(seal(config, args)).await } else { accept(config, args).await }
 }
@@ -86,7 +87,7 @@ async fn seal(config: &Config, args: &HandoverArgs) -> Result<()> {
             .map(drop);
     }
     if row.seal.is_none() {
-        Carrier::find(&sql.client, slot).await?; // nothing keeps its worker from delivering the rest
+        Carrier::find(&sql.client, slot).await?; // fails if the worker cannot publish the rest
         let end = take_watermark(&sql.client, &reader.client, config, wait).await?;
         wait_until_published(&sql.client, slot, end, wait).await?;
         write_seal(&mut sql.client, config, None).await?;
@@ -113,11 +114,12 @@ async fn seal(config: &Config, args: &HandoverArgs) -> Result<()> {
 
 enum Finished {
     At(Lsn),
-    /// So many events are not delivered: the seal is broken.
+    /// This many events were written during the handover and are unpublished, so the seal was
+    /// removed.
     Late(u64),
 }
 
-/// Completes the seal, if nothing is left to deliver.
+/// Completes the seal if the slot holds no unpublished events, and removes the seal otherwise.
 async fn finish(
     locker: &Client,
     reader: &mut Client,
@@ -127,7 +129,7 @@ async fn finish(
 ) -> Result<Finished> {
     let slot = &config.postgres.slot;
     send_away(locker, slot, wait).await?;
-    // Nobody writes to the outbox between the look into the slot and its last step.
+    // The lock prevents writes to the outbox between checking the slot and advancing it.
     lock_out_writers(locker, &config.tables, wait).await?;
     without_limits(locker).await?;
     let position = position_row(locker, slot).await?.confirmed;
@@ -137,7 +139,8 @@ async fn finish(
         return Ok(Finished::Late(late));
     }
     write_seal(reader, config, Some(now)).await?;
-    // In the session that has the lock: without it, somebody could have written before the end.
+    // Advance in the session that holds the lock. If that session was lost, this fails instead of
+    // skipping new events.
     let advance =
         "SELECT end_lsn FROM pg_replication_slot_advance($1::text::name, pg_current_wal_flush_lsn())";
     let end = locker.query_one(advance, &[slot]).await;
@@ -149,8 +152,8 @@ async fn position_row(client: &Client, slot: &str) -> Result<PositionRow> {
     position::read(client, slot).await?.ok_or_else(missing)
 }
 
-/// Takes a watermark while nobody who has written is still at it: what it does not prove to be delivered was
-/// written later.
+/// Records a watermark while the outbox is locked against writers, so that it covers every row
+/// written so far.
 async fn take_watermark(client: &Client, locker: &Client, config: &Config, wait: Duration) -> Result<Lsn> {
     lock_out_writers(locker, &config.tables, wait).await?;
     let end = watermark::take(client, &config.postgres.slot).await;
@@ -160,8 +163,11 @@ async fn take_watermark(client: &Client, locker: &Client, config: &Config, wait:
     Ok(end)
 }
 
-/// From its commit on no worker takes the slot, and the one that has it moves the position no more.
-/// `delivered`: the tables, of which everything is delivered; without them the seal is not complete.
+/// Writes the seal. Once it commits, no worker acquires the slot, and a running worker can no
+/// longer advance the position.
+///
+/// `delivered` describes the tables once all their events are published. With `None`, the seal is
+/// incomplete.
 async fn write_seal(client: &mut Client, config: &Config, delivered: Option<&Descriptor>) -> Result<()> {
     let slot = &config.postgres.slot;
     let failed = |e| sql_error("could not seal the position row", e);
@@ -179,8 +185,9 @@ async fn write_seal(client: &mut Client, config: &Config, delivered: Option<&Des
     transaction.commit().await.map_err(failed)
 }
 
-/// Some partitions held rows when they were first seen, which the stream may never have brought. Which ones, only
-/// this server's catalogs tell: so all that is in them goes on record, and is never taken for delivered.
+/// Records in `outbox_tailer.not_streamed` all rows of partitions that were not empty when the
+/// worker first saw them. Some of those rows might never have been streamed, and the new server's
+/// catalogs cannot identify them.
 async fn record_untraced(transaction: &Transaction<'_>, config: &Config, now: &Descriptor) -> Result<()> {
     let slot = &config.postgres.slot;
     let row = position::read(transaction, slot).await?;
@@ -199,7 +206,7 @@ async fn record_untraced(transaction: &Transaction<'_>, config: &Config, now: &D
     Ok(())
 }
 
-/// What each table holds, by its name.
+/// Returns a checksum of each outbox table's rows, by table name.
 async fn sums(
     transaction: &Transaction<'_>,
     config: &Config,
@@ -217,14 +224,15 @@ async fn sums(
     Ok(held)
 }
 
-/// Ends the worker's connection; it finds the seal when it comes back.
+/// Terminates the worker's replication connection and waits until the slot is free. The worker sees
+/// the seal when it reconnects.
 async fn send_away(client: &Client, slot: &str, wait: Duration) -> Result<()> {
     let waiting = Waiting::new(wait);
     while let Some((pid, holder)) =
         read_slot(client, slot).await?.and_then(|slot| Some((slot.active_pid?, slot.holder)))
     {
         if holder.as_deref() == Some(WORKER_NAME) && !waiting.is_over() {
-            // Not every role may; then somebody has to stop the worker.
+            // The role might lack the privilege. An operator must then stop the worker.
             let _ = client.execute("SELECT pg_terminate_backend($1)", &[&pid]).await;
         }
         let given_up = || format!("replication slot {slot} is still in use (PID {pid}); stop the worker or other client that is using it");
@@ -233,7 +241,7 @@ async fn send_away(client: &Client, slot: &str, wait: Duration) -> Result<()> {
     Ok(())
 }
 
-/// The worker goes on.
+/// Removes the seal, so that the worker resumes streaming.
 async fn break_seal(client: &Client, slot: &str) -> Result<()> {
     position::break_seal(client, slot).await.map_err(|e| sql_error("could not remove the seal from the position row", e))?;
     Action::Unseal.record(client, slot, &json!({})).await
@@ -254,8 +262,8 @@ async fn accept(config: &Config, args: &HandoverArgs) -> Result<()> {
     recover(config, &rest).await
 }
 
-/// Takes the slot that `pg_upgrade` has kept, or that was never left, if it brings everything that was written
-/// since the seal. Gives whether nothing is left to do.
+/// Resumes with the existing slot (kept by `pg_upgrade`, or still on the same server) if it holds
+/// every event written since the seal. Returns `false` if a recovery is needed instead.
 async fn go_on_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> {
     let settings = InitOptions { wait: args.wait, ..InitOptions::default() };
     let sql = postgres::connect(&config.postgres).await?;
@@ -311,7 +319,7 @@ async fn go_on_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> {
         slot_changes::record_rest(&transaction, &mut reader.client, config, &now, from, delivered.as_ref())
             .await?;
     if missing > 0 {
-        return Ok(false); // nothing is committed
+        return Ok(false); // dropping the transaction rolls it back
     }
     position::forget(&transaction, name).await.map_err(failed)?;
     tell_old_server(config, &row.system_identifier, &system.identifier, epoch).await;
@@ -325,7 +333,8 @@ async fn go_on_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> {
     Ok(true)
 }
 
-/// Here the stream may go on only once everything has come, and nowhere else.
+/// Fails if rows are still being replicated to this server, the seal is incomplete, or another
+/// server has already accepted the handover.
 async fn refuse_amid_move(
     init: &Init<'_>,
     now: &Descriptor,
@@ -334,7 +343,7 @@ async fn refuse_amid_move(
     here: &str,
 ) -> Result<()> {
     let name = init.slot_name();
-    // What is still replicated into the outbox would be published here once more.
+    // Rows that a subscription still inserts into the outbox would be published a second time.
     if let Some(name) = subscription(&init.sql.client, now).await? {
         return Err(Error::mistake(
             Diagnostic::new(format!("subscription {name} is still replicating rows into the outbox"))
@@ -358,7 +367,8 @@ async fn refuse_amid_move(
     Ok(())
 }
 
-/// The other server on which the stream goes on since it was sealed, if the witness knows of one.
+/// Returns the system identifier of another server that has accepted the handover, according to the
+/// witness record.
 async fn elsewhere(config: &Config, row: &PositionRow, here: &str) -> Result<Option<String>> {
     let witness = witness::read(config, &row.system_identifier).await?;
     let later = witness.filter(|witness| witness.epoch > row.epoch);

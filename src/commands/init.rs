@@ -1,4 +1,4 @@
-//! `init`: publication, slot and position.
+//! `init`: creates the publication, the replication slot and the position row.
 
 use crate::config::Config;
 use crate::error::Result;
@@ -7,10 +7,10 @@ use crate::inspect::Purpose;
 use crate::setup::init::{Init, InitOptions};
 use crate::{kafka, postgres};
 
-/// Makes what is missing, keeps what fits, refuses the rest; prints what it did.
+/// Creates the missing objects, keeps suitable existing ones, and prints each step.
 ///
-/// # Errors
-/// A mistake (nothing was changed), or a wait when locks or old transactions did not go away.
+/// Returns a usage error, without changing anything, if an existing object is unsuitable, and a
+/// transient error if waiting for locks or old transactions times out.
 pub(crate) async fn init(config: &Config, args: &InitOptions) -> Result<()> {
     kafka::check_properties(&config.kafka)?;
     let sql = postgres::connect(&config.postgres).await?;

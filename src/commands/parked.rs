@@ -1,4 +1,5 @@
-//! `parked`: what is set aside, and what an operator wants done about it. The worker does it.
+//! `parked`: lists quarantined events, and asks the worker to retry parked events or to give one
+//! up.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -21,8 +22,9 @@ use crate::state::{aside, position};
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// # Errors
-/// A mistake when nothing is parked that was asked for, a refusal when it stays parked, a wait when no worker takes it up.
+/// Lists, retries or gives up parked events. Returns a usage error if the named event or key is not
+/// parked, a refusal if it stays parked, and a transient error if no worker processes the request
+/// in time.
 pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
     let mut sql = postgres::connect(&config.postgres).await?;
     let slot = &config.postgres.slot;
@@ -52,7 +54,7 @@ pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
     }
 }
 
-/// Replaces an id or a key that was copied from the list, with its escapes, by the stored one.
+/// Replaces an escaped id or key, as copied from the printed list, with the stored value.
 async fn unescape(client: &Client, slot: &str, argument: &mut String) -> Result<()> {
     if !argument.contains('\\') {
         return Ok(());
@@ -94,7 +96,8 @@ async fn give_up(client: &mut Client, slot: &str, event_id: &str, reason: &str) 
     transaction.commit().await.map_err(failed)
 }
 
-/// Waits until the worker has done what was asked for, and says what is left. `key`: as it was given.
+/// Waits until the worker has processed the request, then lists the remaining events. Fails if an
+/// event whose key or id is `key` (any event, for `None`) is still parked.
 async fn outcome(client: &Client, slot: &str, wait: u64, key: Option<&str>) -> Result<()> {
     let waiting = Waiting::new(Duration::from_secs(wait));
     while parked::is_wanted(client, slot).await? {

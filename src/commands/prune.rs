@@ -1,4 +1,5 @@
-//! `prune`: deletes stored events that are in Kafka for certain and older than the retention.
+//! `prune`: deletes outbox rows that Kafka has acknowledged and that are older than the retention
+//! period.
 
 use std::time::Duration;
 
@@ -12,11 +13,10 @@ use crate::prune::bounds::Bounds;
 use crate::prune::{RETENTION, connect, pass};
 use crate::state::audit::Action;
 
-/// Deletes what may go, and prints what that was.
+/// Deletes the eligible rows and prints a report.
 ///
-/// # Errors
-/// A refusal where it is in doubt what was delivered: without the slot, behind a gap, after a change of
-/// the publication.
+/// Returns a refusal if it is uncertain which rows were published: the slot is missing, there is a
+/// gap, or the publication has changed.
 pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<()> {
     let bounds = Bounds {
         retention: args.retention.or(config.prune.retention).unwrap_or(RETENTION),

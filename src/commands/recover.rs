@@ -1,5 +1,5 @@
-//! `recover`: after a slot was lost, dropped or advanced, publishes what is missing, and only that (see
-//! [`crate::recovery`]).
+//! `recover`: publishes exactly the events that were missed because a slot was invalidated, dropped
+//! or advanced (see [`crate::recovery`]).
 
 use crate::catalog::columns::check_columns;
 use crate::config::Config;
@@ -11,11 +11,10 @@ use crate::postgres;
 use crate::recovery::{Ground, RecoverOptions, bring_back};
 use crate::setup::init::{Init, InitOptions};
 
-/// Publishes what is missing, and lets the stream go on after it.
+/// Publishes the missing events from the outbox tables, and lets streaming resume after them.
 ///
-/// # Errors
-/// A mistake when there is nothing to recover from, or a decision is needed first; a refusal for an event
-/// that cannot be published; a wait when a server does not answer. It can be run again after any of them.
+/// Returns a usage error if an operator must decide something first, and a refusal for an
+/// unpublishable event. The command can safely be rerun after any error.
 pub(crate) async fn recover(config: &Config, args: &RecoverOptions) -> Result<()> {
     let plan = InitOptions { wait: args.wait, dry_run: args.dry_run, ..InitOptions::default() };
     let sql = postgres::connect(&config.postgres).await?;
@@ -29,7 +28,7 @@ pub(crate) async fn recover(config: &Config, args: &RecoverOptions) -> Result<()
     let ground = Ground::look(&init, args).await?;
     let ownership = Ownership::read(&init.sql.client, &config.postgres.slot).await?;
     if let Some(ownership) = &ownership {
-        // What they have not published yet comes before what is ours.
+        // Pending poller-owned rows must be published before any stream-owned row.
         ownership.allows_stream(&init.sql.client).await?;
     }
     if ground.why.is_none() {

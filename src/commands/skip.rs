@@ -1,4 +1,4 @@
-//! `skip`: an operator decides to go past one event that cannot be published.
+//! `skip`: lets an operator skip one unpublishable event.
 
 use crate::setup::errors::no_position_row;
 use crate::cli::SkipArgs;
@@ -11,10 +11,8 @@ use crate::state::audit::Action;
 use crate::state::blocked::BlockedEvent;
 use crate::state::position;
 
-/// Leaves an audit record that lets the worker pass the event that it refuses or is blocked by, and no other.
-///
-/// # Errors
-/// A mistake when the worker does not refuse this event.
+/// Writes an audit record that lets the worker skip the event at which it has halted or is blocked.
+/// Returns a usage error for any other event.
 pub(crate) async fn skip(config: &Config, args: &SkipArgs) -> Result<()> {
     let sql = postgres::connect(&config.postgres).await?;
     let slot = &config.postgres.slot;

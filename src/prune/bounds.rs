@@ -1,4 +1,4 @@
-//! How much is deleted, how gently, and what came of it.
+//! The limits of a prune pass, its report, and shared SQL helpers.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -12,13 +12,13 @@ use crate::core::plural::counted;
 use crate::output::seconds;
 use crate::state::heap::Heap;
 
-/// 8 MiB are looked through at a time.
+/// The number of heap pages scanned per statement (8 MiB).
 pub(crate) const PAGES: u32 = 1024;
 
-/// Somebody else holds it.
+/// The SQLSTATEs that mean that another session holds a conflicting lock.
 pub(crate) const LOCKED: &[SqlState] = &[SqlState::LOCK_NOT_AVAILABLE, SqlState::T_R_DEADLOCK_DETECTED];
 
-/// How much is done, and how gently.
+/// The limits on which rows a prune pass deletes, how many, and how fast.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Bounds {
     pub retention: Duration,
@@ -28,19 +28,21 @@ pub(crate) struct Bounds {
     pub dry_run: bool,
 }
 
-/// What was done, or would be.
+/// The result of a prune pass, or the expected result in a dry run.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Report {
     pub dry_run: bool,
-    /// When the last of the deleted rows were committed, at the latest; `None`: nothing is proven yet.
+    /// The time before which all deleted rows were committed. `None` means that no watermark is old
+    /// enough yet.
     pub before: Option<String>,
     #[serde(skip)]
     pub xid: i64,
     pub rows: u64,
     pub partitions: Vec<String>,
-    /// Why something was left.
+    /// The reasons why rows or partitions were not pruned.
     pub left: Vec<String>,
-    /// What the server does not let go, without numbers.
+    /// The reasons why delivered rows are kept, without row counts, so that the worker can log each
+    /// reason once.
     #[serde(skip)]
     pub kept: BTreeSet<String>,
     /// A table was kept because one of its topics has lost events.
@@ -70,7 +72,8 @@ impl Report {
     }
 }
 
-/// Locks the heap by its name; gives whether that is still its name, and it still part of the outbox.
+/// Locks a table or partition by name. Returns `false` if the name now refers to another relation,
+/// or the relation was attached or detached.
 pub(crate) async fn lock(
     transaction: &Transaction<'_>,
     heap: &Heap,

@@ -1,9 +1,10 @@
-//! Foreign keys by which other tables refer to stored events.
+//! Foreign keys that reference outbox rows.
 //!
-//! An event that is referred to stays, whatever the key says: `ON DELETE CASCADE` and its like would change rows
-//! that are not ours. Where this role may read the other table, a condition leaves such events out. Elsewhere the
-//! server tells: a key without an action lets the delete fail, and what an action changes is counted for the
-//! transaction, which is taken back then.
+//! A referenced row is never pruned, because actions such as `ON DELETE CASCADE` would change the
+//! application's rows. If this role can read the referencing table, a condition excludes referenced
+//! rows. Otherwise the DELETE itself reveals them: it fails for a key without an action, and for a
+//! key with one, the transaction's statistics show the changed rows and the transaction is rolled
+//! back.
 
 use tokio_postgres::{Client, Transaction};
 
@@ -13,25 +14,26 @@ use crate::state::heap::Heap;
 
 pub(crate) struct References {
     all: Vec<Reference>,
-    /// Whether the server counts what is changed (`track_counts`).
+    /// Whether the server counts changed rows (`track_counts`).
     counts: bool,
 }
 
 struct Reference {
-    /// What it does to an event, for people.
+    /// The description of this foreign key in reports.
     text: String,
-    /// The condition that it refers to row `r`; `None`: only a delete tells.
+    /// The SQL condition that this key references row `r`. `None` if only a DELETE can reveal that.
     condition: Option<String>,
-    /// Whether a delete changes its rows instead of failing.
+    /// Whether deleting a referenced row changes the referencing rows instead of failing.
     acts: bool,
-    /// Between events of the outbox.
+    /// Whether the key references the outbox table from the outbox table itself.
     is_own: bool,
-    /// Its tables.
+    /// The OIDs of the referencing table and its partitions.
     tables: Vec<u32>,
 }
 
 impl References {
-    /// Those to a heap; of a partition, those that it has inherited.
+    /// Reads the foreign keys that reference a table or partition, including those that a partition
+    /// inherits.
     pub(crate) async fn to(client: &Client, heap: &Heap) -> Result<Self> {
         let sql = "SELECT format('%s.%s', n.nspname, t.relname), c.confdeltype::text, c.conrelid IN ($1, $2),
                           (SELECT format('EXISTS (SELECT FROM %s %I.%I f WHERE %s)',
@@ -58,7 +60,8 @@ impl References {
                 "d" => ", whose rows would be updated (ON DELETE SET DEFAULT)",
                 _ => "",
             };
-            // Events that refer to each other can go together.
+            // Without an ON DELETE action, outbox rows that reference each other can be deleted
+            // together.
             let is_seen = if is_own { !effect.is_empty() } else { row.get(4) };
             Reference {
                 text: refers(&table) + effect,
@@ -78,12 +81,14 @@ impl References {
         !self.all.is_empty()
     }
 
-    /// Whether events refer to others, mostly to older ones, which can go only after them.
+    /// Returns whether outbox rows reference each other. They usually reference older rows, so
+    /// newer rows must be deleted first.
     pub(crate) fn are_own(&self) -> bool {
         self.all.iter().any(|reference| reference.is_own)
     }
 
-    /// The number of the one that keeps row `r`; NULL: none that can be seen.
+    /// Returns an SQL expression for the index of the first foreign key that references row `r`. It
+    /// is NULL if no readable key does.
     pub(crate) fn keeping(&self) -> String {
         let seen = self
             .all
@@ -98,12 +103,13 @@ impl References {
         &self.all[number].text
     }
 
-    /// Those that only a delete tells.
+    /// Returns the descriptions of foreign keys from tables that this role cannot read.
     pub(crate) fn hidden(&self) -> impl Iterator<Item = &str> {
         self.all.iter().filter(|one| one.condition.is_none() && !one.is_own).map(|one| &*one.text)
     }
 
-    /// One that not even a delete tells: then nothing may be deleted.
+    /// Returns a foreign key whose action cannot be detected, because its table is unreadable and
+    /// `track_counts` is off. If there is one, no row may be deleted.
     pub(crate) fn unknowable(&self) -> Option<&str> {
         self.acting().next().filter(|_| !self.counts).map(|reference| &*reference.text)
     }
@@ -112,8 +118,9 @@ impl References {
         self.all.iter().filter(|reference| reference.condition.is_none() && reference.acts)
     }
 
-    /// How many rows this session has changed in the tables of each acting one. Some of earlier transactions may be
-    /// among them.
+    /// Returns how many rows this session has changed in the tables of each unreadable foreign key
+    /// that has an action. The counts can include earlier transactions, so only differences are
+    /// meaningful.
     pub(crate) async fn changes(
         &self,
         transaction: &Transaction<'_>,
@@ -127,14 +134,15 @@ impl References {
         Ok(changes)
     }
 
-    /// Which one has acted between two such looks.
+    /// Returns the foreign key whose action has changed rows between two calls of
+    /// [`Self::changes`].
     pub(crate) fn acted(&self, before: &[i64], after: &[i64]) -> Option<&str> {
         let mut looks = self.acting().zip(before.iter().zip(after));
         looks.find(|(_, (before, after))| before != after).map(|(reference, _)| &*reference.text)
     }
 }
 
-/// Why events stay.
+/// Returns the reason to report for rows that `table` references.
 pub(crate) fn refers(table: &str) -> String {
     format!("referenced by table {table}")
 }

@@ -1,7 +1,9 @@
-//! Deletes the proven rows of one heap, in small transactions.
+//! Deletes the rows of one table or partition that are proven to be published, in small
+//! transactions.
 //!
-//! One row that the server does not let go must not keep the others: a batch that fails is tried again in halves,
-//! and after a success in larger ones. So the work grows with the rows that stay, not with all.
+//! One undeletable row must not block the others, so the batch size is halved after a failure and
+//! doubled after a success. The extra work is proportional to the number of undeletable rows, not
+//! to the size of the table.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -20,7 +22,8 @@ use crate::prune::references::{References, refers};
 use crate::state::acknowledged::Proof;
 use crate::state::heap::Heap;
 
-/// After so many refusals one after the other the rest of these pages waits for another time.
+/// After this many consecutive rejected deletes, the rest of the page range is left for the next
+/// pass.
 const REFUSALS: u32 = 100;
 
 pub(crate) async fn delete_rows(
@@ -71,13 +74,13 @@ pub(crate) async fn delete_rows(
     Ok(())
 }
 
-/// What became of some rows.
+/// The result of an attempt to delete one batch of rows.
 enum Batch {
     Deleted(u64),
-    /// None of them was deleted, because of one at least.
+    /// At least one row could not be deleted, so none was.
     Refused(String),
     Locked,
-    /// The heap is not what it was.
+    /// The table was renamed, replaced, attached or detached.
     Changed,
 }
 
@@ -86,11 +89,11 @@ struct Sweep<'a> {
     heap: &'a Heap,
     references: &'a References,
     bounds: &'a Bounds,
-    /// Rows that are tried at once.
+    /// The current batch size, in rows.
     size: usize,
-    /// Why rows stay, and how many.
+    /// The number of rows kept, by reason.
     kept: BTreeMap<String, u64>,
-    /// Other reasons why not everything was tried.
+    /// The reasons why some rows were not attempted.
     left: Vec<&'static str>,
     is_over: bool,
 }
@@ -101,7 +104,8 @@ impl<'a> Sweep<'a> {
         Sweep { proof, heap, references, bounds, size, kept, left, is_over: false }
     }
 
-    /// The places of the proven rows on some pages that nothing is seen to refer to.
+    /// Returns the ctids of the rows in `pages` that are proven to be published and that no
+    /// readable foreign key references.
     async fn look(&mut self, client: &Client, pages: &Range<u32>) -> Result<Vec<String>> {
         let order = if self.references.are_own() { "DESC" } else { "ASC" };
         let look = format!(
@@ -124,7 +128,7 @@ impl<'a> Sweep<'a> {
                 }
             }
         }
-        // What is refused must not always be what is tried first.
+        // Start at a random row, so that the same undeletable rows do not block every pass.
         if self.references.hidden().next().is_some() && !self.references.are_own() {
             let start = fastrand::usize(..=rows.len());
             rows.rotate_left(start);
@@ -132,7 +136,7 @@ impl<'a> Sweep<'a> {
         Ok(rows)
     }
 
-    /// Gives how many were deleted.
+    /// Deletes up to `limit` of the rows in batches, and returns how many were deleted.
     async fn delete_all(&mut self, client: &mut Client, rows: &[String], limit: usize) -> Result<u64> {
         let (mut rest, mut all, mut refusals) = (rows, 0, 0);
         while !rest.is_empty() && all < limit as u64 {
@@ -200,7 +204,8 @@ impl<'a> Sweep<'a> {
         Ok(Batch::Deleted(deleted))
     }
 
-    /// `VACUUM FULL` puts other rows into these places, and a row may be referred to by now.
+    /// Returns the condition for a batch of ctids. It rechecks each row, because `VACUUM FULL` can
+    /// move other rows to these ctids, and a row might have been referenced since the scan.
     fn these(&self) -> String {
         let (proven, keeping) = (self.proof.proven(self.heap), self.references.keeping());
         format!("r.ctid = ANY ($4::text[]::tid[]) AND {proven} AND {keeping} IS NULL")
@@ -211,7 +216,8 @@ impl<'a> Sweep<'a> {
         [slots, root, skipped, rows]
     }
 
-    /// A trigger or a rule may keep rows without an error.
+    /// Counts the rows that survived a successful DELETE, which a trigger or rule can suppress
+    /// without an error.
     async fn look_again(&mut self, client: &Client, rows: &[String]) -> Result<()> {
         let count = format!("SELECT count(*) FROM ONLY {} r WHERE {}", self.heap.name, self.these());
         let kept = client.query_one(&count, &self.parameters(&rows)).await;
@@ -242,11 +248,12 @@ impl<'a> Sweep<'a> {
     }
 }
 
-/// Why the server does not let a row go; `None` for an error that is not about rows.
+/// Returns why the server rejected the deletion of a row, or `None` if the error is not specific to
+/// a row.
 fn refusal(e: &tokio_postgres::Error) -> Option<String> {
     let error = e.as_db_error()?;
     let code = error.code();
-    // RESTRICT has had a code of its own since version 18.
+    // Since PostgreSQL 18, RESTRICT has its own SQLSTATE.
     if *code == SqlState::FOREIGN_KEY_VIOLATION || *code == SqlState::RESTRICT_VIOLATION {
         let table = [error.schema(), error.table()].into_iter().flatten().collect::<Vec<_>>().join(".");
         return Some(refers(&table));

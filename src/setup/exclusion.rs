@@ -1,4 +1,4 @@
-//! One command at a time.
+//! An advisory lock that lets only one setup command run in a database at a time.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use crate::postgres::sql_error;
 use crate::setup::init::Init;
 
 impl Init<'_> {
-    /// Two at once would take each other's halves for somebody's leavings. The lock goes with the
-    /// session.
+    /// Acquires the session-level lock that serializes setup commands. Without it, one command
+    /// would treat another's unfinished work as the remains of an interrupted run.
     pub(crate) async fn wait_for_others(&self) -> Result<()> {
         let mut waiting = Waiting::new(Duration::from_secs(self.args.wait));
         loop {
@@ -21,7 +21,8 @@ impl Init<'_> {
             if row.map_err(|e| sql_error("could not acquire the advisory lock that serializes setup commands", e))?.get(0) {
                 return Ok(());
             }
-            // One that has just ended may still be listed for a moment.
+            // Stay quiet for a second, because a command that has just exited can still hold the
+            // lock.
             if waiting.is_over() || waiting.is_long(Duration::from_secs(1)) {
                 let what = self.other_command().await?;
                 if waiting.is_over() {

@@ -1,4 +1,4 @@
-//! What an earlier life of the slot, or somebody else, has left: taken over or removed.
+//! Adopts or removes a replication slot or position row that already exists.
 
 use postgres_protocol::escape::escape_literal;
 use serde_json::json;
@@ -18,7 +18,8 @@ use crate::state::position::{self, PositionRow};
 use crate::stored::slot_changes;
 
 impl Init<'_> {
-    /// Takes an existing slot as it is.
+    /// Adopts an existing slot: creates a position row at its confirmed_flush_lsn, and records the
+    /// outbox rows that it will not stream.
     pub(crate) async fn adopt(&mut self, slot: &Slot) -> Result<()> {
         let name = self.slot_name().to_owned();
         let confirmed = slot
@@ -68,7 +69,7 @@ impl Init<'_> {
         Ok(())
     }
 
-    /// Removes what an `init` that was killed before it had made the slot has left.
+    /// Deletes the state left by an `init` that was interrupted before it created the slot.
     pub(crate) async fn forget_unfinished(&self) -> Result<()> {
         tell!("an earlier init did not finish; starting again");
         let delete = format!(
@@ -79,7 +80,8 @@ impl Init<'_> {
         self.execute(&self.sql.client, "could not delete the position row of the unfinished init", &delete).await
     }
 
-    /// Slot first, row last: a kill between leaves what only a start-over accepts.
+    /// Drops the slot, then deletes the position row. In this order, an interruption leaves a state
+    /// that `init` accepts only with `--start-over`.
     pub(crate) async fn start_over(&self, row: Option<&PositionRow>, slot: Option<&Slot>) -> Result<()> {
         let name = escape_literal(self.slot_name());
         let was = row.map(|row| row.confirmed.to_string());

@@ -1,4 +1,5 @@
-//! The trigger that writes into each row who delivers it, and where it would not do.
+//! The cutover trigger, which writes the ownership column of each outbox row, and the checks that a
+//! table can have it.
 
 pub(crate) mod dependents;
 
@@ -18,22 +19,25 @@ use crate::error::{Error, Result};
 use crate::ownership::{OwnerColumn, midnight};
 use crate::postgres::sql_error;
 
-/// PostgreSQL fires triggers in the order of their names: no other one has the last word.
+/// The trigger's name. PostgreSQL fires triggers in name order, so the `~` makes this one fire
+/// last.
 const TRIGGER: &str = "~outbox_tailer";
 
-/// What the trigger writes into new rows.
+/// The value that the cutover trigger writes into the ownership column of new rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stamp {
     Ours,
     Held,
-    /// What the producer gives.
+    /// New rows keep the value that the application supplies.
     Nothing,
-    /// The same; but what the stream has delivered does not become pending.
+    /// New rows keep the application's value, and an UPDATE cannot make a streamed row pending
+    /// again.
     Delivered,
 }
 
-/// By what pollers know a row that they have delivered, if not by the stamped column: a flag or a status. The trigger
-/// keeps both in step, and its function's comment has this.
+/// A flag or status column by which pollers distinguish pending from delivered rows. The cutover
+/// trigger keeps it consistent with the ownership column. It is stored as JSON in the comment on
+/// the trigger function.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Flag {
     pub column: String,
@@ -42,14 +46,14 @@ pub(crate) struct Flag {
 }
 
 impl Flag {
-    /// As the command line names it.
+    /// Returns the `--flag`, `--pending` and `--delivered` options that specify this flag.
     pub(crate) fn options(&self) -> String {
         let options =
             [("--flag", &self.column), ("--pending", &self.pending), ("--delivered", &self.delivered)];
         options.map(|(name, value)| quote::option(name, value)).join(" ")
     }
 
-    /// That of a table's trigger.
+    /// Reads the flag column that a table's cutover trigger maintains, if any.
     async fn of(client: &impl GenericClient, table: u32) -> Result<Option<Self>> {
         let sql = "SELECT obj_description(tgfoid, 'pg_proc') FROM pg_trigger WHERE tgrelid = $1 AND tgname = $2::text::name";
         let found = client.query_opt(sql, &[&table, &TRIGGER]).await;
@@ -57,7 +61,8 @@ impl Flag {
         Ok(found.and_then(|row| serde_json::from_str(row.get::<_, Option<&str>>(0)?).ok()))
     }
 
-    /// Why the trigger could not write it, or writes another one.
+    /// Returns why the trigger cannot maintain this flag column, for example because the existing
+    /// trigger uses another one.
     async fn obstacle(&self, client: &impl GenericClient, table: u32) -> Result<Option<String>> {
         match Flag::of(client, table).await? {
             Some(known) if known == *self => return Ok(None),
@@ -93,24 +98,22 @@ impl Flag {
     }
 }
 
-/// An outbox table whose rows can be stamped.
+/// An outbox table that has passed the checks for the cutover trigger.
 #[derive(Debug, Clone)]
 pub(crate) struct Fenced {
     pub oid: u32,
-    /// For a statement.
+    /// The table's qualified name, quoted for SQL.
     pub table: String,
     pub column: OwnerColumn,
     type_name: String,
-    /// What the trigger calls, for a statement.
+    /// The name of the trigger function, quoted for SQL.
     pub function: String,
     pub flag: Option<Flag>,
 }
 
 impl Fenced {
-    /// All outbox tables. `given`: the flag, if the command line names one.
-    ///
-    /// # Errors
-    /// A mistake that says what stands in the way.
+    /// Checks and describes all outbox tables. `given` is the flag column from the command line, if
+    /// any. Returns a usage error if a table cannot have the cutover trigger.
     pub(crate) async fn all(
         client: &impl GenericClient,
         tables: &[TableConfig],
@@ -134,38 +137,41 @@ impl Fenced {
         Ok(all)
     }
 
-    /// Rows that the pollers have delivered, and that only their flag tells.
+    /// Returns the SQL condition for rows that are flagged as delivered but have no delivery
+    /// timestamp yet, or `None` without a flag column.
     pub(crate) fn only_flagged(&self) -> Option<String> {
         let Flag { column, delivered, .. } = self.flag.as_ref()?;
         let (column, delivered) = (escape_identifier(column), escape_literal(delivered));
         Some(format!("({} AND r.{column} = {delivered})", self.column.is_pending()))
     }
 
-    /// How many rows `r` are so.
+    /// Counts the rows that match `which`, an SQL condition on the alias `r`.
     pub(crate) async fn count(&self, client: &impl GenericClient, which: &str) -> Result<i64> {
         let row =
             client.query_one(&format!("SELECT count(*) FROM {} r WHERE {which}", self.table), &[]).await;
         Ok(row.map_err(|e| sql_error("could not count the events in the outbox", e))?.get(0))
     }
 
-    /// Rows that the pollers have still to deliver, also before their flag is told by the stamped column.
+    /// Returns the SQL condition for rows that the pollers have not delivered, according to both
+    /// the ownership column and the flag.
     pub(crate) fn is_pending(&self) -> String {
         let flagged =
             self.only_flagged().map_or_else(String::new, |which| format!(" AND {which} IS NOT TRUE"));
         format!("{}{flagged}", self.column.is_pending())
     }
 
-    /// From the end of the transaction on, new rows get this stamp, also in sessions that apply a replication
-    /// stream. The table must be locked against writers.
+    /// Returns the SQL that creates or replaces the cutover trigger in the given mode. The trigger
+    /// also fires in sessions that apply logical replication. The caller must lock the table
+    /// against writers.
     ///
-    /// An update can change the column only from NULL to the time at which a poller has delivered the row:
-    /// frameworks write whole rows back as they have read them.
+    /// An UPDATE can change the ownership column only from NULL to a poller's delivery time,
+    /// because ORMs write back whole rows as they read them.
     pub(crate) fn stamping(&self, stamp: Stamp) -> String {
         let column = self.column.quoted();
         let day = |day| format!("{}::{}", escape_literal(&midnight(day)), self.type_name);
         let (ours, held) = (day(OURS), day(HELD));
-        // Before the stamp a poller's mark becomes a time, also one from before the trigger; behind it the flag says what the
-        // column says.
+        // The first fragment converts a delivered flag into a timestamp, even one set before the
+        // trigger existed. The second runs last and makes the flag match the ownership column.
         let (marked, told) = self.flag.as_ref().map_or_else(Default::default, |flag| {
             let [pending, delivered] = [&flag.pending, &flag.delivered].map(|value| escape_literal(value));
             let flag = escape_identifier(&flag.column);
@@ -187,7 +193,7 @@ impl Fenced {
             )
         });
         let body = match stamp {
-            // A framework may write a stamp back that it has read before.
+            // An ORM can write back an ownership marker that it read earlier.
             Stamp::Nothing => format!(
                 "
 BEGIN{marked}
@@ -221,8 +227,8 @@ END",
         };
         let (function, body) = (&self.function, escape_literal(&body));
         let (table, trigger, column) = (&self.table, escape_identifier(TRIGGER), self.column.quoted());
-        // The condition is always true; it tells the server that the columns cannot be dropped alone, and every
-        // insert fail from then on.
+        // The WHEN condition is always true. It creates a dependency on the columns, so that they
+        // cannot be dropped without the trigger, which would make every INSERT fail.
         let (used, comment) = self.flag.as_ref().map_or_else(Default::default, |flag| {
             let (name, text) = (escape_identifier(&flag.column), json!(flag).to_string());
             (
@@ -239,14 +245,15 @@ ALTER TABLE {table} ENABLE ALWAYS TRIGGER {trigger}{comment}"
     }
 }
 
-/// Ends the stamping, also where the column is gone.
+/// Returns the SQL that drops the cutover trigger and its function. It works even if the ownership
+/// column was dropped.
 pub(crate) fn removal(table: &str, function: &str) -> String {
     let trigger = escape_identifier(TRIGGER);
     format!("DROP TRIGGER IF EXISTS {trigger} ON {table}; DROP FUNCTION IF EXISTS {function}()")
 }
 
-/// The function of a table's trigger, or a name for one. A dump keeps the name, and OIDs change: it must not be
-/// made of them.
+/// Returns the name of a table's cutover trigger function, or a new random name if it has none. The
+/// name is not derived from an OID, because a dump and restore keeps names but changes OIDs.
 pub(crate) async fn function(client: &impl GenericClient, table: u32) -> Result<String> {
     let sql = "SELECT tgfoid::regproc::text FROM pg_trigger WHERE tgrelid = $1 AND tgname = $2::text::name";
     let found = client.query_opt(sql, &[&table, &TRIGGER]).await;
@@ -254,7 +261,8 @@ pub(crate) async fn function(client: &impl GenericClient, table: u32) -> Result<
     Ok(found.map_or_else(|| format!("outbox_tailer.stamp_{:016x}", fastrand::u64(..)), |row| row.get(0)))
 }
 
-/// Whether the trigger fires for every row of a table and its partitions.
+/// Returns whether the cutover trigger exists and is enabled ALWAYS on a table and all its
+/// partitions.
 pub(crate) async fn is_stamped(client: &impl GenericClient, table: u32) -> Result<bool> {
     let sql = "SELECT bool_and(EXISTS (SELECT FROM pg_trigger g WHERE g.tgrelid = tree.relid
                                        AND g.tgname = $2::text::name AND g.tgenabled = 'A'))
@@ -263,7 +271,8 @@ pub(crate) async fn is_stamped(client: &impl GenericClient, table: u32) -> Resul
     Ok(row.map_err(|e| sql_error("could not read the triggers of the outbox table", e))?.get(0))
 }
 
-/// The column's type, or why the trigger could not stamp every row.
+/// Returns the type of the ownership column, or the reason why the cutover trigger could not mark
+/// every row of the table.
 pub(crate) async fn look(
     client: &impl GenericClient,
     table: u32,
@@ -334,11 +343,11 @@ async fn dependent_against(
     Ok(found.iter().find_map(Dependent::obstacle))
 }
 
-/// Stored events that a CHECK is tried with, of those that are pending and of all.
+/// The number of pending rows, and of arbitrary rows, with which a CHECK constraint is tested.
 const SAMPLE: u32 = 1000;
 
-/// A CHECK that a stamped event would break. It may be about other columns, too: then it is tried with stored events
-/// that could be pending.
+/// Returns why a CHECK constraint might reject a row that the cutover trigger has marked. A
+/// constraint that also involves other columns is tested with existing rows that could be pending.
 async fn constraint_against(
     client: &impl GenericClient,
     table: u32,
@@ -366,12 +375,13 @@ async fn constraint_against(
             (row.get(0), row.get(1), row.get(2), row.get(3));
         let alone = format!("SELECT {check} FROM jsonb_populate_record(NULL::{holder}, {stamp})");
         let mut holds: Option<bool> = match client.query_one(&alone, &[]).await {
-            // The worker's role needs no right to the table's schema.
+            // The worker's role is not required to have privileges on the table's schema.
             Err(e) if known.is_some() && e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => continue,
             row => row.map_err(failed)?.get(0),
         };
         if holds.is_none() {
-            // It holds for what is stamped already; and whoever may not look does not judge.
+            // Skip the test if this role cannot read the table, or if the trigger exists and new
+            // rows already satisfy the constraint.
             if !row.get::<_, bool>(4) || is_stamped(client, table).await? {
                 continue;
             }

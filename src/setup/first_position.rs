@@ -1,4 +1,4 @@
-//! Where a stream begins, and what it does not bring.
+//! Records a new slot's starting position and the existing rows that the slot will not stream.
 
 use postgres_protocol::escape::escape_identifier;
 use tokio_postgres::GenericClient;
@@ -13,7 +13,7 @@ use crate::kafka::witness;
 use crate::postgres::sql_error;
 use crate::state::{not_streamed, position};
 
-/// Writes the position row and, before that is committed, the witness.
+/// Inserts the position row, and writes the witness record before the caller commits.
 pub(crate) async fn make_row(
     config: &Config,
     transaction: &impl GenericClient,
@@ -40,7 +40,8 @@ pub(crate) async fn make_row(
     witness::write_once(config, &record).await
 }
 
-/// Records the ids of the slot's rows that the transaction sees; gives their number.
+/// Records the ids of the table's visible rows that match the slot's row filter in
+/// `outbox_tailer.not_streamed`. Returns their number.
 pub(crate) async fn record_not_streamed(
     client: &impl GenericClient,
     config: &Config,

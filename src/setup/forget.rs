@@ -1,4 +1,4 @@
-//! What goes with a slot.
+//! Builds the statements that delete a slot's state and drop its publication.
 
 use postgres_protocol::escape::escape_identifier;
 use tokio_postgres::Client;
@@ -26,7 +26,8 @@ pub(crate) async fn forget_statements(
     Ok(statements.join(";\n"))
 }
 
-/// The publication, if nothing but this slot needs it; why it stays is told.
+/// Returns the publication's name if it can be dropped along with the slot. Otherwise prints why it
+/// is kept.
 pub(crate) async fn unneeded_publication(
     client: &Client,
     config: &Config,

@@ -1,4 +1,4 @@
-//! The first set-up, where neither slot nor position is there.
+//! The first setup, when neither the replication slot nor the position row exists.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ use crate::stored::order::{Order, order_of};
 pub(crate) use crate::setup::open_transactions::{OpenTransaction, open_transactions};
 
 impl Init<'_> {
-    /// Publication, slot and position, where none of slot and position is there.
+    /// Creates the publication, the replication slot and the position row.
     pub(crate) async fn fresh(&mut self) -> Result<()> {
         let made_publication = self.make_publication().await?;
         if self.args.dry_run {
@@ -55,14 +55,14 @@ impl Init<'_> {
         let made = self.make_slot_and_position().await;
         let slot_is_there = || async { Ok(read_slot(&self.sql.client, self.slot_name()).await?.is_some()) };
         if made.is_err() && made_publication && !slot_is_there().await? {
-            // Leave nothing half made behind.
+            // Do not leave a publication without a slot behind.
             let drop = format!("DROP PUBLICATION IF EXISTS {}", escape_identifier(self.publication()));
             self.execute(&self.sql.client, "could not drop the new publication after slot creation failed", &drop).await?;
         }
         made
     }
 
-    /// Gives whether it was made now.
+    /// Creates the publication unless a suitable one exists. Returns whether it was created.
     pub(crate) async fn make_publication(&mut self) -> Result<bool> {
         let now = self.describe().await?;
         if now.publication.is_some() || now.filtered {
@@ -157,7 +157,8 @@ impl Init<'_> {
         Ok(())
     }
 
-    /// On the day on which the slot is lost it would be too late.
+    /// Warns about tables whose per-key event order is uncertain. `recover` needs that order, and
+    /// once the slot is lost it is too late to fix.
     async fn tell_of_order(&self, now: &Descriptor) -> Result<()> {
         for table in &self.config.tables {
             let Some(oid) = now.table(&table.name()).map(|found| found.oid) else { continue };
@@ -169,7 +170,8 @@ impl Init<'_> {
         Ok(())
     }
 
-    /// Two who deliver would deliver everything twice.
+    /// Warns about tables that appear to have pollers, which would publish every event a second
+    /// time.
     async fn tell_of_pollers(&self, now: &Descriptor) -> Result<()> {
         let sql = "SELECT attrelid::regclass::text FROM pg_attribute
                    WHERE attrelid = ANY ($1) AND attname::text = $2 AND NOT attisdropped ORDER BY 1";

@@ -1,11 +1,13 @@
-//! `init`: publication, slot and position, in an order from which any kill can be resumed.
+//! Creates the publication, the slot and the position row, in an order that can be resumed after
+//! any interruption.
 //!
-//! 1. The publication, under a lock that no writer in flight can pass: a row inserted before the
-//!    publication exists and committed after the slot's start would never be streamed.
-//! 2. A *temporary* slot with an exported snapshot: exactly the rows in it are never streamed.
-//! 3. One transaction in that snapshot: their ids, and the position row.
-//! 4. The temporary slot is copied to the real one. A kill before this leaves no slot behind, and a
-//!    position row without a slot that ever was.
+//! 1. Create the publication under a table lock that waits for open writers. A row inserted before
+//!    the publication exists and committed after the slot's start would never be streamed.
+//! 2. Create a *temporary* slot with an exported snapshot. Exactly the rows in that snapshot are
+//!    never streamed.
+//! 3. In one transaction with that snapshot, record their ids and insert the position row.
+//! 4. Copy the temporary slot to the permanent one. An interruption before this step leaves no
+//!    slot, and at most a position row whose slot never existed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -46,25 +48,29 @@ pub(crate) struct InitOptions {
 
 pub(crate) use crate::setup::publication::publication_may_be_younger;
 
-/// For `recover` and `cutover`, too, which make a slot.
+/// The configuration, options and connection shared by the commands that set up a slot, such as
+/// `init`, `recover` and `cutover`.
 pub(crate) struct Init<'a> {
     pub config: &'a Config,
     pub args: &'a InitOptions,
     pub sql: Sql,
-    /// Of a row that is made: greater than any that the witness knows.
+    /// The epoch for a new position row. It is greater than the epoch of any existing witness
+    /// record.
     pub epoch: i64,
-    /// The column that will say which rows are the pollers' (see [`crate::ownership`]).
+    /// The ownership column, if the slot is being created for a cutover (see [`crate::ownership`]).
     pub shared: Option<&'a str>,
 }
 
-/// What is there before a set-up.
+/// The position row and slot that exist before a setup, and how the configured tables differ from
+/// the recorded ones.
 pub(crate) struct Found {
     row: Option<PositionRow>,
     slot: Option<Slot>,
     changes: Changes,
 }
 
-/// Tables that the configuration names and the position does not know, and the other way round.
+/// The outbox tables that were added to or removed from the configuration since the position row
+/// recorded them.
 #[derive(Default)]
 struct Changes {
     added: Vec<TableConfig>,
@@ -72,7 +78,7 @@ struct Changes {
 }
 
 impl Init<'_> {
-    /// Refuses what would make a later step fail; changes nothing.
+    /// Reads the existing setup and fails if a later step would fail. It changes nothing.
     pub(crate) async fn look(&self) -> Result<Found> {
         check_columns(&self.sql.client, &self.config.tables).await?;
         row_filters::check_keys(&self.sql.client, self.config).await?;
@@ -90,7 +96,8 @@ impl Init<'_> {
         Ok(Found { row, slot, changes })
     }
 
-    /// Topics and schema, once nothing is known that would keep the slot from being made.
+    /// Validates the setup, waits for open transactions, and then creates the Kafka topics and the
+    /// worker's schema.
     pub(crate) async fn prepare(&mut self) -> Result<Found> {
         let found = self.look().await?;
         if !self.args.dry_run && (found.slot.is_none() || self.args.start_over) {
@@ -103,7 +110,8 @@ impl Init<'_> {
         Ok(found)
     }
 
-    /// Publication, slot and position: makes what is missing, keeps what fits.
+    /// Creates whichever of the publication, the slot and the position row are missing, and keeps
+    /// suitable existing ones.
     pub(crate) async fn set_up(&mut self) -> Result<()> {
         let Found { row, slot, changes } = self.prepare().await?;
         if self.args.start_over {
@@ -129,13 +137,14 @@ impl Init<'_> {
         }
     }
 
-    /// Whether neither slot nor position is there, as far as this role may see.
+    /// Returns whether neither the slot nor the position row exists. A position row that this role
+    /// cannot read counts as missing.
     pub(crate) async fn is_fresh(&self) -> Result<bool> {
         let has_slot = read_slot(&self.sql.client, self.slot_name()).await?.is_some();
         Ok(!has_slot && !self.row().await.is_ok_and(|row| row.is_some()))
     }
 
-    /// The position row, where there is one.
+    /// Reads the position row. Returns `None` if the row or the worker's schema does not exist.
     pub(crate) async fn row(&self) -> Result<Option<PositionRow>> {
         if !schema::is_there(&self.sql.client).await? {
             return Ok(None);
@@ -173,7 +182,8 @@ impl Init<'_> {
         position::describe(&self.sql.client, self.config).await
     }
 
-    /// Refuses what a changed list of tables cannot explain.
+    /// Returns the added and removed outbox tables. Fails if the publication has changed in any
+    /// other way.
     async fn changed_tables(&self, row: &PositionRow) -> Result<Changes> {
         let problems = diagnosis::publication(self.config, row, &self.describe().await?);
         if let Some(problem) =
@@ -192,9 +202,10 @@ impl Init<'_> {
         Ok(Changes { added, removed })
     }
 
-    /// Everything is there: keep it, and follow a changed list of tables.
+    /// Keeps a complete existing setup, and applies changes to the list of outbox tables.
     async fn keep(&mut self, row: &PositionRow, Changes { added, removed }: Changes) -> Result<()> {
-        // What may have to wait for a worker comes first, so that nothing is changed then.
+        // Remove tables first: that step can fail until a worker has caught up, and nothing has
+        // been changed by then.
         for name in &removed {
             self.remove_table(name).await?;
         }
@@ -210,7 +221,8 @@ impl Init<'_> {
             );
         }
         if !self.args.dry_run && !audit::was_completed(&self.sql.client, self.slot_name()).await? {
-            // Killed between the slot and this record, perhaps before the slot was marked.
+            // An earlier run was interrupted after creating the slot, possibly before enabling
+            // failover on it.
             if self.wants_failover() {
                 let mut replication =
                     replication::Session::connect(&self.config.postgres, &self.sql.endpoint).await?;

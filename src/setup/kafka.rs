@@ -1,4 +1,5 @@
-//! What a slot needs to know of Kafka before its first worker comes.
+//! The Kafka part of a slot's setup: creates topics, prepares the witness record, and records the
+//! cluster.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use crate::state::{lost_topics, position};
 use crate::stored::topics::{too_many, topics_of_rows};
 
 impl Init<'_> {
-    /// What Kafka would refuse is found before any topic is made.
+    /// Checks that Kafka would accept every missing topic, before any of them is created.
     pub(crate) async fn refuse_new_topics(&self) -> Result<()> {
         let (config, kafka) = (self.config, &self.config.kafka);
         let witness = match &config.witness {
@@ -31,7 +32,7 @@ impl Init<'_> {
         let named = if kafka.new_topics.is_some() { config.topics() } else { Vec::new() };
         let makes_more = kafka.new_topics.is_some() && kafka.meets_topics;
         if !self.args.dry_run && letters.is_empty() && named.is_empty() && !makes_more {
-            return Ok(()); // the witness's comes first, and nothing is made where it is refused
+            return Ok(()); // only the witness topic is needed, and it is created first
         }
         if self.args.dry_run
             && let Err(e) = kafka::found(kafka, Vec::new()).await
@@ -57,8 +58,9 @@ impl Init<'_> {
         Ok(())
     }
 
-    /// Before anything is given up: the witness can be written, and of what an earlier life of this
-    /// slot has left there nothing will be held against this one.
+    /// Checks that the witness record can be written, before anything is dropped. Also chooses an
+    /// epoch above that of any record left by an earlier slot of this name, so that the old record
+    /// cannot halt the new worker.
     pub(crate) async fn prepare_witness(&mut self) -> Result<()> {
         if self.args.dry_run {
             if let config::Witness::Kafka { topic } = &self.config.witness {
@@ -79,7 +81,8 @@ impl Init<'_> {
                     tell!("{}; --start-over overwrites the witness record", e.line());
                     break None;
                 }
-                // A topic is made before every broker knows it, and each client asks another one.
+                // Metadata of a new topic reaches the brokers at different times, and each client
+                // may ask a different broker.
                 Err(e) if e.kind == Kind::Wait && Instant::now() < deadline => {
                     sleep(Duration::from_millis(100)).await;
                 }
@@ -90,7 +93,7 @@ impl Init<'_> {
         Ok(())
     }
 
-    /// Makes the topics of dead letters that are missing.
+    /// Creates the dead-letter topics that do not exist.
     pub(crate) async fn prepare_dead_letters(&self) -> Result<()> {
         for topic in self.config.dead_letters().collect::<BTreeSet<_>>() {
             if self.args.dry_run {
@@ -102,10 +105,11 @@ impl Init<'_> {
         Ok(())
     }
 
-    /// Makes those that the configuration names, where it also says how; the worker wants them at its start.
+    /// Creates the missing configured topics if `kafka.new_topics` is set, because the worker needs
+    /// them at startup.
     pub(crate) async fn prepare_topics(&self) -> Result<()> {
         let kafka = &self.config.kafka;
-        let letters: BTreeSet<&str> = self.config.dead_letters().collect(); // they were made before
+        let letters: BTreeSet<&str> = self.config.dead_letters().collect(); // already created
         let named = self.config.topics();
         let is_wanted = |topic: &&String| kafka.new_topics.is_some() && !letters.contains(topic.as_str());
         for topic in named.iter().filter(is_wanted) {
@@ -120,7 +124,8 @@ impl Init<'_> {
         Ok(())
     }
 
-    /// Says which topics are missing that stored rows lead to: the next event of that kind will.
+    /// Prints the missing topics that existing outbox rows are routed to, because future events
+    /// will probably need them too.
     pub(crate) async fn ask_for_topics(&self) -> Result<()> {
         let config = self.config;
         if self.args.dry_run || !config.kafka.meets_topics {

@@ -1,4 +1,5 @@
-//! The lock on the outbox tables that no writer in flight can pass, and who is in its way.
+//! Locks the outbox tables against writers, with retries, and reports the sessions that block the
+//! lock.
 
 use std::time::Duration;
 
@@ -24,11 +25,9 @@ pub(crate) async fn lock_tables(
     client.batch_execute(&format!("{}; {}", patience.limit(), lock_command(tables))).await
 }
 
-/// Begins a transaction in which nobody can write to the tables, and nobody who has written is still at
-/// it. It ends with ROLLBACK or the session.
-///
-/// # Errors
-/// A wait when a writer does not come to its end in time.
+/// Begins a transaction that locks the tables against writers, after open writers have finished.
+/// The lock is held until the caller ends the transaction or the session. Returns a transient error
+/// if `wait` expires.
 pub(crate) async fn lock_out_writers(client: &Client, tables: &[TableConfig], wait: Duration) -> Result<()> {
     let failed = |e| sql_error("could not lock the outbox table", e);
     let mut patience = Patience::new(wait);
@@ -41,11 +40,9 @@ pub(crate) async fn lock_out_writers(client: &Client, tables: &[TableConfig], wa
     }
 }
 
-/// Runs statements in one transaction as soon as nobody is in the way; who comes meanwhile waits for a moment
-/// only. Gives the number of rows that were changed.
-///
-/// # Errors
-/// A wait when somebody does not come to an end in time.
+/// Runs statements in one transaction and returns the number of changed rows. It retries with a
+/// short lock timeout, so that other sessions queue behind it only briefly. Returns a transient
+/// error if `wait` expires.
 pub(crate) async fn change(
     client: &Client,
     tables: &[TableConfig],
@@ -70,22 +67,25 @@ fn rows_changed(answer: &SimpleQueryMessage) -> u64 {
     if let SimpleQueryMessage::CommandComplete(rows) = answer { *rows } else { 0 }
 }
 
-/// Locks that others may hold on a table without being in our way.
+/// Table lock modes that other sessions can hold without blocking an operation, as named in
+/// `pg_locks`.
 type Harmless = &'static [&'static str];
-/// While we lock writers out.
+/// The lock modes that do not block locking a table against writers.
 pub(crate) const BESIDE_LOCK: Harmless = &["AccessShareLock", "RowShareLock"];
-/// While we update rows, which somebody else may have locked.
+/// The lock modes whose holders cannot block an UPDATE, because they hold no row locks.
 pub(crate) const BESIDE_UPDATE: Harmless = &["AccessShareLock"];
-/// While we change the table itself.
+/// The lock modes that do not block a schema change of the table: none.
 pub(crate) const BESIDE_ALTER: Harmless = &[];
 
-/// How long others are waited for, and whom of them the operator knows already.
+/// The state of a retry loop for a table lock: its deadline, the next lock timeout, and the
+/// blocking sessions already reported.
 pub(crate) struct Patience {
     waiting: Waiting,
     lock_timeout_ms: i32,
 }
 
-/// Below `deadlock_timeout` (1 s): writers queue behind a waiting lock no longer than that.
+/// The lock timeout of one attempt, which bounds how long writers queue behind it. It is below the
+/// default `deadlock_timeout` of 1 s.
 const LOCK_TIMEOUT_MS: i32 = 800;
 
 impl Patience {
@@ -97,7 +97,8 @@ impl Patience {
         format!("SET LOCAL lock_timeout = {}", self.lock_timeout_ms)
     }
 
-    /// Names who is in the way and waits a little; an error when it was no lock, or time is up.
+    /// Handles a failed attempt: reports the blocking sessions and pauses before the retry. Fails
+    /// if `e` is not a lock timeout or the deadline has passed.
     pub(crate) async fn blocked(
         &mut self,
         client: &Client,
@@ -109,8 +110,9 @@ impl Patience {
             return Err(sql_error("could not lock or modify the outbox table", e));
         }
         let (schemas, names) = table_parameters(tables);
-        // Whoever was in the way for 800 ms is older than that; who came later has waited behind us.
-        // A role without pg_read_all_stats sees of others who they are; only what works for the server itself is nobody.
+        // A transaction that blocked us for 800 ms is at least that old; newer ones were queued
+        // behind us. Without pg_read_all_stats, other sessions' roles are still visible, and only
+        // server processes such as autovacuum have none.
         let sql = "SELECT DISTINCT l.pid,
                      CASE WHEN l.pid IS NULL THEN 'a prepared transaction'
                           WHEN a.pid IS NOT NULL AND a.usesysid IS NULL THEN 'PID ' || a.pid || ' (autovacuum)'
@@ -133,7 +135,8 @@ impl Patience {
         if self.waiting.is_over() {
             return Err(Error::wait(given_up()));
         }
-        // The server ends an autovacuum for whoever has waited for `deadlock_timeout`.
+        // The server cancels an autovacuum only for a session that has waited for
+        // `deadlock_timeout`.
         let cleans_up = !rows.is_empty() && rows.iter().all(|row| row.get(2));
         self.lock_timeout_ms =
             if cleans_up { deadlock_timeout_ms(client).await? + 1000 } else { LOCK_TIMEOUT_MS };

@@ -18,14 +18,17 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Loss {
-    /// The topic is missing or shorter than its mark. A worker deletes the mark when it records the loss.
+    /// The topic is missing or ends before its recorded offsets. A worker deletes those offsets
+    /// when it records the loss.
     Unrecorded,
-    /// A worker has recorded the loss. `keep_mark`: a stored mark belongs to the recreated topic.
+    /// A worker has recorded the loss. `keep_mark` is set if the stored offsets belong to the
+    /// recreated topic.
     Recorded { keep_mark: bool },
 }
 
 impl Init<'_> {
-    /// Lets `prune` delete the topic's rows again. The worker may keep running.
+    /// Accepts that a topic has lost events, which lets `prune` delete their rows again. The worker
+    /// may keep running.
     pub(crate) async fn accept_lost_topic(&mut self, topic: &str) -> Result<()> {
         let (config, slot) = (self.config, &self.config.postgres.slot);
         if self.row().await?.is_none() {
@@ -61,7 +64,8 @@ impl Init<'_> {
         Ok(())
     }
 
-    /// Compares the topic with its mark, even if a loss is recorded: it may have been recreated again.
+    /// Compares the topic with its recorded offsets, even if a loss is already recorded, because it
+    /// might have been recreated again.
     async fn find_loss(&self, topic: &str) -> Result<Loss> {
         let config = self.config;
         let mut notes = TopicNotes::read(&self.sql.client, config, &config.postgres.slot).await?;
@@ -73,7 +77,8 @@ impl Init<'_> {
             return Ok(Loss::Unrecorded);
         }
         if is_recorded {
-            // Without a mark there is nothing to delete, and the worker may be storing a new one.
+            // Without recorded offsets there is nothing to delete, and the worker might be storing
+            // new ones.
             return Ok(Loss::Recorded { keep_mark: !has_mark || compared.unknown.is_empty() });
         }
         if compared.unknown.contains(topic) {

@@ -1,7 +1,9 @@
-//! The numbered SQL files that make tables, each applied in a transaction of its own, under a lock.
+//! Applies the numbered SQL migration files, each in its own transaction and under an advisory
+//! lock.
 //!
-//! What was applied is recorded as the first release does it, by the library refinery: that release goes on with a
-//! database that this one has made, and the other way round. It refuses a file whose checksum is not the recorded one.
+//! Applied migrations are recorded in the format of the refinery crate, which the first release
+//! used, so that each release can use a database that the other has migrated. refinery rejects a
+//! file whose checksum differs from the recorded one.
 
 use tokio_postgres::{Client, Transaction};
 
@@ -10,9 +12,9 @@ use crate::output::tell_lines;
 use crate::postgres::sql_error;
 use crate::state::schema::SETS_ASIDE;
 
-/// Files that belong together.
+/// An ordered set of migration files that share one history table.
 pub(crate) struct Migrations {
-    /// Where it is recorded what was applied.
+    /// The table that records the applied migrations.
     table: &'static str,
     files: &'static [File],
 }
@@ -25,7 +27,7 @@ struct File {
     sql: &'static str,
 }
 
-/// The worker's own schema.
+/// The migrations of the worker's schema, `outbox_tailer`.
 pub(crate) const WORKER: Migrations = Migrations {
     table: "outbox_tailer.migration",
     files: &[
@@ -50,7 +52,7 @@ pub(crate) const WORKER: Migrations = Migrations {
     ],
 };
 
-/// The sample domain.
+/// The migration that creates the sample tables.
 pub(crate) const SAMPLE: Migrations = Migrations {
     table: "sample_migration",
     files: &[File {
@@ -62,7 +64,7 @@ pub(crate) const SAMPLE: Migrations = Migrations {
 };
 
 impl Migrations {
-    /// Up to version `to`.
+    /// Prints the SQL of the migrations up to version `to`.
     pub(crate) fn print(&self, to: i32) {
         self.files_to(to).for_each(|file| tell_lines(file.sql));
     }
@@ -71,10 +73,8 @@ impl Migrations {
         self.files.iter().filter(move |file| file.version <= to)
     }
 
-    /// Applies what was not applied yet, up to version `to`. `what`: as an error begins.
-    ///
-    /// # Errors
-    /// By SQLSTATE; a mistake when another file was applied under the same number.
+    /// Applies the missing migrations up to version `to`. `what` is the primary message of any
+    /// error. Returns a usage error if an applied migration has a different checksum.
     pub(crate) async fn apply(&self, client: &mut Client, to: i32, what: &str) -> Result<()> {
         let failed = |e| sql_error(what, e);
         for file in self.files_to(to) {
@@ -88,7 +88,8 @@ impl Migrations {
         Ok(())
     }
 
-    /// Keeps others from applying it meanwhile.
+    /// Returns whether the migration was applied, and takes a lock that keeps other sessions from
+    /// applying it concurrently.
     async fn is_applied(&self, transaction: &Transaction<'_>, file: &File, what: &str) -> Result<bool> {
         let failed = |e| sql_error(what, e);
         let table = self.table;
@@ -109,7 +110,7 @@ impl Migrations {
     }
 
     async fn record(&self, transaction: &Transaction<'_>, file: &File) -> Result<u64, tokio_postgres::Error> {
-        // refinery panics at a time that is not of this form.
+        // refinery panics on a timestamp in any other format.
         let sql = format!(
             "INSERT INTO {} (version, name, applied_on, checksum)
              VALUES ($1, $2, to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"'), $3)",
@@ -124,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_file_of_the_worker_makes_its_version() {
+    fn each_worker_migration_records_its_version() {
         for file in WORKER.files {
             let records =
                 format!("INSERT INTO outbox_tailer.schema_version (version) VALUES ({})", file.version);

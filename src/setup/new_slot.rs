@@ -1,4 +1,5 @@
-//! A slot is made as a temporary one, and gets its name when everything else is there.
+//! Creates a replication slot as a temporary slot, and copies it to the permanent one once the rest
+//! of the setup is committed.
 
 use std::time::Duration;
 
@@ -16,20 +17,23 @@ use crate::setup::open_transactions::{OpenTransaction, open_transactions};
 use crate::signals::interrupted;
 use crate::stored::reading::without_limits;
 
-/// A slot that belongs to a session.
+/// A temporary replication slot, which the server drops when its session ends.
 pub(crate) struct Temporary {
     pub name: String,
-    /// Where its stream begins.
+    /// The slot's consistent point, where streaming starts.
     pub point: PgLsn,
-    /// Exported until the session's next command.
+    /// The name of the exported snapshot, which is valid until the replication session's next
+    /// command.
     pub snapshot: String,
 }
 
 impl Temporary {
-    /// Lets a transaction see what is not in the slot's stream. It must be its first command.
+    /// Imports the slot's snapshot, so that `transaction` sees exactly the rows that the slot will
+    /// not stream. This must be the transaction's first statement.
     ///
-    /// The slot goes by the log, where a transaction has ended a moment before all processes of the server know it.
-    /// A reader that comes in between takes its rows for rolled back, and marks them so for good.
+    /// The snapshot is built from the WAL, where a commit appears shortly before other backends see
+    /// it. Reading in that interval would set hint bits that permanently mark the transaction's
+    /// rows as aborted, so this waits for such transactions.
     pub(crate) async fn enter(&self, transaction: &Transaction<'_>, wait: Duration) -> Result<()> {
         let failed = |e| sql_error("could not import the replication slot's snapshot", e);
         let enter = format!("SET TRANSACTION SNAPSHOT {}", escape_literal(&self.snapshot));
@@ -56,12 +60,13 @@ impl Temporary {
 }
 
 impl Init<'_> {
-    /// The server starts no slot before they have ended. Here nothing is made yet, and nothing stays when this is
-    /// given up.
+    /// Waits for the transactions that are open now, because slot creation blocks until they end.
+    /// Nothing has been created at this point, so a timeout leaves nothing to clean up.
     pub(crate) async fn outlast_open_transactions(&self) -> Result<()> {
         let failed = |e| sql_error("could not read the open transactions", e);
         let client = &self.sql.client;
-        // Of a snapshot's own bounds none is above a transaction that is still open and the newest.
+        // Allocate a transaction id as the bound, because a snapshot's xmax is not above the newest
+        // open transaction.
         let next = client.query_one("SELECT pg_current_xact_id()::text", &[]).await;
         let next: String = next.map_err(failed)?.get(0);
         let have_ended = "SELECT pg_snapshot_xmin(pg_current_snapshot()) >= $1::text::xid8";
@@ -76,10 +81,10 @@ impl Init<'_> {
     }
 
     fn waiting(&self) -> Waiting {
-        Waiting::new(Duration::from_secs(self.args.wait.max(1))) // on a busy server somebody always writes
+        Waiting::new(Duration::from_secs(self.args.wait.max(1))) // a busy server always has an open transaction
     }
 
-    /// An error when it has taken too long.
+    /// Prints the open transactions that block slot creation, or fails if the wait has timed out.
     async fn tell_who_is_open(&self, waiting: &mut Waiting) -> Result<()> {
         let open = open_transactions(&self.sql.client, Duration::ZERO).await?;
         let list = |of: fn(&OpenTransaction) -> &str| open.iter().map(of).collect::<Vec<_>>().join(", ");
@@ -108,10 +113,11 @@ impl Init<'_> {
         }
     }
 
-    /// A slot that goes with its session. Everything committed before its point is in its snapshot, and
-    /// everything after it will be in its stream.
+    /// Creates a temporary slot. Transactions committed before its consistent point are in its
+    /// snapshot, and all later ones are streamed.
     pub(crate) async fn temporary_slot(&self, replication: &mut replication::Session) -> Result<Temporary> {
-        // Two `init` in two databases at once must not disturb each other.
+        // Slot names are cluster-wide, so a random name keeps concurrent `init` runs in different
+        // databases apart.
         let name = format!("outbox_tailer_init_{:016x}", fastrand::u64(..));
         let created = self.create_slot(replication, &name).await?;
         let field = |i: usize| created.get(i).cloned().flatten();
@@ -119,7 +125,8 @@ impl Init<'_> {
         made().ok_or_else(|| Error::bug("unexpected response to CREATE_REPLICATION_SLOT"))
     }
 
-    /// `CREATE_REPLICATION_SLOT` waits for every transaction that was open when it began.
+    /// Runs `CREATE_REPLICATION_SLOT`, which waits for every open transaction. Aborts it on a
+    /// timeout or an interrupt.
     async fn create_slot(
         &self,
         replication: &mut replication::Session,
@@ -130,7 +137,7 @@ impl Init<'_> {
         let mut waiting = self.waiting();
         let what = format!("could not create replication slot {}", self.slot_name());
         let mut creating = std::pin::pin!(replication.query(&what, &command));
-        let mut interrupted = std::pin::pin!(interrupted()); // also while the server is asked
+        let mut interrupted = std::pin::pin!(interrupted()); // also catches signals during queries
         loop {
             let goes_on = tokio::select! {
                 rows = &mut creating => {
@@ -140,7 +147,8 @@ impl Init<'_> {
                 () = sleep(Duration::from_secs(1)) => self.tell_who_is_open(&mut waiting).await,
             };
             if let Err(given_up) = goes_on {
-                // It waits for a transaction and would not notice that we are gone; its slot goes with it.
+                // A walsender that waits for a transaction does not notice a disconnect.
+                // Terminating it also drops its temporary slot.
                 let end = "SELECT pg_terminate_backend($1, 5000)";
                 let ended = self.sql.client.execute(end, &[&walsender]).await;
                 ended.map_err(|e| sql_error("could not terminate the walsender that is creating the replication slot", e))?;
@@ -149,7 +157,7 @@ impl Init<'_> {
         }
     }
 
-    /// Makes the configured slot out of a temporary one, which goes.
+    /// Copies the temporary slot to the configured permanent slot, and drops the temporary one.
     pub(crate) async fn name_slot(
         &self,
         replication: &mut replication::Session,
@@ -166,7 +174,8 @@ impl Init<'_> {
             let command = self.failover_command();
             replication.query("could not enable failover for the replication slot", &command).await?;
         }
-        // By itself it would go a moment after our end only.
+        // Drop it explicitly, because the server would drop it only shortly after this process
+        // exits.
         let drop = format!("DROP_REPLICATION_SLOT {}", escape_identifier(&temporary.name));
         replication.query("could not drop the temporary replication slot", &drop).await?;
         Ok(())

@@ -1,4 +1,4 @@
-//! Transactions that keep a slot from being made, and the log from being recycled.
+//! Lists open transactions, which block slot creation and prevent WAL from being recycled.
 
 use std::time::Duration;
 
@@ -8,20 +8,22 @@ use crate::core::quote;
 use crate::error::Result;
 use crate::postgres::sql_error;
 
-/// A transaction that writes and is still open.
+/// An open or prepared transaction that has a transaction id.
 pub(crate) struct OpenTransaction {
     pub what: String,
     pub prepared: bool,
-    /// The statement that ends it.
+    /// The SQL statement that terminates or rolls back the transaction.
     pub end: String,
-    /// This role may not see how old it is, and few have come after it.
+    /// Whether this role cannot see the transaction's start time, and its transaction id does not
+    /// show that it is old.
     pub hidden: bool,
 }
 
-/// Those that have been open for so long, or may have been: the server starts no slot before they end, and keeps the
-/// log from their beginning on for each one that there is.
+/// Returns the transactions that have been, or might have been, open for at least `open_for`. Slot
+/// creation waits for them, and existing slots retain WAL from their start.
 pub(crate) async fn open_transactions(client: &Client, open_for: Duration) -> Result<Vec<OpenTransaction>> {
-    // A role without pg_read_all_stats sees of others who they are, and not since when.
+    // Without pg_read_all_stats, a role sees the user of another session but not its transaction's
+    // start time.
     let sql = "SELECT 'PID ' || pid || coalesce(' (' || nullif(concat_ws(', ', usename, state,
                       'open for ' || date_trunc('second', clock_timestamp() - xact_start)), '') || ')', ''),
                       false, 'SELECT pg_terminate_backend(' || pid || ');', xact_start IS NULL AND $1 > 0::double precision AND age(backend_xid) <= 1000000

@@ -1,4 +1,4 @@
-//! Everything that would make a later step fail is found before anything is changed.
+//! Checks that run before a setup changes anything, so that it does not fail halfway.
 
 use crate::core::Diagnostic;
 use crate::core::quote::Command;
@@ -16,8 +16,8 @@ use crate::state::position::PositionRow;
 use crate::state::problem::Problem;
 
 impl Init<'_> {
-    /// Beside pollers who have the outbox back, a stream would publish each event twice. Where their column is gone,
-    /// so are they.
+    /// Fails if the outbox was handed back to pollers, because streaming as well would publish
+    /// every event twice. If their column was dropped, the pollers are assumed to be gone.
     pub(crate) async fn refuse_beside_pollers(&self) -> Result<()> {
         let (client, name) = (&self.sql.client, self.slot_name());
         if !ownership::is_there(client).await? {
@@ -39,7 +39,8 @@ impl Init<'_> {
         ))
     }
 
-    /// Everything that is wrong is found before anything is changed.
+    /// Checks the options against the existing slot, position row, publication and rows. `complete`
+    /// is whether an earlier setup finished.
     pub(crate) async fn refuse_before_changes(
         &self,
         row: Option<&PositionRow>,
@@ -72,7 +73,7 @@ impl Init<'_> {
             return Err(Error::mistake(problem));
         }
         match (&now.publication, row) {
-            // A start-over accepts the publication as it is, like the first start.
+            // Like a first setup, `--start-over` accepts any suitable existing publication.
             (Some(_), row) if row.is_none() || self.args.start_over => {
                 if let Some(problem) = now.unsuitable(self.publication()) {
                     return Err(Error::mistake(format!(
@@ -141,7 +142,7 @@ impl Init<'_> {
         let (client, now) = (&self.sql.client, self.describe().await?);
         let filters = RowFilters::read(client, &[self.publication()]).await?;
         let failed = |e| sql_error("could not query the outbox table", e);
-        // A filter may be met by none of millions.
+        // With a row filter that matches nothing, this query scans the whole table.
         client.batch_execute("SET statement_timeout = 0").await.map_err(failed)?;
         for table in tables {
             let oid = now.table(&table.name()).map_or(0, |table| table.oid);

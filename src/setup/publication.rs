@@ -1,4 +1,5 @@
-//! Publications that were not made here. Debezium's stays as it is while the worker delivers: the way back leads through it.
+//! Checks on publications that outbox-tailer did not create. A Debezium connector's publication is
+//! left unchanged after `adopt`, because switching back to the connector needs it.
 
 use serde_json::json;
 use tokio_postgres::Client;
@@ -10,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 use crate::state::audit::Origin;
 
-/// An outbox table that the publication does not have, and the statement that adds it.
+/// Returns an outbox table that is missing from the publication, and the statement that adds it.
 pub(crate) async fn missing(
     client: &Client,
     name: &str,
@@ -31,16 +32,16 @@ pub(crate) async fn missing(
     Ok(missing.map(|row| (row.get(0), row.get(1))))
 }
 
-/// What `adopt` puts on record of it.
+/// Returns the publication's name and version, which `adopt` stores in its audit record.
 pub(crate) async fn record(client: &Client, name: &str) -> Result<serde_json::Value> {
     Ok(json!({ "name": name, "version": version(client, name).await? }))
 }
 
-/// Whether Debezium can go on with the slot; `false`: it is another's.
+/// Checks that a slot can be returned to its previous consumer, and returns whether that is a
+/// Debezium connector.
 ///
-/// # Errors
-/// A mistake when nobody would go on with the slot, or Debezium would lose events; a wait when it would lose
-/// them for now.
+/// Fails if the slot was not adopted, or the connector would lose events. The error is transient if
+/// running the worker a little longer resolves it.
 pub(crate) async fn check_way_back(client: &Client, slot: &str, now: &Descriptor) -> Result<bool> {
     let adopted = match Origin::of(client, slot).await? {
         Origin::Init => {
@@ -75,7 +76,8 @@ pub(crate) async fn check_way_back(client: &Client, slot: &str, now: &Descriptor
     Ok(true)
 }
 
-/// Another one for each change, also for one that was undone.
+/// Returns a fingerprint of the publication's catalog rows, which differs after every change, even
+/// a reverted one.
 async fn version(client: &Client, name: &str) -> Result<Option<String>> {
     let sql = "SELECT concat_ws(' ', p.oid, p.xmin,
                         (SELECT string_agg(r.oid || '/' || r.xmin, ' ' ORDER BY r.oid) FROM pg_publication_rel r WHERE r.prpubid = p.oid))
@@ -88,8 +90,8 @@ fn unreadable(e: tokio_postgres::Error) -> Error {
     sql_error("could not read the Debezium connector's publication", e)
 }
 
-/// Whether the publication may have been made or changed after the slot: what was written before that
-/// is not in the stream.
+/// Returns whether the publication might have been created or altered after the slot's position.
+/// Rows written before such a change are not streamed.
 pub(crate) async fn publication_may_be_younger(
     client: &Client,
     publication: &str,

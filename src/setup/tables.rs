@@ -1,4 +1,4 @@
-//! A changed list of outbox tables.
+//! Adds outbox tables to an existing setup and removes them from it.
 
 use std::time::Duration;
 
@@ -22,8 +22,9 @@ use crate::state::consistent_point;
 use crate::state::{not_streamed, position};
 
 impl Init<'_> {
-    /// Adds tables under a lock that no writer in flight can pass, in one transaction with the new
-    /// description: a worker of the old configuration refuses from then on.
+    /// Adds tables to the publication under a lock that waits for open writers, and records the new
+    /// publication definition in the same transaction. A worker with the old configuration then
+    /// halts.
     pub(crate) async fn add_tables(&mut self, added: &[TableConfig]) -> Result<()> {
         let names: Vec<String> = added.iter().map(qualified).collect();
         let alter = format!(
@@ -83,7 +84,7 @@ impl Init<'_> {
                         .with_hint("add --from-now to leave existing rows unpublished and record their ids"),
                 ));
             }
-            // New partitions of other tables are for the worker to look at.
+            // Leave new partitions of the other tables for the worker to check.
             let is_added = |leaf: &String| {
                 added
                     .iter()
@@ -91,7 +92,8 @@ impl Init<'_> {
             };
             descriptor.leaves.retain(|leaf, _| is_added(leaf));
             let mut descriptor = descriptor.trace();
-            // Detached partitions stay known; tables that are being removed stay until they are.
+            // Keep the entries of detached partitions, and of tables whose removal has not been
+            // applied yet.
             let mut leaves = row.descriptor.leaves.clone();
             leaves.extend(std::mem::take(&mut descriptor.leaves));
             descriptor.leaves = leaves;
@@ -109,7 +111,7 @@ impl Init<'_> {
         }
     }
 
-    /// Removes a table once nothing of it is left in the slot.
+    /// Removes a table from the publication. Fails while the slot still holds events of that table.
     pub(crate) async fn remove_table(&mut self, name: &str) -> Result<()> {
         let slot = self.slot_name().to_owned();
         let publication = self.publication().to_owned();
@@ -128,7 +130,7 @@ impl Init<'_> {
             .query_opt(sql, &[&oid])
             .await
             .map_err(|e| sql_error("could not read the system catalogs", e))?;
-        // A table that was dropped has left the publication, and nobody writes to it.
+        // A dropped table needs no lock and is already out of the publication.
         let table = found
             .map(|found| format!("{}.{}", escape_identifier(found.get(0)), escape_identifier(found.get(1))));
         let lock = table.as_ref().map_or("SET LOCAL statement_timeout = 0".to_owned(), |table| format!(
@@ -141,7 +143,8 @@ impl Init<'_> {
             tell_sql!("BEGIN;\n{lock};\n{alter};\n-- record the new publication definition\nCOMMIT;");
             return Ok(());
         }
-        // The count below would miss events that the slot skips. It reports a slot that is in use itself.
+        // The count below would miss events that the slot skips. A slot in use is ignored here,
+        // because the count reports it.
         match consistent_point::find_gap(self.config, row.confirmed).await {
             Ok(Some(refusal)) => return Err(refusal),
             Err(e) if e.sqlstate() != Some(SqlState::OBJECT_IN_USE.code()) => return Err(e),

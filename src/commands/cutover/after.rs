@@ -1,5 +1,6 @@
-//! The cutover from a poller that keeps the highest id it has published. No row can keep such a poller away,
-//! so it is stopped first; what it has left is delivered like what a lost slot has left.
+//! `cutover --after-id`: takes over from a poller that tracks the highest id it has published. A
+//! trigger cannot hide rows from such a poller, so it must be stopped first. Its remaining rows are
+//! published as in `recover`.
 
 use std::time::SystemTime;
 
@@ -21,7 +22,8 @@ use crate::state::audit::{self, Action};
 use crate::state::schema;
 use crate::stored::topic::CLOCKS;
 
-/// Publishes the rows above the id, each key's in order, and lets the stream begin behind them.
+/// Publishes the rows with an id above `id`, in order per key, and creates a slot that streams the
+/// events after them.
 pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -> Result<()> {
     let (config, slot) = (init.config, &init.config.postgres.slot);
     let [table] = &*config.tables else {
@@ -41,7 +43,7 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
             tell!("nothing to do: the cutover is complete, and the stream's position is {}", row.confirmed);
             return Ok(());
         }
-        (None, Some(_)) if begun.is_some() => {} // killed before its last step
+        (None, Some(_)) if begun.is_some() => {} // an earlier run was interrupted before its last step
         (None, None) => {}
         _ => {
             return Err(Error::mistake(format!(
@@ -99,7 +101,7 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
         ));
     }
     let since = begun.unwrap_or_else(SystemTime::now) - CLOCKS;
-    // Whatever is not in the topic since then is to be published.
+    // Recovery publishes each selected row that has not appeared in the topic since `since`.
     let plan = RecoverOptions { wait: args.wait, ..RecoverOptions::default() };
     let behind = Behind { rows, since, epoch: init.epoch };
     begin_behind(init, &plan, behind).await

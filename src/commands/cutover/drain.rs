@@ -1,6 +1,7 @@
-//! The pollers' part, delivered in their place and by their protocol: lock pending rows, publish them in
-//! order, wait for the acknowledgements, mark them, commit. A poller that was forgotten loses nothing and keeps the
-//! order, but events come twice: so this ends as soon as somebody else is seen to mark them.
+//! `cutover --drain`: delivers the poller-owned rows the way a poller does: lock pending rows,
+//! publish them in order, wait for the acknowledgements, mark them, commit. A poller that is still
+//! running causes duplicates, though no loss or reordering, so the drain stops as soon as another
+//! session marks rows.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -26,16 +27,14 @@ use crate::stored::reading::{self, unreadable, without_limits};
 use crate::stored::rows::Stored;
 use crate::stored::topics::led_to;
 
-/// Events in one transaction: so many are repeated at most after a kill.
+/// The number of events per transaction, which bounds the duplicates after an interrupted run.
 const BATCH: usize = 1000;
-/// Most pollers look at least that often.
+/// How long to watch for running pollers before publishing. Most pollers poll at least this often.
 const POLLERS_LOOK: Duration = Duration::from_secs(1);
 
-/// Delivers everything that is pending, `total` events; gives their number.
+/// Publishes all `total` pending rows and marks them as delivered. Returns the number published.
 ///
-/// # Errors
-/// A refusal for an event that cannot be published, a wait when a server does not answer, a mistake when pollers are
-/// at work.
+/// Returns a refusal for an unpublishable event, and a usage error if a poller is still running.
 pub(crate) async fn deliver(
     config: &Config,
     client: &mut Client,
@@ -69,7 +68,8 @@ pub(crate) async fn deliver(
     others.look(client, ownership).await?;
     let mut progress = Progress::new("events delivered", Some(total));
     for (stored, fenced) in tables {
-        // Somebody may hold a row for long: a poller that was forgotten, or an application.
+        // A leftover poller or the application can hold a row lock for a long time, so wait without
+        // a limit.
         let mut patience = Patience::new(Duration::MAX);
         loop {
             match deliver_batch(client, &mut publisher, &stored, fenced).await? {
@@ -88,12 +88,13 @@ pub(crate) async fn deliver(
     Ok(publisher.rows())
 }
 
-/// Notices whoever else delivers. Since the fence nobody writes pending events any more: what is missing beside those
-/// that were marked here was marked by somebody else.
+/// Detects a poller that is still running. No new pending rows appear after the cutover LSN, so if
+/// the pending count drops by more than this command has marked, another session has marked rows.
 struct Others {
     pending: u64,
     looked: Instant,
-    /// Without an index a look reads the whole table.
+    /// How long the last count took. Without an index it scans the whole table, so counts are
+    /// spaced out.
     took: Duration,
 }
 
@@ -117,9 +118,9 @@ impl Others {
 }
 
 enum Batch {
-    /// So many were marked.
+    /// This many rows were published and marked as delivered.
     Delivered(u64),
-    /// Some of its rows are locked; nothing was published.
+    /// Another session has locked some of the rows, so nothing was published.
     Blocked(tokio_postgres::Error),
     Empty,
 }
@@ -146,7 +147,8 @@ async fn deliver_batch(
     );
     let transaction = client.transaction().await.map_err(unreadable)?;
     without_limits(&transaction).await?;
-    // First, so that nothing is published twice because a later row has to be waited for.
+    // Lock all rows before publishing any, so that a lock timeout on a later row cannot cause
+    // duplicates.
     if let Err(e) = transaction.batch_execute(&lock).await {
         transaction.rollback().await.map_err(unreadable)?;
         return if e.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) {

@@ -1,5 +1,6 @@
-//! Whether the rows bear out what the command line says of the pollers' flag. Under a wrong value events would wait
-//! for ever, or be handed back to pollers that do not find them.
+//! Checks `--flag`, `--pending` and `--delivered` against the rows of the outbox. With a wrong
+//! value, events would stay pending forever, or be handed back with a value that the pollers do not
+//! select.
 
 use std::time::Duration;
 
@@ -18,10 +19,8 @@ use crate::setup::fence::{Fenced, Flag};
 use crate::setup::init::Init;
 use crate::state::audit;
 
-/// Changes nothing.
-///
-/// # Errors
-/// A mistake that says what the rows hold.
+/// Validates the flag options without changing anything. An error lists the values that the rows
+/// contain.
 pub(crate) async fn check(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
     if args.flag.given().is_none() && !args.no_flag {
         refuse_forgotten_flag(init).await?;
@@ -33,7 +32,8 @@ pub(crate) async fn check(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]
     Ok(())
 }
 
-/// Pollers that go by a flag would not be fenced, and each event published twice.
+/// Fails if the previous cutover used `--flag` and this one does not. Pollers that select by the
+/// flag would still see new rows, and every event would be published twice.
 async fn refuse_forgotten_flag(init: &Init<'_>) -> Result<()> {
     if !ownership::is_there(&init.sql.client).await? {
         return Ok(());
@@ -47,7 +47,8 @@ async fn refuse_forgotten_flag(init: &Init<'_>) -> Result<()> {
     }
 }
 
-/// What pollers ask for is not known here, so this goes by names.
+/// Warns about a column whose name suggests a status flag. The pollers' queries are unknown, so
+/// this is only a guess.
 async fn warn_of_a_likely_flag(client: &Client, tables: &[Fenced]) -> Result<()> {
     let sql = "SELECT quote_ident(attname) FROM pg_attribute WHERE attrelid = $1 AND attname::text <> $2
                AND attname ~* '(^|_|^is)(status|state|processed|published|sent|delivered|dispatched)$' ORDER BY attnum LIMIT 1";
@@ -63,7 +64,8 @@ async fn warn_of_a_likely_flag(client: &Client, tables: &[Fenced]) -> Result<()>
     Ok(())
 }
 
-/// A table with a flag; the texts are for statements in which a row is `r`.
+/// The flag column of one table and its values, quoted for SQL statements that alias the table as
+/// `r`.
 pub(crate) struct FlagValues<'a> {
     client: &'a Client,
     fenced: &'a Fenced,
@@ -111,10 +113,8 @@ impl<'a> FlagValues<'a> {
         Ok(())
     }
 
-    /// A row with a time counts as delivered, so nobody would wait for it.
-    ///
-    /// # Errors
-    /// A mistake with the statement that takes the time away.
+    /// Fails if a row is pending by its flag but has a delivery timestamp, because the cutover
+    /// would treat it as delivered. The error includes the statement that clears the timestamps.
     pub(crate) async fn refuse_pending_with_a_time(&self) -> Result<()> {
         let FlagValues { flag, time, pending, .. } = self;
         let which = format!("r.{time} IS NOT NULL AND r.{flag} = {pending}");
@@ -130,11 +130,13 @@ impl<'a> FlagValues<'a> {
         }
     }
 
-    /// A row that a poller is at has a third value for a moment. One that it has given up keeps it, and the stream
-    /// would never begin.
+    /// Waits for rows whose flag is neither pending nor delivered. A poller may use a third value
+    /// while it processes a row, but an abandoned row keeps that value and would prevent streaming
+    /// from ever starting.
     async fn outlast_others(&self, wait: Duration) -> Result<()> {
         let (flag, table, other) = (&self.flag, &self.fenced.table, self.is_other());
-        // Those of now: the pollers take up new ones all the time.
+        // Wait only for the rows that are in progress now, because the pollers keep claiming new
+        // ones.
         let oldest = format!(
             "SELECT array_agg(xmin)::text FROM (SELECT r.xmin FROM {table} r WHERE {other} ORDER BY age(r.xmin) DESC LIMIT 1000) oldest"
         );
@@ -153,7 +155,7 @@ impl<'a> FlagValues<'a> {
         Ok(())
     }
 
-    /// What is said of rows with a third value, where there are some.
+    /// Describes the rows whose flag is neither pending nor delivered, if there are any.
     pub(crate) async fn given_up(&self) -> Result<Option<String>> {
         Ok(self.values(&self.is_other()).await?.map(|found| self.in_the_way(&found).to_string()))
     }
@@ -173,7 +175,8 @@ impl<'a> FlagValues<'a> {
             ))
     }
 
-    /// Pollers that keep up leave no row that would show it.
+    /// Warns if neither a row nor the column default confirms the `--pending` value. This is not an
+    /// error, because pollers that keep up leave no pending row.
     async fn warn_of_unseen_pending(&self) -> Result<()> {
         let FlagValues { flag, pending, .. } = self;
         let sql = "SELECT a.atttypid = 'bool'::regtype OR split_part(pg_get_expr(d.adbin, d.adrelid), '::', 1) IN ($3, btrim($3, '''')) IS TRUE
@@ -189,7 +192,8 @@ impl<'a> FlagValues<'a> {
         Ok(())
     }
 
-    /// Some values of the flag in such rows; `None` without one.
+    /// Returns up to five distinct flag values of the rows that match `which`, or `None` if no row
+    /// matches.
     async fn values(&self, which: &str) -> Result<Option<String>> {
         let (flag, table) = (&self.flag, &self.fenced.table);
         self.text(&format!(

@@ -1,5 +1,5 @@
-//! Pollers that know what they have delivered by a flag or a status: such a row gets a time, too, by which everybody
-//! knows it from the cutover on.
+//! Sets the ownership column of rows that pollers have marked as delivered only with a flag or a
+//! status. After the cutover, that column alone determines whether a row is delivered.
 
 use std::time::Duration;
 
@@ -17,12 +17,14 @@ use crate::setup::init::Init;
 use crate::setup::locks::{BESIDE_UPDATE, change};
 use crate::state::heap::Heap;
 
-/// Rest between two transactions.
+/// The pause between two update transactions.
 const PAUSE: Duration = Duration::from_millis(20);
-/// A table that is rewritten during a pass (VACUUM FULL, CLUSTER) moves rows to pages that were done.
+/// The maximum number of passes over a table. A rewrite during a pass (VACUUM FULL, CLUSTER) can
+/// move rows to pages that were already processed.
 const PASSES: usize = 3;
 
-/// The statement for a whole table, where its pollers have a flag.
+/// Returns the UPDATE that sets the delivery timestamps of a whole table, or `None` if its pollers
+/// use no flag.
 pub(crate) fn timing(table: &Fenced) -> Option<String> {
     Some(statement(&table.table, table, &table.only_flagged()?))
 }
@@ -31,10 +33,8 @@ fn statement(name: &str, table: &Fenced, which: &str) -> String {
     format!("UPDATE {name} r SET {} = now() WHERE {which}", table.column.quoted())
 }
 
-/// What the pollers have delivered since [`time`], up to the trigger; from there on it does the same.
-///
-/// # Errors
-/// As [`time`]; a wait when rows stay without one.
+/// Sets the delivery timestamp of rows that the pollers delivered between [`set_timestamps`] and
+/// the creation of the cutover trigger. The trigger sets it for later rows.
 pub(crate) async fn time_the_rest(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
     for fenced in tables {
         let Some(which) = fenced.only_flagged() else { continue };
@@ -53,10 +53,8 @@ pub(crate) async fn time_the_rest(init: &Init<'_>, args: &CutoverArgs, tables: &
     Ok(())
 }
 
-/// Rows get theirs beside producers and pollers, a few pages at a time.
-///
-/// # Errors
-/// By SQLSTATE; a wait when somebody holds the table for long.
+/// Sets the delivery timestamp of rows that are flagged as delivered, a range of pages at a time,
+/// so that the application and the pollers can keep running.
 pub(crate) async fn time(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
     let (client, config) = (&init.sql.client, init.config);
     let now = init.describe().await?;

@@ -1,4 +1,5 @@
-//! Whether the keys stay in their partitions when this worker publishes instead of the pollers.
+//! Checks whether the worker's partitioner sends each key to the same Kafka partition as the
+//! pollers did.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -15,16 +16,16 @@ use crate::output::note;
 use crate::stored::topic::{Since, TopicReader};
 use crate::stored::topics::led_to;
 
-/// Messages of each partition that are looked at.
+/// The number of recent messages sampled from each partition.
 const SAMPLE: i64 = 100;
-/// A column may lead to very many topics.
+/// The time limit for sampling, because routing by a column can produce very many topics.
 const TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Warns where keys would move, in the topics that are configured and in those that the stored events lead to. What cannot
-/// be read is told, and no reason to stop. Gives whether some would.
+/// Warns about topics in which keys would move to another partition, and returns whether any would.
 ///
-/// # Errors
-/// A wait when a topic that is named is missing or Kafka does not answer: the stream would not get further.
+/// It samples the configured topics and those that existing rows are routed to; an unreadable topic
+/// only causes a note. Fails if a configured topic is missing or Kafka is unreachable, because the
+/// worker could not publish either.
 pub(crate) async fn compare(config: &Config, client: &Client) -> Result<bool> {
     let mut topics: BTreeSet<String> = config.topics().into_iter().collect();
     kafka::preflight(&config.kafka, config.topics()).await?;
@@ -32,7 +33,7 @@ pub(crate) async fn compare(config: &Config, client: &Client) -> Result<bool> {
         topics
             .extend(led_to(client, config, &table.topic, &format!("{} r", qualified(table)), "true").await?);
     }
-    // Some say themselves in which partition they belong.
+    // Skip topics whose events specify their partition explicitly.
     let has_partitions = |topic: &String| {
         config.tables.iter().any(|table| table.partition.is_some() && table.topic.may_be(topic))
     };
@@ -66,7 +67,8 @@ fn compare_topics(settings: &Kafka, topics: &BTreeSet<String>) -> Result<bool> {
     Ok(keys_move)
 }
 
-/// How many of the newest messages have a key, and how many of these the worker would place elsewhere.
+/// Returns the number of sampled messages that have a key, and how many of them the worker would
+/// send to another partition.
 fn moved(reader: &TopicReader, topic: &str) -> Result<(u64, u64)> {
     let Some(partitions) = reader.partitions(topic)? else {
         note(&format!("topic {topic} does not exist, although rows in the outbox are routed to it"));

@@ -33,7 +33,7 @@ FROM (VALUES ('audit', 'INSERT'), ('position', 'UPDATE')) AS w(name, privilege)
 JOIN pg_class c ON c.relnamespace = to_regnamespace('outbox_tailer') AND c.relname = w.name
 WHERE NOT has_table_privilege(c.oid, w.privilege)";
 
-/// Refuses a role that could not finish the cutover.
+/// Fails if the role lacks a privilege that the cutover needs.
 pub(crate) async fn privileges(init: &Init<'_>, changes_triggers: bool) -> Result<()> {
     let (schemas, tables) = table_parameters(&init.config.tables);
     let client = &init.sql.client;
@@ -52,7 +52,8 @@ pub(crate) async fn privileges(init: &Init<'_>, changes_triggers: bool) -> Resul
     ))
 }
 
-/// Refuses a witness that cannot be read, or whose file cannot be written. A real run finds both in its first step.
+/// Fails if the witness record cannot be read or the witness file cannot be written. A dry run
+/// needs this check; a real run detects both in its first step.
 pub(crate) async fn witness(init: &Init<'_>) -> Result<()> {
     let config = init.config;
     match &config.witness {
@@ -64,8 +65,8 @@ pub(crate) async fn witness(init: &Init<'_>) -> Result<()> {
     witness::read(config, &session.identify_system().await?.identifier).await.map(drop)
 }
 
-/// Refuses rows that the command is to publish itself if their order is unknown, a topic is missing, or one cannot be
-/// published. `condition` selects them from the table as `r`.
+/// Checks the rows that the command will publish itself. Fails if their order is unknown, a topic
+/// is missing, or one is unpublishable. `condition` selects them from the table, aliased as `r`.
 pub(crate) async fn stored_events(init: &Init<'_>, table: &TableConfig, condition: &str) -> Result<()> {
     let config = init.config;
     let now = init.describe().await?;
@@ -78,7 +79,7 @@ pub(crate) async fn stored_events(init: &Init<'_>, table: &TableConfig, conditio
     without_limits(&transaction).await?;
     stored.check_order(config, &transaction, condition, |_, _| true).await?;
     let topics = led_to(&transaction, config, &stored.topic, &stored.from, condition).await?;
-    // Without a transactional id, so that it can never fence a running worker.
+    // This producer has no transactional id, so it can never fence a running worker.
     let (producer, mut facts) =
         Producer::with_transactions(&config.kafka, &config.worker, config.topics(), None).await?;
     let found = match config.kafka.new_topics {
@@ -86,7 +87,8 @@ pub(crate) async fn stored_events(init: &Init<'_>, table: &TableConfig, conditio
         None => kafka::preflight(&config.kafka, topics.into_iter().collect()).await?,
     };
     facts.topics.extend(found.topics);
-    // In another encoding, a row without a UTF-8 form would fail the query instead of being named.
+    // In another server encoding, a row that cannot be converted to UTF-8 would fail the whole
+    // query without being identified.
     if Encoding::of(&config.postgres).await?.is_none() {
         let limit = producer.max_message_bytes;
         let sources = tables(&init.sql.client, config, &now, &facts, &BTreeMap::new(), limit).await?;

@@ -1,4 +1,5 @@
-//! Builds the records of stored rows without sending them, to find an event that can never be published.
+//! Builds the Kafka records of outbox rows without sending them, to find unpublishable events in
+//! advance.
 
 use std::pin::pin;
 use std::time::SystemTime;
@@ -16,8 +17,8 @@ use crate::postgres::time::postgres_micros;
 use crate::stored::reading;
 use crate::stored::rows::Stored;
 
-/// Refuses the first row that meets `condition` and cannot be published. `new_topic` describes a topic that is not in
-/// `sources`.
+/// Fails at the first row that matches `condition` and is unpublishable. `new_topic` supplies the
+/// metadata of a topic that is not in `sources`.
 pub(crate) async fn check(
     transaction: &Transaction<'_>,
     table: &Stored,

@@ -20,9 +20,11 @@ use crate::setup::fence::{Fenced, Stamp, is_stamped};
 use crate::setup::init::Init;
 use crate::setup::locks::lock_out_writers;
 
-/// The limit for each statement of a trial. Producers wait for the table lock meanwhile.
+/// The timeout for each statement of a trial. It is short because the application's writes wait for
+/// the table lock meanwhile.
 const STATEMENT_TIMEOUT_MS: u32 = 2000;
-/// Well below the default `deadlock_timeout`, so that the trial gives way rather than one of the application's transactions.
+/// Well below the default `deadlock_timeout`, so that in a deadlock the trial is cancelled, not an
+/// application transaction.
 const LOCK_TIMEOUT_MS: u32 = 100;
 /// The limit for the search for a pending row, which can be a scan of the whole table.
 const SEARCH_TIMEOUT_MS: u32 = 200;
@@ -91,7 +93,7 @@ pub(crate) async fn create_triggers<'a>(client: &Client, tables: &'a [Fenced]) -
     Ok(untested)
 }
 
-/// Tests the UPDATE that gives a time to the rows that are delivered according to their flag.
+/// Tests the UPDATE that sets the delivery timestamp of rows that are flagged as delivered.
 async fn try_update(client: &Client, fenced: &Fenced) -> Result<()> {
     let Some(delivered) = fenced.only_flagged() else { return Ok(()) };
     let (table, time) = (&fenced.table, fenced.column.quoted());
@@ -111,7 +113,8 @@ async fn try_update(client: &Client, fenced: &Fenced) -> Result<()> {
     }
 }
 
-/// Returns statements that insert a pending event and that succeed now, if a stored event allows that.
+/// Returns statements that successfully insert a pending copy of an existing row, or `None` if no
+/// row can be copied.
 async fn working_insert(client: &Client, fenced: &Fenced) -> Result<Option<String>> {
     let table = &fenced.table;
     let (columns, values) = pending_columns(client, fenced).await?;
@@ -132,7 +135,8 @@ async fn working_insert(client: &Client, fenced: &Fenced) -> Result<Option<Strin
         if client.execute(&lock, &[]).await.map_err(|e| sql_error("could not lock an outbox row for the test INSERT", e))? == 0 {
             continue;
         }
-        // The application's own triggers expect the default path, so these statements qualify every name.
+        // The application's triggers expect the default search_path, so these statements qualify
+        // every name.
         let path = "SET LOCAL search_path = \"$user\", public";
         let delete = format!(
             "DELETE FROM {table} WHERE ctid OPERATOR(pg_catalog.=) {ctid} AND tableoid OPERATOR(pg_catalog.=) {partition}"
@@ -169,8 +173,8 @@ async fn pending_columns(client: &Client, fenced: &Fenced) -> Result<(String, St
     Ok((columns.join(", "), values.join(", ")))
 }
 
-/// Runs statements, including their deferred constraints, in a subtransaction and rolls it back. The inner result is
-/// theirs: the values that they selected, or their error.
+/// Runs statements, including their deferred constraints, in a subtransaction and rolls it back.
+/// The inner result holds the values that they selected, or their error.
 async fn attempt(
     client: &Client,
     timeout_ms: u32,
@@ -197,13 +201,15 @@ fn is_transient(e: &tokio_postgres::Error) -> bool {
     e.code().is_some_and(|code| transient.contains(code))
 }
 
-/// Omits the server's DETAIL, which would quote the event's payload.
+/// Builds the error for a failed trial statement. It omits the server's DETAIL, which would quote
+/// the event's payload.
 fn rejected(what: &str, e: &tokio_postgres::Error) -> Error {
     let why = e.as_db_error().map_or_else(|| e.to_string(), |e| server_text(e.message()));
     Error::mistake(Diagnostic::new(what).with_detail(why).with_hint("change the table, or correct --column and --flag"))
 }
 
-/// Refuses a table without a trial INSERT, unless the catalogs show that nothing else depends on the trigger's columns.
+/// Checks a table on which no INSERT could be tested. Fails if the catalogs show an object that
+/// depends on the columns that the trigger writes.
 async fn check_untested(client: &Client, fenced: &Fenced) -> Result<()> {
     let table = &fenced.table;
     let flag = fenced.flag.as_ref().map(|flag| &*flag.column);

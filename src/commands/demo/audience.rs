@@ -1,4 +1,4 @@
-//! Compares what was committed with what arrives.
+//! Compares the events that the demo committed with those that its consumer receives.
 
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::output::tell;
 use crate::postgres::sql_error;
 
-/// The demo has failed when nothing more arrives for so long.
+/// The demo fails if no message arrives for this long.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) struct Audience {
@@ -47,7 +47,8 @@ impl Audience {
         }
     }
 
-    /// Prints a line a second until all has arrived, or until told to stop and all has arrived.
+    /// Prints a status line every second until the expected events have arrived or, after a stop
+    /// request, all committed ones.
     pub(crate) async fn watch(
         &mut self,
         client: &Client,
@@ -83,7 +84,7 @@ impl Audience {
                 return Ok(());
             }
             if failed() && !stopping || last_progress.elapsed() > PATIENCE {
-                return Ok(()); // the summary tells
+                return Ok(()); // `summary` reports the failure
             }
         }
     }

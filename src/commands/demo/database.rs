@@ -1,4 +1,4 @@
-//! The demo's database.
+//! Names and drops the demo's temporary database.
 
 use std::time::{Duration, Instant};
 
@@ -8,10 +8,10 @@ use tokio_postgres::Client;
 use crate::error::Result;
 use crate::postgres::sql_error;
 
-/// Database, slot and publication of the demo.
+/// The name of the demo's database, replication slot and publication.
 pub(crate) const NAME: &str = "outbox_tailer_demo";
 
-/// Removes database and slot of this or of an earlier demo.
+/// Drops the database and replication slot of this demo or of an interrupted earlier one.
 pub(crate) async fn remove(client: &Client) -> Result<()> {
     let failed = |e| sql_error("could not drop the demo's database", e);
     let slot =

@@ -1,4 +1,4 @@
-//! The demo's application: pays and ships orders.
+//! The demo's sample application, which pays and ships orders.
 
 use std::time::{Duration, Instant};
 
@@ -9,11 +9,11 @@ use uuid::Uuid;
 use crate::error::Result;
 use crate::postgres::sql_error;
 
-/// Orders that are worked on at the same time.
+/// The number of orders that the demo cycles through.
 const ORDERS: u64 = 40;
 
-/// An order goes to the next state together with the event that says so: one statement, one
-/// transaction. No row comes back when the order is not in the state before.
+/// Moves an order to its next state and inserts the matching event, atomically. Returns no row if
+/// the order is not in the expected state.
 const NEXT_STATE: &str = "
 WITH changed AS (
   UPDATE sales_order SET state = $2, revision = revision + 1
@@ -24,14 +24,14 @@ SELECT order_id, revision, $4, jsonb_build_object('orderId', order_id, 'revision
 FROM changed
 RETURNING event_id, revision";
 
-/// (from, to, event), in a circle.
+/// The cycle of order states, as (from, to, event type).
 const STATES: [(&str, &str, &str); 3] = [
     ("pending", "paid", "OrderPaid"),
     ("paid", "shipped", "OrderShipped"),
     ("shipped", "pending", "OrderRepeated"),
 ];
 
-/// Pays, ships and repeats orders until there are enough events or it is told to stop.
+/// Pays, ships and repeats orders until `limit` events are committed or `stop` is set.
 pub(crate) async fn produce(
     client: &Client,
     limit: Option<u64>,
@@ -52,11 +52,13 @@ pub(crate) async fn produce(
         let (from, to, event) = STATES[usize::try_from(sent / ORDERS).unwrap_or(0) % STATES.len()];
         let order = i64::try_from(1 + sent % ORDERS).unwrap_or(1);
         let row = client.query_one(&next, &[&order, &to, &from, &event]).await.map_err(failed)?;
-        // The consumer may be faster than this line: the audience waits for both.
+        // The consumer can receive the event before this send, so the verifier accepts either
+        // order.
         let _ = committed.send(row.get(0));
         sent += 1;
         if rate > 0 {
-            // Every tenth second ten times as fast, so that the lag goes up and down.
+            // Run ten times as fast during every tenth second, so that the lag visibly rises and
+            // falls.
             let burst = started.elapsed().as_secs() % 10 == 9;
             let pause = Duration::from_secs(1) / rate / if burst { 10 } else { 1 };
             tokio::time::sleep(pause).await;

@@ -1,4 +1,4 @@
-//! The demo's topic, and who reads it.
+//! Creates, consumes and deletes the demo's Kafka topic.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ pub(crate) const TOPIC: &str = "demo.outbox.event.order";
 
 pub(crate) const PARTITIONS: i32 = 6;
 
-/// What the consumer saw of one message.
+/// The fields of one Kafka message that the demo verifies and prints.
 pub(crate) struct Seen {
     pub id: String,
     pub key: String,
@@ -26,7 +26,7 @@ pub(crate) struct Seen {
     pub line: String,
 }
 
-/// Reads the topic in a thread of its own, from where it ends now.
+/// Consumes the topic from its beginning on a separate thread.
 pub(crate) fn consume(config: &Config) -> Result<mpsc::Receiver<Seen>> {
     let failed = |e| Error::wait("could not start the demo's consumer").because(e);
     let consumer = kafka::consumer(&config.kafka, &[("group.id", NAME)])?;
@@ -67,7 +67,7 @@ pub(crate) fn consume(config: &Config) -> Result<mpsc::Receiver<Seen>> {
 }
 
 pub(crate) async fn make_topic(config: &Config) -> Result<()> {
-    // This client tells why nobody answers.
+    // Unlike the admin client, this request reports why no broker responds.
     let silent = |e: Error| Error::new(e.kind, format!("could not create the demo's topic: {}", e.line()));
     kafka::found(&config.kafka, Vec::new()).await.map_err(silent)?;
     let admin = kafka::admin(&config.kafka)?;
@@ -75,7 +75,7 @@ pub(crate) async fn make_topic(config: &Config) -> Result<()> {
     for again in [false, true] {
         let made = admin.create_topics([&topic], &options()).await;
         match made.map_err(|e| Error::wait("could not create the demo's topic").because(e))?.into_iter().next() {
-            // Of a demo that was killed.
+            // An interrupted demo left the topic behind.
             Some(Err((_, RDKafkaErrorCode::TopicAlreadyExists))) if !again => delete_topic(config).await,
             Some(Err((name, code))) => return Err(Error::wait(format!("could not create topic {name}: {code}"))),
             _ => break,

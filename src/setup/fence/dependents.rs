@@ -12,7 +12,8 @@ pub(crate) enum Dependency {
     PartitionKey,
     UniqueIndex,
     ExclusionConstraint,
-    /// `WITH CHECK` is enforced after BEFORE triggers (PostgreSQL manual, "CREATE POLICY"), for roles other than ours.
+    /// A row security policy. Its `WITH CHECK` is enforced after BEFORE triggers (PostgreSQL
+    /// manual, "CREATE POLICY"), and applies to the application's roles.
     Policy,
     CheckedView,
     ForeignKey,
