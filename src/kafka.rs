@@ -1,19 +1,18 @@
-//! Everything that talks to Kafka goes through here.
+//! The Kafka clients: the producer, topic administration, topic readers and the witness record.
 //!
-//! - [`client`]: what all clients begin with.
-//! - [`heard`]: what librdkafka says, as one cause with its remedy.
-//! - [`lost`]: clients that have no broker left, and never will.
-//! - [`producer`]: the idempotent producer and its delivery reports. [`refused`]: what a broker does not take, by
-//!   whose fault it is.
-//! - `batcher`, `pause`: one unresolved batch per partition. `end_txn`: commits that were sent twice.
-//! - [`topics`]: what is asked of the brokers before a start; [`inquiry`]: one question after another. [`topic_settings`]: what
-//!   a topic's settings forbid.
-//! - [`offsets`]: topics that have lost acknowledged records. [`mod@collision`]: names that Kafka will not create.
-//! - [`served`]: the client below them, and the thread that takes its events.
-//! - [`reader`]: reading topics from given offsets.
-//! - [`tools`]: Kafka's own programs, for those who put something right.
-//! - [`transactions`]: records that become visible together.
-//! - [`witness`]: the record that tells a later start how far the slot was told.
+//! - [`client`]: the configuration and callbacks that all clients share.
+//! - [`broker_errors`]: reduces librdkafka's connection errors to one cause and a hint.
+//! - [`broker_loss`], `stranded`: detect a client that has permanently lost its brokers.
+//! - [`producer`]: the idempotent producer. [`rejections`]: classifies failed deliveries.
+//! - `batcher`, `pause`: keep at most one unacknowledged batch per partition.
+//! - [`transactions`]: Kafka transactions. `end_txn`: detects commits that were sent twice.
+//! - [`topics`], [`metadata_client`], [`topic_settings`]: read cluster and topic metadata.
+//! - [`topic_creation`]: creates topics. [`mod@collision`]: names that Kafka will not create.
+//! - [`offsets`]: detects topics that have lost acknowledged records.
+//! - [`polled_producer`]: librdkafka's producer and the thread that polls it.
+//! - [`reader`]: reads topics from given offsets.
+//! - [`tools`]: builds the commands for Kafka's own tools that hints suggest.
+//! - [`witness`]: the copy of the position that is stored outside the database.
 
 mod batcher;
 pub(crate) mod client;

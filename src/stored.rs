@@ -1,4 +1,5 @@
-//! The rows that the outbox tables still hold: read in their order, published again, found in a topic.
+//! Works with the rows that the outbox tables still hold: reads them in order, republishes them,
+//! and finds them in topics.
 
 pub(crate) mod catch_up;
 pub(crate) mod gaps;

@@ -18,19 +18,22 @@ use crate::core::line::{DeliveryError, Report};
 use crate::core::progress::Seq;
 use crate::core::router::Record;
 
-/// librdkafka counts the whole Produce request against `batch.size`. This covers its fixed fields and a topic name.
+/// Bytes reserved for a Produce request's fixed fields and topic name, which librdkafka counts
+/// against `batch.size`.
 const REQUEST_OVERHEAD_BYTES: usize = 512;
-/// Batches per broker beyond `max.in.flight`, so that a connection never waits for the next one.
+/// Batches queued per broker beyond `max.in.flight`, so that a connection never waits for the next
+/// one.
 const SPARE_BATCHES: usize = 4;
-/// The records of a partition share allocations of up to this size: one for each record fragments the heap.
+/// The maximum size of a buffer that a partition's records share. One allocation per record would
+/// fragment the heap.
 const CHUNK_BYTES: usize = 32 << 10;
-/// The length of a missing field in an [`OwnedRecord`].
+/// The length that marks a null field in an [`OwnedRecord`].
 const NULL: i64 = -1;
 
 pub(super) struct Batcher {
     batches: Batches<OwnedRecord, BytesMut>,
     began: Instant,
-    /// The time of the last dispatch, since `began`.
+    /// The time of the last dispatch, measured from `began`.
     dispatched: Duration,
     lingers: bool,
     /// Whether a Kafka transaction is open in which nothing was sent yet.
@@ -39,7 +42,7 @@ pub(super) struct Batcher {
 }
 
 struct OwnedRecord {
-    /// The key, the value, and the name and value of each header; each after its length.
+    /// The key, the value, and the name and value of each header, each preceded by its length.
     fields: Bytes,
     timestamp_ms: Option<i64>,
 }
@@ -65,7 +68,7 @@ impl Batcher {
         let length = |name| config.get(name).map_or(0, str::len);
         let overhead = REQUEST_OVERHEAD_BYTES + length("client.id") + length("transactional.id");
         let is_transactional = config.get("transactional.id").is_some();
-        // A commit waits for nothing, and a transaction gathers records by itself.
+        // A transaction already batches records, and lingering would delay its commit.
         let linger = kafka.properties.get("linger.ms").filter(|_| !is_transactional);
         let linger =
             linger.and_then(|ms| Duration::try_from_secs_f64(ms.trim().parse::<f64>().ok()? / 1e3).ok());
@@ -117,7 +120,7 @@ impl Batcher {
         }
     }
 
-    /// Notes that the records go to a new client, which knows no partition yet.
+    /// Resets the per-partition state after the librdkafka client has been replaced.
     pub(crate) fn new_client(&mut self) {
         self.batches.forget_acknowledgements();
     }
@@ -141,8 +144,9 @@ impl Batcher {
 
     /// Sends every batch that may be sent now. Returns the failure of a record that librdkafka did not accept.
     ///
-    /// The first batches of a transaction wait while `more_follow`, and then go all at once: each new partition costs an
-    /// AddPartitionsToTxn request, unless librdkafka can combine them.
+    /// While `more_follow` is set, the first batches of a transaction are held back and then sent
+    /// together: each new partition costs an AddPartitionsToTxn request, unless librdkafka can
+    /// combine them.
     pub(crate) fn dispatch(&mut self, served: &Served, more_follow: bool) -> Option<Report> {
         if self.is_opening && more_follow {
             return None;
@@ -173,9 +177,9 @@ impl Batcher {
 
     fn enqueue(&self, served: &Served, batch: Batch<OwnedRecord>) -> Result<(), (Seq, DeliveryError)> {
         for Queued { seq, record, .. } in batch.records {
-            // The report of a failure no longer has the record's timestamp.
+            // A failed delivery report lacks the record's timestamp, so its age is saved here.
             let age = match record.timestamp_ms.map_or(Age::Fresh, age) {
-                Age::Ahead if !self.times_from_rows => Age::Fresh, // a clock is wrong
+                Age::Ahead if !self.times_from_rows => Age::Fresh, // the timestamp is not from a column, so a clock is wrong
                 age => age,
             };
             let mut fields = &record.fields[..];
@@ -225,7 +229,7 @@ fn not_accepted(served: &Served, error: &KafkaError) -> DeliveryError {
     DeliveryError::Other(format!("the Kafka producer failed: {cause}"))
 }
 
-/// Compares a record's timestamp with this machine's clock, give or take 5 s.
+/// Classifies a record's timestamp against the local clock, with a tolerance of 5 s.
 fn age(timestamp_ms: i64) -> Age {
     const LATENCY_MS: i64 = 5000;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

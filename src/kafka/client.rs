@@ -1,4 +1,4 @@
-//! What every client of ours begins with, whoever made it.
+//! The configuration and callbacks that all Kafka clients share.
 
 use std::sync::Arc;
 
@@ -17,18 +17,17 @@ use crate::config::token::Tokens;
 use crate::core::Diagnostic;
 use crate::error::{Error, Kind, Result};
 
-/// Ours, without the operator's properties.
-///
-/// # Errors
-/// When the password file cannot be read.
+/// Returns the base client configuration, without `[kafka.properties]`. Fails if the password file
+/// is unreadable or empty.
 pub(crate) fn client_config(kafka: &Kafka) -> Result<ClientConfig> {
     let mut config = ClientConfig::new();
     config.set("bootstrap.servers", &kafka.brokers).set("client.id", "outbox-tailer");
     config.set("socket.keepalive.enable", "true").set("allow.auto.create.topics", "false");
-    // A client whose linger.ms is larger than this would not be made at all.
+    // librdkafka refuses to create a client whose linger.ms exceeds a nonzero message.timeout.ms.
     config.set("message.timeout.ms", "0");
     // Reconnect quickly at first, so that a broker's restart costs little.
-    // After a rejected login, try only once within `ASK_TIMEOUT`: librdkafka's jitter takes off at most a quarter.
+    // After a rejected login, try only once per `REQUEST_TIMEOUT`: librdkafka's jitter subtracts at
+    // most a quarter.
     let (first_ms, max_ms) = if is_login_rejected() { ("8000", "8000") } else { ("50", "2000") };
     config.set("reconnect.backoff.ms", first_ms).set("reconnect.backoff.max.ms", max_ms);
     if let Some(password) = kafka.sasl_password()? {
@@ -40,7 +39,7 @@ pub(crate) fn client_config(kafka: &Kafka) -> Result<ClientConfig> {
         }
         config.set("sasl.password", password.reveal());
     }
-    // That a broker hangs up, which a wrong protocol looks like, is said in passing.
+    // librdkafka logs a disconnect, the symptom of a wrong security.protocol, only at level Info.
     config.set_log_level(RDKafkaLogLevel::Info);
     Ok(config)
 }
@@ -54,10 +53,7 @@ fn needs_password(kafka: &Kafka) -> bool {
         && (starts("sasl.mechanism", "PLAIN") || starts("sasl.mechanism", "SCRAM"))
 }
 
-/// With the operator's properties.
-///
-/// # Errors
-/// When the password file cannot be read.
+/// Returns the base client configuration with `[kafka.properties]` applied.
 pub(crate) fn with_properties(kafka: &Kafka) -> Result<ClientConfig> {
     let mut config = client_config(kafka)?;
     for (name, value) in &kafka.properties {
@@ -66,17 +62,14 @@ pub(crate) fn with_properties(kafka: &Kafka) -> Result<ClientConfig> {
     Ok(config)
 }
 
-/// What librdkafka says of the operator's properties, without a client.
-///
-/// # Errors
-/// A mistake for the first that it refuses.
+/// Validates `[kafka.properties]` with librdkafka, without creating a client.
 pub(crate) fn check_properties(kafka: &Kafka) -> Result<()> {
     with_properties(kafka)?.create_native_config().map(drop).map_err(property_error)
 }
 
 pub(crate) fn property_error(e: KafkaError) -> Error {
     let text = match &e {
-        // Without the value, which may be a secret.
+        // The value is omitted because it may be a secret.
         KafkaError::ClientConfig(_, reason, name, _) => {
             format!("kafka.properties: {name}: {}", reason.trim())
         }
@@ -85,7 +78,8 @@ pub(crate) fn property_error(e: KafkaError) -> Error {
     Error::new(Kind::Mistake, text)
 }
 
-/// What a client hears, and where it gets its tokens.
+/// The state that a Kafka client's callbacks share: errors, acknowledged offsets and the OAuth
+/// token source.
 #[derive(Default)]
 pub struct Ears {
     pub heard: Heard,
@@ -99,17 +93,16 @@ impl Ears {
         Ears { heard: Heard::of(&kafka.brokers), tokens: kafka.tokens.clone(), ..Ears::default() }
     }
 
-    /// For librdkafka, which asks whenever most of the last token's time is over.
-    ///
-    /// # Errors
-    /// Why there is none.
+    /// Fetches an OAuth token. librdkafka asks for one when most of the previous token's lifetime
+    /// has passed.
     pub fn token(&self) -> std::result::Result<OAuthToken, Box<dyn std::error::Error>> {
         let none = "no OAuth token source is configured; set kafka.oauth_token_file, kafka.oauth_token_command or sasl.oauthbearer.method = \"oidc\"";
         Ok(self.tokens.as_ref().ok_or(none)?.token()?)
     }
 }
 
-/// For clients of which only the results count.
+/// The context of a Kafka client whose caller reports failures. It records errors, and logs them
+/// only at debug level.
 pub struct Quiet(pub Ears);
 
 impl ClientContext for Quiet {
@@ -137,11 +130,9 @@ impl ClientContext for Quiet {
 
 impl ConsumerContext for Quiet {}
 
-/// For topics and their settings, with the operator's properties. rdkafka never polls such a client, so it gets no
-/// token from a file or a command (librdkafka's OIDC has a thread of its own).
-///
-/// # Errors
-/// A mistake for a property that librdkafka refuses.
+/// Creates an admin client with `[kafka.properties]` applied. The `rdkafka` crate never polls an
+/// admin client, so it cannot get an OAuth token from a file or a command. OIDC works, because
+/// librdkafka runs it in its own thread.
 pub(crate) fn admin(kafka: &Kafka) -> Result<AdminClient<DefaultClientContext>> {
     with_properties(kafka)?.create().map_err(property_error)
 }

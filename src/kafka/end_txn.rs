@@ -40,13 +40,13 @@ pub(super) fn configure(config: &mut ClientConfig) {
 /// Returns the shortest time that a commit with a retry can take.
 pub(super) fn retry_backoff(config: &ClientConfig) -> Duration {
     let [first, most] = BACKOFF.map(|name| given(config, name));
-    // The jitter takes off up to 20 %.
+    // librdkafka's jitter subtracts up to 20%.
     Duration::from_millis(first.unwrap_or(BACKOFF_MIN_MS).min(most.unwrap_or(1000)) * 4 / 5)
 }
 
 /// Counts one producer's commits and EndTxn requests.
 pub(super) struct EndTxnCounter {
-    /// Precedes the creation of the client, from which the statistics count their `age`.
+    /// A time just before the client was created, from which the statistics count their `age`.
     created: Instant,
     counts: Mutex<Counts>,
 }

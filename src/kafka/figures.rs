@@ -1,11 +1,11 @@
-//! What the producer tells of itself.
+//! The producer statistics that are exported as metrics.
 
-/// librdkafka's own figures (STATISTICS.md).
+/// A summary of librdkafka's statistics (see its STATISTICS.md).
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct KafkaFigures {
     pub queue_messages: u64,
     pub request_errors: u64,
     pub retries: u64,
-    /// Of the slowest broker.
+    /// The average request round-trip time of the slowest broker.
     pub round_trip_micros: i64,
 }

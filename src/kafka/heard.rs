@@ -1,5 +1,5 @@
-//! What librdkafka says of its connections, and what that means for an operator: one cause with its remedy,
-//! whoever asks.
+//! Collects librdkafka's connection errors and reduces them to one cause, with a hint for the
+//! operator.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,37 +10,41 @@ use rdkafka::Statistics;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 
-/// It says the same of a broker again after half a minute only (`rd_kafka_broker_set_error`).
+/// How long a connection error counts as current. librdkafka repeats an identical error only after
+/// 30 s (`rd_kafka_broker_set_error`).
 const CURRENT: Duration = Duration::from_secs(35);
 
-/// Of each broker, by librdkafka's name for it (`host:port/id`, or `/bootstrap`), what was said last.
+/// The latest connection error of each broker, keyed by librdkafka's name for it (`host:port/id` or
+/// `host:port/bootstrap`).
 #[derive(Default)]
 pub struct Heard {
-    /// `kafka.brokers`: where the clients begin.
+    /// The bootstrap servers, from `kafka.brokers`.
     pub brokers: String,
     lines: Mutex<BTreeMap<String, (Instant, String)>>,
-    /// When a broker has last said how long it takes nothing from this client, by a quota.
+    /// When a broker last throttled this client because of a quota, and for how long.
     held_back: Mutex<Option<(Instant, Duration)>>,
-    /// What is not about connections goes to the log: nobody else tells it.
+    /// Whether errors other than connection errors are logged as warnings. No caller would report
+    /// them.
     aloud: AtomicBool,
 }
 
-/// Why nobody answers.
+/// The reason why Kafka is unreachable, with a hint for the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cause {
     pub kind: Trouble,
-    /// What is the matter, with what was said.
+    /// A description of the problem, including librdkafka's error text.
     pub found: String,
     pub remedy: &'static str,
 }
 
+/// The kinds of connection failure. If several brokers fail differently, the earliest variant is
+/// reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Trouble {
-    /// The first that applies is the one that is told.
     Login,
     Tls,
     Protocol,
-    /// The cluster answers, and sends its clients to an address where nobody does.
+    /// The bootstrap server answers, but advertises a broker address that is unreachable.
     Advertised,
     Name,
     Port,
@@ -70,7 +74,7 @@ impl Heard {
         Heard { brokers: brokers.to_owned(), ..Heard::default() }
     }
 
-    /// From now on: until then, and from clients of which only the results count, whoever asks tells it.
+    /// Starts logging errors as warnings. Until then the caller of a failed request reports them.
     pub fn speak_up(&self) {
         self.aloud.store(true, Ordering::Relaxed);
     }
@@ -79,11 +83,12 @@ impl Heard {
         self.lines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes a line of librdkafka's log. During an outage there are several each second, and a connection that was
-    /// idle and is closed looks the same: whether Kafka answers is told by whoever asks it.
+    /// Handles a line of librdkafka's log. Connection errors are only recorded, and reported when a
+    /// request fails: an outage causes several per second, and closing an idle connection looks the
+    /// same.
     pub fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
         use RDKafkaLogLevel::{Alert, Critical, Emerg, Error};
-        // FATAL comes as an error, too.
+        // FATAL is also passed to the error callback.
         const OF_CONNECTIONS: &[&str] =
             &["FAIL", "ERROR", "SSL", "SSLCERTVRFY", "SASLREFRESH", "APIVERSION", "FATAL"];
         if facility == "FAIL" {
@@ -97,14 +102,15 @@ impl Heard {
         }
     }
 
-    /// Takes what librdkafka tells its application.
+    /// Handles an error from librdkafka's error callback.
     pub fn error(&self, error: &KafkaError, reason: &str) {
         use RDKafkaErrorCode::{
             AllBrokersDown, Authentication, BrokerTransportFailure, GaplessGuarantee, OperationTimedOut,
             Resolve, SSL,
         };
         match error.rdkafka_error_code() {
-            // It follows from an event that was not taken, whose report says why.
+            // These follow from another failure, whose own error or delivery report gives the
+            // cause.
             Some(AllBrokersDown | GaplessGuarantee) => {}
             Some(Authentication | BrokerTransportFailure | OperationTimedOut | Resolve | SSL) => {
                 self.note(reason);
@@ -118,13 +124,15 @@ impl Heard {
         tracing::debug!(%error, reason, "Kafka");
     }
 
-    /// `[thrd:NAME]: BROKER: what is the matter (after 3ms in state CONNECT)`
+    /// Records a connection error of the form `[thrd:NAME]: BROKER: REASON (after 3ms in state
+    /// CONNECT)`.
     fn note(&self, message: &str) {
         let message = match message.split_once("]: ") {
             Some((thread, rest)) if thread.starts_with("[thrd:") => rest,
             _ => message,
         };
-        // Some of it is about no broker: that there is no token. A coordinator has a connection of its own.
+        // Some errors, such as a missing OAuth token, name no broker. A coordinator has its own
+        // connection.
         let of_broker = message
             .split_once(": ")
             .filter(|(broker, _)| broker.contains('/') || COORDINATORS.contains(broker));
@@ -136,13 +144,14 @@ impl Heard {
         self.said().insert(broker.to_owned(), (Instant::now(), reason.to_owned()));
     }
 
-    /// Whether a connection to this broker has failed lately.
+    /// Returns whether a connection to this broker has failed recently.
     pub fn complains_of(&self, broker: i32) -> bool {
         let id = format!("/{broker}");
         self.said().iter().any(|(name, (at, _))| name.ends_with(&id) && at.elapsed() < CURRENT)
     }
 
-    /// Takes librdkafka's figures (STATISTICS.md: `throttle`, in milliseconds).
+    /// Records quota throttling from librdkafka's statistics (STATISTICS.md: `throttle`, in
+    /// milliseconds).
     pub fn statistics(&self, statistics: &Statistics) {
         let longest =
             statistics.brokers.values().filter_map(|broker| Some(broker.throttle.as_ref()?.max)).max();
@@ -152,7 +161,7 @@ impl Heard {
         }
     }
 
-    /// For how long at a time a quota holds this client back, where one does.
+    /// Returns the throttle time if a broker quota has recently throttled this client.
     pub fn held_back(&self) -> Option<Duration> {
         let held_back = *self.held_back.lock().unwrap_or_else(PoisonError::into_inner);
         held_back.filter(|(at, pause)| at.elapsed() < *pause + CURRENT).map(|(_, pause)| pause)
@@ -160,7 +169,8 @@ impl Heard {
 
     fn explain(&self, broker: &str, reason: &str) -> Cause {
         let cause = judge(&self.brokers, broker, reason);
-        // A client speaks up only after the brokers have answered it, so its protocol is the right one.
+        // Warnings are enabled only after the brokers have answered, so the protocol is known to be
+        // right.
         if cause.kind == Trouble::Protocol
             && self.aloud.load(Ordering::Relaxed)
             && reason.contains("in state UP")
@@ -175,7 +185,9 @@ impl Heard {
         cause
     }
 
-    /// Why nobody has answered; `told`: somebody has told which brokers there are, and one of those does not answer.
+    /// Returns the most likely reason why Kafka does not answer. If `has_metadata`, the bootstrap
+    /// succeeded and a broker from the metadata failed, so errors of advertised addresses take
+    /// precedence.
     pub fn cause(&self, told: bool) -> Cause {
         let lines = self.said();
         let current = lines.iter().filter(|(_, (at, _))| at.elapsed() < CURRENT);
@@ -201,7 +213,7 @@ pub(crate) fn quota(pause: Duration) -> String {
     format!("a Kafka quota is throttling this client for up to {:.1} s at a time", pause.as_secs_f64())
 }
 
-/// As librdkafka names them (`rdkafka_txnmgr.c`, `rdkafka_cgrp.c`).
+/// librdkafka's names for its coordinator connections (`rdkafka_txnmgr.c`, `rdkafka_cgrp.c`).
 const COORDINATORS: [&str; 2] = ["TxnCoordinator", "GroupCoordinator"];
 
 fn expects_another_protocol(reason: &str, state: &str) -> bool {
@@ -215,7 +227,7 @@ fn expects_another_protocol(reason: &str, state: &str) -> bool {
         "parsing failed",
         "unexpected eof while reading",
     ];
-    // "12ms in state UP": a broker that wants a login, or TLS, hangs up on the first request.
+    // "12ms in state UP": a broker that requires SASL or TLS disconnects on the first request.
     let hangs_up = ["Disconnected", "Send failed: Broken pipe", "Send failed: Connection reset"]
         .iter()
         .any(|end| reason.starts_with(end))
@@ -226,8 +238,8 @@ fn expects_another_protocol(reason: &str, state: &str) -> bool {
     hangs_up || other_protocol.iter().any(|text| reason.contains(text))
 }
 
-/// Of one connection. The texts are those of librdkafka's `rdkafka_broker.c`, `rdkafka_transport.c` and
-/// `rdkafka_ssl.c`.
+/// Classifies one connection error by its text, which comes from librdkafka's `rdkafka_broker.c`,
+/// `rdkafka_transport.c` or `rdkafka_ssl.c`.
 fn judge(given: &str, broker: &str, said: &str) -> Cause {
     let (reason, state) = said.rsplit_once(" (after ").unwrap_or((said, ""));
     let is_late = reason.contains("imed out");

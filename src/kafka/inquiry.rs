@@ -1,4 +1,5 @@
-//! One question to the brokers after another, over the same connections: to connect takes longer than to ask.
+//! Sends repeated metadata requests over the same connections, because connecting takes longer than
+//! a request.
 
 use std::sync::Arc;
 
@@ -13,20 +14,17 @@ use crate::error::{Error, Result};
 
 pub(crate) struct Inquiry {
     kafka: Kafka,
-    /// Until it is dropped.
+    /// Always `Some`, except during `drop`.
     clients: Option<(Arc<Served>, AdminClient<DefaultClientContext>)>,
 }
 
 impl Inquiry {
-    /// # Errors
-    /// A mistake for a property that librdkafka refuses.
     pub(crate) fn new(kafka: &Kafka) -> Result<Self> {
         let served = Served::start(&with_properties(kafka)?, kafka, &Queue::of(kafka))?;
         Ok(Inquiry { clients: Some((served, admin(kafka)?)), kafka: kafka.clone() })
     }
 
-    /// # Errors
-    /// As [`super::preflight`].
+    /// Works like [`super::preflight`], but reuses this client's connections.
     pub(crate) async fn preflight(&self, topics: Vec<String>) -> Result<Preflight> {
         let (served, admin) = self.clients.as_ref().ok_or_else(|| Error::bug("the Kafka metadata clients were used after being closed"))?;
         let asked = ask_brokers(

@@ -1,10 +1,10 @@
-//! librdkafka can lose all brokers for good.
+//! Detects that a librdkafka client has permanently lost all its brokers.
 //!
-//! A broker that stood still for longer than `broker.session.timeout.ms` is fenced by its controller, and then its
-//! metadata names no broker at all. librdkafka closes its connections to whom metadata does not name, and a second answer
-//! of that kind calls off the way back to `bootstrap.servers` that it was to take then
-//! (`rd_kafka_rebootstrap_tmr_stop`; <https://github.com/confluentinc/librdkafka/issues/5301>, from 2.10 to at least 2.16).
-//! No setting avoids it, and from then on that client does nothing: only a new one helps.
+//! The controller fences a broker that stalls for longer than `broker.session.timeout.ms`, and that
+//! broker's metadata then lists no brokers at all. librdkafka closes its connections to unlisted
+//! brokers, and a second such response cancels its fallback to `bootstrap.servers`
+//! (`rd_kafka_rebootstrap_tmr_stop`; <https://github.com/confluentinc/librdkafka/issues/5301>, from
+//! 2.10 to at least 2.16). No setting avoids this, so the client has to be replaced.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -14,10 +14,10 @@ use rdkafka::config::ClientConfig;
 use crate::error::{Error, Result};
 
 const INTERVAL: &str = "statistics.interval.ms";
-/// So soon it shows.
+/// The longest statistics interval, which bounds how long the loss of all brokers goes undetected.
 const INTERVAL_MS: u32 = 5000;
 
-/// Whether a client has no broker left, which only its statistics tell.
+/// Tracks whether a Kafka client has any broker left. Only librdkafka's statistics show this.
 #[derive(Debug, Default)]
 pub struct Lost {
     has_no_brokers: AtomicBool,
@@ -26,7 +26,7 @@ pub struct Lost {
 }
 
 impl Lost {
-    /// Has the client tell; an operator may want that more often, not less.
+    /// Enables librdkafka's statistics. A configured interval is kept if it is shorter than ours.
     pub fn show(config: &mut ClientConfig) {
         let given = config.get(INTERVAL).and_then(|given| given.parse().ok());
         if !given.is_some_and(|given: u32| (1..=INTERVAL_MS).contains(&given)) {
@@ -52,8 +52,8 @@ impl Lost {
         self.is_given_up.store(true, Ordering::Relaxed);
     }
 
-    /// # Errors
-    /// A wait, after which a new client is to be made.
+    /// Returns a transient error if the client has lost all brokers. The caller must then create a
+    /// new client.
     pub fn check(&self) -> Result<()> {
         if self.has_no_brokers.load(Ordering::Relaxed) || self.is_given_up.load(Ordering::Relaxed) {
             return Err(Error::wait(

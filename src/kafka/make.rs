@@ -1,4 +1,4 @@
-//! Makes topics, where the configuration asks for it.
+//! Creates dead-letter topics, and event topics if `kafka.new_topics` is set.
 
 use std::time::Duration;
 
@@ -13,15 +13,14 @@ use crate::core::Diagnostic;
 use crate::error::{Error, Kind, Result};
 use crate::output::Waiting;
 
-/// Ten times the usual: some events are there because they are too large.
+/// `max.message.bytes` of a dead-letter topic: ten times Kafka's default, because some events are
+/// dead-lettered for their size.
 const LETTER_BYTES: &str = "10485760";
-/// Until brokers know of a topic that their controller has made.
+/// How long to wait for the brokers to learn of a topic that the controller has created.
 const KNOWN_WITHIN: Duration = Duration::from_secs(30);
 
-/// Makes a topic for dead letters, which keeps them for ever, where there is none. Gives whether it was made.
-///
-/// # Errors
-/// A mistake with what the broker says, a wait when none answers.
+/// Creates a dead-letter topic with unlimited retention, unless it exists. Returns whether it was
+/// created.
 pub(crate) async fn make_dead_letters(kafka: &Kafka, name: &str) -> Result<bool> {
     if exists(kafka, name).await? {
         return Ok(false);
@@ -35,11 +34,8 @@ pub(crate) async fn make_dead_letters(kafka: &Kafka, name: &str) -> Result<bool>
     Ok(is_made)
 }
 
-/// The controller answers that a topic is made, and brokers fetch that from its log afterwards (KIP-631). A command
-/// that followed at once would be told that there is no such topic.
-///
-/// # Errors
-/// A wait when it takes too long.
+/// Waits until the brokers know a newly created topic. They fetch it from the controller's log only
+/// after CreateTopics has returned (KIP-631), so an immediate request could find no such topic.
 pub(crate) async fn become_known(kafka: &Kafka, name: &str) -> Result<()> {
     let waiting = Waiting::new(KNOWN_WITHIN);
     loop {
@@ -53,22 +49,17 @@ pub(crate) async fn become_known(kafka: &Kafka, name: &str) -> Result<()> {
     }
 }
 
-/// Whether the broker would make it.
-///
-/// # Errors
-/// The same.
+/// Checks that Kafka would create the dead-letter topic, without creating it.
 pub(crate) async fn try_dead_letters(kafka: &Kafka, name: &str) -> Result<()> {
     create(kafka, &dead_letters(name), Create::AsATrial).await?.map_err(|code| no_dead_letters(name, code))
 }
 
-/// Makes a topic with the partitions and settings of `kafka.new_topics`.
-///
-/// # Errors
-/// A wait with what the broker says.
+/// Creates a topic with the partitions and settings of `kafka.new_topics`, if that is set. A
+/// rejection is a transient error.
 pub(crate) async fn make_topic(kafka: &Kafka, name: &str) -> Result<()> {
     let Some(topic) = by_new_topics(kafka, name) else { return Ok(()) };
     match create(kafka, &topic, Create::Really).await? {
-        // Another worker has met it, too.
+        // Another worker may have created the topic in the meantime.
         Ok(()) | Err(RDKafkaErrorCode::TopicAlreadyExists) => {
             let partitions = (topic.num_partitions > 0).then_some(topic.num_partitions);
             tracing::info!(topic = name, partitions, "created topic");
@@ -78,10 +69,8 @@ pub(crate) async fn make_topic(kafka: &Kafka, name: &str) -> Result<()> {
     }
 }
 
-/// Whether the broker would make it.
-///
-/// # Errors
-/// A mistake with what the broker says, a wait when none answers.
+/// Checks that Kafka would create the topic, without creating it. A rejection is a configuration
+/// error.
 pub(crate) async fn try_topic(kafka: &Kafka, name: &str) -> Result<()> {
     let Some(topic) = by_new_topics(kafka, name) else { return Ok(()) };
     create(kafka, &topic, Create::AsATrial).await?.map_err(|code| Error::mistake(no_topic(name, code)))
@@ -98,10 +87,8 @@ pub(crate) async fn collision(kafka: &Kafka, name: &str) -> Option<String> {
     (rejection == RDKafkaErrorCode::InvalidTopic).then(|| collision::describe(name, None))
 }
 
-/// Whether the broker would make topics so whose names are in rows that are still to come.
-///
-/// # Errors
-/// The same.
+/// Checks that Kafka accepts the settings in `kafka.new_topics`, for topics whose names only future
+/// rows will determine.
 pub(crate) async fn try_new_topics(kafka: &Kafka) -> Result<()> {
     use RDKafkaErrorCode::{InvalidConfig, InvalidPartitions, InvalidReplicationFactor};
     let Some(topic) = by_new_topics(kafka, "outbox-tailer.trial") else { return Ok(()) };
@@ -110,7 +97,7 @@ pub(crate) async fn try_new_topics(kafka: &Kafka) -> Result<()> {
             let cause = format!("Kafka rejects the creation of any topic with the configured settings: {code}");
             Err(Error::mistake(Diagnostic::new(cause).with_hint("correct kafka.new_topics")))
         }
-        _ => Ok(()), // anything else is about this name
+        _ => Ok(()), // any other error concerns only the trial name
     }
 }
 
@@ -143,11 +130,11 @@ fn no_topic(name: &str, code: RDKafkaErrorCode) -> Diagnostic {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Create {
     Really,
-    /// The broker says whether it would (KIP-4, `validate_only`).
+    /// The broker validates the request but creates nothing (KIP-4, `validate_only`).
     AsATrial,
 }
 
-/// Gives what the broker says of it.
+/// Sends a CreateTopics request. The inner result is the broker's answer for the topic.
 async fn create(
     kafka: &Kafka,
     topic: &NewTopic<'_>,

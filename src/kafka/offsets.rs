@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A mark is stored again when its offset has doubled, or has grown and is this old.
+/// A topic's [`OffsetMark`] is saved again when its offset has doubled, or has grown and was last
+/// saved this long ago.
 const STORE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Makes ListOffsets return the high watermark. librdkafka sends this consumer property for producers too
@@ -24,7 +25,8 @@ pub struct Mark {
     pub end: i64,
 }
 
-/// The offsets that one producer has had acknowledged, and the losses that they show.
+/// Tracks the offsets that brokers have acknowledged to one producer, to detect topics that lose
+/// records.
 #[derive(Debug, Default)]
 pub struct Offsets(Mutex<Topics>);
 
@@ -32,7 +34,8 @@ pub struct Offsets(Mutex<Topics>);
 struct Topics {
     all: Vec<Topic>,
     indexes: HashMap<String, usize>,
-    /// The topic of the last report. Reports come in batches, so this saves most hash lookups.
+    /// The index of the topic in the last delivery report. Reports come in batches, so this saves
+    /// most hash lookups.
     last: usize,
 }
 
@@ -41,13 +44,13 @@ struct Topic {
     name: String,
     /// The highest acknowledged end offset of each partition.
     ends: Vec<i64>,
-    /// The end offset in the database, and when it was stored.
+    /// The end offset that was last saved to the database, and when.
     stored: Option<(i64, Instant)>,
     losses: u64,
     stored_losses: u64,
 }
 
-/// What the database does not have yet.
+/// The offset marks and detected losses that have not been saved to the database yet.
 #[derive(Debug, Default)]
 pub struct Unstored {
     pub marks: BTreeMap<String, Mark>,
@@ -86,7 +89,8 @@ impl Topic {
         self.losses += 1;
     }
 
-    /// Returns the longest partition, which a recreated topic needs the most time to catch up with.
+    /// Returns the partition with the highest end offset, which a recreated topic takes longest to
+    /// reach again.
     fn mark(&self) -> Option<Mark> {
         let marks = (0..).zip(&self.ends).map(|(partition, &end)| Mark { partition, end });
         marks.filter(|mark| mark.end > 0).max_by_key(|mark| mark.end)
@@ -98,14 +102,16 @@ impl Offsets {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the offset of a delivery report. The reports of one partition arrive in the order of their offsets.
+    /// Records the offset of a delivery report. The reports of one partition arrive in offset
+    /// order.
     pub(super) fn acknowledged(&self, topic: &str, partition: i32, offset: i64) {
         if offset >= 0 {
             self.lock().get(topic).reach(Mark { partition, end: offset + 1 });
         }
     }
 
-    /// Returns the losses that are not stored yet, and the marks that are due.
+    /// Returns the detected losses that are not in the database yet, and the offset marks that are
+    /// due to be saved.
     pub fn unstored(&self) -> Unstored {
         let mut unstored = Unstored::default();
         for topic in &self.lock().all {
@@ -122,7 +128,7 @@ impl Offsets {
         unstored
     }
 
-    /// Notes that a result of [`Offsets::unstored`] is in the database.
+    /// Records that a result of [`AcknowledgedOffsets::unstored`] has been saved to the database.
     pub fn stored(&self, stored: &Unstored) {
         let mut topics = self.lock();
         for (name, losses) in &stored.lost {

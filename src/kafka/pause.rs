@@ -13,7 +13,7 @@ use rdkafka::error::KafkaResult;
 use rdkafka::producer::{BaseProducer, Producer as _, ProducerContext};
 use rdkafka::{TopicPartitionList, bindings};
 
-/// Resumes the partitions when dropped.
+/// A guard that keeps a producer's partitions paused, and resumes them when dropped.
 pub(super) struct Paused<'a, C: ProducerContext> {
     producer: &'a BaseProducer<C>,
     partitions: TopicPartitionList,
@@ -30,9 +30,10 @@ impl<'a, C: ProducerContext> Paused<'a, C> {
         Ok(paused)
     }
 
-    /// Each pause and resume inserts a barrier into the partition's fetch queue, after a linear search
-    /// (`rd_kafka_toppar_op_version_bump`). Only consuming removes it (`rd_kafka_q_serve_rkmessages`), so without this a
-    /// producer would grow and slow down with every batch.
+    /// Empties a partition's fetch queue. Each pause and resume inserts a barrier there, after a
+    /// linear search (`rd_kafka_toppar_op_version_bump`), and only consuming removes it
+    /// (`rd_kafka_q_serve_rkmessages`). Without this, the producer would grow and slow down with
+    /// every batch.
     fn drain_fetch_queue(&self, topic: &str, partition: i32) {
         let name = CString::new(topic).expect("the name comes from a C string");
         // SAFETY: the client and the name outlive the calls, `message` has room for the one message that is requested,

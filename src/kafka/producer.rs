@@ -29,38 +29,42 @@ use crate::error::{Error, Result};
 use crate::kafka::figures::KafkaFigures;
 use crate::output::Throttle;
 
-/// How often a broker is asked whether it is there, how long it may take, and how often it is asked
-/// once none has answered: so a frozen one shows within 8 s.
+/// The interval between health probes. Together with `WATCH_TIMEOUT`, it detects a frozen broker
+/// within 8 s.
 const WATCH_INTERVAL: Duration = Duration::from_secs(5);
 const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// The interval between health probes after one has failed.
 const WATCH_INTERVAL_SILENT: Duration = Duration::from_secs(1);
 const SILENT: &str = "Kafka does not answer";
 const PURGE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Whoever reads committed records waits for so long where a worker was killed and none takes over.
+/// The default `transaction.timeout.ms`: how long `read_committed` consumers are blocked if a
+/// worker is killed and none takes over.
 const TRANSACTION_TIMEOUT_MS: &str = "30000";
 
-/// One session's producer. After a failed delivery it is dropped with everything in it and a new
-/// one starts from the persisted position: a message is never sent again alone.
+/// The Kafka producer of one streaming session. After a failed delivery it is dropped with all
+/// queued records, and a new one resumes from the stored position. A single record is never retried
+/// on its own.
 pub(crate) struct Producer {
-    /// `Some` until it is dropped.
+    /// Always `Some`, except during `drop`.
     inner: Option<Arc<Served>>,
     reports: Arc<Queue>,
-    /// librdkafka's `message.max.bytes` in force.
+    /// The effective value of librdkafka's `message.max.bytes`.
     pub max_message_bytes: usize,
-    /// See [`crate::core::line::Bounds`].
+    /// The smallest batch size limit of any topic. A larger record is sent in a batch of its own.
     pub alone_over_bytes: usize,
     /// Whether the topics' size limits are known.
     pub knows_limits: bool,
     batcher: Mutex<Batcher>,
     config: ClientConfig,
-    /// A commit that took less time was not retried.
+    /// The shortest duration of a commit that librdkafka has retried.
     pub(super) retry_backoff: Duration,
-    /// A larger record is oversized: see [`Producer::add_topic`].
+    /// Batch size limits of topics that accept less than `alone_over_bytes`; see
+    /// [`Producer::add_topic`].
     topic_limits: BTreeMap<String, usize>,
 }
 
-/// The window, in events and bytes, that fits librdkafka's queue: half of it, so that the queue is
-/// never full for long.
+/// Returns the in-flight window, in events and bytes. It is capped at half of librdkafka's queue,
+/// so that the queue is never full for long.
 pub(crate) fn window(kafka: &Kafka, worker: &Worker) -> (usize, usize) {
     let given = |name: &str| kafka.properties.get(name).and_then(|n| n.parse::<usize>().ok());
     let half =
@@ -73,7 +77,7 @@ pub(crate) fn window(kafka: &Kafka, worker: &Worker) -> (usize, usize) {
 }
 
 impl Drop for Producer {
-    /// Destroying a client blocks, and must not hold up what else there is to do.
+    /// Destroys the client on a blocking thread, so that it does not stall the runtime.
     fn drop(&mut self) {
         let inner = self.inner.take();
         tokio::task::spawn_blocking(move || drop(inner));
@@ -81,16 +85,13 @@ impl Drop for Producer {
 }
 
 impl Producer {
-    /// Builds the producer, and asks the brokers about the topics beside it.
+    /// Creates the producer, and fetches the cluster id and the metadata of `topics`.
     ///
-    /// The producer comes first, with the limits that topics usually have, because librdkafka needs
-    /// half a second for its producer id (it asks before a broker is connected, and again 500 ms
-    /// later); for topics with other limits it is built again.
+    /// The client is created first, with Kafka's default size limits, because librdkafka needs half
+    /// a second to get its producer id (it asks before a broker is connected, and again 500 ms
+    /// later). It is recreated if the topics have other limits.
     ///
     /// With a `transactional.id`, nothing can be sent before [`Producer::fence`].
-    ///
-    /// # Errors
-    /// As [`super::preflight`].
     pub(crate) async fn with_transactions(
         kafka: &Kafka,
         worker: &Worker,
@@ -151,10 +152,8 @@ impl Producer {
         self.config.get("transactional.id").map(str::to_owned)
     }
 
-    /// Replaces the client of a producer that has nothing in flight. Its transactions need [`Producer::fence`] again.
-    ///
-    /// # Errors
-    /// When the client cannot be created.
+    /// Replaces the client of a producer that has nothing in flight. Call [`Producer::fence`] again
+    /// before the next transaction.
     pub(crate) fn replace_client(&mut self, kafka: &Kafka) -> Result<()> {
         let reports = Queue::of(kafka);
         let old = self.inner.replace(Served::start(&self.config, kafka, &reports)?);
@@ -167,7 +166,7 @@ impl Producer {
         Ok(())
     }
 
-    /// Keeps the batches of a topic that an event has led to within its `max.message.bytes`.
+    /// Limits the batches of a topic that was discovered at run time to its `max.message.bytes`.
     pub(crate) fn add_topic(&mut self, topic: &TopicName) {
         if let Some(limit) = topic.limits.topic {
             self.limit_batches(&topic.name, limit);
@@ -191,16 +190,14 @@ impl Producer {
         self.reports.too_large_for.get().map(|topic| (topic.as_str(), self.batch_limit(topic)))
     }
 
-    /// Returns the diagnostic of a failed delivery, which the core reports as a line.
+    /// Returns the structured diagnostic of a failed delivery, which `core` passes on only as the
+    /// text `line`.
     pub(crate) fn diagnose(&self, line: String) -> Diagnostic {
         let denied = self.reports.known.get().and_then(|known| known.denied.get());
         denied.filter(|denied| denied.to_string() == line).cloned().unwrap_or_else(|| line.into())
     }
 
-    /// What the brokers say of more topics; of those that are there.
-    ///
-    /// # Errors
-    /// A wait when no broker answers.
+    /// Fetches the metadata of further topics, omitting those that do not exist.
     pub(crate) async fn ask(
         &self,
         kafka: &Kafka,
@@ -215,6 +212,7 @@ impl Producer {
         Arc::clone(self.inner.as_ref().expect("the client exists until the producer is dropped"))
     }
 
+    /// Locks the batcher.
     pub(super) fn batcher(&self) -> MutexGuard<'_, Batcher> {
         self.batcher.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -236,13 +234,13 @@ impl Producer {
         }
     }
 
-    /// librdkafka's own figures, a few seconds old.
+    /// Returns librdkafka's latest statistics, which are a few seconds old.
     pub(crate) fn figures(&self) -> KafkaFigures {
         *self.reports.figures.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
-    /// What Kafka says of the topics, asked now and then for as long as the producer lives: a broker
-    /// that freezes while nothing is in flight shows in no other way.
+    /// Probes the brokers and topics periodically for as long as the producer lives. Nothing else
+    /// detects a broker that freezes while no record is in flight.
     pub(crate) fn watch(&self, topics: &Watched) -> watch::Receiver<Answer> {
         let (told, answers) = watch::channel(Answer::default());
         let producer = self.inner.as_ref().map(Arc::downgrade).unwrap_or_default();
@@ -259,7 +257,7 @@ impl Producer {
                 interval = if answer.fault.is_none() { WATCH_INTERVAL } else { WATCH_INTERVAL_SILENT };
                 match (&answer.fault, &mut outage) {
                     (None, _) => outage = None,
-                    // The session logs the beginning.
+                    // The session logs the start of the outage.
                     (Some(_), None) => outage = Some((Instant::now(), Throttle::after(""))),
                     (Some(fault), Some((since, log))) => {
                         if log.allows("") {
@@ -281,17 +279,16 @@ impl Producer {
         answers
     }
 
-    /// # Errors
-    /// A wait when this one will never send anything any more.
+    /// Returns a transient error if the client has permanently lost its brokers and must be
+    /// replaced.
     pub(crate) fn check(&self) -> Result<()> {
         self.reports.ears.lost.check()
     }
 
-    /// Fails if a batch waits for a topic that does not exist. librdkafka would keep it for ever: pausing a partition
-    /// marks it as desired, and then it outlives its topic (`rd_kafka_topic_partition_cnt_update`).
-    ///
-    /// # Errors
-    /// A wait, after which the topic is to be resolved or created again.
+    /// Returns a transient error if a batch waits for a topic that does not exist; the topic must
+    /// then be resolved or created again. librdkafka would keep the batch forever: pausing a
+    /// partition marks it as desired, so it outlives its topic
+    /// (`rd_kafka_topic_partition_cnt_update`).
     pub(crate) fn check_topics(&self, answer: &Answer) -> Result<()> {
         match answer.gone.iter().chain(&answer.missing).find(|topic| self.batcher().has_unresolved(topic)) {
             Some(topic) => Err(Error::wait(format!("topic {topic} does not exist and might have been deleted"))),
@@ -299,13 +296,15 @@ impl Producer {
         }
     }
 
-    /// Whether [`Producer::take_reports`] looks for them itself, again and again. Else somebody waits for
-    /// [`Producer::reported`].
+    /// Chooses who polls librdkafka. If `enabled`, the caller does, by calling
+    /// [`Producer::take_reports`] often. Otherwise a background thread polls, and the caller waits
+    /// on [`Producer::reported`].
     pub(crate) fn look_often(&self, often: bool) {
         self.served().let_session(often);
     }
 
-    /// Waits until there are reports, or a lingering batch is due for [`Producer::dispatch`]; cancel-safe.
+    /// Waits until there are delivery reports, or a lingering batch is due for
+    /// [`Producer::dispatch`]. Cancel-safe.
     pub(crate) async fn reported(&self) {
         let (reported, due) = (self.reports.ready.notified(), self.batcher().lingers_until());
         match due {
@@ -314,13 +313,13 @@ impl Producer {
         }
     }
 
-    /// Takes all reports that are there, in the order in which they came.
+    /// Appends all available delivery reports to `into`, in order of arrival.
     pub(crate) fn take_reports(&self, into: &mut Vec<Report>) {
         let served = self.served();
         loop {
             let before = into.len();
             if served.by_session.load(Ordering::Relaxed) {
-                served.producer.poll(Duration::ZERO); // takes the reports of one answer of a broker
+                served.producer.poll(Duration::ZERO); // handles the reports of one Produce response
             }
             let mut reports = self.reports.reports.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
             into.append(&mut reports);
@@ -333,8 +332,9 @@ impl Producer {
         }
     }
 
-    /// Stops sending: drops what is queued and forgets what is in flight. librdkafka waits for each of its
-    /// threads, and one that looks up a name may take very long: it sends nothing meanwhile.
+    /// Stops sending: discards queued records and abandons those in flight. The wait is limited,
+    /// because librdkafka waits for all its threads, and one can be stuck in a DNS lookup. Such a
+    /// thread sends nothing meanwhile.
     pub(crate) fn purge(&self) {
         self.batcher().close();
         let (Some(served), (done, purged)) = (self.inner.clone(), mpsc::channel()) else { return };
@@ -342,7 +342,8 @@ impl Producer {
             served.producer.purge(PurgeConfig::default().queue().inflight());
             let _ = done.send(());
         };
-        // Without a thread it ends with the session.
+        // If no thread can be spawned, the records are discarded when the session drops the
+        // producer.
         if std::thread::Builder::new().name("kafka purge".to_owned()).spawn(purge).is_ok() {
             let _ = purged.recv_timeout(PURGE_TIMEOUT);
         }
@@ -356,8 +357,8 @@ async fn count_brokers(served: Arc<Served>, topic: Option<String>) -> usize {
     tokio::task::spawn_blocking(count).await.ok().flatten().unwrap_or(1)
 }
 
-/// The topics that are asked about while the stream runs, and whether each has to be there: those that events have led
-/// to need not until the next one does.
+/// The topics that the health probe checks, each with whether it must exist. A topic that was
+/// discovered from an event need not exist until the next event is routed to it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Watched(Arc<Mutex<BTreeMap<String, bool>>>);
 
@@ -371,20 +372,20 @@ impl Watched {
     }
 }
 
-/// What Kafka says when it is asked while the stream runs.
+/// The result of one periodic probe of the brokers and topics.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Answer {
-    /// Why events cannot get through.
+    /// The reason why events cannot be delivered, if there is one.
     pub fault: Option<String>,
-    /// The fault is that a broker does not answer.
+    /// Whether `fault` is that a broker does not answer.
     is_silent: bool,
-    /// Of each topic, as far as it was told.
+    /// The partition count of each topic whose metadata was received.
     pub partitions: Vec<(String, i32)>,
-    /// Topics that have been there, and need not be until the next event leads to them.
+    /// Deleted topics that are not needed until the next event is routed to them.
     pub gone: Vec<String>,
-    /// Topics that have to exist, and do not.
+    /// Required topics that do not exist.
     pub missing: Vec<String>,
-    /// By a quota, for so long at a time.
+    /// The throttle time, if a broker quota is throttling the producer.
     pub held_back: Option<Duration>,
 }
 
@@ -400,7 +401,7 @@ impl Answer {
         if topics.is_empty() && answers(client, heard, WATCH_TIMEOUT).is_err() {
             return silent(answer, false);
         }
-        // Only those are asked of whom librdkafka complains.
+        // Probe only those leaders for which librdkafka has reported a connection error.
         let mut asked = BTreeSet::new();
         for (topic, has_to_be_there) in topics {
             let Ok(metadata) = client.fetch_metadata(Some(topic), WATCH_TIMEOUT) else {
@@ -431,29 +432,31 @@ impl Answer {
         answer
     }
 
-    /// Whether nothing new is to be told: during an outage each look may hear something else.
+    /// Returns whether two probes found the same fault. All outages count as the same, because
+    /// their error texts vary between probes.
     fn is_like(&self, other: &Answer) -> bool {
         self.fault == other.fault || self.is_silent && other.is_silent
     }
 }
 
-/// `max.message.bytes` of a topic whose broker has the default.
+/// Kafka's default `max.message.bytes`.
 const USUAL_LIMIT_BYTES: usize = 1_048_588;
 
-/// What a client takes where a topic does not tell its limit, and so the broker has to judge. A broker hangs up on a
-/// larger request (`socket.request.max.bytes`, 100 MiB), and would be asked again and again.
+/// The client's size limit if a topic's limit is unknown, so that the broker decides. A broker
+/// disconnects on a request above `socket.request.max.bytes` (100 MiB), and librdkafka would retry
+/// it forever.
 const UNKNOWN_LIMIT_BYTES: usize = 100_000_000;
-/// librdkafka's own `message.max.bytes` and `batch.size`.
+/// librdkafka's default `message.max.bytes` and `batch.size`.
 const CLIENT_LIMIT_BYTES: usize = 1_000_000;
 
-/// How large a batch may be for the topics.
+/// The range of the topics' batch size limits.
 #[derive(Clone, Copy)]
 struct Limits {
-    /// Every topic takes one of this size.
+    /// The largest batch size that every topic accepts.
     smallest: usize,
-    /// None takes a larger one.
+    /// The largest batch size that any topic accepts.
     largest: usize,
-    /// All of them have told.
+    /// Whether the limit of every topic could be read.
     are_known: bool,
 }
 
@@ -465,7 +468,7 @@ impl Limits {
         topics: &BTreeMap<String, TopicFacts>,
         settings: &BTreeMap<String, Settings>,
     ) -> Self {
-        // Those of a mock broker are librdkafka's.
+        // librdkafka's mock broker reports no limits, so librdkafka's default applies.
         let unknown = if kafka.knows_limits { UNKNOWN_LIMIT_BYTES } else { CLIENT_LIMIT_BYTES };
         let limit = |facts: &TopicFacts| facts.max_message_bytes;
         let batch = |(name, facts): (&String, &TopicFacts)| {
@@ -511,10 +514,7 @@ fn client_limit_bytes(config: &ClientConfig) -> usize {
     config.get("message.max.bytes").and_then(|n| n.parse().ok()).unwrap_or(CLIENT_LIMIT_BYTES)
 }
 
-/// `message.max.bytes` of the producer that a worker would make for these topics.
-///
-/// # Errors
-/// When the password file cannot be read.
+/// Returns the `message.max.bytes` that a worker's producer would use for these topics.
 pub(crate) fn max_message_bytes(
     kafka: &Kafka,
     worker: &Worker,
@@ -523,14 +523,15 @@ pub(crate) fn max_message_bytes(
     Ok(client_limit_bytes(&producer_config(kafka, worker, Limits::of(kafka, topics, &BTreeMap::new()))?))
 }
 
-/// What the operator may change.
+/// Sets the producer properties that `[kafka.properties]` may override.
 fn defaults(config: &mut ClientConfig, worker: &Worker, limits: Limits) {
     let largest = limits.largest.max(CLIENT_LIMIT_BYTES);
     config
-        // Room for the key and headers beside the value that the broker's limit is about.
+        // Leaves a margin for the key and headers, so that the broker's limit is the one that
+        // applies.
         .set("message.max.bytes", (largest + 4096).min(1_000_000_000).to_string())
         .set("batch.size", limits.smallest.min(CLIENT_LIMIT_BYTES).to_string())
-        // The window bounds what is in flight; reports may lag behind it.
+        // The in-flight window bounds the queue, but delivery reports can lag behind it.
         .set(
             "queue.buffering.max.messages",
             worker.window_events.saturating_mul(2).clamp(1000, 2_000_000).to_string(),
@@ -542,14 +543,16 @@ fn defaults(config: &mut ClientConfig, worker: &Worker, limits: Limits) {
         .set("max.in.flight.requests.per.connection", "5");
 }
 
-/// What the promise rests on (librdkafka, CONFIGURATION.md).
+/// Sets the producer properties that the delivery guarantee depends on, which cannot be overridden
+/// (librdkafka, CONFIGURATION.md).
 fn fixed(config: &mut ClientConfig) {
     config
         .set("acks", "all")
         .set("enable.idempotence", "true")
-        // Without it librdkafka goes on after a permanent failure, and a replay inverts a key.
+        // Without this, librdkafka continues after a permanent failure, and a replay reorders a
+        // key's events.
         .set("enable.gapless.guarantee", "true")
-        // Never give a message up because of time: the stream waits, and says so.
+        // Never time a record out: the worker waits, and reports that it is blocked.
         .set("message.timeout.ms", "0")
         // Records linger in the batcher; a batch that reaches librdkafka is complete.
         .set("linger.ms", "0");

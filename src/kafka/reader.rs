@@ -1,4 +1,4 @@
-//! Reading topics from given offsets: nothing is committed to a group.
+//! Reads topics from given offsets, without committing offsets to a consumer group.
 
 use std::ops::{ControlFlow, Deref};
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use super::heard::Cause;
 use crate::config::Kafka;
 use crate::error::Result;
 
-/// A consumer that is given its partitions; each error comes as a result.
+/// A Kafka consumer with manually assigned partitions. It returns errors instead of logging them.
 pub(crate) struct Reader(BaseConsumer<Quiet>);
 
 impl Deref for Reader {
@@ -25,11 +25,12 @@ impl Deref for Reader {
 }
 
 impl Reader {
-    /// The next message, or why there is none.
+    /// Returns the next message or error, or `None` after `timeout`.
     ///
-    /// librdkafka looks for the coordinator of any `group.id`, without which it assigns nothing, and tells once that
-    /// the user may not see the group (`rd_kafka_cgrp_handle_FindCoordinator`). It reads all the same: offsets are
-    /// given, so the coordinator is not needed, and neither is that right.
+    /// librdkafka assigns partitions only with a `group.id`, looks up that group's coordinator, and
+    /// reports once if the user lacks the ACL for the group
+    /// (`rd_kafka_cgrp_handle_FindCoordinator`). That error is ignored: with explicit offsets,
+    /// neither the coordinator nor the ACL is needed.
     pub(crate) fn poll(&self, timeout: Duration) -> Option<Result<BorrowedMessage<'_>, KafkaError>> {
         let until = Instant::now() + timeout;
         loop {
@@ -42,11 +43,12 @@ impl Reader {
         }
     }
 
-    /// Gives the messages from these offsets on to the end of each partition, or until `take` has enough. Blocks.
-    /// With several topics it can return early, because rust-rdkafka's `PartitionEOF` does not name the topic.
+    /// Passes messages to `take`, from the given offsets to the end of each partition or until
+    /// `take` breaks. Blocks, and fails with `OperationTimedOut` if nothing arrives for
+    /// `idle_timeout`.
     ///
-    /// # Errors
-    /// `OperationTimedOut` when nothing is heard for so long as `silence`.
+    /// With several topics it can return early, because rust-rdkafka's `PartitionEOF` does not name
+    /// the topic.
     pub(crate) fn read(
         &self,
         from: &TopicPartitionList,
@@ -71,9 +73,9 @@ impl Reader {
         Ok(())
     }
 
-    /// Why a question was not answered.
+    /// Returns the most likely reason why a request to the brokers failed.
     pub(crate) fn cause(&self) -> Cause {
-        // Takes what was said meanwhile.
+        // Polling runs the callbacks for pending errors.
         for _ in 0..100 {
             if self.0.poll(Duration::ZERO).is_none() {
                 break;
@@ -83,14 +85,13 @@ impl Reader {
     }
 }
 
-/// A reader with the operator's settings and these; it tells the end of each partition.
-///
-/// # Errors
-/// A mistake for a property that librdkafka refuses.
+/// Creates a reader with `[kafka.properties]` and `settings` applied. It reports the end of each
+/// partition.
 pub(crate) fn consumer(kafka: &Kafka, settings: &[(&str, &str)]) -> Result<Reader> {
     let mut config = with_properties(kafka)?;
     config.set("group.id", "outbox-tailer").set("enable.auto.commit", "false");
-    // The end is told by an answer without records, which the broker holds back for so long.
+    // The end of a partition shows as an empty fetch response, which the broker delays by
+    // fetch.wait.max.ms.
     config.set("enable.partition.eof", "true").set("fetch.wait.max.ms", "10");
     // Retention can delete the segment that is being read. librdkafka's default, `largest`, would then jump to the end and skip
     // every record that is left (CONFIGURATION.md). An offset beyond the end, after a truncation, also restarts at the beginning.
@@ -100,7 +101,7 @@ pub(crate) fn consumer(kafka: &Kafka, settings: &[(&str, &str)]) -> Result<Reade
     }
     let consumer: BaseConsumer<Quiet> =
         config.create_with_context(Quiet(Ears::of(kafka))).map_err(property_error)?;
-    // Takes the request for a token, without which no question would be answered.
+    // Polling runs the OAuth token callback; without a token, no request would be answered.
     let _ = consumer.poll(Duration::ZERO);
     Ok(Reader(consumer))
 }

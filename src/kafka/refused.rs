@@ -1,4 +1,4 @@
-//! What a broker answers to a batch that it does not take, by whose fault it is.
+//! Classifies the errors with which a broker rejects a batch, and describes them.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -14,25 +14,26 @@ use crate::core::quote::Command;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
-    /// The event's, or that of its batch.
+    /// The record or its batch is too large.
     Size,
     Record,
     Time,
-    /// The user may not write.
+    /// The user lacks an ACL that writing requires.
     Rights,
-    /// The topic, or the client, is set up so that it takes nothing.
+    /// The configuration of the topic or the client makes every write fail.
     Settings,
-    /// Throttling or a rule of the broker's operator; the error code does not distinguish them.
+    /// The broker throttles the client or enforces a policy; the error code does not say which.
     Policy,
-    /// Anything that a new producer may get past.
+    /// An error that may not recur with a new producer.
     Passing,
 }
 
-/// All errors of a `ProduceResponse` that librdkafka hands on (Kafka, `Errors.java`; thrown by `UnifiedLog.append`,
-/// `LogValidator`, `ReplicaManager.appendRecords` and `KafkaApis.handleProduceRequest`).
+/// All errors of a `ProduceResponse` that librdkafka passes on (Kafka, `Errors.java`; thrown by
+/// `UnifiedLog.append`, `LogValidator`, `ReplicaManager.appendRecords` and
+/// `KafkaApis.handleProduceRequest`).
 const FAULTS: &[(RDKafkaErrorCode, Fault)] = &[
     (RDKafkaErrorCode::MessageSizeTooLarge, Fault::Size),
-    // A batch must fit into one file of the log: `segment.bytes`.
+    // A batch must fit into one log segment (`segment.bytes`).
     (RDKafkaErrorCode::MessageBatchTooLarge, Fault::Size),
     (RDKafkaErrorCode::InvalidRecord, Fault::Record),
     // Another record of the batch is the invalid one.
@@ -49,7 +50,7 @@ const FAULTS: &[(RDKafkaErrorCode, Fault)] = &[
     (RDKafkaErrorCode::UnsupportedForMessageFormat, Fault::Settings),
     (RDKafkaErrorCode::UnsupportedVersion, Fault::Settings),
     (RDKafkaErrorCode::InvalidRequiredAcks, Fault::Settings),
-    // librdkafka sends again by itself, for as long as it takes (`rd_kafka_err_action`).
+    // librdkafka retries these indefinitely (`rd_kafka_err_action`).
     (RDKafkaErrorCode::InvalidMessage, Fault::Passing),
     (RDKafkaErrorCode::UnknownTopicOrPartition, Fault::Passing),
     (RDKafkaErrorCode::LeaderNotAvailable, Fault::Passing),
@@ -59,7 +60,7 @@ const FAULTS: &[(RDKafkaErrorCode, Fault)] = &[
     (RDKafkaErrorCode::NotEnoughReplicasAfterAppend, Fault::Passing),
     (RDKafkaErrorCode::KafkaStorageError, Fault::Passing),
     (RDKafkaErrorCode::ThrottlingQuotaExceeded, Fault::Passing),
-    // What it knows of the producer is gone, or does not fit: a new one begins anew.
+    // The broker's state for this producer is lost or inconsistent; a new producer starts afresh.
     (RDKafkaErrorCode::OutOfOrderSequenceNumber, Fault::Passing),
     (RDKafkaErrorCode::DuplicateSequenceNumber, Fault::Passing),
     (RDKafkaErrorCode::UnknownProducerId, Fault::Passing),
@@ -69,7 +70,8 @@ const FAULTS: &[(RDKafkaErrorCode, Fault)] = &[
     (RDKafkaErrorCode::ConcurrentTransactions, Fault::Passing),
 ];
 
-/// By the broker's word, and by librdkafka's.
+/// The error codes, from the broker or from librdkafka, for a topic or partition that does not
+/// exist.
 const GONE: [RDKafkaErrorCode; 3] = [
     RDKafkaErrorCode::UnknownTopicOrPartition,
     RDKafkaErrorCode::UnknownTopic,
@@ -80,17 +82,20 @@ fn fault(code: RDKafkaErrorCode) -> Fault {
     FAULTS.iter().find(|(known, _)| *known == code).map_or(Fault::Passing, |(_, fault)| *fault)
 }
 
-/// How a record's time stands to the clock, which the topic may mind (`message.timestamp.before.max.ms`, `after`).
+/// How a record's timestamp compares with the local clock. A topic can limit the difference
+/// (`message.timestamp.before.max.ms`, `message.timestamp.after.max.ms`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Age {
     Fresh,
     Old,
-    /// Out of a column: the event's own fault.
+    /// The timestamp is in the future and came from a column, so the event is at fault rather than
+    /// a clock.
     Ahead,
 }
 
 impl Age {
-    /// Both in one number, which librdkafka gives back with the answer.
+    /// Packs the age and `seq` into the opaque value that librdkafka returns in the delivery
+    /// report.
     pub(crate) fn with(self, seq: Seq) -> usize {
         ((seq as usize) << 2) | self as usize
     }
@@ -101,15 +106,17 @@ impl Age {
     }
 }
 
-/// What the topics say of their limits, for the texts.
+/// The topic limits and the ACL command that error messages about rejected records mention.
 #[derive(Debug, Default)]
 pub(crate) struct Known {
     pub topics: BTreeMap<String, Settings>,
     /// librdkafka's `message.max.bytes`.
     pub client_bytes: usize,
-    /// What lets the worker's user write, but for the topic.
+    /// The `kafka-acls.sh` command that grants the Write ACL to the worker's user, without its
+    /// `--topic` option.
     pub allow: Command,
-    /// The first write that an ACL has denied. [`DeliveryError`] can carry only its line.
+    /// The diagnostic of the first write that an ACL denied. [`DeliveryError`] can carry only its
+    /// text.
     pub denied: OnceLock<Diagnostic>,
 }
 
@@ -128,7 +135,8 @@ impl Known {
         )
     }
 
-    /// The setting by which a broker refuses a time, with what is to be done about it.
+    /// Names the topic setting that makes the broker reject a timestamp, with its value if that is
+    /// known.
     fn time_limit(&self, topic: &str, age: Age) -> String {
         let settings = self.topics.get(topic);
         let (name, limit) = if age == Age::Old {
@@ -162,7 +170,8 @@ pub(crate) fn delivery_error(
             if age == Age::Old { "its timestamp is too old" } else { "its timestamp is too far in the future" },
             known.time_limit(topic, age)
         ),
-        // The clock of this machine, of the database or of the broker is wrong: that passes.
+        // A current timestamp is rejected only if the clock of the worker, the database or the
+        // broker is wrong, so the event is retried.
         Fault::Time => {
             return DeliveryError::Untaken(format!(
                 "Kafka rejected the timestamp of an event as invalid; check the clocks of the worker, the database and the broker, and {}",

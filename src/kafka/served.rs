@@ -1,4 +1,4 @@
-//! librdkafka's client with a thread that takes its events, and what these say.
+//! librdkafka's producer, the thread that polls it, and its callbacks.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -23,7 +23,7 @@ use crate::core::line::{DeliveryError, Report};
 use crate::error::{Error, Result};
 use crate::kafka::figures::KafkaFigures;
 
-/// Reports cross from librdkafka's poll thread to the session here.
+/// Carries delivery reports and statistics from librdkafka's callbacks to the streaming session.
 #[derive(Default)]
 pub(crate) struct Queue {
     pub(super) reports: Mutex<Vec<Report>>,
@@ -32,7 +32,7 @@ pub(crate) struct Queue {
     pub(super) ears: Ears,
     /// The first topic that has rejected a batch for its size.
     pub(super) too_large_for: OnceLock<String>,
-    /// For the texts about what a broker refuses.
+    /// The details for error messages about rejected records.
     pub(super) known: OnceLock<Arc<Known>>,
     pub(super) end_txn: EndTxnCounter,
     /// The first delivery that librdkafka reported as successful without an offset. No later report is trusted.
@@ -53,22 +53,24 @@ impl Queue {
     }
 }
 
-/// Marks a record that is no event: what became of it shows elsewhere.
+/// The opaque value of a record that is not an event, such as the witness record. It produces no
+/// delivery report.
 pub(super) const NO_EVENT: usize = usize::MAX;
 
-/// How long librdkafka's events are waited for at a time.
+/// The timeout of each poll of librdkafka by the background thread.
 const SERVE_TIME: Duration = Duration::from_millis(100);
 const QUEUE_FULL_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Message<'a> = BaseRecord<'a, [u8], [u8], usize>;
 
-/// librdkafka's client, and a thread that takes its events.
+/// librdkafka's producer, with a background thread that polls it to run its callbacks.
 pub(crate) struct Served {
     pub(super) producer: BaseProducer<Reports>,
-    /// The session takes them itself: then nobody is woken for them, and memory is freed by the thread
-    /// that takes the next.
+    /// Whether the session polls instead of the background thread. That saves a wake-up, and memory
+    /// is freed by the thread that allocates the next record.
     pub(super) by_session: AtomicBool,
-    /// Tokens are got by the thread that takes the events, which may take seconds: never by the session.
+    /// Whether polling can fetch an OAuth token. That can take seconds, so the session must then
+    /// never poll.
     gets_tokens: bool,
     /// Whether a record was sent since the last commit.
     pub(super) has_sent: AtomicBool,
@@ -110,8 +112,9 @@ impl Served {
         &self.producer.context().0
     }
 
-    /// Enqueues a record in librdkafka. Its queue holds twice the window, so it is full only until the polling thread
-    /// has freed what it has reported.
+    /// Enqueues a record in librdkafka, and retries briefly if its queue is full. The queue holds
+    /// twice the in-flight window, so it is full only until the polling thread has freed the
+    /// records that it has reported.
     #[expect(clippy::result_large_err, reason = "rdkafka returns the record with the error")]
     pub(super) fn send<'a>(&self, mut message: Message<'a>) -> Result<(), (KafkaError, Message<'a>)> {
         self.has_sent.store(true, Ordering::Relaxed);
@@ -177,7 +180,8 @@ impl ProducerContext for Reports {
     type DeliveryOpaque = usize;
 
     fn delivery(&self, result: &DeliveryResult<'_>, opaque: usize) {
-        // librdkafka numbers a batch without an offset from -1, so its other records seem to have one.
+        // librdkafka numbers the records of a batch without an offset from -1, so all but the first
+        // seem to have one.
         if let Ok(message) = result
             && !is_acknowledgement(message.offset())
         {

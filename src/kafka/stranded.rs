@@ -1,4 +1,5 @@
-//! Detects a transactional client that has [lost its brokers](super::lost) although its statistics still list one.
+//! Detects a transactional client that has [lost its brokers](super::broker_loss) although its
+//! statistics still list one.
 //!
 //! The client keeps a reference to the broker that was its transaction coordinator (librdkafka, `rd_kafka_txn_coord_set`), and a
 //! decommissioned broker stays listed until its last reference is gone (`rd_kafka_broker_terminating`). That looks like an

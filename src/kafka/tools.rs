@@ -6,7 +6,8 @@ use crate::core::quote::Command;
 /// The operations that the worker needs on a topic of events.
 pub(crate) const TOPIC_OPERATIONS: &[&str] = &["Write", "Describe", "DescribeConfigs"];
 
-/// Starts a command with the connection options. If the brokers require a login, it needs an administrator's.
+/// Starts a command line for a Kafka tool, with the connection options. Secured brokers need an
+/// administrator's credentials file.
 pub(crate) fn command(kafka: &Kafka, program: &'static str) -> Command {
     let command = Command::new(program).option("--bootstrap-server", &kafka.brokers);
     let protocol = kafka.properties.get("security.protocol").map(|protocol| protocol.to_lowercase());
@@ -16,7 +17,8 @@ pub(crate) fn command(kafka: &Kafka, program: &'static str) -> Command {
     }
 }
 
-/// Starts the command that allows the worker's user these operations, such as `Write`. The caller appends the resource.
+/// Starts the `kafka-acls.sh` command that grants these operations, such as `Write`, to the
+/// worker's user. The caller appends the resource.
 pub(crate) fn allow(kafka: &Kafka, operations: &[&str]) -> Command {
     let user = kafka.properties.get("sasl.username").map_or("...", String::as_str);
     let command = command(kafka, "kafka-acls.sh").flag("--add");

@@ -1,21 +1,21 @@
-//! The settings of a topic that a record may break.
+//! The topic settings that can make a broker reject a record.
 
 use rdkafka::admin::ConfigResource;
 
-/// The topic's settings that a record may break.
+/// A topic's size and timestamp limits, and its cleanup policy.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Settings {
     pub max_message_bytes: Option<usize>,
     pub segment_bytes: Option<usize>,
     pub before_max_ms: Option<i64>,
     pub after_max_ms: Option<i64>,
-    /// It is not compacted.
+    /// Whether `cleanup.policy` is `delete` alone, so that the topic is not compacted.
     pub keeps_middle: bool,
 }
 
 impl Settings {
-    /// `None` where they were not told: a user without DescribeConfigs gets an answer with no entries, and rdkafka
-    /// leaves out the error beside it.
+    /// Parses a DescribeConfigs result. Returns `None` if it has no entries, which is what a user
+    /// without the DescribeConfigs ACL gets: the `rdkafka` crate drops the accompanying error.
     pub(crate) fn of(resource: &ConfigResource) -> Option<Self> {
         fn number<T: std::str::FromStr>(resource: &ConfigResource, name: &str) -> Option<T> {
             resource.get(name)?.value.as_ref()?.parse().ok()
@@ -31,7 +31,8 @@ impl Settings {
         })
     }
 
-    /// The largest batch that the topic takes: it must fit into one file of its log, too.
+    /// Returns the largest batch size that the topic accepts. A batch must also fit into one log
+    /// segment.
     pub(crate) fn batch_bytes(&self) -> Option<usize> {
         self.max_message_bytes.map(|bytes| self.segment_bytes.map_or(bytes, |segment| segment.min(bytes)))
     }

@@ -1,4 +1,4 @@
-//! What is asked of the brokers before a start: who they are, and what they say of the topics.
+//! Fetches the cluster id and topic metadata, and compares them with the recorded values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,41 +21,36 @@ use crate::core::plural::counted;
 use crate::core::quote::{self, Command};
 use crate::error::{Error, Refusal, Result};
 
-/// How long one question to the brokers may take.
+/// The timeout of one request to the brokers.
 pub(crate) const ASK_TIMEOUT: Duration = Duration::from_secs(5);
-/// All of them, with the client's set-up and end.
+/// The timeout of all metadata requests of one [`preflight`] together.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What the brokers say about a topic.
+/// A topic's partition count and settings, as the brokers report them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TopicFacts {
     pub partitions: i32,
-    /// `max.message.bytes`; `None` where its configuration may not be read.
+    /// The topic's `max.message.bytes`, or `None` if its configuration cannot be read.
     pub max_message_bytes: Option<usize>,
-    /// It is known to lose messages at its beginning only.
+    /// Whether the topic is known not to be compacted, so that only retention removes records.
     pub keeps_middle: bool,
 }
 
 #[derive(Debug)]
 pub(crate) struct Preflight {
-    /// Empty where the brokers do not tell it: then there is nothing to record or to compare.
+    /// The cluster id. It is empty if the brokers report none, and is then neither recorded nor
+    /// compared.
     pub cluster: String,
     pub topics: BTreeMap<String, TopicFacts>,
 }
 
-/// Asks the brokers for the cluster id and the topics.
-///
-/// # Errors
-/// A wait when no broker answers, a topic is missing or may not be seen; a mistake for a property
-/// that librdkafka refuses.
+/// Fetches the cluster id and the metadata of `topics`. Returns a transient error if no broker
+/// answers, or if a topic does not exist or may not be described.
 pub(crate) async fn preflight(kafka: &Kafka, topics: Vec<String>) -> Result<Preflight> {
     preflight_within(ASK_TIMEOUT, kafka, topics).await
 }
 
-/// The same for somebody in a hurry: each question may take so long.
-///
-/// # Errors
-/// The same.
+/// Works like [`preflight`], with a custom timeout for each request.
 pub(crate) async fn preflight_within(
     ask_timeout: Duration,
     kafka: &Kafka,
@@ -64,10 +59,7 @@ pub(crate) async fn preflight_within(
     ask_beside(ask_timeout, kafka, topics, Missing::IsToldAtOnce).await
 }
 
-/// The same of topics that need not be there: those that are.
-///
-/// # Errors
-/// The same, but for a topic that is missing.
+/// Works like [`preflight`], but omits the topics that do not exist instead of failing.
 pub(crate) async fn found(kafka: &Kafka, topics: Vec<String>) -> Result<Preflight> {
     ask_beside(ASK_TIMEOUT, kafka, topics, Missing::IsLeftOut).await
 }
@@ -84,15 +76,16 @@ async fn ask_beside(
     Ok(facts)
 }
 
-/// What becomes of a topic that is not there.
+/// What a metadata request does about a topic that does not exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Missing {
     IsToldAtOnce,
     IsLeftOut,
 }
 
-/// Gives the client back, because librdkafka's metadata calls block, and so does destroying a client. `admin`: one that is
-/// connected already.
+/// Fetches the cluster id and the topics' metadata and settings. `client` is handed back, because
+/// librdkafka's metadata calls block and so does destroying a client. `admin` is an existing admin
+/// client to reuse.
 pub(super) async fn ask_brokers(
     client: Arc<Served>,
     admin: Option<&AdminClient<DefaultClientContext>>,
@@ -101,7 +94,7 @@ pub(super) async fn ask_brokers(
     ask_timeout: Duration,
     missing: Missing,
 ) -> Result<(Arc<Served>, Preflight, BTreeMap<String, Settings>)> {
-    // Tables may share a topic; brokers refuse a request that names one twice.
+    // Tables may share a topic, and brokers reject a request that names one twice.
     topics.sort_unstable();
     topics.dedup();
     let names = topics.clone();
@@ -119,7 +112,8 @@ pub(super) async fn ask_brokers(
         if kafka.knows_limits { describe(kafka, admin, &topics).await } else { Ok(BTreeMap::new()) }
     };
     let (asked, settings) = tokio::join!(asked, settings);
-    // What is wrong with the topics says more than why their limits are not known.
+    // A metadata error is reported first, because it is more informative than a failed
+    // DescribeConfigs.
     let ((client, (cluster, partitions)), mut settings) = (asked?, settings?);
     settings.retain(|topic, _| partitions.contains_key(topic));
     let settings = told(settings);
@@ -132,10 +126,10 @@ pub(super) async fn ask_brokers(
     Ok((client, Preflight { cluster, topics }, settings))
 }
 
-/// What to do about a topic that the brokers do not show.
+/// The data for hints about a topic that does not exist or may not be described.
 struct Remedies {
     init_creates: bool,
-    /// Lacks the `--topic` option.
+    /// The `kafka-acls.sh` command that grants the required ACLs, without its `--topic` option.
     denied: Command,
 }
 
@@ -148,7 +142,7 @@ impl Remedies {
     }
 }
 
-/// Returns the refusal for a topic that has fewer partitions than its keys are placed over.
+/// Returns the refusal for a topic that has fewer partitions than the partitioner's recorded count.
 pub(crate) fn fewer_partitions(topic: &str, found: i32, placed: i32) -> Error {
     let fewer = format!("topic {topic} has {} instead of the recorded {placed}", counted(found, "partition"));
     kafka_changed(Diagnostic::new(fewer).with_detail("the topic might have been recreated"))
@@ -160,7 +154,7 @@ fn kafka_changed(change: Diagnostic) -> Error {
     Error::refusal(Refusal::Kafka, change.with_hint(hint).suggesting(accept))
 }
 
-/// Why nobody answers, in one line.
+/// Returns the transient error for an unreachable cluster, with the most likely cause.
 pub(crate) fn no_answer(heard: &Heard, told: bool) -> Error {
     let cause = heard.cause(told);
     let message = format!("no answer from Kafka at {}", heard.brokers);
@@ -198,19 +192,17 @@ fn ask<C: ClientContext>(
         };
         partitions.insert(topic.clone(), count.ok_or_else(missing)?);
     }
-    // What was told has come with the topics: who has told none will not do so later.
+    // The cluster id arrives with the topic metadata, so a retry would not yield one.
     Ok((client.fetch_cluster_id(ask_timeout).unwrap_or_default(), partitions))
 }
 
-/// Where no topic is known yet, the question is whether anybody is there.
-///
-/// # Errors
-/// A wait when nobody is.
+/// Checks that some broker answers a metadata request, for callers that have no topic to ask about.
 pub(super) fn answers<C: ClientContext>(client: &Client<C>, heard: &Heard, timeout: Duration) -> Result<()> {
     client.fetch_metadata(None, timeout).map(drop).map_err(|_| no_answer(heard, false))
 }
 
-/// `None` where there is no such topic. `leaders`: those that have been asked.
+/// Returns a topic's partition count, or `None` if it does not exist. `leaders` collects the
+/// brokers that were already probed.
 fn partitions_of<C: ClientContext>(
     client: &Client<C>,
     heard: &Heard,
@@ -242,10 +234,7 @@ fn partitions_of<C: ClientContext>(
     }
 }
 
-/// Whether there is such a topic.
-///
-/// # Errors
-/// As [`preflight`].
+/// Returns whether a topic exists.
 pub(crate) async fn exists(kafka: &Kafka, topic: &str) -> Result<bool> {
     let client = Served::start(&with_properties(kafka)?, kafka, &Queue::of(kafka))?;
     let (topic, remedies, mut leaders) = (topic.to_owned(), Remedies::of(kafka), BTreeSet::new());
@@ -258,8 +247,9 @@ pub(crate) async fn exists(kafka: &Kafka, topic: &str) -> Result<bool> {
     Ok(asked.await.map_err(|e| Error::bug("the task that reads topic metadata failed").because(e))??.is_some())
 }
 
-/// Whether one of the brokers that lead the topic's partitions cannot be asked: the first address may answer, and
-/// send its clients to others that cannot be reached from here. Each is asked once.
+/// Returns whether a leader of one of the topic's partitions is unreachable. The bootstrap server
+/// can answer and still advertise unreachable addresses. Brokers in `probed` are skipped, and the
+/// others are added to it.
 pub(crate) fn has_silent_leader<C: ClientContext>(
     client: &Client<C>,
     topic: &MetadataTopic,
@@ -275,7 +265,7 @@ pub(crate) fn has_silent_leader<C: ClientContext>(
     })
 }
 
-/// Leaves what each topic has told, and logs which have told nothing.
+/// Returns the settings that could be read, and logs a warning for each other topic.
 fn told(described: Described) -> BTreeMap<String, Settings> {
     let mut known = BTreeMap::new();
     for (topic, settings) in described {
@@ -291,14 +281,12 @@ fn told(described: Described) -> BTreeMap<String, Settings> {
     known
 }
 
-/// `None`: without the limit.
+/// The DescribeConfigs result of each topic. `None` means that the user lacks the DescribeConfigs
+/// ACL.
 type Described = BTreeMap<String, std::result::Result<Option<Settings>, RDKafkaErrorCode>>;
 
-/// The settings of each topic.
-///
-/// # Errors
-/// A wait when the broker does not answer: without the limits a batch of small records could be
-/// larger than the topic takes.
+/// Fetches the settings of each topic. Returns a transient error if the broker does not answer,
+/// because without the limits a batch of small records could exceed what the topic accepts.
 async fn describe(
     kafka: &Kafka,
     connected: Option<&AdminClient<DefaultClientContext>>,
@@ -310,7 +298,7 @@ async fn describe(
         Error::wait(format!("no answer from Kafka at {} to the request for the topics' size limits", kafka.brokers))
             .because(e)
     };
-    // Without a topic there is nothing to ask; for tokens see `admin`.
+    // The admin client cannot use an OAuth token from a file or a command: see `admin`.
     if kafka.tokens.is_some() || topics.is_empty() {
         return Ok(BTreeMap::new());
     }
@@ -330,10 +318,9 @@ async fn describe(
     Ok(topics.iter().cloned().zip(told).collect())
 }
 
-/// What a changed cluster or topic means for the recorded placement of keys.
-///
-/// # Errors
-/// A refusal for another cluster or for a topic with fewer partitions than recorded.
+/// Returns the partition count that the partitioner uses for each topic: the recorded one, or the
+/// current one for a new topic. Returns a refusal if the cluster id has changed, or a topic has
+/// fewer partitions than recorded.
 pub(crate) fn check_placement(
     recorded_cluster: Option<&str>,
     recorded: &BTreeMap<String, i32>,
@@ -370,7 +357,7 @@ pub(crate) fn check_placement(
     Ok(placement)
 }
 
-/// A cluster that does not tell its id is neither the same nor another one.
+/// Returns whether two cluster ids differ. An empty id is unknown and differs from none.
 pub(crate) fn is_other_cluster(recorded: &str, now: &str) -> bool {
     recorded != now && !recorded.is_empty() && !now.is_empty()
 }

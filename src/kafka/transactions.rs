@@ -1,7 +1,7 @@
-//! Kafka transactions: the records of one become visible together, with the witness's record among them.
+//! Kafka transactions, which make events and the witness record visible together.
 //!
-//! Whoever calls `init_transactions` with a `transactional.id` ends the transaction that an earlier producer has left open, and
-//! fences that producer off (Kafka, KIP-98).
+//! `init_transactions` ends any transaction that an earlier producer with the same
+//! `transactional.id` has left open, and fences that producer (Kafka, KIP-98).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,20 +16,23 @@ use super::served::{NO_EVENT, Served};
 use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 
-/// While more is to come, a transaction lasts for so long: until the next one flows again, some 15 ms go by.
+/// How long a Kafka transaction stays open while more events are waiting. Each commit pauses
+/// publishing for about 15 ms.
 pub(crate) const TRANSACTION_MAX: Duration = Duration::from_millis(200);
-/// How long librdkafka is asked at a time: in between it is seen whether anybody still waits.
+/// The timeout of each blocking librdkafka call. Between calls, the thread checks whether the
+/// caller has cancelled.
 const STEP: Duration = Duration::from_secs(1);
-/// A broker that is away holds up the end of a session for so long.
+/// The longest time for which an unreachable broker delays the end of a session.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// One for each slot, so that a new worker fences the old one off. A copy of the database has the same: it gets so far only
-/// where it may stream.
+/// Returns the `transactional.id` for a replication slot, which lets a new worker fence the
+/// previous one. A physical copy of the database has the same id, but its worker fences only after
+/// the startup checks have allowed it to stream.
 pub fn transactional_id(system_identifier: &str, slot: &str) -> String {
     format!("outbox-tailer/{system_identifier}/{slot}")
 }
 
-/// How a committed transaction has left its producer.
+/// The state of the producer after a successful Kafka commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
 pub(crate) enum Committed {
@@ -39,17 +42,16 @@ pub(crate) enum Committed {
     NeedsNewEpoch,
 }
 
-/// A commit that is under way.
+/// A Kafka commit, or another transaction call, that is running on a blocking thread. Dropping it
+/// cancels further retries.
 pub(crate) struct Commit<T = Committed> {
     done: oneshot::Receiver<Result<T>>,
     wanted: Arc<AtomicBool>,
 }
 
 impl<T> Commit<T> {
+    /// Waits for the result. After an error, it is unknown whether the transaction was committed.
     /// Cancel-safe.
-    ///
-    /// # Errors
-    /// A wait; whether the transaction is committed is not known then.
     pub(crate) async fn done(&mut self) -> Result<T> {
         (&mut self.done).await.unwrap_or_else(|_| Err(Error::bug("the Kafka transaction task ended without a result")))
     }
@@ -62,10 +64,7 @@ impl<T> Drop for Commit<T> {
 }
 
 impl Producer {
-    /// Fences off whoever has this `transactional.id`, and opens the first transaction.
-    ///
-    /// # Errors
-    /// A wait, or a mistake when this user may not.
+    /// Fences any other producer with this `transactional.id`, and begins the first transaction.
     pub(crate) async fn fence(&self) -> Result<()> {
         self.in_thread(|served, wanted| {
             while let Err(e) = served.producer.init_transactions(STEP) {
@@ -120,8 +119,8 @@ impl Producer {
         })
     }
 
-    /// Ends the open transaction without its records, so that nobody who reads committed ones waits for it. Where that is not
-    /// possible, the next worker does it, or the broker after `transaction.timeout.ms`.
+    /// Aborts the open transaction, so that it does not block `read_committed` consumers. If that
+    /// fails, the next worker aborts it, or the broker does after `transaction.timeout.ms`.
     pub(crate) async fn abort(&self) {
         let abort = self.in_thread(|served, _| {
             let aborted = served.producer.abort_transaction(ABORT_TIMEOUT);
@@ -152,15 +151,16 @@ impl Producer {
     }
 }
 
-/// What the witness is to hold, as it is written.
+/// A serialized witness record, with its topic and key.
 pub(crate) struct WitnessRecord {
     pub topic: String,
     pub key: String,
     pub value: Vec<u8>,
 }
 
-/// Polls a condition for as long as the commit is wanted. rdkafka's own flush waits for the next event, which another
-/// thread may have taken; that costs 0.1 s each time.
+/// Polls `condition` until it holds or the commit is cancelled. The `rdkafka` crate's flush is
+/// avoided because it waits for the next event, which another thread may have taken; that costs 0.1
+/// s each time.
 fn wait_for<T>(wanted: &AtomicBool, condition: impl Fn() -> Option<T>) -> Result<T> {
     let began = Instant::now();
     while wanted.load(Ordering::Relaxed) {
@@ -178,7 +178,8 @@ fn begin(served: &Served) -> Result<()> {
     served.producer.begin_transaction().map_err(|e| failed("could not begin a Kafka transaction", &e))
 }
 
-/// Whether to ask again: the same call goes on with what it has begun (librdkafka, `rd_kafka_commit_transaction`).
+/// Returns whether to retry the call, which then resumes the same operation (librdkafka,
+/// `rd_kafka_commit_transaction`).
 fn may_pass(e: &KafkaError) -> bool {
     match e {
         KafkaError::Transaction(e) => e.is_retriable() && !e.is_fatal() && !e.txn_requires_abort(),

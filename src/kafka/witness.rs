@@ -1,8 +1,10 @@
-//! The witness: a small record outside the database that says how far this slot has been published.
+//! The witness record: a copy of a slot's position that is stored outside the database, in a Kafka
+//! topic or a file.
 //!
-//! The position row lives in the WAL that it describes, so whatever survives a failover or a
-//! restore holds a row that fits it, and only something outside can show that published events are
-//! gone. The record is written after the row is committed and before the slot is told.
+//! The position row is stored in the database that it describes, so after a failover or a restore
+//! it always matches the surviving WAL. Only an outside record can show that published events were
+//! lost. The record is written after the position row is committed, and before the LSN is confirmed
+//! to the slot.
 
 mod file;
 mod read;
@@ -18,8 +20,9 @@ pub(crate) use topic::{prepare, refused, try_to_make};
 pub(crate) use write::write_once;
 pub use write::{Notary, Writer};
 
-/// Leaves word in the witness of the server where the stream was sealed. Where that cannot be done, only a
-/// mistake is not noticed.
+/// Records in the witness record of the sealed server, `sealed_at`, that streaming has moved to the
+/// server `here`. Errors are ignored, because the entry serves only to detect a later operator
+/// error.
 pub(crate) async fn tell_old_server(config: &Config, sealed_at: &str, here: &str, epoch: i64) {
     if sealed_at != here
         && let Ok(Some(witness)) = read(config, sealed_at).await

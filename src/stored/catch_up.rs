@@ -1,4 +1,4 @@
-//! Waits for the worker to publish what is committed.
+//! Waits for the worker to publish all committed events.
 
 use std::time::Duration;
 
@@ -12,10 +12,8 @@ use crate::state::position;
 
 const NUDGE_AFTER: Duration = Duration::from_secs(1);
 
-/// Waits until the stream has published everything that was committed before `end`.
-///
-/// # Errors
-/// A wait when it does not come to that in time.
+/// Waits until the worker has published all events committed before `end`. Returns a transient
+/// error after `wait`.
 pub(crate) async fn wait_until_published(
     client: &Client,
     slot: &str,
@@ -42,7 +40,8 @@ pub(crate) async fn wait_until_published(
     }
 }
 
-/// An idle worker moves the position only once so much was written.
+/// Writes 64 KiB to the WAL, because an idle worker advances its position only after that much WAL
+/// has been written.
 pub(crate) async fn nudge(client: &Client) -> Result<()> {
     let sql = "SELECT pg_logical_emit_message(true, 'outbox-tailer', repeat(' ', 65536))";
     client.query_one(sql, &[]).await.map(drop).map_err(|e| sql_error("could not write a logical decoding message to the WAL", e))

@@ -1,6 +1,7 @@
-//! Events that are gone from the table before anybody has published them.
+//! Detects events that were deleted from the outbox table before they were published.
 //!
-//! Nothing can bring them back. Where the events of a key are numbered, the gap that they leave shows.
+//! Such events cannot be recovered. If each key's events are numbered consecutively, they show as
+//! gaps in the numbers.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -14,7 +15,7 @@ use crate::postgres::sql_error;
 use crate::stored::reading::text;
 use crate::stored::rows::Stored;
 
-/// Numbers of one key that are neither in the table nor in the topic.
+/// An inclusive range of one key's event numbers that are neither in the table nor in the topic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Missing {
     pub table: String,
@@ -23,26 +24,27 @@ pub(crate) struct Missing {
     pub to: i64,
 }
 
-/// More gaps than these are not looked into.
+/// A table with more gaps than this is not analyzed.
 const GAPS_MAX: usize = 100_000;
 
-/// The gaps in one table, by key and by the number that ends them.
+/// The gaps in one table's event numbers, indexed by key and by the first number after the gap.
 #[derive(Debug, Default)]
 pub(crate) struct Gaps(BTreeMap<(Vec<u8>, i64), Gap>);
 
 #[derive(Debug, Default)]
 struct Gap {
-    /// The last number before it; `None` when the table holds none.
+    /// The last event number before the gap, or `None` if the table holds none.
     after: Option<i64>,
-    /// Numbers in it that are in the topic, as ranges: most come one after the other.
+    /// The numbers in the gap that were found in the topic, as ranges because most are consecutive.
     published: Vec<(i64, i64)>,
 }
 
 impl Gaps {
-    /// Finds the gaps before rows that meet a condition.
+    /// Finds the gaps in the event numbers that precede the rows matching `condition`.
     pub(crate) async fn read(client: &impl GenericClient, table: &Stored, condition: &str) -> Result<Self> {
         let (Some(_), [number]) = (&table.number_header, &*table.order) else { return Ok(Gaps::default()) };
-        // Where most events do not follow the one before by one, the numbers are no count.
+        // If most numbers are not their predecessor plus one, the column is not a per-key counter,
+        // and no gaps are reported.
         let sql = format!(
             "WITH rows AS MATERIALIZED (
                SELECT * FROM (
@@ -78,7 +80,7 @@ impl Gaps {
         self.0.is_empty()
     }
 
-    /// Notes an event that is in the topic.
+    /// Records that the event with this key and number is in the topic.
     pub(crate) fn published(&mut self, key: &[u8], number: i64) {
         let next = self.0.range_mut((Excluded((key.to_vec(), number)), Unbounded)).next();
         let Some(((_, _), gap)) = next.filter(|((of, _), _)| of == key) else { return };
@@ -92,8 +94,9 @@ impl Gaps {
         }
     }
 
-    /// What is in neither. `whole`: the topic still holds everything that was ever published, so that what
-    /// lies before the first known number is missing, too.
+    /// Returns the numbers that are in neither the table nor the topic. If `is_complete`, the topic
+    /// still holds everything ever published, so the numbers before a key's first known one are
+    /// missing too.
     pub(crate) fn missing(self, table: &str, whole: bool) -> Vec<Missing> {
         let mut missing = Vec::new();
         for ((key, end), mut gap) in self.0 {

@@ -1,4 +1,5 @@
-//! What the record of a stored event is found by: its topic, its key and its id, in the bytes that the worker writes.
+//! Computes the fingerprint that identifies a stored event's record: a hash of its topic, key and
+//! id, as the worker encodes them.
 
 use std::borrow::Cow;
 
@@ -12,13 +13,13 @@ use crate::core::{Outbox, Source};
 use crate::stored::rows::Stored;
 use crate::stored::topic_events::{Digest, label};
 
-/// Writes of the rows of a table only what their records are found by.
+/// Computes record fingerprints for the rows of one table, without building whole records.
 pub(crate) struct Labels {
     outbox: Outbox,
     has_ids: bool,
     id: Column,
     key: Column,
-    /// Room for both.
+    /// Reusable buffers for the encoded id and key.
     made: [Vec<u8>; 2],
 }
 
@@ -38,19 +39,20 @@ impl Labels {
         }
     }
 
-    /// Whether a record can be found by its id at all.
+    /// Returns whether the table's records carry an event id by which they can be found.
     pub(crate) fn has_ids(&self) -> bool {
         self.has_ids
     }
 
-    /// Returns the columns that [`Labels::read`] needs, for a statement: key and id come first.
+    /// Returns the SQL select list that [`Fingerprinter::read`] needs: the key, the id, then the
+    /// topic columns.
     pub(crate) fn columns(&self, table: &Stored) -> Vec<String> {
         let topic = self.outbox.topic.columns().map(|column| format!("r.{}", escape_identifier(column)));
         [table.key.clone(), table.id.clone()].into_iter().chain(topic).collect()
     }
 
-    /// The topic of a row's record, and what it is found by there; `None` where it cannot be published as it is. `first`: the
-    /// place of the first of the columns.
+    /// Returns the topic and the fingerprint of a row's record, or `None` if the row is
+    /// unpublishable. `first` is the index in `row` of the first of [`Fingerprinter::columns`].
     pub(crate) fn read(&mut self, row: &Row, first: usize) -> Option<(Cow<'_, str>, Digest)> {
         let Labels { outbox, id, key, made: [made_id, made_key], .. } = self;
         let value = |at: usize| row.get::<_, Option<&[u8]>>(first + at);
@@ -65,7 +67,8 @@ impl Labels {
     }
 }
 
-/// `None`: it has no such form.
+/// Encodes a value as it would appear in a record. Returns `None` if it cannot be converted to that
+/// format.
 fn written<'a>(
     form: Form,
     column: &Column,

@@ -15,10 +15,8 @@ pub(crate) type EndOffsets = BTreeMap<String, Vec<i64>>;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Returns the high watermarks of `required` topics, and of those `optional` ones that can be described.
-///
-/// # Errors
-/// Fails if the offsets of a required topic cannot be read.
+/// Returns the high watermarks of the `required` topics, and of those `optional` topics that can be
+/// described.
 pub(crate) async fn high_watermarks(
     kafka: &Kafka,
     required: BTreeSet<String>,
@@ -39,9 +37,6 @@ pub(crate) async fn high_watermarks(
 ///
 /// A `read_committed` consumer reads only up to the last stable offset: the first offset of the oldest open transaction of any
 /// producer (Kafka's manual, consumer setting `isolation.level`). Committed records after it are hidden, too.
-///
-/// # Errors
-/// Fails if the offsets cannot be read.
 pub(crate) async fn wait_until_stable(
     kafka: &Kafka,
     mut ends: EndOffsets,
@@ -66,7 +61,8 @@ pub(crate) async fn wait_until_stable(
     open
 }
 
-/// Removes the topics that are stable from `ends`, and describes the first partition that is not.
+/// Removes the topics without open transactions from `ends`, and describes the first partition that
+/// has one.
 fn first_unstable(reader: &TopicReader, ends: &mut EndOffsets) -> Result<Option<String>> {
     let mut first = None;
     for (topic, stable) in reader.end_offsets(ends.keys(), |_, e| Err(e))? {

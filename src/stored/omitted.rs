@@ -32,10 +32,8 @@ pub(crate) struct Counts {
 }
 
 impl Counts {
-    /// Adds the rows of a table that meet a condition.
-    ///
-    /// # Errors
-    /// A usage error if the condition compares a column with a value of another type.
+    /// Counts the rows of `table` that match `condition`. A condition that compares a column with a
+    /// value of another type is a usage error.
     pub(crate) async fn add(
         &mut self,
         client: &Client,
@@ -82,7 +80,7 @@ impl Counts {
         REASONS.iter().map(|(key, _)| (*key, self.omitted.get(*key).copied().unwrap_or(0))).collect()
     }
 
-    /// Returns a line for each reason that applies.
+    /// Returns one line of output for each reason for which rows were omitted.
     pub(crate) fn omitted_lines(&self) -> String {
         let line = |(key, why): &(&str, &str)| Some(format!("omitted {}: {why}\n", self.omitted.get(*key)?));
         REASONS.iter().filter_map(line).collect()

@@ -1,8 +1,10 @@
-//! What puts the stored events of a key in order where no column is configured for it.
+//! Determines what orders the stored events of a key, and infers it if no `order` column is
+//! configured.
 //!
-//! Wanted is the order of their commits. `xmin`, `now()` and defaults of it give that in which transactions began, and a
-//! random id none. A value that is taken at the insert will do: writers of one key wait for each other's commit, at
-//! the row of what the event is about. With a cache each session takes numbers of its own from a sequence.
+//! The goal is commit order. `xmin`, `now()` and defaults based on it give the order in which
+//! transactions began, and a random id gives none. A value assigned at insert time works, because
+//! the writers of one key are serialized by the lock on the row that the event describes. A
+//! sequence with a cache does not work: each session takes its own block of numbers.
 
 use std::fmt;
 
@@ -12,26 +14,27 @@ use crate::config::TableConfig;
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 
-/// What the order of a key's events is known by.
+/// What determines the order of a key's stored events.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Order {
-    /// `order` of the table's configuration.
+    /// The column named by `order` in the table's configuration.
     Configured(String),
-    /// The same, and its default does not give the order of the commits, for this reason.
+    /// The configured `order` column, whose default does not follow commit order, and the reason
+    /// why not.
     Doubtful(String, &'static str),
-    /// A sequence or the clock fills it at the insert.
+    /// A column that a sequence or the clock fills at insert time.
     Column(String),
-    /// Its numbers.
+    /// The integer columns of a primary key that also contains the event's key column.
     PrimaryKey(Vec<String>),
-    /// The server keeps the times of commits, and can show that an event was never updated: otherwise it is that of
-    /// the update.
+    /// Commit timestamps. They require `pageinspect` to show that a row was never updated;
+    /// otherwise the timestamp would be that of the update.
     CommitTimes,
-    /// Only one event of a key can be published again.
+    /// Nothing orders the events, so at most one event per key can be republished.
     Unknown,
 }
 
 impl Order {
-    /// The columns that tell it.
+    /// Returns the names of the columns that order the events.
     pub(crate) fn columns(&self) -> &[String] {
         match self {
             Order::Configured(column) | Order::Doubtful(column, _) | Order::Column(column) => {
@@ -75,10 +78,8 @@ const BEGAN: &str = "its default is the transaction's start time, so events of o
 
 const RANDOM: &str = "its default is random";
 
-/// Finds out by the catalogs which case holds.
-///
-/// # Errors
-/// A mistake when the configured column is missing.
+/// Determines from the system catalogs what orders a table's events. Fails if the configured
+/// `order` column does not exist.
 pub(crate) async fn order_of(client: &impl GenericClient, table: &TableConfig, oid: u32) -> Result<Order> {
     let sql = "SELECT a.attname::text, k.place IS NOT NULL, a.atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype),
                       a.atttypid IN ('date'::regtype, 'timestamp'::regtype, 'timestamptz'::regtype),
@@ -104,7 +105,7 @@ pub(crate) async fn order_of(client: &impl GenericClient, table: &TableConfig, o
     let is = |row: &tokio_postgres::Row, what: usize| row.get::<_, bool>(what);
     if let Some(column) = &table.order {
         let configured = column.0.iter().find_map(|name| found.iter().find(|row| name_of(row) == *name));
-        let missing = || Error::mistake(format!("table {} has no column {column}", table.name()));
+        let missing = || Error::mistake(table.with_preset_hint(column, format!("table {} has no column {column}", table.name())));
         let row = configured.ok_or_else(missing)?;
         return Ok(match (is(row, 6), is(row, 7)) {
             (true, _) => Order::Doubtful(name_of(row), BEGAN),
@@ -112,13 +113,14 @@ pub(crate) async fn order_of(client: &impl GenericClient, table: &TableConfig, o
             _ => Order::Configured(name_of(row)),
         });
     }
-    // Sequences first: a clock may be set back.
+    // Prefer a sequence, because a clock can be set back.
     let filled = found.iter().filter(|row| is(row, 4));
     if let Some(row) = filled.max_by_key(|row| is(row, 5)) {
         return Ok(Order::Column(name_of(row)));
     }
-    // Numbers that the application gives within each key, and the times that partitions need beside them. Numbers of the
-    // whole table may come in blocks, one for each of its processes (Hibernate's pooled optimizer).
+    // Accept a primary key of the event's key, per-key integers, and any timestamps that
+    // partitioning requires. Table-wide ids do not qualify: each application process may take its
+    // own block of them (Hibernate's pooled optimizer).
     let counts_a_key = found.iter().any(|row| is(row, 1) && table.key.0.contains(&name_of(row)));
     let primary = || found.iter().filter(|row| is(row, 1) && !table.key.0.contains(&name_of(row)));
     let numbers: Vec<String> = primary().filter(|row| is(row, 2)).map(name_of).collect();

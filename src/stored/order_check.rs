@@ -1,4 +1,4 @@
-//! Makes sure that the stored events of each key can be given in their order.
+//! Checks that the stored events of each key can be read in their original order.
 
 use std::pin::pin;
 
@@ -13,21 +13,19 @@ use crate::stored::order::{Order, SET};
 use crate::stored::reading::{next, rows, text, unreadable};
 use crate::stored::rows::Stored;
 
-/// When row `r` was committed; NULL for one that was updated, or is too old. No version of a row loses the bit that an
-/// update leaves in its header (`HEAP_UPDATED`, `htup_details.h`).
+/// SQL for the commit timestamp of row `r`, or NULL if the row was updated or is too old. A row
+/// version that an update created keeps the `HEAP_UPDATED` bit in its header (`htup_details.h`).
 const COMMITTED: &str = "CASE WHEN (SELECT i.t_infomask & 8192 = 0
     FROM $SCHEMA.heap_page_items($SCHEMA.get_raw_page(r.tableoid::regclass::text, 'main', (r.ctid::text::point)[0]::bigint)) i
     WHERE i.lp = (r.ctid::text::point)[1]) THEN pg_xact_commit_timestamp(r.xmin)::text END";
 
-/// So many keys are named.
+/// The maximum number of keys that the error message lists.
 const NAMED: usize = 5;
 
 impl Stored {
-    /// Makes sure that [`Stored::select`] gives the events of each key in their order. An event counts when it meets the
-    /// condition and `is_wanted` says so of its key and id.
-    ///
-    /// # Errors
-    /// A mistake that names keys with several events of which nothing tells the order.
+    /// Checks that [`StoredTable::select`] returns each key's events in order. Only rows that match
+    /// `condition`, and whose key and id `is_wanted` accepts, are considered. The error lists keys
+    /// that have several events in an unknown order.
     pub(crate) async fn check_order(
         &self,
         config: &Config,
@@ -37,7 +35,7 @@ impl Stored {
     ) -> Result<()> {
         let place = match &self.known_by {
             Order::Configured(_) => return Ok(()),
-            // The application may fill it with something better.
+            // Only a warning: the application may supply better values than the default.
             Order::Doubtful(..) => {
                 tracing::warn!("table {}: {}", self.name, self.known_by);
                 return Ok(());
@@ -55,7 +53,8 @@ impl Stored {
         self.look_at_order(transaction, &place, condition, is_wanted).await
     }
 
-    /// Whether the server sees to it that no two events of a key share their place.
+    /// Returns whether a unique index guarantees that no two events of a key have the same order
+    /// value.
     async fn is_unique(&self, client: &impl GenericClient) -> Result<bool> {
         let sql = "SELECT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = $1 AND i.indisunique AND i.indpred IS NULL AND i.indexprs IS NULL
                      AND (SELECT bool_and(a.attnotnull AND a.attname::text = ANY ($2::text[])) FROM pg_attribute a
@@ -65,7 +64,8 @@ impl Stored {
         Ok(client.query_one(sql, &[&self.oid, &columns]).await.map_err(unreadable)?.get(0))
     }
 
-    /// Only an extension shows the headers of rows: it is made in a transaction that sees the same, and is rolled back.
+    /// Checks the order by commit timestamps. Row headers need `pageinspect`, which is created in a
+    /// second transaction that shares the snapshot and is rolled back.
     async fn check_times(
         &self,
         config: &Config,
@@ -89,7 +89,8 @@ impl Stored {
         self.look_at_order(&same, &COMMITTED.replace("$SCHEMA", &schema), condition, is_wanted).await
     }
 
-    /// `place`: what no two events of a key may share; NULL where it is not known.
+    /// Fails if a key has several events and their values of the SQL expression `sort_key` are
+    /// equal or NULL.
     async fn look_at_order(
         &self,
         transaction: &Transaction<'_>,

@@ -32,16 +32,17 @@ mod resend;
 
 use resend::{QueuedRow, Resend};
 
-/// A topic that was just made is not known to every broker.
+/// How long to wait for the brokers to learn of a newly created topic.
 const MADE: Duration = Duration::from_secs(30);
-/// How long Kafka may say nothing before that is told.
+/// How long to wait for Kafka before printing a note about the delay.
 const SILENCE: Duration = Duration::from_secs(10);
 
-/// With a rate, so much lost time is made up for.
+/// The longest delay that the rate limiter compensates for by sending faster.
 const MAKE_UP: Duration = Duration::from_millis(100);
 
-/// A producer for stored rows. With `delivery = "exactly_once"` it fences off others of the same purpose, once it is used; that
-/// of the stream is "".
+/// Creates a producer for stored rows. With `delivery = "exactly_once"`, `purpose` is appended to
+/// its `transactional.id`, so on first use it fences other producers with that purpose. The
+/// worker's purpose is "".
 pub(crate) async fn producer(
     config: &Config,
     client: &Client,
@@ -63,25 +64,25 @@ pub(crate) struct Publisher {
     began: Instant,
     /// The number of rows that were sent or parked.
     rows: u64,
-    /// The tables, and the topics that are known so far.
+    /// The outbox tables, and the topics that have been resolved so far.
     sources: Sources,
-    /// By table OID.
+    /// The row format of each table, by table OID.
     formats: BTreeMap<u32, Arc<RowFormat>>,
     /// Topics that cannot be created, each with the reason.
     rejected_topics: Vec<(String, String)>,
     resend: Resend,
-    /// Rows are routed, but not sent.
+    /// Whether rows are only routed, to find unpublishable ones, and not sent.
     only_checks: bool,
     placed: BTreeMap<String, i32>,
     reports: Vec<Report>,
-    /// With `delivery = "exactly_once"`: whether others are fenced off.
+    /// Whether other producers have been fenced yet. `None` unless `delivery = "exactly_once"`.
     fenced: Option<bool>,
-    /// Least time between two events, and when the next one may go.
+    /// The rate limit: the minimum interval between events, and when the next one is due.
     pace: Option<(Duration, Instant)>,
 }
 
 impl Publisher {
-    /// `rate`: events a second at most.
+    /// Creates a publisher that sends at most `rate` events per second.
     pub(crate) fn new(config: &Config, sources: Sources, mut producer: Producer, rate: Option<u32>) -> Self {
         let began = Instant::now();
         Publisher {
@@ -102,17 +103,15 @@ impl Publisher {
         }
     }
 
-    /// Hands over one row, as soon as there is room for it.
-    ///
-    /// # Errors
-    /// A refusal when it can never be published, a wait when Kafka's producer gave up.
+    /// Sends one row as soon as the in-flight window has capacity. Returns a refusal if the event
+    /// is unpublishable, and a transient error if the producer failed.
     pub(crate) async fn publish(&mut self, table: &Stored, row: &Row) -> Result<()> {
         let mut insert = Vec::new();
         table.insert(row, &mut insert);
         self.publish_encoded(table, insert).await
     }
 
-    /// Works like [`Publisher::publish`], for the output of [`Stored::insert`].
+    /// Works like [`Publisher::publish`], for a row encoded by [`StoredTable::insert`].
     pub(crate) async fn publish_encoded(&mut self, table: &Stored, insert: Vec<u8>) -> Result<()> {
         self.keep_pace().await;
         if !self.formats.contains_key(&table.oid) {
@@ -138,8 +137,9 @@ impl Publisher {
         })
     }
 
-    /// Publishes parked copies, in one Kafka transaction with `witness` if there are transactions, and waits until they are
-    /// acknowledged. Returns how many are delivered, from the first on, also after an error. Nothing is resent.
+    /// Publishes parked events and waits for their acknowledgement, without resending. If Kafka
+    /// transactions are used, the events and `witness` share one. Returns how many leading events
+    /// were delivered, even after an error.
     pub(crate) async fn publish_parked(
         &mut self,
         parked: &[Parked],
@@ -147,7 +147,8 @@ impl Publisher {
     ) -> (usize, Result<()>) {
         let before = self.rows;
         let mut result = self.submit_parked(parked).await;
-        // After an error, a Kafka transaction is left uncommitted; without one, the earlier events are on their way.
+        // After an error, a Kafka transaction is left uncommitted. Without one, the earlier events
+        // are already in flight and are awaited.
         if result.is_ok() || self.fenced.is_none() {
             result = result.and(self.wait(Goal::Drained, witness).await);
         }
@@ -165,13 +166,14 @@ impl Publisher {
         Ok(())
     }
 
-    /// Commits the Kafka transaction if it has lasted long enough. Call it now and then while nothing is published, or the broker
-    /// aborts the transaction.
+    /// Commits the Kafka transaction if it has been open long enough. Call this periodically while
+    /// nothing is published, or the broker aborts the transaction.
     pub(crate) async fn commit_in_time(&mut self) -> Result<()> {
         if self.driver.window.is_commit_due(self.began.elapsed()) { self.settle().await } else { Ok(()) }
     }
 
-    /// Fences others off, before the first event.
+    /// Fences other producers with the same `transactional.id`, unless that is already done. It
+    /// must precede the first event.
     pub(crate) async fn fence(&mut self) -> Result<()> {
         if self.fenced == Some(false) {
             let mut fence = std::pin::pin!(self.producer.fence());
@@ -216,7 +218,7 @@ impl Publisher {
                 }
             }
         };
-        self.take_reports()?; // what it refuses is told there
+        self.take_reports()?; // delivery reports explain a rejection better than the commit error
         if done? == Committed::NeedsNewEpoch {
             self.producer.replace_client(&self.config.kafka)?;
             self.fenced = Some(false);
@@ -225,7 +227,8 @@ impl Publisher {
         Ok(())
     }
 
-    /// Waits for `room`, and submits a row that is encoded as pgoutput's Insert. Returns the event if it is set aside.
+    /// Waits for the goal `room`, then submits a row that is encoded as a pgoutput Insert message.
+    /// Returns the event if it was quarantined.
     async fn submit(
         &mut self,
         format: &RowFormat,
@@ -266,15 +269,13 @@ impl Publisher {
         Ok(aside)
     }
 
-    /// Returns whether more can be published, which is not so after a failed delivery.
+    /// Returns whether more events can be published, which is false after a failed delivery.
     pub(crate) fn is_at_work(&self) -> bool {
         !self.driver.has_failed()
     }
 
-    /// Asks for topics together, and places their keys as the worker does.
-    ///
-    /// # Errors
-    /// A wait that names one that is missing.
+    /// Resolves new topics in one batch, and records their partition counts as the worker does.
+    /// Returns a transient error if a topic does not exist and cannot be created.
     pub(crate) async fn meet(&mut self, topics: BTreeSet<String>) -> Result<()> {
         let (config, named) = (&self.config, self.config.topics());
         let is_new = |topic: &String| !named.contains(topic) && !self.placed.contains_key(topic);
@@ -318,7 +319,8 @@ impl Publisher {
         Ok(())
     }
 
-    /// Over how many partitions the keys of the topics that were met are placed.
+    /// Returns the partition count that the partitioner uses for each topic that
+    /// [`Publisher::add_topics`] resolved.
     pub(crate) fn placed(&self) -> &BTreeMap<String, i32> {
         &self.placed
     }
@@ -337,7 +339,7 @@ impl Publisher {
         self.rows
     }
 
-    /// Number of rows of which all are acknowledged, and those before them.
+    /// Returns the number of leading rows that have all been acknowledged.
     pub(crate) fn acknowledged(&self) -> u64 {
         self.driver.progress().front().map_or(self.rows, |oldest| u64::from(oldest.place.commit_lsn) - 1)
     }
@@ -345,11 +347,11 @@ impl Publisher {
     async fn keep_pace(&mut self) {
         let Some((pause, due)) = &mut self.pace else { return };
         let now = Instant::now();
-        // Timers have a resolution of a millisecond: a few events go at a time.
+        // Timers have a resolution of one millisecond, so a few events are sent at a time.
         if *due > now + Duration::from_millis(2) {
             sleep_until(*due).await;
         }
-        // What was missed by sleeping too long is made up for, a long wait is not.
+        // Compensate for oversleeping, but not for a long stall.
         *due = (*due).max(now - MAKE_UP) + *pause;
     }
 
@@ -369,7 +371,7 @@ impl Publisher {
     }
 }
 
-/// Without a producer, the driver has neither limits nor Kafka transactions.
+/// Creates a driver. Without a producer it has no in-flight limits and uses no Kafka transactions.
 fn new_driver(
     config: &Config,
     sources: &Sources,
@@ -395,7 +397,7 @@ fn new_driver(
     driver
 }
 
-/// Asks for topics together; makes those that are missing where the configuration wants that.
+/// Fetches the metadata of `topics`, and creates the missing ones if `kafka.new_topics` is set.
 async fn ask(config: &Config, topics: Vec<String>) -> Result<Preflight> {
     let waiting = Waiting::new(MADE);
     loop {
@@ -424,7 +426,7 @@ fn failed(fault: Fault, producer: &Producer) -> Error {
     }
 }
 
-/// Its detail names the event.
+/// Returns the refusal for an unpublishable event. Its JSON detail identifies the event.
 fn poisoned(poison: &Poison) -> Error {
     let Poison { event_id, table, key, why, .. } = poison;
     let (id, key) = (quote::value(event_id), quote::value(key.as_deref().unwrap_or("NULL")));

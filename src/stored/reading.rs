@@ -1,4 +1,4 @@
-//! Reads stored rows as the stream would send them.
+//! Reads stored rows in the text format that logical replication would send.
 
 use std::pin::Pin;
 
@@ -8,7 +8,7 @@ use tokio_postgres::{GenericClient, Row, RowStream, Transaction};
 use crate::error::{Error, Result};
 use crate::postgres::{rows_as_streamed, sql_error};
 
-/// Runs a statement without parameters; its rows come one by one, as fast as they are taken.
+/// Runs a query without parameters, and streams its rows at the pace of the caller.
 pub(crate) async fn rows(client: &Transaction<'_>, sql: &str) -> Result<RowStream> {
     rows_as_streamed(client, sql).await.map_err(unreadable)
 }
@@ -21,7 +21,8 @@ pub(crate) fn unreadable(e: tokio_postgres::Error) -> Error {
     sql_error("could not read the outbox table", e)
 }
 
-/// Reading goes at the pace of Kafka: no limit of the server's may end it.
+/// Disables the server's timeouts for this transaction, because rows are read only as fast as Kafka
+/// accepts them.
 pub(crate) async fn without_limits(client: &impl GenericClient) -> Result<()> {
     let sql = "SELECT set_config(name, '0', true) FROM pg_settings
                WHERE name IN ('statement_timeout', 'idle_in_transaction_session_timeout', 'transaction_timeout')";
@@ -29,8 +30,8 @@ pub(crate) async fn without_limits(client: &impl GenericClient) -> Result<()> {
     Ok(())
 }
 
-/// The bytes that the server would send of a value: those of the type's own output function, which a
-/// cast to text does not always give (boolean, inet, char). NULL stays NULL.
+/// Returns SQL for the bytes that pgoutput would send for `value`. They come from the type's output
+/// function, from which a cast to text can differ (boolean, inet, char). NULL stays NULL.
 pub(crate) fn text(value: &str) -> String {
     format!("CASE WHEN {value} IS DISTINCT FROM NULL THEN textsend(format('%s', {value})) END")
 }

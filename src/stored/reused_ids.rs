@@ -1,6 +1,7 @@
 //! Finds the ids that a database issues a second time after it has lost published events, and explains how to stop that.
 //!
-//! A sequence goes back with the database. The new events are published, but a consumer that deduplicates by id drops them.
+//! A failover or a restore rewinds sequences with the rest of the database. The new events are
+//! published, but a consumer that deduplicates by id drops them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -34,15 +35,15 @@ const RANGES_SHOWN: usize = 50;
 pub(crate) struct NumberedTable {
     table: TableConfig,
     id_column: String,
-    /// The columns of key and payload, if a record has their text unchanged.
+    /// The names of the key and payload columns, if records contain their text unchanged.
     content_columns: Option<[String; 2]>,
     sequence: Option<Sequence>,
 }
 
-/// A row that might be newer than a fork.
+/// A row that might have been written after a fork in the database's history.
 struct NewRow {
     xid: i64,
-    /// `None` if it cannot be compared with a record.
+    /// A hash of the key and payload, or `None` if they cannot be compared with a record.
     content: Option<Digest>,
 }
 
@@ -53,13 +54,13 @@ fn content(key: Option<&[u8]>, payload: Option<&[u8]>) -> Digest {
 /// The new rows of all tables, by id and table index.
 type NewRows = BTreeMap<(i64, usize), NewRow>;
 
-/// What the topics hold of the ids of one table's new rows.
+/// The result of searching the topics for the ids of one table's new rows.
 #[derive(Clone, Default)]
 struct Scan {
     matching: BTreeSet<i64>,
     /// The matching ids for which a record has another key or payload than the row.
     differing: BTreeSet<i64>,
-    /// The last id of all records that are older than a fork.
+    /// The furthest id, in the sequence's direction, among the records published before a fork.
     last: Option<i64>,
     /// Why a topic could not be read.
     error: Option<String>,
@@ -67,7 +68,7 @@ struct Scan {
 
 struct Sequence {
     oid: u32,
-    /// Qualified and quoted.
+    /// The sequence's name, schema-qualified and quoted.
     name: String,
     ascends: bool,
 }
@@ -118,7 +119,8 @@ pub(crate) async fn numbered_tables(client: &Client, config: &Config) -> Result<
     Ok(numbered)
 }
 
-/// Returns the topics of the cluster that a column can lead to. The database does not know those that only the lost history used.
+/// Returns the cluster's topics that match a topic pattern with a column in it. The database does
+/// not know the topics that only the lost history used.
 pub(crate) async fn routed_topics(config: &Config) -> Result<BTreeSet<String>> {
     let patterns: Vec<_> =
         config.tables.iter().map(|table| &table.topic).filter(|topic| topic.fixed().is_none()).collect();
@@ -137,19 +139,21 @@ pub(crate) async fn routed_topics(config: &Config) -> Result<BTreeSet<String>> {
         .collect())
 }
 
-/// What was found for one table.
+/// The reused event ids that were found for one table.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct ReusedIds {
     pub table: String,
-    /// Published events are known to be lost.
+    /// Whether the database is known to have lost published events.
     pub is_certain: bool,
-    /// Ids of new rows that an older record with another key or payload has, too, as inclusive ranges.
+    /// Ids of new rows that also occur in an older record with a different key or payload, as
+    /// inclusive ranges.
     pub ids: Vec<(i64, i64)>,
-    /// The same where no difference is known. The record might be the row's own, published just before the failure.
+    /// Ids of new rows that also occur in an older record with no known difference. That record
+    /// might be the row's own, published just before the failure.
     pub possible_ids: Vec<(i64, i64)>,
     /// The id that the sequence must pass.
     pub last_published_id: Option<i64>,
-    /// The sequence has not reached that id yet.
+    /// Whether the sequence has yet to reach `last_published_id`.
     pub is_sequence_behind: bool,
     /// The statement that advances the sequence; `None` if the column has none.
     pub setval: Option<String>,
@@ -160,7 +164,7 @@ pub(crate) struct ReusedIds {
 /// Compares the rows that are newer than a fork with the records that are older, reading each topic once. A missing privilege or
 /// an unavailable server makes a result incomplete.
 ///
-/// `since`: no record of a lost history is older.
+/// `since` is a time before which no record of the lost history was published.
 pub(crate) async fn find_reused_ids(
     config: &Config,
     tables: Vec<NumberedTable>,
@@ -204,7 +208,8 @@ pub(crate) async fn find_reused_ids(
 }
 
 impl NumberedTable {
-    /// Adds the rows that might be newer than a fork. `at`: the index of this table.
+    /// Adds the rows that might have been written after a fork to `new`. `at` is the index of this
+    /// table.
     async fn add_new_rows(
         &self,
         client: &mut Client,
@@ -233,10 +238,10 @@ impl NumberedTable {
     }
 }
 
-/// The tables that can lead to one topic and write their ids in the same way.
+/// The tables that can be routed to one topic and encode their ids in the same way.
 struct Writers<'a> {
     first: &'a TableConfig,
-    /// Their indexes.
+    /// The indexes of the tables in the group.
     tables: BTreeSet<usize>,
     has_column_timestamps: bool,
     /// The lowest and the highest id of the records that are older than a fork.

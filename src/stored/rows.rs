@@ -1,9 +1,9 @@
-//! Stored rows as the stream would bring them: for `recover` and `backfill`, which publish from the
-//! tables.
+//! Reads outbox rows for `recover` and `backfill`, which publish from the tables instead of the
+//! WAL.
 //!
-//! Each row becomes the pgoutput message that the server would have sent, and takes the worker's own
-//! way through relay, line and producer. So its record is the same, the window bounds memory, and after
-//! a failed delivery nothing else is sent.
+//! Each row is encoded as the pgoutput message that the server would have sent, and passes through
+//! the same driver and producer as a streamed event. Its record is therefore identical, the
+//! in-flight window bounds memory, and nothing more is sent after a failed delivery.
 
 use std::collections::HashSet;
 
@@ -25,48 +25,49 @@ use crate::stored::order::{Order, order_of};
 use crate::stored::reading::{text, unreadable};
 use crate::stored::topic_events::Name;
 
-/// An outbox table that is read back.
+/// An outbox table whose rows are read with SQL, with the SQL fragments for doing so.
 pub(crate) struct Stored {
-    /// As configured and in messages.
+    /// The table's name, as it is configured and shown in messages.
     pub name: String,
     pub topic: TopicPattern,
     pub oid: u32,
-    /// For statements, in which a row of the table is `r`.
+    /// The FROM item for queries, which gives the table the alias `r`.
     pub from: String,
     pub id: String,
-    /// For a cast.
+    /// The SQL type of the id column, for casts.
     pub id_type: String,
     pub key: String,
-    /// What puts the events of a key in order; see [`Stored::check_order`].
+    /// The SQL expressions that order the events of a key; see [`StoredTable::check_order`].
     pub order: Vec<String>,
     pub known_by: Order,
-    /// The header that tells the number of an event, where the events of a key are numbered one by one.
+    /// The record header that carries an event's number, if each key's events are numbered
+    /// consecutively.
     pub number_header: Option<String>,
     pub schema: String,
     pub table: String,
     pub columns: Vec<Column>,
     pub id_at: usize,
     pub key_at: usize,
-    /// What the column without a name holds in every row.
+    /// A constant value that is appended to every row as an unnamed column, such as the id of a
+    /// backfill run.
     pub mark: Option<String>,
-    /// The condition that the slot never had to stream a row.
+    /// The SQL condition for a row that is recorded as one that the slot never had to stream.
     pub on_record: String,
-    /// Tells the rows of pollers; `None`: there are none.
+    /// The ownership column that marks poller-owned rows, or `None` if the table has no pollers.
     pub shared: Option<OwnerColumn>,
-    /// Ids of events that are not for us to publish: an operator has left them out, or they are set aside.
+    /// Ids of events that must not be published, because an operator skipped them or they are
+    /// quarantined.
     pub skipped: HashSet<String>,
-    /// Ids of events that the server cannot send, in the database's encoding.
+    /// Ids, in the database's encoding, of events that the server cannot convert to UTF-8.
     pub left_out: Vec<Vec<u8>>,
 }
 
-/// `pg_type.dat`: int8, int2, int4.
+/// The type OIDs of int8, int2 and int4 (`pg_type.dat`).
 const INTEGERS: [u32; 3] = [20, 21, 23];
 
 impl Stored {
-    /// Looks the configured columns up.
-    ///
-    /// # Errors
-    /// A mistake when a column is missing.
+    /// Looks up the table's configured columns, its ownership column, and its skipped and
+    /// quarantined events. Fails if a column does not exist.
     pub(crate) async fn read(
         client: &impl GenericClient,
         slot: &str,
@@ -80,7 +81,8 @@ impl Stored {
         Ok(Stored { shared: OwnerColumn::of(client, oid).await?, skipped, ..described })
     }
 
-    /// Reads only the catalogs, so it works before schema `outbox_tailer` exists. No event counts as skipped.
+    /// Works like [`StoredTable::read`], but reads only the system catalogs, so it works before
+    /// schema `outbox_tailer` exists. No event counts as skipped.
     pub(crate) async fn describe(
         client: &impl GenericClient,
         slot: &str,
@@ -97,7 +99,7 @@ impl Stored {
         let find = |column: &ColumnName| {
             let place = |name: &String| found.iter().position(|row| row.get::<_, &str>(0) == name);
             let at = column.0.iter().find_map(place);
-            at.ok_or_else(|| Error::mistake(format!("table {name} has no column {column}")))
+            at.ok_or_else(|| Error::mistake(table.with_preset_hint(column, format!("table {name} has no column {column}"))))
         };
         let quoted = |at: usize| format!("r.{}", escape_identifier(found[at].get(0)));
         let mut wanted = table
@@ -114,7 +116,8 @@ impl Stored {
             Order::CommitTimes => vec!["pg_xact_commit_timestamp(r.xmin)".to_owned()],
             known_by => known_by.columns().iter().map(|c| format!("r.{}", escape_identifier(c))).collect(),
         };
-        // Numbers that are unique in the whole table have gaps in each key.
+        // A column that is unique across the table is not a per-key counter: every key would have
+        // gaps.
         let counts = |at: usize| INTEGERS.contains(&found[at].get(1)) && !found[at].get::<_, bool>(2);
         let number = table.order.as_ref().map(find).transpose()?.filter(|at| counts(*at));
         let number_header = number.and_then(|at| {
@@ -151,7 +154,8 @@ impl Stored {
         })
     }
 
-    /// Only the rows that the slot carries; the others are another's to publish.
+    /// Restricts the table to the rows that pass the publication's row filters. Other rows are not
+    /// this worker's to publish.
     pub(crate) fn carried(mut self, filters: &RowFilters) -> Self {
         self.from = format!(
             "(SELECT r.xmin, r.tableoid, r.ctid, r.* FROM {} WHERE {}) r",
@@ -161,7 +165,7 @@ impl Stored {
         self
     }
 
-    /// Whether events of both may be in one topic.
+    /// Returns whether events of this table and of `other` can be routed to the same topic.
     pub(crate) fn may_share(&self, other: &Stored) -> bool {
         match (self.topic.fixed(), other.topic.fixed()) {
             (Some(topic), _) => other.topic.may_be(topic),
@@ -170,24 +174,25 @@ impl Stored {
         }
     }
 
-    /// Each event is taken for one of a key of its own: they have no order, and their ids tell how far one has come.
+    /// Treats each event's id as its key, for events that have no order. The ids then track the
+    /// progress of a scan.
     #[must_use]
     pub(crate) fn keyless(self) -> Self {
         Stored { key: self.id.clone(), key_at: self.id_at, ..self }
     }
 
-    /// Gives every row one value more, in a column that has no name.
+    /// Appends `value` to every row, as an unnamed column.
     pub(crate) fn mark(&mut self, value: String) {
         self.mark = Some(value);
     }
 
-    /// Selects the rows that meet a condition: the events of one key after those of the other, in order.
+    /// Returns a query for the rows that match `condition`, grouped by key and in event order.
     pub(crate) fn select(&self, condition: &str) -> String {
         let columns = self.columns.iter().map(|c| text(&format!("r.{}", escape_identifier(&c.name))));
         self.in_order(&columns.collect::<Vec<_>>().join(", "), &self.without_left_out(condition))
     }
 
-    /// Extends a condition so that it excludes the rows that the server cannot send.
+    /// Extends `condition` so that it excludes the rows that the server cannot convert to UTF-8.
     pub(crate) fn without_left_out(&self, condition: &str) -> String {
         if self.left_out.is_empty() {
             return condition.to_owned();
@@ -198,16 +203,17 @@ impl Stored {
         format!("{condition} AND {stored} NOT IN ({})", ids.join(", "))
     }
 
-    /// The same with these columns.
+    /// Returns a query for `columns` of the rows that match `condition`, grouped by key and in
+    /// event order.
     pub(crate) fn in_order(&self, columns: &str, condition: &str) -> String {
-        // The id makes the order the same each time where two events share the number.
+        // The id makes the order deterministic if two events have the same order value.
         let order: Vec<&str> =
             [&self.key].into_iter().chain(&self.order).chain([&self.id]).map(String::as_str).collect();
         format!("SELECT {columns} FROM {} WHERE {condition} ORDER BY {}", self.from, order.join(", "))
     }
 
-    /// Tells by the ids of the rows whether the table holds the same as at another time, in whatever order, on
-    /// whatever server.
+    /// Returns a checksum of the rows' ids. It is independent of row order and server, so it shows
+    /// whether the table holds the same rows as at another time.
     pub(crate) async fn sum(&self, client: &impl GenericClient) -> Result<String> {
         let sql = format!(
             "SELECT count(*) || '/' || coalesce(sum(hashtextextended(format('%s', {}), 0)), 0) FROM {}",
@@ -216,13 +222,15 @@ impl Stored {
         Ok(client.query_one(&sql, &[]).await.map_err(unreadable)?.get(0))
     }
 
-    /// The condition, in this transaction, for the rows that made up such a sum: the others were written since.
-    /// `None`: some of them are gone, or were changed after others had been written.
+    /// Returns a SQL condition, valid in this transaction, for the rows that an earlier checksum
+    /// covered; all other rows were written later. Returns `None` if some covered rows were
+    /// deleted, or were updated after newer rows were written.
     pub(crate) async fn summed(&self, transaction: &Transaction<'_>, sum: &str) -> Result<Option<String>> {
         if sum == "0/0" {
             return Ok(Some("false".to_owned()));
         }
-        // How many transactions ago each was written; restored rows are older than new ones, too.
+        // Rows are grouped by transaction age. Restored rows are also older than newly written
+        // ones.
         let sql = format!(
             "SELECT age FROM (
                SELECT age, sum(rows) OVER older || '/' || sum(ids) OVER older AS sum FROM (
@@ -236,12 +244,13 @@ impl Stored {
         Ok(found.map(|row| format!("age(r.xmin) >= {}", row.get::<_, i32>(0))))
     }
 
-    /// Whether the event is left out, or set aside.
+    /// Returns whether the event was skipped by an operator or is quarantined.
     pub(crate) fn is_skipped(&self, id: &[u8]) -> bool {
         !self.skipped.is_empty() && self.skipped.contains(&*String::from_utf8_lossy(id))
     }
 
-    /// Names the event of a row, in which key and id stand from `first` on; `None` without an id.
+    /// Returns the identity of a row's event, or `None` if its id is NULL. The key is at index
+    /// `first`, followed by the id.
     pub(crate) fn name_in<'a>(&self, row: &'a Row, first: usize) -> Option<Name<'a>> {
         let key = row.get::<_, Option<&[u8]>>(first).unwrap_or_default();
         Some(Name { table: self.oid, key, id: row.get::<_, Option<&[u8]>>(first + 1)? })
@@ -255,14 +264,15 @@ impl Stored {
         row.get(self.key_at)
     }
 
-    /// As the server describes the table before its first row.
+    /// Returns the pgoutput Relation message that the server would send before the table's first
+    /// row.
     pub(crate) fn relation(&self) -> Relation {
         let mut columns = self.columns.clone();
         columns.extend(self.mark.iter().map(|_| Column { name: String::new(), type_oid: 0 }));
         Relation { oid: self.oid, schema: self.schema.clone(), name: self.table.clone(), columns }
     }
 
-    /// Returns the values of a row, in the order of [`Stored::relation`].
+    /// Returns the values of a row, in the column order of [`StoredTable::relation`].
     pub(crate) fn values<'a>(&'a self, row: &'a Row) -> Vec<Option<&'a [u8]>> {
         let columns = (0..self.columns.len()).map(|at| row.get(at));
         columns.chain(self.mark.iter().map(|mark| Some(mark.as_bytes()))).collect()

@@ -1,4 +1,5 @@
-//! What a slot still brings, and, of the stored rows, those that it does not.
+//! Lists the events that a replication slot has yet to deliver, and records the stored rows that it
+//! never will.
 
 use std::collections::BTreeMap;
 
@@ -21,11 +22,11 @@ use crate::state::heap::Heap;
 use crate::state::{not_streamed, schema};
 use crate::stored::reading::without_limits;
 
-/// Messages that are taken at a time.
+/// The number of pgoutput messages that are fetched at a time.
 const PORTION: i32 = 10_000;
 
-/// The rows that are stored, and the events that the slot brings. The planner knows nothing of them yet, and would
-/// sort both.
+/// Creates temporary tables for the ids of the stored rows and of the slot's pending events. Merge
+/// joins are disabled because the planner has no statistics for these tables and would sort both.
 const STORED_AND_COMING: &str = "
 SET LOCAL enable_mergejoin = off;
 CREATE TEMPORARY TABLE stored (table_oid oid, event_id text) ON COMMIT DROP;
@@ -33,15 +34,12 @@ CREATE TEMPORARY TABLE coming (table_oid oid, event_id text) ON COMMIT DROP";
 
 pub(crate) use crate::stored::catch_up::wait_until_published;
 
-/// An event that is still to come: the table's OID and its id, as the stream prints it.
+/// An event that the slot has yet to deliver: its table's OID and its id, as pgoutput prints it.
 pub(crate) type Coming = (u32, String);
 
-/// Gives all events that the slot brings from `from` on to `take`, in portions; their number at the end.
-/// Nothing is taken out of the slot, which nobody else may be using.
-///
-/// # Errors
-/// A refusal when the slot skips commits after `from`, so that the number would be too low; else by SQLSTATE, and what
-/// `take` says.
+/// Passes the slot's events from LSN `from` on to `take`, in batches, and returns their number. It
+/// only peeks, but the slot must be inactive. Returns a refusal if the slot skips commits after
+/// `from`, which would make the number too low.
 pub(crate) async fn events(
     client: &mut Client,
     config: &Config,
@@ -65,8 +63,8 @@ async fn decoded_events(
 ) -> Result<u64> {
     let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
     let failed = |e| sql_error(&format!("could not peek at the changes in replication slot {slot}"), e);
-    // A commit that waited for no disk is visible before it can be decoded; the next one that does takes
-    // it along.
+    // An asynchronous commit is visible before it can be decoded. A synchronous commit flushes it
+    // to the WAL on disk.
     schema::flush_log(client).await.map_err(failed)?;
     let transaction = client.transaction().await.map_err(failed)?;
     without_limits(&transaction).await?;
@@ -90,12 +88,12 @@ async fn decoded_events(
     }
 }
 
-/// Finds the ids of inserted events in the messages of the stream.
+/// Extracts the ids of inserted events from pgoutput messages.
 struct Inserts<'a> {
     tables: BTreeMap<u32, &'a ColumnName>,
-    /// Where the id is in the rows of a table.
+    /// The index of the id column, by table OID.
     ids: BTreeMap<u32, usize>,
-    /// Whether the present transaction is committed after `from`.
+    /// Whether the current transaction committed at or after `from`.
     counts: bool,
     from: Lsn,
 }
@@ -126,7 +124,8 @@ impl Inserts<'_> {
     }
 }
 
-/// Keeps what the slot brings from `from` on in `pg_temp.coming`, as long as the transaction lasts.
+/// Stores the ids of the slot's events from LSN `from` on in the temporary table `pg_temp.coming`,
+/// until the transaction ends.
 pub(crate) async fn keep(
     transaction: &Transaction<'_>,
     reader: &mut Client,
@@ -158,11 +157,11 @@ async fn fill(
     .map(drop)
 }
 
-/// Puts on record every stored row of the slot's that nobody will publish: that is not proven to be
-/// delivered, and that the slot does not bring from `from` on. `None`: nothing that is stored now will
-/// come. Gives their number.
+/// Records the stored rows that will never be published, and returns their number: those that are
+/// neither proven delivered nor pending in the slot from LSN `from` on. If `from` is `None`, no
+/// stored row is pending.
 ///
-/// Of both there may be millions, so they are compared all at once.
+/// Both sets can hold millions of rows, so they are compared in one statement.
 pub(crate) async fn record_rest(
     transaction: &Transaction<'_>,
     reader: &mut Client,
@@ -185,7 +184,7 @@ pub(crate) async fn record_rest(
                 }
                 _ => ("true".to_owned(), Vec::new()),
             };
-            // Those of pollers are not for us to publish.
+            // Poller-owned rows are not the worker's to publish.
             let ours = heap.shared.as_ref().map_or("true".to_owned(), OwnerColumn::is_ours);
             let look = format!(
                 "INSERT INTO pg_temp.stored
@@ -198,13 +197,14 @@ pub(crate) async fn record_rest(
             stored += transaction.execute(&look, &parameters).await.map_err(failed)?;
         }
     }
-    // Only after the look at the rows: what was committed before it is in the slot's log by now.
+    // Read the slot only after the rows, so that it includes every commit that the scan of the rows
+    // saw.
     if let Some(from) = from.filter(|_| stored > 0) {
         fill(transaction, reader, config, now, from).await?;
     }
     not_streamed::take_off(transaction, slot, "pg_temp.coming").await.map_err(failed)?;
     let rest = "SELECT table_oid, event_id FROM pg_temp.stored s
                 WHERE NOT EXISTS (SELECT FROM pg_temp.coming c WHERE c.table_oid = s.table_oid AND c.event_id = s.event_id)
-                ORDER BY table_oid, event_id"; // as the index has them: four times as fast
+                ORDER BY table_oid, event_id"; // inserting in index order is four times as fast
     not_streamed::record(transaction, slot, rest).await.map_err(failed)
 }

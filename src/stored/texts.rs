@@ -1,5 +1,6 @@
-//! Stored texts without a form in UTF-8. One of them would end the read of a whole table, so they are looked for
-//! before anything is published, where the database has another encoding.
+//! Finds stored values that cannot be converted to UTF-8, in a database with another encoding. One
+//! such value would abort the read of a whole table, so they are found before anything is
+//! published.
 
 use std::pin::pin;
 
@@ -16,7 +17,7 @@ use crate::postgres::encoding::{AS_STORED_SQL, Encoding};
 use crate::stored::reading::{next, text, unreadable, without_limits};
 use crate::stored::rows::Stored;
 
-/// An event that cannot be published for one of its columns.
+/// An event that is unpublishable because one of its columns cannot be converted to UTF-8.
 pub(crate) struct Odd {
     pub id: String,
     /// The id in the database's encoding.
@@ -39,7 +40,8 @@ impl Odd {
 }
 
 impl Stored {
-    /// Those among the rows that meet a condition.
+    /// Returns the events, among the rows that match `condition`, that cannot be converted to
+    /// UTF-8.
     pub(crate) async fn odd(
         &self,
         config: &Config,
@@ -72,8 +74,8 @@ impl Stored {
         Ok(odd)
     }
 
-    /// Works like [`Stored::select`], but includes the rows that are left out, with their values in the database's encoding. A
-    /// further column says whether a row is one of those.
+    /// Works like [`StoredTable::select`], but includes the rows that cannot be converted to UTF-8,
+    /// with their values in the database's encoding. An extra boolean column marks those rows.
     pub(crate) fn select_with_left_out(&self, condition: &str) -> String {
         if self.left_out.is_empty() {
             return self.select(condition);
@@ -91,7 +93,7 @@ impl Stored {
         self.in_order(&columns, &format!("({condition}) OR {is_left_out}"))
     }
 
-    /// The event is not read any more.
+    /// Excludes an event from later reads of the table.
     pub(crate) fn leave_out(&mut self, odd: Odd) {
         self.left_out.push(odd.stored_id);
     }

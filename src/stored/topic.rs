@@ -1,4 +1,4 @@
-//! Reads what a topic holds.
+//! Reads the records and offsets of Kafka topics.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -16,31 +16,30 @@ use crate::error::{Error, Result};
 use crate::kafka;
 use crate::output::Progress;
 
-/// How long one question to the brokers may take.
+/// The timeout of one request to the brokers.
 const ASK_TIMEOUT: Duration = Duration::from_secs(10);
-/// The number of topics in one request. A round trip and a fetch for each topic take minutes for thousands.
+/// The number of topics in one request. With thousands of topics, a round trip and a fetch for each
+/// would take minutes.
 const BATCH_TOPICS: usize = 100;
 /// For more topics than this, one list of all topics is faster than a Metadata request for each.
 const LIST_ALL_ABOVE: usize = 10;
-/// Kafka may say nothing for so long while a topic is read.
+/// Reading a topic fails if nothing arrives for this long.
 const SILENCE: Duration = Duration::from_secs(70);
 pub(crate) use crate::state::forks::CLOCK_SKEW as CLOCKS;
 
-/// From where a topic is read.
+/// Where the read of a topic starts.
 #[derive(Debug, Clone, Copy)]
 pub enum Since {
     Beginning,
-    /// Only where no record's time comes out of a column, which may hold any.
+    /// The first record at or after this time. Do not use it if record timestamps come from a
+    /// column, which can hold any value.
     Time(SystemTime),
-    /// So many messages of each partition.
+    /// This many records before the end of each partition.
     Last(i64),
 }
 
-/// Reads what a topic holds to its end. Blocks. Gives whether it still holds all that was ever published
-/// there, and all of it was read.
-///
-/// # Errors
-/// A mistake when the topic may not be read, a wait when Kafka does not answer.
+/// Passes a topic's records from `start` to its end to `take`. Blocks. Returns whether the records
+/// read are all that were ever published to it.
 pub fn read_topic(
     kafka: &Kafka,
     topic: &str,
@@ -54,14 +53,15 @@ pub fn read_topic(
 
 /// How much of a topic was read.
 pub(crate) struct Coverage {
-    /// Retention has deleted records at the beginning of a partition.
+    /// Whether retention has deleted records at the beginning of a partition.
     is_trimmed: bool,
-    /// A record was read for every offset. Compaction and transaction markers leave gaps.
+    /// Whether a record was read for every offset. Compaction and transaction markers leave gaps.
     is_dense: bool,
 }
 
 impl Coverage {
-    /// Returns whether every record ever published was read. `gaps_are_empty`: the topic is not compacted and was read from its start.
+    /// Returns whether every record ever published was read. Set `gaps_are_empty` if the topic is
+    /// not compacted and was read from its start.
     pub(crate) fn is_whole(&self, gaps_are_empty: bool) -> bool {
         !self.is_trimmed && (gaps_are_empty || self.is_dense)
     }
@@ -75,8 +75,8 @@ pub(crate) struct TopicReader(kafka::Reader);
 
 impl TopicReader {
     pub(crate) fn new(kafka: &Kafka) -> Result<Self> {
-        // What a transaction of others has published and taken back is not delivered. At the end of a topic nobody waits for more:
-        // the next questions to that broker come after it.
+        // Records of aborted transactions do not count as delivered. The fetch wait is short
+        // because later requests to the same broker queue behind a fetch at the end of a topic.
         let settings = [("isolation.level", "read_committed"), ("fetch.wait.max.ms", "10")];
         kafka::consumer(kafka, &settings).map(TopicReader)
     }
@@ -282,7 +282,7 @@ pub(crate) fn origin<'a>(message: &'a BorrowedMessage<'_>, has_column_timestamps
     }
 }
 
-/// The text of a message's header.
+/// Returns the value of a record's header.
 pub(crate) fn header<'a>(message: &'a BorrowedMessage<'_>, name: &str) -> Option<&'a [u8]> {
     use rdkafka::message::Headers as _;
     message.headers()?.iter().find(|header| header.key == name)?.value

@@ -1,4 +1,4 @@
-//! Which events a topic holds.
+//! Tracks which stored events have a record in their topic.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -7,10 +7,11 @@ use sha2::{Digest as _, Sha256};
 
 use crate::core::fork::{Fork, RecordOrigin, RowOrigin, proves};
 
-/// Half of a SHA-256: two things that share it are not to be expected.
+/// The first 128 bits of a SHA-256 hash, enough to make collisions negligible.
 pub(crate) type Digest = [u8; 16];
 
-/// Tells these parts from all others.
+/// Hashes a list of optional byte strings. Length prefixes keep different lists from hashing the
+/// same input.
 pub(crate) fn digest<'a>(parts: impl IntoIterator<Item = Option<&'a [u8]>>) -> Digest {
     let mut digest = Sha256::new();
     for part in parts {
@@ -21,15 +22,15 @@ pub(crate) fn digest<'a>(parts: impl IntoIterator<Item = Option<&'a [u8]>>) -> D
     std::array::from_fn(|at| digest[at])
 }
 
-/// What a record is found by.
+/// Returns the fingerprint that identifies an event's record: a hash of its topic, key and id.
 pub(crate) fn label(topic: &str, key: Option<&[u8]>, id: Option<&[u8]>) -> Digest {
     digest([Some(topic.as_bytes()), key, id])
 }
 
-/// What tells a row from all others: two tables may count their ids alike.
+/// The identity of a stored event. It includes the table, because two tables can use the same ids.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Name<'a> {
-    /// OID of its table.
+    /// The OID of the event's table.
     pub table: u32,
     pub key: &'a [u8],
     pub id: &'a [u8],
@@ -44,21 +45,23 @@ impl Name<'_> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Delivery {
     Missing,
-    /// The same: the record of another row would be found by the same, so that the topic proves nothing.
+    /// Treated as missing: another row has the same fingerprint, so a matching record proves
+    /// nothing.
     Ambiguous,
-    /// Missing too: the only records that match might be from a history that the database has lost.
+    /// Treated as missing: the only matching records might be from a history that the database has
+    /// lost.
     Unproven,
     Delivered,
 }
 
-/// The events of rows that no watermark proves, and whether they are delivered.
+/// The delivery state of the stored events that no watermark proves delivered.
 #[derive(Default)]
 pub(crate) struct Events {
     rows: HashMap<Digest, Delivery>,
-    /// What their records are found by in the topics; while those are read.
+    /// Maps each record fingerprint to its event, while the topics are being read.
     labels: HashMap<Digest, Digest>,
     forks: Vec<Fork>,
-    /// The rows that a fork affects, by label.
+    /// The origins of the rows that a fork in the database's history affects, by fingerprint.
     origins: HashMap<Digest, RowOrigin>,
 }
 
@@ -67,7 +70,8 @@ impl Events {
         Events { forks: forks.to_vec(), ..Events::default() }
     }
 
-    /// `label`: what its record is found by; `None` where that is not known.
+    /// Adds an event to search the topics for. `fingerprint` identifies its record, and is `None`
+    /// if it cannot be computed.
     pub(crate) fn add(&mut self, event: Name<'_>, label: Option<Digest>, origin: RowOrigin) {
         let event = event.digest();
         self.rows.entry(event).or_insert(Delivery::Missing);
@@ -88,7 +92,8 @@ impl Events {
         }
     }
 
-    /// A row whose event is not looked for, and whose record may be found by the same as one that is.
+    /// Registers a row that is not searched for. A tracked event with the same fingerprint becomes
+    /// ambiguous.
     pub(crate) fn beside(&mut self, event: Name<'_>, label: Digest) {
         if let Some(other) = self.labels.get(&label).copied().filter(|other| *other != event.digest()) {
             self.doubt(other);
@@ -101,7 +106,7 @@ impl Events {
         }
     }
 
-    /// A record that is found by this is in its topic.
+    /// Records that a topic holds a record with this fingerprint.
     pub(crate) fn found(&mut self, label: Digest, record: RecordOrigin<'_>) {
         let state = self.labels.get(&label).and_then(|event| self.rows.get_mut(event));
         if let Some(state @ (Delivery::Missing | Delivery::Unproven)) = state {
@@ -110,7 +115,7 @@ impl Events {
         }
     }
 
-    /// Nothing more will be found.
+    /// Frees the fingerprints once all topics have been read.
     pub(crate) fn all_found(&mut self) {
         (self.labels, self.origins) = Default::default();
     }

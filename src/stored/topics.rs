@@ -1,4 +1,4 @@
-//! The topics that stored rows lead to, where a column chooses them.
+//! Finds the topics that stored rows are routed to, for tables whose topic depends on a column.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -14,10 +14,11 @@ use crate::core::topics::TopicPattern;
 use crate::error::{Error, Refusal, Result};
 use crate::stored::reading::{text, unreadable};
 
-/// So many rows of a table are looked at: an outbox may hold millions.
+/// The number of rows that are sampled from each table, because an outbox can hold millions.
 const ROWS: u32 = 100_000;
 
-/// The topics of the stored rows, but those that the configuration names. A row that leads to none is the event's fault.
+/// Returns the topics that a sample of the stored rows is routed to, except those that the
+/// configuration names. Rows without a valid topic are ignored.
 pub(crate) async fn topics_of_rows(client: &impl GenericClient, config: &Config) -> Result<BTreeSet<String>> {
     let (named, mut topics) = (config.topics(), BTreeSet::new());
     for table in config.tables.iter().filter(|table| table.topic.fixed().is_none()) {
@@ -27,7 +28,8 @@ pub(crate) async fn topics_of_rows(client: &impl GenericClient, config: &Config)
     Ok(topics)
 }
 
-/// The columns that choose a table's topics, for a statement. A role may have the right to these alone.
+/// Returns the SQL select list of the columns that determine a table's topic. A role may have the
+/// SELECT privilege on only these.
 pub(crate) fn topic_columns(table: &TableConfig) -> String {
     let columns: BTreeSet<String> = table.topic.columns().map(escape_identifier).collect();
     Vec::from_iter(columns).join(", ")
@@ -44,10 +46,8 @@ async fn topics_of(client: &impl GenericClient, table: &TableConfig) -> Result<B
     Ok(topics)
 }
 
-/// The topics of the rows that meet a condition, all of them. `from`: the table, as `r`.
-///
-/// # Errors
-/// By SQLSTATE; a refusal when there are too many.
+/// Returns the topics of all rows that match `condition`. `from` is the table with the alias `r`.
+/// Returns a refusal if they exceed `kafka.topics_max`.
 pub(crate) async fn led_to(
     client: &impl GenericClient,
     config: &Config,
@@ -87,8 +87,8 @@ async fn each(
     Ok(())
 }
 
-/// # Errors
-/// A refusal when there are too many topics besides those that the configuration names.
+/// Returns a refusal if the topics, not counting those that the configuration names, exceed
+/// `kafka.topics_max`.
 pub(crate) fn check_number(config: &Config, topics: &BTreeSet<String>) -> Result<()> {
     if topics.len() <= config.kafka.topics_max {
         return Ok(());
@@ -101,7 +101,7 @@ pub(crate) fn check_number(config: &Config, topics: &BTreeSet<String>) -> Result
     Err(Error::refusal(Refusal::Kafka, too_many(config, others)))
 }
 
-/// Why so many topics are most likely a mistake.
+/// Returns the error message for stored rows whose topics exceed `kafka.topics_max`.
 pub(crate) fn too_many(config: &Config, topics: usize) -> String {
     format!(
         "the stored rows are routed to {}, which exceeds kafka.topics_max ({}); check that `topic` in [[outbox]] uses the right column",

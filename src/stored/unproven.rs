@@ -1,27 +1,30 @@
-//! Stored rows of which nothing in the database proves that they are delivered, when nobody streams.
+//! Selects the stored rows whose delivery the database cannot prove, while no worker is streaming.
 //!
-//! The position alone does not: a row's xmin tells when its transaction began, and one that began before
-//! the position was reached may have committed after it. A watermark that the position has passed does (see
-//! [`crate::state::watermark`]). An update gives a row a new xmin, which makes it look younger: such a row is looked for in
-//! the topic, as those after the watermark are (see [`crate::stored::topic_events`]).
+//! The position alone is no proof: a row's xmin shows when its transaction began, and that
+//! transaction may have committed after the position. A watermark that the position has passed is
+//! proof (see [`crate::state::watermark`]). An update gives a row a newer xmin, so such a row is
+//! searched for in the topic, like the rows after the watermark (see
+//! [`crate::stored::topic_events`]).
 
 use std::time::{Duration, SystemTime};
 
 use tokio_postgres::Client;
 
 use crate::core::Lsn;
+use crate::state::forks::CLOCK_SKEW;
 use crate::error::Result;
 use crate::ownership::OwnerColumn;
 use crate::state::watermark::Watermark;
 use crate::stored::rows::Stored;
-use crate::stored::topic::CLOCKS;
 
-/// What the newest watermark proves that the position has passed.
+/// The newest watermark that the position has passed, which proves that older rows were delivered.
 pub(crate) struct Passed {
     watermark: Watermark,
-    /// No event that it does not prove was published before this time; `None` where that is not known.
+    /// A time before which no event that the watermark does not cover was published, if one is
+    /// known.
     pub since: Option<SystemTime>,
-    /// Partitions that were detached for a while: what was written to them then was never streamed.
+    /// The OIDs of partitions that were temporarily detached. Rows written to them meanwhile were
+    /// never streamed.
     pub doubtful: Vec<u32>,
 }
 
@@ -35,17 +38,17 @@ impl Passed {
         let Some(watermark) = Watermark::find(client, slot, position, Duration::ZERO).await? else {
             return Ok(None);
         };
-        // It proves nothing of transactions that were open then. When none of them had begun yet, nothing of
-        // theirs and of later ones was published.
+        // The watermark proves nothing about transactions that were open when it was taken. Before
+        // the first of those began, none of their events or later ones can have been published.
         let taken_at = watermark.proves_all_until(client, slot).await?;
-        let since = taken_at.filter(|_| doubtful.is_empty()).map(|taken_at| taken_at - CLOCKS);
+        let since = taken_at.filter(|_| doubtful.is_empty()).map(|taken_at| taken_at - CLOCK_SKEW);
         Ok(Some(Passed { watermark, since, doubtful }))
     }
 }
 
-/// The condition for rows that were to be delivered and that no watermark proves. Those that the slot never
-/// had to stream are left alone, and so are those of pollers; `astray`: they deliver no more, and what is pending
-/// was written past the trigger.
+/// Returns the SQL condition for rows that had to be delivered and that no watermark covers. It
+/// excludes poller-owned rows and rows that the slot never had to stream. If `unstamped` is set,
+/// the pollers have stopped, so pending rows bypassed the cutover trigger and are included.
 pub(crate) fn unproven(table: &Stored, passed: Option<&Passed>, astray: bool) -> String {
     let ours = table.shared.as_ref().map_or("true".to_owned(), OwnerColumn::is_ours);
     let unproven = match passed {

@@ -16,7 +16,7 @@ use crate::kafka::served::{Queue, Served};
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How a topic compares with its [`Mark`] now.
+/// How a topic's current end offset compares with its [`OffsetMark`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Comparison {
     Intact,
@@ -27,11 +27,13 @@ enum Comparison {
 }
 
 impl Offsets {
-    /// Compares every topic with its mark, and returns the missing ones. Blocks.
+    /// Compares every topic's end offset with its [`OffsetMark`], and returns the topics that do
+    /// not exist. Blocks.
     ///
     /// A broker may learn of a new topic late, so a topic counts as deleted only if it was also in `missing_before`.
     fn poll(&self, client: &Weak<Served>, missing_before: &BTreeSet<String>) -> BTreeSet<String> {
-        // Read first: a mark that was acknowledged after the broker's answer would be ahead of it.
+        // Read the marks first: one that is acknowledged after the broker's answer would be ahead
+        // of that answer.
         let marked = |topic: &Topic| Some((topic.name.clone(), topic.mark()?, topic.losses));
         let marks: Vec<_> = self.lock().all.iter().filter_map(marked).collect();
         let mut missing = BTreeSet::new();
@@ -57,8 +59,9 @@ impl Offsets {
 }
 
 impl Producer {
-    /// Starts from the marks of earlier sessions, and polls the topics for as long as the producer lives. Call this before the
-    /// first record is sent.
+    /// Starts polling the topics' end offsets to detect lost records, for as long as the producer
+    /// lives. `marks` are the offsets saved by earlier sessions. Call this before the first record
+    /// is sent.
     pub(crate) fn watch_offsets(&self, marks: &BTreeMap<String, Mark>) -> Arc<Offsets> {
         let client = self.shared();
         let offsets = Arc::clone(&client.queue().ears.offsets);
@@ -82,7 +85,8 @@ impl Producer {
     }
 }
 
-/// Returns `None` if no broker answers. Blocks. Needs only the Describe ACL.
+/// Compares a topic's end offset with `mark`, or returns `None` if no broker answers. Blocks. Needs
+/// only the Describe ACL.
 fn compare(client: &Served, topic: &str, mark: Mark, timeout: Duration) -> Option<Comparison> {
     let metadata = client.client().fetch_metadata(Some(topic), timeout).ok()?;
     let Some(found) = metadata.topics().iter().find(|found| found.name() == topic) else {
@@ -105,19 +109,16 @@ fn compare(client: &Served, topic: &str, mark: Mark, timeout: Duration) -> Optio
     })
 }
 
-/// The result of comparing topics with their marks once.
+/// The result of comparing the topics' end offsets with the offsets that were acknowledged earlier.
 #[derive(Debug, Default)]
 pub(crate) struct Compared {
-    /// The topics that are missing, or shorter than their marks.
+    /// The topics that do not exist, or that end before an offset that was acknowledged earlier.
     pub lost: BTreeSet<String>,
     /// The topics for which Kafka gave no offset in time.
     pub unknown: BTreeSet<String>,
 }
 
-/// Compares topics with their marks, for a command, and gives up after about `limit`.
-///
-/// # Errors
-/// A configuration error for a property that librdkafka rejects.
+/// Compares each topic's end offset once with its [`OffsetMark`], and gives up after about `limit`.
 pub(crate) async fn compare_all(
     kafka: &Kafka,
     marks: BTreeMap<String, Mark>,

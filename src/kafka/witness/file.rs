@@ -1,4 +1,4 @@
-//! The witness in a file.
+//! Stores the witness record in a file.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,8 @@ pub(crate) fn read_file(path: &Path) -> Result<Option<Vec<u8>>> {
     }
 }
 
-/// New content under the old name, and on disk before it counts (POSIX rename, fsync of the folder).
+/// Replaces the file atomically and durably: writes `temporary`, renames it (POSIX), and syncs the
+/// directory.
 pub(crate) fn write_file(path: &Path, beside: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let mut file = std::fs::File::create(beside)?;
     file.write_all(bytes)?;
@@ -25,7 +26,8 @@ pub(crate) fn write_file(path: &Path, beside: &Path, bytes: &[u8]) -> std::io::R
     std::fs::File::open(folder)?.sync_all()
 }
 
-/// Each worker's own, whatever their files are called.
+/// Returns the path of the temporary file. It includes the slot name, so that two workers never
+/// share one.
 pub(crate) fn beside(path: &Path, slot: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".{slot}.new"));

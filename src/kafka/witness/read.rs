@@ -1,4 +1,4 @@
-//! The record of a slot, read back.
+//! Reads a replication slot's witness record.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -17,28 +17,25 @@ use crate::error::{Error, Refusal, Result, other_server};
 use crate::kafka::{self, Reader};
 
 const ASK_TIMEOUT: Duration = Duration::from_secs(5);
-/// The topic's brokers may say nothing for so long while it is read.
+/// Reading the witness topic fails if nothing arrives for this long.
 const SILENCE: Duration = Duration::from_secs(20);
-/// How many of the topic's last records are looked through first; then ten times as many.
+/// How many records at the end of the witness topic are searched first. Each further pass searches
+/// ten times as many.
 const TAIL_RECORDS: i64 = 1_000;
 
-/// Reads the record of a slot; `None` where there is no witness, or none of this slot yet.
-///
-/// # Errors
-/// A wait when it cannot be asked, a refusal when what is there cannot be read.
+/// Reads the witness record of the configured slot, or returns `None` if there is none or the
+/// witness is disabled. An unparsable record is a refusal.
 pub(crate) async fn read(config: &Config, system_identifier: &str) -> Result<Option<Record>> {
     read_when(config, system_identifier, Open::IsPassed).await
 }
 
-/// The same for whoever goes on from there: what the last worker has published is decided.
-///
-/// # Errors
-/// Also a wait while a transaction is open.
+/// Works like [`read`], but returns a transient error while an open Kafka transaction may hold a
+/// newer record. A caller that resumes publishing needs the previous worker's final record.
 pub(crate) async fn read_settled(config: &Config, system_identifier: &str) -> Result<Option<Record>> {
     read_when(config, system_identifier, Open::IsWaitedFor).await
 }
 
-/// A Kafka transaction that may hold a newer record.
+/// What to do if an open Kafka transaction may hold a newer witness record.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Open {
     IsPassed,
@@ -57,7 +54,7 @@ async fn read_when(config: &Config, system_identifier: &str, open: Open) -> Resu
         let unreadable = Diagnostic::new(format!("could not parse the witness record of replication slot {slot}"));
         Error::refusal(Refusal::Identity, other_server(unreadable.with_detail(quote::text(&e.to_string()))))
     })?;
-    // A file that another slot's worker writes.
+    // This happens if the workers of two slots share a witness file.
     if record.slot != *slot {
         let other = format!("the witness record belongs to replication slot {}, not to {slot}", record.slot);
         return Err(Error::mistake(Diagnostic::new(other).with_hint("give each worker its own witness file")));
@@ -65,10 +62,8 @@ async fn read_when(config: &Config, system_identifier: &str, open: Open) -> Resu
     Ok((record.system_identifier == system_identifier).then_some(record))
 }
 
-/// The last value of a key in the witness's topic. Those that say `"in_transaction": true` count once that is committed.
-///
-/// # Errors
-/// A wait.
+/// Returns the latest value of a key in the witness topic. A value with `"in_transaction": true`
+/// counts only once its transaction has committed.
 pub(crate) async fn read_value(config: &Config, key: &str) -> Result<Option<Vec<u8>>> {
     read_key(config, key.to_owned(), Open::IsWaitedFor).await
 }
@@ -80,7 +75,7 @@ async fn read_key(config: &Config, key: String, open: Open) -> Result<Option<Vec
     read.map_err(|e| Error::bug("the task that reads the witness record failed").because(e))?
 }
 
-/// The record of the key in the topic's only partition.
+/// Reads the latest value of `key` from the witness topic's only partition. Blocks.
 fn read_topic(kafka: &Kafka, topic: &str, key: &str, open: Open) -> Result<Option<Vec<u8>>> {
     let consumer = kafka::consumer(kafka, &[("isolation.level", "read_uncommitted")])?;
     let Newest { at, value, .. } = newest(&consumer, topic, key)?;
@@ -88,7 +83,8 @@ fn read_topic(kafka: &Kafka, topic: &str, key: &str, open: Open) -> Result<Optio
     if found.is_none_or(|found| found["in_transaction"] != true) {
         return Ok(value);
     }
-    // Its transaction may be open, or aborted. An open one, of another worker, too, hides what follows.
+    // The record's transaction may be open or aborted. Any open transaction, even another worker's,
+    // hides later records.
     let committed = kafka::consumer(kafka, &[("isolation.level", "read_committed")])?;
     let Newest { end, value, .. } = newest(&committed, topic, key)?;
     if end <= at && open == Open::IsWaitedFor {
@@ -100,11 +96,11 @@ fn read_topic(kafka: &Kafka, topic: &str, key: &str, open: Open) -> Result<Optio
 }
 
 struct Newest {
-    /// How far the topic can be read.
+    /// The offset up to which the consumer can read the topic.
     end: i64,
-    /// The last offset at which a record of the key was found; -1: none was.
+    /// The offset of the key's last record, or -1 if there is none.
     at: i64,
-    /// The record that counts.
+    /// The value of the key's highest-ranking record.
     value: Option<Vec<u8>>,
 }
 
@@ -147,11 +143,13 @@ fn newest(consumer: &Reader, topic: &str, key: &str) -> Result<Newest> {
     Ok(Newest { end: high, at: -1, value: None })
 }
 
-/// The last offset of a key, and its record that counts; `None`: deleted by a tombstone.
+/// A key's last offset, and the value of its highest-ranking record. The value is `None` after a
+/// tombstone.
 type Last = (i64, Option<Vec<u8>>);
 
-/// What offsets `from..end` have of the key. The topic's compaction keeps the last record, but only of closed segments; by then
-/// whoever has the slot has written again.
+/// Searches offsets `from..end` for the key. Compaction keeps the last record rather than the
+/// highest-ranking one, but it affects only closed segments, and by then the slot's current worker
+/// has written again.
 fn scan(consumer: &Reader, topic: &str, key: &str, from: i64, end: i64) -> Result<Option<Last>, KafkaError> {
     let mut at = TopicPartitionList::new();
     at.add_partition_offset(topic, 0, Offset::Offset(from))?;

@@ -1,4 +1,4 @@
-//! What the witness holds, and its text.
+//! The witness record and its JSON format. The field names are a stored format and must not change.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,31 +7,35 @@ use crate::core::published::Published;
 use crate::core::start_check::Held;
 use crate::error::Error;
 
-/// What the witness holds of one slot.
+/// The witness record of one replication slot: its position and server identity, stored outside the
+/// database.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     pub slot: String,
     pub system_identifier: String,
     pub timeline: u32,
-    /// (timeline, LSN at which it was left), oldest first.
+    /// The server's earlier timelines, each with the LSN at which it ended, oldest first.
     #[serde(with = "switches")]
     pub history: Vec<(u32, Lsn)>,
-    /// Everything at or below is acknowledged, and was in the position row.
+    /// An LSN that was committed to the position row. Kafka has acknowledged every event up to it.
     #[serde(with = "text")]
     pub position: Lsn,
     pub epoch: i64,
-    /// Who took the slot for that epoch, as in the position row.
+    /// The worker instance that acquired the slot in this epoch, as in the position row.
     pub instance: String,
-    /// The commit record of the last event before the position that was set aside, and is in the database only.
+    /// The commit LSN of the last quarantined event before the position that exists only in the
+    /// database.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "maybe")]
     pub set_aside: Option<Lsn>,
-    /// With `delivery = "exactly_once"`, where this record is written in the transactions of the events.
+    /// Whether this record was written in the same Kafka transaction as the events (`delivery =
+    /// "exactly_once"`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub in_transaction: bool,
-    /// What the last of them has published, which may be ahead of the position.
+    /// The last event that a committed Kafka transaction has published. It may be ahead of the
+    /// position.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "last")]
     pub published: Option<Published>,
-    /// The server on which the stream goes on, after `handover`.
+    /// The system identifier of the server to which `handover` has moved the stream.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moved_to: Option<String>,
 }
@@ -53,12 +57,14 @@ impl Record {
         }
     }
 
-    /// A copy of a database has the identity of the original, and so meets its record.
+    /// Returns the record's Kafka key. A physical copy of a database has the original's system
+    /// identifier, so it finds the original's record.
     pub fn key(slot: &str, system_identifier: &str) -> String {
         format!("{system_identifier}/{slot}")
     }
 
-    /// See [`Held::rank`].
+    /// Returns the sort key that decides which of two witness records is newer; see
+    /// [`Checkpoint::rank`].
     pub fn rank(&self) -> (i64, u32, Lsn) {
         Held::from(self.clone()).rank()
     }
@@ -68,8 +74,8 @@ impl Record {
     }
 }
 
-/// Which of two records of a slot counts: the greater one; what cannot be read, only while nothing
-/// readable follows, so that somebody hears of it.
+/// Returns the higher-ranking of two serialized witness records, where `next` was written later. An
+/// unparsable `next` wins, so that it is reported unless a valid record follows.
 pub fn greater(one: Option<Vec<u8>>, next: Vec<u8>) -> Vec<u8> {
     let rank = |bytes: &[u8]| Record::parse(bytes).map(|record| record.rank());
     match one {
@@ -101,7 +107,7 @@ mod last {
     use crate::core::place::RowAt;
     use crate::core::published::Published;
 
-    /// (commit LSN, number of the row in its transaction)
+    /// A row's commit LSN and its number within the transaction.
     type At = (String, u64);
 
     #[derive(Serialize, Deserialize)]

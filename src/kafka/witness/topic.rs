@@ -1,4 +1,4 @@
-//! The witness's topic, as `init` makes it.
+//! Creates the witness topic for `init`.
 
 use rdkafka::admin::{AdminOptions, NewTopic, TopicReplication, TopicResult};
 use rdkafka::error::RDKafkaErrorCode;
@@ -11,10 +11,8 @@ use crate::error::{Error, Result};
 use crate::kafka;
 use crate::kafka::topics::ASK_TIMEOUT;
 
-/// Makes sure that the witness can be written; for `init`. Gives what was made.
-///
-/// # Errors
-/// A wait when Kafka does not answer, a mistake when it does not let us.
+/// Creates the witness topic if it is missing, or checks that the witness file is writable. Returns
+/// a line to print if a topic was created.
 pub(crate) async fn prepare(config: &Config) -> Result<Option<String>> {
     let topic = match &config.witness {
         Settings::Kafka { topic } => topic,
@@ -28,7 +26,7 @@ pub(crate) async fn prepare(config: &Config) -> Result<Option<String>> {
         }
     };
     if kafka::exists(&config.kafka, topic).await? {
-        return Ok(None); // to ask for it would take the right to create it
+        return Ok(None); // a CreateTopics request would need the Create ACL
     }
     needs_no_token(config, topic)?;
     match create(config, topic, &options()).await? {
@@ -37,26 +35,21 @@ pub(crate) async fn prepare(config: &Config) -> Result<Option<String>> {
             Ok(Some(format!("created witness topic {topic}")))
         }
         Err(RDKafkaErrorCode::TopicAlreadyExists) => {
-            kafka::become_known(&config.kafka, topic).await?; // another `init` has made it just now
+            kafka::become_known(&config.kafka, topic).await?; // a concurrent `init` has just created it
             Ok(None)
         }
         Err(code) => Err(by_hand(topic, &code)),
     }
 }
 
-/// Why the broker would not make the topic; nothing is made.
-///
-/// # Errors
-/// A wait when Kafka does not answer.
+/// Returns the error with which the broker would reject the creation of the witness topic, if any.
+/// Creates nothing.
 pub(crate) async fn refused(config: &Config, topic: &str) -> Result<Option<RDKafkaErrorCode>> {
     let asked = create(config, topic, &options().validate_only(true)).await?;
     Ok(asked.err().filter(|code| *code != RDKafkaErrorCode::TopicAlreadyExists))
 }
 
-/// Whether the broker would make the topic; nothing is made.
-///
-/// # Errors
-/// A mistake with what the broker says, a wait when none answers.
+/// Checks that the witness topic could be created, without creating it.
 pub(crate) async fn try_to_make(config: &Config, topic: &str) -> Result<()> {
     needs_no_token(config, topic)?;
     refused(config, topic).await?.map_or(Ok(()), |code| Err(by_hand(topic, &code)))
@@ -77,7 +70,8 @@ fn options() -> AdminOptions {
     AdminOptions::new().request_timeout(Some(ASK_TIMEOUT))
 }
 
-/// Gives what the broker says of it.
+/// Sends a CreateTopics request for the witness topic. The inner result is the broker's answer for
+/// the topic.
 async fn create(
     config: &Config,
     topic: &str,
@@ -97,7 +91,7 @@ async fn create(
             Ok(result.map(drop).map_err(|(_, code)| code))
         }
         Err(e) => {
-            // Those who lead the events' topics tell why, if they do not answer either.
+            // If Kafka is unreachable altogether, the preflight gives a more specific cause.
             let topics = config.topics();
             kafka::preflight(&config.kafka, topics).await?;
             let text = format!("no answer from Kafka to the request to create witness topic {topic}");
@@ -106,17 +100,19 @@ async fn create(
     }
 }
 
-/// With the broker's own replication factor; one partition, because one reader reads it all.
+/// Returns the witness topic's definition: one partition, because one reader reads all of it, and
+/// the broker's default replication factor.
 fn new_topic(name: &str) -> NewTopic<'_> {
     least_topic(name).set("segment.bytes", "1048576").set("min.cleanable.dirty.ratio", "0.1")
 }
 
-/// Some brokers have a higher minimum for `segment.bytes`, such as 50 MiB; the topic is compacted later then.
+/// Returns whether to retry with minimal settings. Some brokers enforce a higher minimum for
+/// `segment.bytes`, such as 50 MiB; the topic is then compacted later.
 fn wants_less(code: RDKafkaErrorCode) -> bool {
     matches!(code, RDKafkaErrorCode::InvalidConfig | RDKafkaErrorCode::PolicyViolation)
 }
 
-/// What no broker refuses.
+/// Returns the witness topic's definition with only the settings that every broker accepts.
 fn least_topic(name: &str) -> NewTopic<'_> {
     NewTopic::new(name, 1, TopicReplication::Fixed(-1)).set("cleanup.policy", "compact")
 }

@@ -1,4 +1,4 @@
-//! Records are written one after the other, safe from a crash.
+//! Writes witness records durably, one at a time.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,15 +21,13 @@ use crate::kafka::client::{Ears, Quiet, with_properties};
 use crate::kafka::lost::Lost;
 use crate::kafka::{self, tools};
 
-/// Half a minute is what a cluster takes to elect a leader.
+/// The timeout of a command's witness write. A Kafka cluster can take half a minute to elect a
+/// leader.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often somebody who waits for Kafka looks whether that makes sense.
+/// How often a pending witness write checks whether its client has lost all brokers.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Writes one record, safe from a crash when it returns.
-///
-/// # Errors
-/// A wait.
+/// Writes one witness record, which is durable when this returns.
 pub(crate) async fn write(writer: &Writer, record: &Record) -> Result<()> {
     let bytes = serde_json::to_vec(record).map_err(|e| Error::bug("could not serialize the witness record").because(e))?;
     match writer {
@@ -65,10 +63,8 @@ pub(crate) async fn write(writer: &Writer, record: &Record) -> Result<()> {
     }
 }
 
-/// Writes one record where there is a witness, for a command.
-///
-/// # Errors
-/// A wait.
+/// Writes one witness record with a temporary client, for a command. Does nothing if the witness is
+/// disabled.
 pub(crate) async fn write_once(config: &Config, record: &Record) -> Result<()> {
     let Some(writer) = Writer::new(config)? else { return Ok(()) };
     let written = tokio::time::timeout(WRITE_TIMEOUT, write(&writer, record)).await;
@@ -76,11 +72,11 @@ pub(crate) async fn write_once(config: &Config, record: &Record) -> Result<()> {
     written.map_err(|_| Error::wait("could not write the witness record: Kafka did not acknowledge it in time"))?
 }
 
-/// Where records are written.
+/// The destination of witness records: a file or a Kafka topic.
 #[derive(Clone)]
 pub enum Writer {
     File(PathBuf),
-    /// `allow`: the command that lets the user write.
+    /// A witness topic. `allow` is the `kafka-acls.sh` command that grants the Write ACL on it.
     Kafka {
         producer: FutureProducer<Quiet>,
         topic: String,
@@ -90,17 +86,15 @@ pub enum Writer {
 }
 
 impl Writer {
-    /// `None` without a witness.
-    ///
-    /// # Errors
-    /// A mistake for a property that librdkafka refuses.
+    /// Creates the configured sink, or returns `None` if the witness is disabled.
     pub fn new(config: &Config) -> Result<Option<Self>> {
         Ok(match &config.witness {
             Settings::None => None,
             Settings::File(path) => Some(Writer::File(path.clone())),
             Settings::Kafka { topic } => {
                 let mut client = with_properties(&config.kafka)?;
-                // One record at a time, small, at once.
+                // Witness records are small and written one at a time, so neither lingering nor
+                // compression helps.
                 client.set("acks", "all").set("linger.ms", "0").set("compression.type", "none");
                 Lost::show(&mut client);
                 let ears = Ears::of(&config.kafka);
@@ -112,7 +106,7 @@ impl Writer {
         })
     }
 
-    /// Comes to its end when nothing will ever be written any more.
+    /// Completes only if the Kafka client has permanently lost its brokers.
     async fn fails(&self) -> Error {
         let Writer::Kafka { lost, .. } = self else { return std::future::pending().await };
         loop {
@@ -124,14 +118,15 @@ impl Writer {
     }
 }
 
-/// Writes the witness in a task of its own, one record after the other.
+/// Writes witness records in a background task, one at a time. Send a checkpoint to `requests`;
+/// `results` yields its LSN once the record is durable.
 pub struct Notary {
     pub requests: mpsc::Sender<Box<Held>>,
     pub results: mpsc::Receiver<Result<Lsn>>,
 }
 
 impl Notary {
-    /// The task ends with the first error, or when the notary is dropped.
+    /// Spawns the task. It ends at the first error, or when the `WitnessWriter` is dropped.
     pub fn start(writer: Writer, slot: String) -> Self {
         let (requests, mut wanted) = mpsc::channel::<Box<Held>>(1);
         let (done, results) = mpsc::channel(1);
@@ -141,7 +136,8 @@ impl Notary {
                 let record = Record::new(&slot, *held, false);
                 let written = tokio::select! {
                     written = write(&writer, &record) => written.map(|()| lsn),
-                    // Should the record still arrive, the next session's is greater: see `greater`.
+                    // If the abandoned record still arrives, the next session's record outranks it:
+                    // see `newer_record`.
                     error = writer.fails() => Err(error),
                     () = done.closed() => break,
                 };

@@ -1,5 +1,6 @@
-//! Continues after the broker has rejected a record or a batch, as the worker's next session does: with a new producer, from the
-//! oldest unacknowledged row. The worker reads those rows from the WAL again; here they are kept in memory, up to a window of bytes.
+//! Resumes after the broker has rejected a record or a batch, as the worker's next session does:
+//! with a new producer, from the oldest unacknowledged row. The worker rereads those rows from the
+//! WAL; here they are kept in memory, up to the in-flight window's size in bytes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -17,32 +18,34 @@ use crate::state::aside;
 
 pub(super) struct QueuedRow {
     pub format: Arc<RowFormat>,
-    /// The values, encoded as pgoutput's Insert.
+    /// The row's values, encoded as a pgoutput Insert message.
     pub insert: Vec<u8>,
 }
 
-/// What outlives a producer.
+/// The publisher's state that survives the replacement of its producer.
 #[derive(Default)]
 pub(super) struct Resend {
     /// The rows that the current producer has not been given.
     pub pending: VecDeque<QueuedRow>,
-    /// The last rows that it has been given, from the oldest unacknowledged one on, each with its event if that is set aside.
+    /// The rows given to the current producer, from the oldest unacknowledged one on, each with its
+    /// event if that was quarantined.
     sent: VecDeque<(QueuedRow, Option<Arc<Aside>>)>,
     sent_bytes: usize,
-    /// A delivery has failed, and a new producer can get past that.
+    /// Whether a delivery has failed in a way that a new producer can recover from.
     pub is_needed: bool,
     /// The events that the broker has rejected and to which `on_poison` applies.
     rejected: Vec<Poison>,
     /// Batch sizes for topics that have rejected larger batches.
     batch_limits: BTreeMap<String, usize>,
-    /// The rows up to this number are sent one by one.
+    /// Rows up to this number are sent one at a time, to find the event that made a batch fail.
     suspects_until: u64,
     /// The parked events and dead letters among the acknowledged rows. `None` if `on_poison` does not apply.
     set_aside: Option<Vec<Arc<Aside>>>,
 }
 
 impl Publisher {
-    /// Applies each table's `on_poison`, given what the database has set aside. Call it before the first row.
+    /// Enables each table's `on_poison` policy, starting from the quarantined events in the
+    /// database. Call this before the first row.
     pub(crate) async fn apply_on_poison(&mut self) -> Result<()> {
         self.resend.set_aside = Some(Vec::new());
         self.replace_driver().await
@@ -53,7 +56,7 @@ impl Publisher {
         self.resend.set_aside.as_deref().unwrap_or_default()
     }
 
-    /// Sends nothing more. Further rows are only routed, to find those that cannot be published.
+    /// Stops sending. Further rows are only routed, to find those that are unpublishable.
     pub(crate) async fn stop_sending(&mut self) -> Result<()> {
         if !self.only_checks {
             if let Err(e) = self.wait(Goal::Drained, None).await {
@@ -67,7 +70,7 @@ impl Publisher {
         Ok(())
     }
 
-    /// Sends the pending rows. `drains`: also waits until all are acknowledged.
+    /// Sends the pending rows. If `drains` is set, also waits until all are acknowledged.
     pub(super) async fn send_pending(&mut self, drains: bool) -> Result<()> {
         loop {
             let sent = self.try_send_pending(drains).await;
@@ -108,7 +111,8 @@ impl Publisher {
             }
             match self.submit(&row.format, &row.insert, SystemTime::now(), Goal::Room).await {
                 Ok(aside) => {
-                    // The copy is kept here, so it does not count against the window.
+                    // The quarantined copy is kept in memory here, so it does not count against the
+                    // in-flight window.
                     aside.iter().for_each(|aside| self.driver.asides.stored(aside.place));
                     self.resend.sent_bytes += row.insert.len();
                     self.resend.sent.push_back((row, aside));
@@ -130,20 +134,21 @@ impl Publisher {
         for (row, aside) in sent.drain(..sent.len() - unacknowledged as usize) {
             *sent_bytes -= row.insert.len();
             if let (Some(aside), Some(set_aside)) = (aside, &mut *set_aside) {
-                // A row's number is no LSN: the stored place is one that no stream has.
+                // A row number is not an LSN, so store an event position that no streamed event can
+                // have.
                 let place = Place { commit_lsn: Lsn::from(0), ordinal: 0 };
                 set_aside.push(Arc::new(Aside { place, ..Arc::unwrap_or_clone(aside) }));
             }
         }
     }
 
-    /// Notes what the next producer has to do differently after a failed delivery.
+    /// Records what the next producer has to do differently after a failed delivery.
     pub(super) fn learn_from(&mut self, fault: &Fault) {
         match (fault, self.producer.rejected_size()) {
             (Fault::ToSetAside(poison), _) if self.resend.set_aside.is_some() => {
                 self.resend.rejected.push((**poison).clone())
             }
-            // Halving ends at batches that fit, or at one event that does not.
+            // Repeated halving ends with batches that fit, or with a single event that does not.
             (Fault::Batch(_), Some((topic, limit))) => {
                 let rejected = limit.min(self.driver.progress().in_flight_bytes());
                 self.resend.batch_limits.insert(topic.to_owned(), rejected / 2);
@@ -154,7 +159,7 @@ impl Publisher {
         self.resend.is_needed = true;
     }
 
-    /// Starts again at the oldest unacknowledged row.
+    /// Replaces the driver, and requeues the rows from the oldest unacknowledged one on.
     async fn replace_driver(&mut self) -> Result<()> {
         self.forget_acknowledged();
         self.rows = self.acknowledged();
