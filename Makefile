@@ -1,23 +1,24 @@
-# Everything is fetched and started by scripts/, below .dev/; see the README.
+# The scripts in scripts/ download and start all servers under .dev/; see docs/development.md.
 
 .PHONY: help demo test differential sim fuzz torture bench bench-instructions dist image check-install clean
 
 help:
-	@echo 'make demo [EVENTS=n] [RATE=n]   watch orders become messages; ends after n events, else at Ctrl-C'
-	@echo 'make test                       what must hold at each commit: format, lints, docs, tests'
-	@echo 'make test ALL=1                 before a release: each promise also in its other forms'
-	@echo 'make differential [ROWS=n] [SEED=n]  generated rows and connectors: Debezium beside the worker'
-	@echo 'make sim [SEEDS=n] [SEED=first]  n histories in the simulator; TRACE=1 tells them step by step'
-	@echo 'make fuzz [TARGET=t] [SECONDS=n]  libFuzzer on what reads bytes of others; a minute for each target'
+	@echo 'make demo [EVENTS=n] [RATE=n]        start PostgreSQL and Kafka and run the demo, for n events or until Ctrl-C'
+	@echo 'make test                            run the checks for every commit: formatting, lints, docs, tests'
+	@echo 'make test ALL=1                      also run the slow pre-release tests'
+	@echo 'make differential [ROWS=n] [SEED=n]  compare the worker with Debezium on generated rows and connectors'
+	@echo 'make sim [SEEDS=n] [SEED=first]      simulate n histories; TRACE=1 prints each step'
+	@echo 'make fuzz [TARGET=t] [SECONDS=n]     fuzz the parsers with libFuzzer, one minute per target by default'
 	@echo 'make torture [KILLS=n] [PG=n] [BROKER=n] [REQUESTS=n] [PROMOTIONS=n] [COPIED_SLOTS=n] [POISON=n] [EXACTLY_ONCE=1] [SEED=n]'
-	@echo '                                kill the worker and its servers under load; nothing may be lost'
-	@echo 'make torture ROWS=n | BACKLOG=n [AS_MB=n]   memory: one transaction, or a backlog of Kafka'
-	@echo 'make bench [QUICK=1] [ONLY=path]  measure against pg_recvlogical and Debezium (about an hour)'
-	@echo 'make bench-instructions         instructions of each stage of the core, against those on record'
-	@echo 'make dist                       a tarball and a Debian package, tried in an old Debian; in target/dist'
-	@echo 'make image                      the container image, tried on real servers'
-	@echo 'make check-install              cargo install from a clone of the last commit, into an empty folder'
-	@echo 'make clean                      remove what was fetched and built'
+	@echo '                                     kill the worker and the servers under load, and check that no event is lost'
+	@echo 'make torture ROWS=n | BACKLOG=n [AS_MB=n]'
+	@echo '                                     measure memory use for one large transaction, or for a Kafka outage'
+	@echo 'make bench [QUICK=1] [ONLY=path]     benchmark against pg_recvlogical and Debezium (about an hour)'
+	@echo 'make bench-instructions              compare instruction counts in the core with the recorded ones'
+	@echo 'make dist                            build a tarball and a Debian package in target/dist, and test them on Debian 11'
+	@echo 'make image                           build the container image, and test it against real servers'
+	@echo 'make check-install                   test cargo install from a clone of the last commit'
+	@echo 'make clean                           remove all downloads and build output'
 
 demo:
 	@EVENTS='$(EVENTS)' RATE='$(RATE)' scripts/demo.sh

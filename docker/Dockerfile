@@ -1,16 +1,16 @@
 # The worker's image. From the repository's root: docker build -f docker/Dockerfile -t outbox-tailer .
 
 FROM rust:1.95-slim-trixie AS build
-# For librdkafka, libcurl and OpenSSL from source: the final image has none of their libraries.
+# Needed to build librdkafka, libcurl and OpenSSL from source, because the final image does not include them.
 RUN apt-get update \
     && apt-get install -y --no-install-recommends cmake g++ make perl \
     && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY Cargo.toml Cargo.lock ./
-# Compiled in.
+# The migrations are compiled into the binary.
 COPY migrations migrations
 COPY src src
-# Not built, but Cargo.toml names them and cargo wants to see them.
+# These are not built, but cargo requires every target in Cargo.toml to exist.
 COPY tests tests
 COPY benches benches
 COPY examples examples
@@ -19,12 +19,12 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
     cargo build --release --locked --features vendored-tls,oidc --bin outbox-tailer \
     && cp target/release/outbox-tailer /outbox-tailer
 
-# glibc and libgcc of the Debian that the binary was built on, CA certificates, no shell.
+# Provides glibc and libgcc from the same Debian release as the build stage, and CA certificates. It has no shell.
 FROM gcr.io/distroless/cc-debian13:nonroot
 COPY --from=build /outbox-tailer /usr/local/bin/outbox-tailer
-# OpenSSL from source does not know where Debian keeps them.
+# OpenSSL built from source does not know Debian's certificate path.
 ENV SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt
-# A number: Kubernetes cannot tell from a name that it is not root.
+# The user must be numeric, so that Kubernetes can verify that it is not root.
 USER 65532:65532
 ENTRYPOINT ["/usr/local/bin/outbox-tailer"]
 CMD ["run"]

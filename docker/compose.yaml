@@ -1,4 +1,4 @@
-# PostgreSQL, Kafka, the worker and what watches it on one machine, for trying out; see "Containers" in docs/setup.md.
+# An evaluation stack with PostgreSQL, Kafka, the worker and monitoring; see "Containers" in docs/setup.md.
 
 name: outbox-tailer
 
@@ -26,7 +26,7 @@ services:
       - ./roles.sql:/docker-entrypoint-initdb.d/roles.sql:ro
       - ../migrations/worker:/migrations:ro
     healthcheck:
-      # By TCP: while the database is made, the server answers on its socket only.
+      # Check over TCP, because during initialization the server listens only on its Unix socket.
       test: [CMD, pg_isready, --host=localhost, --port=5432, --username=postgres, --dbname=shop]
       interval: 5s
       start_period: 60s
@@ -35,7 +35,7 @@ services:
   kafka:
     image: apache/kafka:4.4.0
     environment:
-      # The image drops its defaults as soon as one property is given.
+      # The image ignores all of its defaults as soon as one property is set.
       KAFKA_NODE_ID: 1
       KAFKA_PROCESS_ROLES: broker,controller
       KAFKA_LISTENERS: PLAINTEXT://:9092,CONTROLLER://:9093
@@ -45,7 +45,7 @@ services:
       KAFKA_CONTROLLER_QUORUM_VOTERS: 1@kafka:9093
       KAFKA_LOG_DIRS: /var/lib/kafka/data
       KAFKA_AUTO_CREATE_TOPICS_ENABLE: "false"
-      # One broker has to do.
+      # There is only one broker.
       KAFKA_OFFSETS_TOPIC_REPLICATION_FACTOR: 1
       KAFKA_TRANSACTION_STATE_LOG_REPLICATION_FACTOR: 1
       KAFKA_TRANSACTION_STATE_LOG_MIN_ISR: 1
@@ -60,7 +60,7 @@ services:
       start_period: 60s
     restart: unless-stopped
 
-  # The worker creates no topics.
+  # The worker is not configured to create topics.
   topic:
     image: apache/kafka:4.4.0
     entrypoint: [/opt/kafka/bin/kafka-topics.sh]
@@ -68,7 +68,7 @@ services:
     depends_on:
       kafka: { condition: service_healthy }
 
-  # Publication, slot and position; changes nothing when they are there.
+  # Creates the publication, slot and position row, unless they already exist.
   init:
     <<: *tailer
     command: [--config, /etc/outbox-tailer.toml, init, --sample]
@@ -89,11 +89,11 @@ services:
     depends_on:
       init: { condition: service_completed_successfully }
       topic: { condition: service_completed_successfully }
-    # Longer than worker.shutdown_timeout_ms: it waits for acknowledgements before it ends.
+    # Longer than worker.shutdown_timeout_ms, so that the worker can wait for acknowledgements.
     stop_grace_period: 30s
     restart: unless-stopped
 
-  # Tells how the slot is, also while no worker runs.
+  # Reports the slot's state even while no worker is running.
   postgres-exporter:
     image: prometheuscommunity/postgres-exporter:v0.17.1
     command: [--extend.query-path=/etc/slot-queries.yaml]
@@ -108,7 +108,7 @@ services:
       postgres: { condition: service_healthy }
     restart: unless-stopped
 
-  # Shows alerts; who is called about them is for an Alertmanager of yours.
+  # Evaluates the alerts. To receive notifications, add your own Alertmanager.
   prometheus:
     image: prom/prometheus:v3.5.0
     volumes:
@@ -119,7 +119,7 @@ services:
   grafana:
     image: grafana/grafana:12.2.0
     environment:
-      # Nobody logs in and everybody may look; there is no administrator whose password could be guessed.
+      # Access is anonymous and read-only, and there is no administrator whose password could be guessed.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_DISABLE_LOGIN_FORM: "true"
       GF_SECURITY_DISABLE_INITIAL_ADMIN_CREATION: "true"
@@ -130,7 +130,7 @@ services:
     ports: ["127.0.0.1:3000:3000"]
     restart: unless-stopped
 
-# Files, made as docs/setup.md says: only they can be mounted into a read-only container.
+# Only file secrets can be mounted into a read-only container. Create them as described in docs/setup.md.
 secrets:
   postgres: { file: ./secrets/postgres }
   shop: { file: ./secrets/shop }

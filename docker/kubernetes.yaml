@@ -1,5 +1,5 @@
-# Two workers for one slot: PostgreSQL admits one of them, the other stands by and takes over. "Kubernetes" in
-# docs/setup.md has the steps: `outbox-tailer init` comes first, and the lines marked EDIT are yours.
+# Two workers for one slot: one is active, and the other is a standby that takes over. Run `outbox-tailer init`
+# first, and change the lines marked EDIT. See "Kubernetes" in docs/setup.md.
 #
 #   kubectl create secret generic outbox-tailer --from-file=postgres --from-file=postgres-ca.pem --from-file=kafka
 
@@ -48,13 +48,13 @@ spec:
       labels: { app: outbox-tailer }
     spec:
       automountServiceAccountToken: false
-      # Longer than worker.shutdown_timeout_ms: it waits for acknowledgements before it ends.
+      # Longer than worker.shutdown_timeout_ms, so that the worker can wait for acknowledgements.
       terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
         runAsGroup: 65532
-        fsGroup: 65532 # may read the secrets
+        fsGroup: 65532 # allows reading the secrets
         seccompProfile: { type: RuntimeDefault }
       topologySpreadConstraints:
         - maxSkew: 1
@@ -68,27 +68,27 @@ spec:
           args: [--config, /etc/outbox-tailer/outbox-tailer.toml, --log-format, json, run]
           ports:
             - { name: http, containerPort: 9464 }
-          # Fails only when a restart could help: not while Kafka or PostgreSQL is away, nor after a refusal.
+          # Fails only when a restart could help, not during a Kafka or PostgreSQL outage or after a refusal.
           livenessProbe:
             httpGet: { path: /healthz, port: http }
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # A standby is ready, too: else an update would wait for it for ever.
+          # A standby worker must count as ready, or a rolling update would wait for it forever.
           readinessProbe:
             httpGet: { path: "/readyz?standby=ok", port: http }
             periodSeconds: 5
             timeoutSeconds: 5
           resources:
             requests: { cpu: 100m, memory: 64Mi }
-            limits: { memory: 256Mi } # no limit of the processor: it would only make events late
+            limits: { memory: 256Mi } # no CPU limit, because throttling would only delay events
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: config, mountPath: /etc/outbox-tailer, readOnly: true }
-            # A folder, not single files: so new passwords arrive, and are read at the next connection.
+            # Mount the whole directory, so that rotated passwords are picked up at the next connection.
             - { name: secrets, mountPath: /run/secrets/outbox-tailer, readOnly: true }
       volumes:
         - name: config
@@ -96,7 +96,7 @@ spec:
         - name: secrets
           secret: { secretName: outbox-tailer, defaultMode: 0440 }
 ---
-# For Prometheus to find both of them: as a job whose name contains outbox-tailer, as the alert rules expect.
+# Lets Prometheus discover both workers. The alert rules expect a job name that contains outbox-tailer.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,18 +1,18 @@
--- Run by the postgres image when it makes the database: the owner of its tables, the worker's role as in docs/setup.md,
--- and one that only watches.
+-- The postgres image runs this when it creates the database. It creates the table owner, the worker's role as in
+-- docs/setup.md, and a monitoring role.
 
 \set shop_password `cat /run/secrets/shop`
 \set tailer_password `cat /run/secrets/tailer`
 \set monitor_password `cat /run/secrets/monitor`
 
--- `init`: owns the database and the tables that it makes there.
+-- The role for `init`, which owns the database and the tables that it creates.
 CREATE ROLE shop LOGIN REPLICATION PASSWORD :'shop_password';
 ALTER DATABASE shop OWNER TO shop;
 
--- postgres_exporter.
+-- The role for postgres_exporter.
 CREATE ROLE monitor LOGIN PASSWORD :'monitor_password' IN ROLE pg_monitor;
 
--- The worker. Its tables are made here, because only what is there can be granted.
+-- The worker's role. Its tables are created here, because privileges can only be granted on existing tables.
 CREATE ROLE tailer LOGIN REPLICATION PASSWORD :'tailer_password';
 SET ROLE shop;
 \i /migrations/V1__position.sql

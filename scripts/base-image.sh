@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The files of an image that docker/Dockerfile begins with, made of Debian's packages: for where no registry of images
-# can be reached. They hold what the Dockerfile needs of them, and are not those that others publish.
+# Builds a substitute for a base image of docker/Dockerfile from Debian packages, for machines that cannot reach an
+# image registry. It contains what the Dockerfile needs, and is not identical to the published image.
 #
 #   base-image.sh NAME DIRECTORY
 set -euo pipefail
@@ -9,7 +9,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 name=$1 tree=$2
 scripts/debian.sh mmdebstrap
 
-# What this machine trusts, with the authority of a company's proxy.
+# Use this machine's trusted CAs, which can include that of a corporate proxy.
 authorities() {
     mkdir -p "$tree/etc/ssl/certs"
     cp -L /etc/ssl/certs/ca-certificates.crt "$tree/etc/ssl/certs/"
@@ -18,7 +18,7 @@ authorities() {
 case $name in
     rust:*-slim-trixie)
         mmdebstrap --quiet --variant=minbase --include=gcc,libc6-dev trixie "$tree"
-        # Debian's own is too old: the toolchain is this machine's.
+        # Debian's Rust is too old, so copy this machine's toolchain.
         toolchain=$(rustc --print sysroot)
         cp -r "$toolchain/bin" "$toolchain/lib" "$tree/usr/local/"
         ;;
@@ -31,6 +31,6 @@ case $name in
         echo 'nonroot:x:65532:65532:nonroot:/home/nonroot:/sbin/nologin' >"$tree/etc/passwd"
         echo 'nonroot:x:65532:' >"$tree/etc/group"
         ;;
-    *) echo "base-image.sh: no way to make $name" >&2; exit 2 ;;
+    *) echo "base-image.sh: no recipe for image $name" >&2; exit 2 ;;
 esac
 authorities

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Prints the extra cargo features this machine needs or can have: without OpenSSL's headers, OpenSSL is built
-# from source; with cmake, tokens can come from an OIDC provider.
+# Prints the cargo features to use on this machine: `vendored-tls` if the OpenSSL headers are missing,
+# and `oidc` if cmake is installed.
 set -euo pipefail
 features=worker
 if ! [ -e /usr/include/openssl/ssl.h ] && ! pkg-config --exists openssl 2>/dev/null; then features+=,vendored-tls; fi

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Gives the files in docker/ to the programs that they are written for, by the commands of docs/setup.md. Compose reads
-# the stack. A Kubernetes API server takes the example, in a namespace that admits only "restricted" pods. No container
-# is started: there is neither an engine nor a node.
+# Validates the files in docker/ by running the commands from docs/setup.md. Compose parses the stack, and a Kubernetes
+# API server accepts the example in a namespace that admits only "restricted" pods. No container is started, because
+# there is no container engine or node.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 root=$PWD
@@ -9,7 +9,7 @@ dev=$(realpath -m "${OUTBOX_DEV_DIR:-.dev}")
 
 die() { echo "check-deployments.sh: $*" >&2; exit 1; }
 free_port() { python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])'; }
-types() { # the lines of the page that begin so
+types() { # runs the lines of docs/setup.md that start with $1
     local lines
     lines=$(grep "^$1" "$root/docs/setup.md") || die "docs/setup.md has no command $1"
     eval "$lines"
@@ -32,7 +32,7 @@ start_kubernetes() {
         --service-account-key-file accounts.key --service-account-signing-key-file accounts.key >api.log 2>&1 &
     servers+=($!)
     until kubectl get service kubernetes >/dev/null 2>&1; do
-        ((SECONDS < end)) || die "the API server does not answer: $(tail -n 5 etcd.log api.log)"
+        ((SECONDS < end)) || die "the API server did not respond: $(tail -n 5 etcd.log api.log)"
         sleep 0.5
     done
 }
@@ -55,11 +55,11 @@ cd "$work"
 echo "== Compose reads the stack"
 types "mkdir docker/secrets"
 files=$(docker-compose --file docker/compose.yaml config | sed -n 's/^ *file: //p')
-while read -r file; do [ -s "$file" ] || die "the page does not make the secret $file"; done <<<"$files"
+while read -r file; do [ -s "$file" ] || die "docs/setup.md does not create the secret $file"; done <<<"$files"
 
 echo "== Kubernetes takes the example"
 start_kubernetes
-# Of a deployment it only warns (kubernetes.io/docs/concepts/security/pod-security-admission).
+# For a Deployment, a violation is only a warning (kubernetes.io/docs/concepts/security/pod-security-admission).
 kubectl label namespace default pod-security.kubernetes.io/{enforce,warn}=restricted
 for file in postgres postgres-ca.pem kafka; do echo secret >"$file"; done
 types kubectl

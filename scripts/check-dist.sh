@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Tries what scripts/dist.sh made, in the oldest Debian that is to be had: the tarball in an empty folder, then the
-# package. Both publish events of a real PostgreSQL to a real Kafka. Needs Debian, and root.
+# Tests the output of scripts/dist.sh on the oldest available Debian: first the tarball in an empty directory, then
+# the package. Both must publish from a real PostgreSQL to a real Kafka. Needs Debian and root.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 out=$(realpath "${1:-target/dist}")
@@ -9,14 +9,14 @@ dev=$(realpath -m "${OUTBOX_DEV_DIR:-.dev}")
 say() { echo "== $*"; }
 die() { echo "check-dist.sh: $*" >&2; exit 1; }
 
-# Every library that it asks for is glibc's, and none of their symbols is newer than 2.28.
+# Checks that the program links only to glibc, and uses no symbol newer than 2.28.
 links_with_old_systems() { # program
     local other newest
     other=$(objdump -p "$1" | sed -n 's/^ *NEEDED *//p' | grep -vE '^(lib(c|m|dl|rt|pthread)|ld-linux-.*)\.so\.' || true)
-    [ -z "$other" ] || die "it needs $other"
+    [ -z "$other" ] || die "the program needs libraries other than glibc: $other"
     newest=$(objdump -T "$1" | grep -o 'GLIBC_[0-9.]*' | sort -uV | tail -n 1)
-    [ "$(printf 'GLIBC_2.28\n%s\n' "$newest" | sort -V | tail -n 1)" = GLIBC_2.28 ] || die "it needs $newest"
-    echo "needs glibc alone: $newest"
+    [ "$(printf 'GLIBC_2.28\n%s\n' "$newest" | sort -V | tail -n 1)" = GLIBC_2.28 ] || die "the program needs $newest"
+    echo "the program needs only glibc: $newest"
 }
 
 (cd "$out" && sha256sum --check --quiet SHA256SUMS)
@@ -39,12 +39,12 @@ chroot "$tree" dpkg --install /tmp/package.deb
 sed "s#=/usr/bin/#=$tree/usr/bin/#" "$tree/usr/lib/systemd/system/outbox-tailer.service" >"$work/outbox-tailer.service"
 systemd-analyze verify "$work/outbox-tailer.service"
 said=$(chroot "$tree" outbox-tailer check 2>&1 || true)
-grep -q "the configuration is /etc/outbox-tailer/outbox-tailer.toml" <<<"$said" || die "the package's configuration is not found: $said"
-# The password files, as the page has them made: the worker's user may read them, and nobody else.
+grep -q "using configuration file /etc/outbox-tailer/outbox-tailer.toml" <<<"$said" || die "the package's configuration is not found: $said"
+# Create the password files as the manual does, and check that only the worker's group can read them.
 sed -n 's#^sudo \(install .* /dev/null /etc/outbox-tailer/\)#\1#p' docs/setup.md | chroot "$tree" /bin/bash -e
 for file in postgres kafka; do
     made=$(chroot "$tree" stat --format '%U:%G %a' "/etc/outbox-tailer/$file")
-    [ "$made" = "root:outbox-tailer 640" ] || die "/etc/outbox-tailer/$file is $made"
+    [ "$made" = "root:outbox-tailer 640" ] || die "/etc/outbox-tailer/$file has owner and mode $made"
     rm "$tree/etc/outbox-tailer/$file"
 done
 bash -n "$tree/usr/share/bash-completion/completions/outbox-tailer.bash"
@@ -54,5 +54,5 @@ scripts/tries.sh "$tree" outbox-tailer:outbox-tailer /usr/bin/outbox-tailer \
     a_steady_stream_keeps_every_promise kafka_is_reached_over_tls logins:: a_rotated_certificate_and_password
 chroot "$tree" dpkg --purge outbox-tailer
 left=$(find "$tree" -name '*outbox-tailer*' -not -path "*/.dev/*" -not -path '*/var/log/*')
-[ -z "$left" ] || die "the package leaves $left"
-say "both work"
+[ -z "$left" ] || die "removing the package left files behind: $left"
+say "the tarball and the package both work"

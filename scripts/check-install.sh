@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# make check-install: the README's `cargo install --locked --git`, from a clone of the last commit instead of a server,
-# into an empty folder. The program from there publishes to a real Kafka.
+# make check-install: runs the README's `cargo install --locked --git` on a local clone of the last commit,
+# and checks that the installed program publishes to a real Kafka.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 

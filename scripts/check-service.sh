@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Boots a Debian 11 with systemd and types the `sudo` commands of docs/setup.md there, once with the package and once as
-# after `cargo install`. The service publishes to a real Kafka under the unit's restrictions, and comes back after a
-# kill. Takes what scripts/dist.sh made. Needs Debian, and root.
+# Boots Debian 11 with systemd and runs the `sudo` commands from docs/setup.md, once with the package and once as after
+# `cargo install`. The service must publish to a real Kafka under the unit's restrictions, and restart after a kill.
+# Uses the output of scripts/dist.sh. Needs Debian and root.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 out=$(realpath "${1:-target/dist}")
@@ -14,15 +14,15 @@ kafka() { scripts/kafka.sh tool "$1" --bootstrap-server "127.0.0.1:$plain" "${@:
 inside() { nsenter --all --target "$init" env -i --chdir /root HOME=/root PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin "$@"; }
 unit_has() { [ "$(inside systemctl show outbox-tailer --property "${1%%=*}")" = "$1" ]; }
 
-eventually() { # what, command...
+eventually() { # description, command...
     local end=$((SECONDS + 120))
     until "${@:2}" >"$work/said" 2>&1; do
-        ((SECONDS < end)) || die "not within two minutes: $1: $(cat "$work/said" "$work/console")"
+        ((SECONDS < end)) || die "timed out after two minutes: $1: $(cat "$work/said" "$work/console")"
         sleep 0.5
     done
 }
 
-block() { # the fenced block of the page that holds this text
+block() { # prints the fenced block of docs/setup.md that contains $1
     awk -v text="$1" '/^```/ { if (open && index(held, text)) { printf "%s", held; found = 1; exit } open = !open; held = ""; next }
         { held = held $0 "\n" } END { exit !found }' docs/setup.md || die "docs/setup.md has no block with: $1"
 }
@@ -50,9 +50,9 @@ boot() {
     scripts/debian-11.sh "$tree" systemd,systemd-sysv,dbus,sudo
     echo localhost >"$tree/etc/hostname"
     echo "127.0.0.1 localhost" >"$tree/etc/hosts"
-    # It has the network of this machine, and nothing to look for there.
+    # The container shares this machine's network, and must not run timers or time synchronization on it.
     rm -f "$tree"/etc/systemd/system/{timers.target.wants/*,sysinit.target.wants/systemd-timesyncd.service}
-    # What a person does in sudoedit.
+    # This script stands in for the user's edits in sudoedit.
     install /dev/stdin "$tree/root/editor" <<END
 #!/bin/sh
 for file; do
@@ -87,7 +87,7 @@ cargo_install() {
     types "sudo useradd"
 }
 
-arrives() { # a text for the payload
+arrives() { # payload text
     sql --dbname shop --command "INSERT INTO outbox (order_id, type, payload) VALUES (42, 'OrderPaid', '\"$1\"')"
     eventually "\"$1\" is in the topic" topic_has "$1"
 }
@@ -101,7 +101,7 @@ streams() {
     grep -q '^FINE: streaming' <<<"$said"
 }
 
-serves() { # the way of installing
+serves() { # installation method
     echo "== the service after ${1//_/ }"
     boot
     "$1"
@@ -114,7 +114,7 @@ serves() { # the way of installing
     arrives "$1, killed"
     unit_has NRestarts=1 || die "the service was not restarted once"
     inside systemctl stop outbox-tailer
-    unit_has Result=success || die "the service does not stop well"
+    unit_has Result=success || die "the service did not stop cleanly"
     shut_down
 }
 

@@ -1,22 +1,22 @@
 #!/usr/bin/env bash
-# conda-forge.sh DIR PACKAGE[=VERSION]: a program of conda-forge with all that it needs, once, in DIR/bin.
+# conda-forge.sh DIR PACKAGE[=VERSION]: installs a conda-forge package and its dependencies in DIR, unless it is already there.
 set -euo pipefail
 
 dir=$1 package=$2
 die() { printf 'conda-forge.sh: %s\n' "$*" >&2; exit 1; }
 
-# The programs hold the folder that they are made in: one that was moved is made anew.
+# Installed programs embed their directory's path, so reinstall if the directory was moved.
 made() { [ "$(cat "$dir/made-here" 2>/dev/null)" = "$package $dir" ]; }
 if made; then exit; fi
 
 mkdir -p "$(dirname "$dir")"
 exec 9>"$dir.lock"
-flock 9 # another one may be at it
+flock 9 # another process might be installing it
 if made; then exit; fi
 for conda in micromamba mamba conda; do
     command -v "$conda" >/dev/null || continue
     rm -rf "$dir"
-    umask 022 # servers run as somebody else
+    umask 022 # the servers run as a different user
     log=$("$conda" create --yes --prefix "$dir" --override-channels --channel conda-forge "$package" </dev/null 2>&1) ||
         die "$conda cannot install $package: $(tail -n 5 <<<"$log")"
     echo "$package $dir" >"$dir/made-here"

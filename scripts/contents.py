@@ -1,6 +1,6 @@
-"""What is inside a program: contents.py SBOM LICENCES TARGET FEATURES
+"""Lists the components of the program: contents.py SBOM LICENCES TARGET FEATURES
 
-Writes SBOM (CycloneDX, for scanners) and LICENCES (the texts that have to go with the program).
+Writes SBOM (CycloneDX, for scanners) and LICENCES (the licence texts to distribute with the program).
 """
 
 import json
@@ -9,7 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-# Libraries that a crate brings as source: where it lies, and how lists of weaknesses call it.
+# C libraries that crates bundle as source: their location, and their name in vulnerability databases.
 BROUGHT = {
     "curl-sys": ("curl", "curl", "haxx:curl"),
     "libz-sys": ("zlib", "src/zlib", "zlib:zlib"),
@@ -21,7 +21,7 @@ TEXTS = re.compile(r"(un)?licen[sc]e|copying|copyright|notice", re.IGNORECASE)
 
 
 def linked(target, features):
-    """The packages whose code ends up in the program, which comes first."""
+    """Returns the packages that are linked into the program, starting with the program itself."""
     command = ["cargo", "metadata", "--format-version=1", "--locked", "--filter-platform", target]
     metadata = json.loads(subprocess.check_output([*command, "--features", features]))
     packages = {package["id"]: package for package in metadata["packages"]}
@@ -43,7 +43,7 @@ def linked(target, features):
 
 
 def version_brought(package, folder):
-    header = folder / "zlib.h"  # its crate does not say which one it is
+    header = folder / "zlib.h"  # the crate does not state zlib's version
     if header.exists():
         return re.search(r'ZLIB_VERSION "([0-9.]+)"', header.read_text())[1]
     return re.search(r"\+\D*([0-9.]+)$", package["version"])[1]
@@ -90,7 +90,7 @@ def main(sbom, licences, target, features):
     }
     Path(sbom).write_text(json.dumps(document, indent=1) + "\n")
 
-    owners = {}  # of a text: most are the same
+    owners = {}  # packages by licence text, because most texts are identical
     for package in packages:
         for text in texts(package) or [f"{package['license']} (the package has no text of its own)"]:
             owners.setdefault(text, []).append(f"{package['name']} {package['version']}")

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# A tree of Debian 11. Its glibc is 2.31, and the servers of Debian have none older. Needs Debian, and root.
+# Creates a Debian 11 root file system. Its glibc, 2.31, is the oldest on Debian's servers. Needs Debian and root.
 #
-#   debian-11.sh INTO [PACKAGE,...]     a copy of one that is kept below .dev/ (or $OUTBOX_DEV_DIR)
+#   debian-11.sh INTO [PACKAGE,...]     copies a tree that is cached under .dev/ (or $OUTBOX_DEV_DIR)
 set -euo pipefail
 [ $# -ge 1 ] || { sed -n '4s/^# *//p' "$0" >&2; exit 2; }
 here=$(dirname "${BASH_SOURCE[0]}")

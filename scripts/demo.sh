@@ -1,18 +1,21 @@
 #!/usr/bin/env bash
-# make demo: starts what is not given, runs `outbox-tailer demo`, leaves nothing running.
-#   EVENTS=n        end after n events
-#   RATE=n          events a second
-#   DATABASE_URL    a PostgreSQL of your own (a superuser; the demo makes and drops a database)
-#   KAFKA_BROKERS   a Kafka of your own (the demo makes and deletes a topic)
+# make demo: builds the program, starts the servers that are not provided, runs `outbox-tailer demo`, and stops them again.
+#   EVENTS=n        stop after n events
+#   RATE=n          events per second
+#   DATABASE_URL    an existing PostgreSQL server (as a superuser; the demo creates and drops a database)
+#   KAFKA_BROKERS   an existing Kafka cluster (the demo creates and deletes a topic)
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 root=$PWD
 dev=${OUTBOX_DEV_DIR:-$root/.dev}
 
+step() { echo "==> $*" >&2; }
+
 if [ -n "${DEMO_PROGRAM:-}" ]; then
     program=$DEMO_PROGRAM
 else
-    cargo build --quiet --features "$(scripts/cargo-features.sh)"
+    step "Building outbox-tailer (the first build takes several minutes, much of it in rdkafka-sys)"
+    cargo build --features "$(scripts/cargo-features.sh)"
     program=${CARGO_TARGET_DIR:-target}/debug/outbox-tailer
 fi
 
@@ -28,22 +31,24 @@ stop() {
     rm -rf "$work"
 }
 trap stop EXIT
-# Ctrl-C reaches the program, too: it ends by itself, then the servers are stopped.
+# Ctrl-C also reaches the program. Wait for it to exit, then stop the servers.
 trap : INT TERM
 
 mkdir -p "$work"
 url=${DATABASE_URL:-}
 if [ -z "$url" ]; then
+    step "Starting PostgreSQL 18 (downloaded on first use)"
     port=$(free_port)
     scripts/postgres.sh start 18 "$work/postgres" "$port" >/dev/null
     url=postgres://postgres@127.0.0.1:$port/postgres
 fi
 brokers=${KAFKA_BROKERS:-}
 if [ -z "$brokers" ]; then
+    step "Starting Kafka (downloaded on first use)"
     if brokers=$(scripts/kafka.sh start "$work/kafka" "$(free_port)"); then
         :
     elif [ $? -eq 3 ]; then
-        brokers= # no Kafka to be had: the program starts a mock broker, and says so
+        brokers= # Kafka is unavailable here, so the program starts a mock broker
     else
         exit 1
     fi
@@ -54,7 +59,9 @@ if [ -n "$brokers" ]; then arguments+=(--brokers "$brokers"); fi
 arguments+=(demo)
 if [ -n "${EVENTS:-}" ]; then arguments+=(--events "$EVENTS"); fi
 if [ -n "${RATE:-}" ]; then arguments+=(--rate "$RATE"); fi
+step "Running the demo"
 status=0
 "$program" "${arguments[@]}" || status=$?
+step "Cleaning up"
 stop
 exit "$status"

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# What others wrote and we link: licences and sources by deny.toml, releases that were taken back, known weaknesses.
+# Checks dependencies for licences and sources (deny.toml), yanked releases and security advisories.
 #
-#   dependencies.sh           for every change: the last two change without us, so they are told and do not fail
-#   dependencies.sh release   everything must hold
+#   dependencies.sh           for every commit; yanks and advisories are only reported, as they can appear at any time
+#   dependencies.sh release   every check must pass
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -17,19 +17,19 @@ doubt() { echo "$*"; holds=false; }
 
 cargo-deny --locked --log-level error check --hide-inclusion-graph licenses sources bans
 
-# Only where it packs something, cargo asks the registry about what is locked already.
+# Cargo checks locked versions against the registry only when it packages a crate.
 if packed=$(cargo package --locked --allow-dirty --no-verify 2>&1); then
     yanked=$(sed -n 's/^warning: \(package .* is yanked\) in registry.*/\1/p' <<<"$packed")
     if [ -n "$yanked" ]; then doubt "$yanked: cargo update"; fi
 else
-    doubt "whether a release was taken back cannot be told: $(grep -m 1 ^error <<<"$packed")"
+    doubt "could not check for yanked releases: $(grep -m 1 ^error <<<"$packed")"
 fi
 
-# Their database is on another host than the registry: a test does not ask there.
+# The advisory database is not on the registry's host, so ordinary test runs do not contact it.
 if [ "${1:-}" != release ]; then
-    echo "advisories are looked at before a release"
+    echo "advisories are checked only before a release"
 elif ! cargo-deny --log-level off fetch db 2>/dev/null; then
-    echo "advisories not looked at: their database is not reached from here"
+    echo "advisories were not checked: the advisory database is unreachable"
 elif ! cargo-deny --locked --log-level error check --hide-inclusion-graph advisories; then
     doubt "advisories: see above"
 fi

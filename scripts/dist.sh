@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# make dist: what a release page offers, in target/dist/: a tarball and a Debian package with a program that runs on any
-# Linux with glibc 2.28 or later, a list of what is inside (CycloneDX), and checksums. scripts/check-dist.sh tries them.
+# make dist: builds the release files in target/dist/: a tarball and a Debian package for any Linux with glibc 2.28
+# or later, a software bill of materials (CycloneDX), and checksums. scripts/check-dist.sh tests them.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -11,10 +11,10 @@ features=vendored-tls,oidc
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 name=outbox-tailer-$version-linux-$machine
 out=$PWD/target/dist
-# The same commit makes the same packages.
+# Make the packages reproducible.
 dated=$(git log -1 --format=%ct)
 
-# Zig brings the symbols of every glibc, and links against the one that is asked for.
+# Zig includes the symbols of every glibc version, and links against the requested one.
 build() {
     local tools
     tools=$(realpath -m "${OUTBOX_DEV_DIR:-.dev}")/zig
@@ -27,8 +27,8 @@ build() {
     program=${CARGO_TARGET_DIR:-target}/$target/release/outbox-tailer
 }
 
-# The pages, and what they link to, beside each other as in the repository.
-pages() { # into
+# Copies the manual and the files that it links to, preserving their relative paths.
+pages() { # destination
     local page target
     for page in README.md CHANGELOG.md docs/*.md; do
         install -D -m 644 "$page" "$1/$page"
@@ -39,8 +39,8 @@ pages() { # into
     done
 }
 
-# bin, lib, share and etc, as below /usr/local.
-collect() { # into
+# Installs bin, lib, share and etc in the layout of /usr/local.
+collect() { # destination
     local doc=$1/share/doc/outbox-tailer
     install -D "$program" "$1/bin/outbox-tailer"
     strip --strip-debug "$1/bin/outbox-tailer"
@@ -58,7 +58,7 @@ tarball() {
         --directory "$out/parts" "$name" | gzip -9 --no-name >"$out/$name.tar.gz"
 }
 
-# The same files where Debian has them.
+# The Debian package has the same files in Debian's layout.
 debian() {
     local from=$out/parts/$name root=$out/parts/debian architecture doc
     architecture=$(dpkg --print-architecture)

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# make image: builds docker/Dockerfile as `outbox-tailer` with docker, podman or buildah, whichever works here. The worker
-# of that image, unpacked and under chroot (scripts/inside.sh), publishes events of a real PostgreSQL to a real Kafka, as
-# the image's user. Needs root.
+# make image: builds docker/Dockerfile as `outbox-tailer` with docker, podman or buildah, whichever is available. It
+# then runs the unpacked image under chroot (scripts/inside.sh), as the image's user, and checks that it publishes from
+# a real PostgreSQL to a real Kafka. Needs root.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 dev=$(realpath -m "${OUTBOX_DEV_DIR:-.dev}")
@@ -24,7 +24,7 @@ choose_engine() {
     export BUILDAH_ISOLATION=chroot STORAGE_DRIVER=vfs STORAGE_OPTS=
 }
 
-# Where the registries cannot be reached, the images that the Dockerfile begins with are made here.
+# If the registries are unreachable, build substitutes for the Dockerfile's base images.
 base_images() {
     local image
     sed -n 's/^FROM \([^ ]*\).*/\1/p' docker/Dockerfile | while read -r image; do
@@ -32,13 +32,13 @@ base_images() {
         if timeout 600 "$engine" pull "$image" >/dev/null 2>&1; then continue; fi
         echo "== $image cannot be pulled: made of Debian's packages"
         scripts/base-image.sh "$image" "$work/base"
-        # Docker's library is what a name without a host means.
+        # An image name without a host refers to Docker's library.
         case $image in */*) import "$work/base" "$image" ;; *) import "$work/base" "docker.io/library/$image" ;; esac
         rm -rf "$work/base"
     done
 }
 
-import() { # tree of files, name
+import() { # root file system, image name
     if [ "$engine" != buildah ]; then
         tar -C "$1" -c . | "$engine" import --change 'ENV PATH=/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin' - "$2" >/dev/null
         return
@@ -51,7 +51,7 @@ import() { # tree of files, name
     container=
 }
 
-unpack() { # image, into; says what it starts, and as whom
+unpack() { # image, destination; prints the entry point and the user
     if [ "$engine" = buildah ]; then
         container=$(buildah from "$1")
         cp -a "$(buildah mount "$container")" "$2"

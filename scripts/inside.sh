@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Runs a program of a tree of files (an installed Debian, an unpacked image) as a container would: it sees only that
-# tree, where it can write nothing, and it is not root. Needs root.
+# Runs a program from a root file system (an installed Debian or an unpacked image) as a container would: it sees
+# only that tree, read-only, and is not root. Needs root.
 #
-#   inside.sh TREE USER:GROUP PROGRAM [ARGUMENT...]     with the environment it is given
+#   inside.sh TREE USER:GROUP PROGRAM [ARGUMENT...]     the environment is passed through
 #
-# The network is that of this machine, with its names. What tests write (.dev/test) is there under the same path.
+# The program shares this machine's network and host names. The tests' directory (.dev/test) has the same path inside.
 set -euo pipefail
 [ $# -ge 3 ] || { sed -n '5s/^# *//p' "$0" >&2; exit 2; }
 
@@ -13,7 +13,7 @@ shift 2
 tests=$(realpath -m "$(dirname "${BASH_SOURCE[0]}")/../.dev/test")
 mkdir -p "$tests" "$tree/proc" "$tree/dev" "$tree/etc" "$tree$tests"
 touch "$tree/etc/hosts" "$tree/etc/resolv.conf"
-# Each step becomes the next one, so that a signal reaches the program.
+# Each step execs the next, so that signals reach the program.
 # shellcheck disable=SC2016 # the inner shell expands it
 exec /usr/bin/unshare --mount -- /bin/sh -e -c '
     tree=$1 user=$2 tests=$3

@@ -3,10 +3,10 @@
 #
 #   kafka.sh fetch                             fetch the jars; the last line printed is their directory
 #   kafka.sh start DIR PORT [property=value..] run a broker, wait until it serves, print 127.0.0.1:PORT
-#   kafka.sh stop DIR [TERM|KILL]              end it and wait until it is gone
-#   kafka.sh tool NAME ARGUMENT..              what kafka-NAME.sh does: topics, acls, configs, console-consumer
+#   kafka.sh stop DIR [TERM|KILL]              stop the broker and wait until it has exited
+#   kafka.sh tool NAME ARGUMENT..              run the equivalent of kafka-NAME.sh: topics, acls, configs, console-consumer
 #
-# Exit codes: 1 failed, 2 wrong usage, 3 no Kafka to be had here (no Java 17+, no Maven, no registry).
+# Exit codes: 1 failed, 2 usage error, 3 Kafka is unavailable on this machine (no Java 17+, Maven or registry).
 # Environment: OUTBOX_DEV_DIR; KAFKA_HEAP_OPTS (JVM options); KAFKA_CLUSTER_ID and KAFKA_FORMAT_ARGS
 # (the cluster id and further `storage format` arguments, for the first start on a DIR).
 set -euo pipefail
@@ -26,11 +26,11 @@ need_java() {
   local version
   java_version=$("$java" -version 2>&1 | sed -n 's/.* version "\([^"]*\)".*/\1/p' | head -n 1) || true
   version=${java_version%%.*}
-  [[ -n $version ]] || die 3 "no Kafka here: java is not installed (Java 17 or newer is needed)"
-  ((version >= 17)) || die 3 "no Kafka here: Java $version found, 17 or newer is needed"
+  [[ -n $version ]] || die 3 "Kafka is unavailable: java is not installed (Java 17 or newer is needed)"
+  ((version >= 17)) || die 3 "Kafka is unavailable: Java $version found, 17 or newer is needed"
 }
 
-# The copied pom is the stamp: a pom that has changed since fetches anew.
+# The copy of the pom marks a completed download. If the pom has changed, download again.
 fetched() { cmp -s "$pom" "$libs/pom.xml"; }
 
 tmp=
@@ -39,14 +39,14 @@ trap 'if [[ -n $tmp ]]; then rm -rf "$tmp"; fi' EXIT
 fetch() {
   need_java
   if ! fetched; then
-    command -v mvn >/dev/null || die 3 "no Kafka here: mvn is not installed"
+    command -v mvn >/dev/null || die 3 "Kafka is unavailable: mvn is not installed"
     mkdir -p "$dev/kafka"
     tmp=$(mktemp -d "$dev/kafka/fetch.XXXXXX")
     mvn -q -B -Dstyle.color=never -f "$pom" dependency:copy-dependencies -DincludeScope=runtime \
       -DoutputDirectory="$tmp/libs" </dev/null >"$tmp/log" 2>&1 ||
-      die 3 "no Kafka here: Maven could not fetch it: $(sed -n '/ERROR/{s/^.*\[ERROR\] *//p;q}' "$tmp/log" | cut -c 1-300)"
+      die 3 "Kafka is unavailable: Maven could not fetch it: $(sed -n '/ERROR/{s/^.*\[ERROR\] *//p;q}' "$tmp/log" | cut -c 1-300)"
     cp "$pom" "$tmp/libs/pom.xml"
-    # One rename, so that no reader sees half a directory; when another fetch was first, its result serves.
+    # Rename atomically, so that no reader sees a partial directory. If a concurrent fetch finished first, use its result.
     if ! fetched; then
       if [[ -e $libs ]]; then mv -T "$libs" "$tmp/old" || true; fi
       mv -T "$tmp/libs" "$libs" 2>/dev/null || fetched || die 1 "cannot write $libs"
@@ -56,7 +56,7 @@ fetch() {
   echo "$libs"
 }
 
-# What a broker has loaded when it serves, for the next ones: it halves the processor time of a start.
+# A class data archive from an earlier broker, which halves the processor time of a start.
 classes() { echo "$dev/kafka/classes-$java_version.jsa"; }
 keep_classes() {
   local port=$((31000 + RANDOM % 1700))
@@ -67,14 +67,14 @@ keep_classes() {
   mv "$work/jsa" "$(classes)"
 }
 
-# Is process $1 the broker of $dir? A pid may have been given to another program since.
+# Checks that process $1 is the broker of $dir, because the pid might have been reused.
 is_ours() { tr '\0' '\n' 2>/dev/null <"/proc/$1/cmdline" | grep -qxF "$dir/server.properties"; }
 
-# A killed process keeps its ports and locks until its last thread ends; one that nobody reaps stays a zombie.
+# A killed process keeps its ports and locks until its last thread exits, and stays a zombie if it is not reaped.
 is_gone() {
   local tasks
   [[ -d /proc/$1 ]] || return 0
-  # A thread that ends while they are listed makes find fail: that says nothing about the process.
+  # find fails if a thread exits during the listing, which says nothing about the process.
   tasks=$(find "/proc/$1/task" -mindepth 1 -maxdepth 1 2>/dev/null | wc -l) || true
   [[ -d /proc/$1 ]] || return 0
   ((tasks <= 1)) && ! grep -q '[^[:space:]]' <(tr -d '\0' 2>/dev/null <"/proc/$1/cmdline")
@@ -89,7 +89,7 @@ until_true() {
   done
 }
 
-# What `StorageTool random-uuid` makes, without the second that another JVM takes.
+# Generates an id like `StorageTool random-uuid`, without the second that starting a JVM takes.
 random_id() {
   local id=-
   while [[ $id == -* ]]; do id=$(head -c 16 /dev/urandom | base64 | tr '+/' '-_' | tr -d '='); done
@@ -105,7 +105,7 @@ start() {
   shift 2
   local -A given=()
   for arg; do
-    [[ $arg == *=* ]] || die 2 "not a property=value: $arg"
+    [[ $arg == *=* ]] || die 2 "expected property=value, got: $arg"
     given[${arg%%=*}]=${arg#*=}
   done
 
@@ -116,11 +116,11 @@ start() {
     pid=$(<"$dir/kafka.pid")
     if is_ours "$pid"; then die 1 "already running on $dir (pid $pid)"; fi
   fi
-  # A killed broker has given up its memory, by which it is known, before it closes its ports.
+  # A killed broker loses its command line, which identifies it, before it closes its ports.
   until_true 30 port_free "$port" || die 1 "port $port is in use"
 
-  # The controller's port: what controller.quorum.voters says of this node, else the last start's, else a free
-  # one below the range that outgoing connections take theirs from.
+  # Take the controller's port from controller.quorum.voters or from the previous start. Otherwise pick a free
+  # port below the ephemeral range.
   local id=${given[node.id]:-1} roles=${given[process.roles]:-broker,controller} cport=
   if [[ ,${given[controller.quorum.voters]:-} =~ ,${id}@[^,]*:([0-9]+) ]]; then
     cport=${BASH_REMATCH[1]}
@@ -130,7 +130,7 @@ start() {
   fi
   while [[ -z $cport || $cport == "$port" ]] || ! port_free "$cport"; do cport=$((31000 + RANDOM % 1700)); done
 
-  # A given `listeners` may leave the controller's to us.
+  # Add the controller's listener if the caller's `listeners` omits it.
   local listeners=${given[listeners]:-}
   if [[ -z $listeners && $roles == *broker* ]]; then listeners=PLAINTEXT://127.0.0.1:$port; fi
   if [[ $roles == *controller* && $listeners != *CONTROLLER://* ]]; then
@@ -138,7 +138,7 @@ start() {
   fi
   unset 'given[listeners]'
 
-  # In a properties file the last word wins, so what was given comes last.
+  # In a properties file the last value wins, so the caller's properties come last.
   {
     cat <<END
 node.id=$id
@@ -151,7 +151,7 @@ log.dirs=$dir/data
 num.partitions=6
 auto.create.topics.enable=false
 group.initial.rebalance.delay.ms=0
-# One node has to do for the internal topics, and few partitions make them quick.
+# The internal topics have only one node, and are created faster with few partitions.
 offsets.topic.replication.factor=1
 offsets.topic.num.partitions=5
 transaction.state.log.replication.factor=1
@@ -160,10 +160,10 @@ transaction.state.log.num.partitions=5
 share.coordinator.state.topic.replication.factor=1
 share.coordinator.state.topic.min.isr=1
 share.coordinator.state.topic.num.partitions=5
-# A test must never lose what it wrote to age or size.
+# Retention must never delete a test's records.
 log.retention.ms=-1
 log.retention.bytes=-1
-# After a kill -9 the controller lets the broker in again only once its old session has run out (default: 9 s).
+# After kill -9, the controller readmits the broker only when its old session has expired (default: 9 s).
 broker.heartbeat.interval.ms=400
 broker.session.timeout.ms=2000
 log.cleaner.dedupe.buffer.size=16777216
@@ -190,11 +190,11 @@ END
   if [[ -e $(classes) ]]; then run+=("-XX:SharedArchiveFile=$(classes)"); fi
   run+=("-Dlog4j2.configurationFile=$dir/log4j2.properties" -Djava.awt.headless=true -cp "$libs/*")
 
-  # The log goes on from start to start; only what this one adds counts.
+  # The log is appended to across starts, so read only the lines from this one.
   touch "$log"
   local seen; seen=$(stat -c %s "$log")
   added() { tail -c "+$((seen + 1))" "$log"; }
-  # The second line says why.
+  # The second matching line gives the cause.
   complaint() { echo "$(added | grep -m 2 -E 'Exception|Error|ERROR|FATAL' | paste -sd ' ' | cut -c 1-400) (see $log)"; }
 
   if [[ ! -e ${data%%,*}/meta.properties ]]; then
@@ -209,13 +209,13 @@ END
       "${run[@]}" kafka.tools.StorageTool format --ignore-formatted -t "$cluster" -c "$dir/server.properties" \
         ${KAFKA_FORMAT_ARGS:-} </dev/null >>"$log" 2>&1 || die 1 "cannot format the storage: $(complaint)"
       seen=$(stat -c %s "$log")
-      # All but the ids is the same next time, and takes no JVM then.
+      # Only the ids differ between formats, so a cached copy saves starting a JVM.
       if [[ -n $usual ]]; then cp "$data/$first" "$dir/formatted" && mv "$dir/formatted" "$libs/formatted"; fi
     fi
   fi
 
   (
-    # The broker outlives us: it must hold none of our caller's pipes or locks open.
+    # The broker outlives this script, so it must not inherit the caller's pipes or locks.
     for fd in /proc/self/fd/*; do
       fd=${fd##*/}
       if ((fd > 2 && fd < 255)); then eval "exec $fd>&-"; fi
@@ -228,13 +228,13 @@ END
 
   ready() { grep -q 'Kafka Server started' <(added); }
   # shellcheck disable=SC2317 # until_true calls it
-  # Twice, because a process has no command line for a moment while it becomes another program.
+  # Check twice, because a process briefly has no command line during exec.
   settled() { ready || { is_gone "$pid" && sleep 0.2 && is_gone "$pid"; }; }
-  # Seconds, where nothing else runs.
+  # Startup takes seconds on an idle machine, but much longer on a busy one.
   until_true 240 settled || { stop "$dir" KILL; die 1 "not ready after 240 s, see $log"; }
   if ! ready; then
     rm -f "$dir/kafka.pid"
-    die 1 "the broker ended: $(complaint)"
+    die 1 "the broker exited: $(complaint)"
   fi
   echo "127.0.0.1:$port"
 }
@@ -248,9 +248,9 @@ stop() {
   if is_ours "$pid"; then
     kill "-$signal" "$pid" 2>/dev/null || true
     kill -CONT "$pid" 2>/dev/null || true # a stopped process would never act on TERM
-    # A broker that lost its quorum could wait for minutes to be allowed to go.
+    # A broker that has lost its quorum can wait minutes for a controlled shutdown.
     until_true 30 is_gone "$pid" || { kill -KILL "$pid" 2>/dev/null; until_true 10 is_gone "$pid"; } ||
-      die 1 "pid $pid does not end"
+      die 1 "pid $pid did not exit"
   fi
   rm -f "$dir/kafka.pid"
 }

@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# Tests the simulator: each patch in tests/sim/mutants breaks one rule that the promise rests on, and
-# the simulator must find it: in the history that SEED= in the patch names, else in one of the first SEEDS.
-# A patch that no longer applies fails, too.
-#   scripts/mutants.sh [NAME...]      SEEDS=n histories each at most
+# Mutation tests for the simulator. Each patch in tests/sim/mutants breaks one rule behind the delivery guarantees.
+# The simulator must detect it, with the seed given by SEED= in the patch or else within the first SEEDS histories.
+# A patch that no longer applies also fails.
+#   scripts/mutants.sh [NAME...]      SEEDS=n limits the histories per mutant
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 copy=$(mktemp -d)
 trap 'rm -rf "$copy"' EXIT
 export CARGO_TARGET_DIR=${MUTANTS_TARGET:-$PWD/target/mutants} SEEDS=${SEEDS:-10000} VIOLATIONS=1 RUST_BACKTRACE=0
-export CARGO_PROFILE_DEV_DEBUG=0 # builds are most of the time
+export CARGO_PROFILE_DEV_DEBUG=0 # compiling takes most of the time
 build=(cargo test --quiet --no-default-features --test sim)
 survived=()
 

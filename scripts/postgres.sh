@@ -7,7 +7,7 @@
 #                                        last line printed: the Unix socket directory
 #   postgres.sh stop  DATADIR [fast|immediate|smart]
 #   postgres.sh run   VERSION DATADIR PROGRAM [arguments]
-#                                        a program for the data directory, as its owner
+#                                        run a program on the data directory, as its owner
 #   postgres.sh psql  PORT [psql arguments]
 #
 # VERSION is 14 to 18, or one of their releases, such as 18.4.
@@ -49,8 +49,8 @@ as_server() {
     fi
 }
 
-# Gives the data directory to nobody, or leaves it to the user namespace when
-# nobody cannot reach it (a repository below a 0700 home).
+# Gives the data directory to the user `nobody`, or falls back to a user namespace
+# if that user cannot reach it (a repository under a 0700 home directory).
 claim() {
     [ "$(id -u)" = 0 ] || return 0
     local owner
@@ -65,7 +65,7 @@ claim() {
     fi
     chown -R root: "$data"
     as_server test -x "$bin/postgres" -a -w "$data" 2>/dev/null ||
-        die "PostgreSQL cannot run as root: nobody cannot reach $data and $bin, and user namespaces are not available"
+        die "PostgreSQL cannot run as root: user nobody cannot access $data and $bin, and user namespaces are not available"
 }
 
 prepare() {
@@ -84,7 +84,7 @@ prepare() {
 
 # Defaults for tests; overrides.conf is rewritten at every start.
 wal_level = logical
-# Servers are killed, the machine is not: what was written is there after it.
+# Tests kill servers but not the machine, so written data survives without fsync.
 fsync = off
 max_replication_slots = 20
 max_wal_senders = 20
@@ -113,7 +113,7 @@ start() {
     prepare "$version" "$2"
     shift 3
     [ "$(cat "$data/PG_VERSION")" = "${version%%.*}" ] ||
-        die "$data was made by PostgreSQL $(cat "$data/PG_VERSION")"
+        die "$data was created by PostgreSQL $(cat "$data/PG_VERSION")"
     if as_server "$bin/pg_ctl" status -D "$data" >/dev/null 2>&1; then
         die "already running: $data"
     fi
@@ -121,7 +121,7 @@ start() {
     {
         printf "port = %s\nunix_socket_directories = '\"%s\"'\n" "$port" "${socket//\'/\'\'}"
         for setting in "$@"; do
-            [[ $setting =~ ^[A-Za-z_][A-Za-z0-9_.]*= ]] || die "not setting=value: $setting"
+            [[ $setting =~ ^[A-Za-z_][A-Za-z0-9_.]*= ]] || die "expected setting=value, got: $setting"
             value=${setting#*=}
             value=${value//\\/\\\\}
             printf "%s = '%s'\n" "${setting%%=*}" "${value//\'/\'\'}"
@@ -130,8 +130,8 @@ start() {
     chown --reference="$data" "$data/overrides.conf.new"
     mv "$data/overrides.conf.new" "$data/overrides.conf"
     (
-        # The server must hold none of the caller's files: a caller that reads
-        # our output to its end would wait for as long as the server runs.
+        # The server must not inherit the caller's file descriptors. Otherwise a caller
+        # that reads this script's output to the end would wait until the server exits.
         exec </dev/null >>"$data.log" 2>&1
         for fd in "/proc/$BASHPID/fd/"*; do
             fd=${fd##*/}
@@ -150,7 +150,7 @@ stop() {
     local bin out
     data=$(realpath -m -- "$1")
     [ -e "$data/postmaster.pid" ] || return 0
-    # Its first word is the program that the server was started from.
+    # The first word of this file is the program that started the server.
     bin=$(dirname "$(sed 's/ "-.*//' "$data/postmaster.opts")")
     cd /
     if ! out=$(as_server "$bin/pg_ctl" stop -w -t 60 -m "${2:-fast}" -D "$data" 2>&1); then
@@ -172,7 +172,7 @@ case $command in
         prepare "$1" "$2"
         program=$3
         shift 3
-        cd "$data" # pg_upgrade wants to write where it is
+        cd "$data" # pg_upgrade writes to its working directory
         as_server "$bin/$program" "$@" -D "$data"
         ;;
     psql)

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Builds programs that were written against the released library, from git, against today's: the release's tests/core
-# and benches must pass, and its tests/sim must build.
+# Builds the last release's code from git against the current library. The release's tests/core and benches must
+# pass, and its tests/sim must compile.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 release=f51eefd
-# Tests of the release that assert a wording, or a result that was wrong. Give the reason beside each.
+# Tests of the release that assert on wording or on a result that was wrong. Give the reason next to each.
 exceptions=(
 )
 
@@ -21,7 +21,7 @@ rm -rf "$package"
 mkdir -p "$package"
 git archive "$release" benches tests/core tests/golden tests/sim | tar x -C "$package"
 cp Cargo.lock "$package"
-# The profile is that of Cargo.toml, so that the dependencies are not built again.
+# Use the same profile as Cargo.toml, so that the dependencies are not rebuilt.
 cat >"$package/Cargo.toml" <<TOML
 [workspace]
 
@@ -55,7 +55,7 @@ TOML
 
 cd "$package"
 export CARGO_TARGET_DIR=$target
-# The instruction counts hold for a release build only; the other benchmark runs the same stages.
+# Instruction counts are valid only for a release build. The other benchmark runs the same stages.
 cargo check --quiet --test sim --bench instructions
 cargo test --quiet --test core -- --exact "${exceptions[@]/#/--skip=}"
 cargo test --quiet --bench core

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# make test: format, lints, docs, the pure core by itself, and each promise on real servers.
-# make test ALL=1: also their other forms, the mutants of the core, and the benchmark; before a release.
-# Each suite has a budget in minutes; being over it is said, not failed (a busy machine is no bug).
+# make test: checks formatting, lints and docs, then tests the core alone and the program against real servers.
+# make test ALL=1: also runs the pre-release tests, the mutation tests and the benchmark.
+# Each suite has a time budget in minutes. Exceeding it only prints a warning, because the machine might be busy.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -20,18 +20,18 @@ fetch() {
     local status=0
     scripts/kafka.sh fetch >/dev/null || status=$?
     case $status in
-        0) export OUTBOX_TESTS_MUST_RUN=1 ;; # nothing may be skipped where Kafka is to be had
-        3) echo "no Kafka here: the tests that need it will be listed as ignored" ;;
+        0) export OUTBOX_TESTS_MUST_RUN=1 ;; # Kafka is available, so no test may be skipped
+        3) echo "Kafka is not available: the tests that need it will be listed as ignored" ;;
         *) exit "$status" ;;
     esac
 }
 
-# Where there is plenty of memory, the servers write there: a slow disk would hold up all of them at once.
+# If there is enough memory, put the servers' data in /dev/shm, because a slow disk would stall all of them at once.
 write_in_memory() {
-    local room available
-    room=$(df --output=avail -m /dev/shm 2>/dev/null | tail -n 1 || true)
+    local shm_free available
+    shm_free=$(df --output=avail -m /dev/shm 2>/dev/null | tail -n 1 || true)
     available=$(awk '/^MemAvailable/ { print int($2 / 1024) }' /proc/meminfo)
-    if [ "${room:-0}" -lt 12000 ] || [ "$available" -lt 18000 ]; then return; fi
+    if [ "${shm_free:-0}" -lt 12000 ] || [ "$available" -lt 18000 ]; then return; fi
     OUTBOX_TESTS_FOLDER=$(mktemp -d /dev/shm/outbox-tailer.XXXXXX)
     export OUTBOX_TESTS_FOLDER
     chmod 755 "$OUTBOX_TESTS_FOLDER"
@@ -45,14 +45,14 @@ core_stands_alone() {
     SEEDS=${ALL:+10000} cargo test --quiet --no-default-features
 }
 
-# Programs written against it are built without the worker, too: with the core alone.
-what_was_released() {
+# Checks compatibility with the last release. Its `histories` tests already ran with the core.
+release_compatibility() {
     (cd tests/compat && sha256sum --check --quiet released.sha256)
     cargo test --quiet --test compat --features "$features" -- --skip histories::
 }
 
 features=$(scripts/cargo-features.sh),real-servers
-fetch >/dev/null 2>&1 & # beside the builds; what fails does so again below, and is told there
+fetch >/dev/null 2>&1 & # runs during the builds; a failure is repeated and reported below
 fetching=$!
 suite "format" 1 cargo fmt --check
 suite "dependencies" 1 scripts/dependencies.sh
@@ -63,18 +63,18 @@ suite "fetch servers" 3 fetch
 suite "core alone" 3 core_stands_alone
 if [ -n "${ALL:-}" ]; then
     export OUTBOX_TESTS=all
-    suite "mutants of the core" 4 scripts/mutants.sh
+    suite "mutation tests" 4 scripts/mutants.sh
 else
-    suite "mutants of the core apply" 1 git apply --check tests/sim/mutants/*.patch
+    suite "mutation patches apply" 1 git apply --check tests/sim/mutants/*.patch
 fi
-suite "unit tests" 3 cargo test --quiet --lib --bins --features "$features" -- --skip core:: # those ran above
-suite "what the fuzzer found" 1 cargo test --quiet --test fuzz --features "$features"
-suite "what was released" 1 what_was_released
+suite "unit tests" 3 cargo test --quiet --lib --bins --features "$features" -- --skip core:: # the core's tests ran above
+suite "fuzz corpus" 1 cargo test --quiet --test fuzz --features "$features"
+suite "release compatibility" 1 release_compatibility
 suite "the released library" 1 scripts/released-library.sh
-suite "containers" 1 cargo test --quiet --test docker --features "$features"
+suite "deployment files and manual" 1 cargo test --quiet --test docker --features "$features"
 if [ -n "${ALL:-}" ]; then
     suite "the released program" 10 scripts/released.sh
-    OUTBOX_RELEASED=$(scripts/released.sh) # it takes over what today's has stored
+    OUTBOX_RELEASED=$(scripts/released.sh) # for the downgrade tests
     export OUTBOX_RELEASED
 fi
 write_in_memory

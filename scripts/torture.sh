@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# make torture: builds the worker as it is released, then kills it and its servers under load.
-#   KILLS=n PG=n BROKER=n PROMOTIONS=n   so many faults of each kind; of several kinds, a quarter of them mixed
-#   REQUESTS=n                           n times each fault of a single Kafka request, with short producer expiry
-#   COPIED_SLOTS=n                       so many failovers with a slot that is copied as by Patroni
-#   POISON=n                             one of n events cannot be published at first: their keys are parked
-#   SEED=n                               repeats the random choices of an earlier run
-#   ROWS=n                               instead: one transaction of n rows, and the memory that it takes
-#   BACKLOG=n                            instead: n rows committed while Kafka is down, and the same
-#   AS_MB=n                              the worker gets no more address space than this
-# Ends with 1 when anything was lost, inverted or invented, or a position ran ahead.
+# make torture: builds the worker in release mode, then kills it and its servers under load.
+#   KILLS=n PG=n BROKER=n PROMOTIONS=n   number of faults of each kind; with several kinds, a quarter are mixed
+#   REQUESTS=n                           inject each Kafka request fault n times, with short producer expiry
+#   COPIED_SLOTS=n                       number of failovers with a slot copied as Patroni does
+#   POISON=n                             one in n events is initially unpublishable, and its key is parked
+#   SEED=n                               repeat the random choices of an earlier run
+#   ROWS=n                               instead, measure memory for one transaction of n rows
+#   BACKLOG=n                            instead, measure memory for n rows committed while Kafka is down
+#   AS_MB=n                              limit the worker's address space
+# Exits with 1 if an event was lost, reordered or spurious, or if a position advanced too early.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -17,7 +17,7 @@ work=${CARGO_TARGET_DIR:-$PWD/target}/torture
 mkdir -p "$work"
 if [ -z "${OUTBOX_TAILER_PROGRAM:-}" ]; then
     cargo build --quiet --release --features "$features"
-    # A copy: the build of the tests makes a worker of its own.
+    # Copy the binary, so that building the tests cannot overwrite it.
     cp "$(dirname "$work")/release/outbox-tailer" "$work/outbox-tailer"
     OUTBOX_TAILER_PROGRAM=$work/outbox-tailer
 fi

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Tries an installed program on real servers: tests/it with that program instead of the one that cargo builds.
+# Runs tests from tests/it against an installed program instead of the one that cargo builds.
 #
-#   tries.sh TREE USER:GROUP PROGRAM TESTS...     TREE and its program as scripts/inside.sh takes them;
-#                                                 TESTS are parts of names
+#   tries.sh TREE USER:GROUP PROGRAM TESTS...     TREE, USER:GROUP and PROGRAM are as for scripts/inside.sh;
+#                                                 TESTS are test name filters
 set -euo pipefail
 [ $# -ge 4 ] || { sed -n '4,5s/^# *//p' "$0" >&2; exit 2; }
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-# Some tests let the program write beside their files, and here it is another user.
+# Some tests have the program write to their directories, and here it runs as a different user.
 umask 000
 program=$(mktemp)
 trap 'rm -f "$program"' EXIT

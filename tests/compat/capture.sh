@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Writes released/ anew: the release's own files from git, and what its program stores and shows on real servers.
-#   capture.sh [PROGRAM]    the released program; without it, it is built, which takes minutes
+# Regenerates released/ from the release's files in git, and from what its program stores and prints on real servers.
+#   capture.sh [PROGRAM]    PROGRAM is the released binary; by default it is built, which takes minutes
 set -euo pipefail
 shopt -s inherit_errexit
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."

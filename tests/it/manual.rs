@@ -78,8 +78,8 @@ fn every_command_in_the_manual_prints_what_the_page_shows() {
                         let mut polls = |client: &mut postgres::Client| client.batch_execute(MARK).unwrap();
                         let mut stops = |_: &mut postgres::Client| drop(debezium.take());
                         let cues: &mut [Cue<'_>] = &mut [
-                            ("are left to the pollers", &mut polls),
-                            ("stop Debezium's connector", &mut stops),
+                            ("still to be delivered by the pollers", &mut polls),
+                            ("stop the Debezium connector", &mut stops),
                         ];
                         stage.play(&step, cues);
                         println!("{:5.1} s  {page}: {}", began.elapsed().as_secs_f64(), step.command);

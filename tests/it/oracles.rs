@@ -1,5 +1,5 @@
-//! What others are measured by: the oracle of the long runs must see what it is there for, and the
-//! reference poller must keep the promise.
+//! Tests of the test support: the oracles must detect every kind of violation, and the reference
+//! poller must meet the delivery guarantees.
 
 use std::panic::AssertUnwindSafe;
 
@@ -31,7 +31,7 @@ fn the_reference_poller_publishes_each_event_once_and_in_order() {
 }
 
 #[apply(test)]
-fn a_late_test_is_tried_again_unless_an_event_was_lost_or_may_have_been() {
+fn a_timed_out_test_is_retried_unless_an_event_was_lost() {
     for (loses, is_judged) in [(false, true), (true, true), (true, false)] {
         let mut bed = Bed::new();
         bed.init();
@@ -41,7 +41,7 @@ fn a_late_test_is_tried_again_unless_an_event_was_lost_or_may_have_been() {
             bed.sql("UPDATE outbox_tailer.position SET confirmed_lsn = pg_current_wal_lsn()");
         }
         if !is_judged {
-            bed.exempt(EVENTS, "nobody can tell then whether one is lost");
+            bed.exempt(EVENTS, "simulates a test whose events are not checked");
         }
         let ends = AssertUnwindSafe(|| {
             let _bed = bed;
@@ -52,8 +52,9 @@ fn a_late_test_is_tried_again_unless_an_event_was_lost_or_may_have_been() {
     }
 }
 
-/// Events a1, a2, a3 of key a and b1 of key b, and a topic with these (partition, id); the key is the
-/// first letter. Gives lost, skipped, inverted, invented and the number of repeats.
+/// Compares a topic, given as (partition, id) pairs, with the committed events a1, a2, a3 and b1,
+/// whose key is their first letter. Returns the lost, skipped, inverted and spurious ids, and the
+/// number of duplicates.
 fn verdict(topic: &[(i32, &str)]) -> ([String; 4], usize) {
     let key = |id: &str| id[..1].to_owned();
     let event = |id: &&str| Event { key: key(id), id: (*id).to_owned(), end_lsn: 0 };
@@ -72,36 +73,36 @@ fn verdict(topic: &[(i32, &str)]) -> ([String; 4], usize) {
 }
 
 #[apply(test)]
-fn the_verdict_accepts_repeats_and_counts_them() {
+fn the_oracle_allows_and_counts_duplicates() {
     let topic = [(0, "a1"), (1, "b1"), (0, "a2"), (0, "a1"), (0, "a2"), (0, "a3"), (1, "b1")];
     assert_eq!(verdict(&topic), (["", "", "", ""].map(str::to_owned), 3));
 }
 
 #[apply(test)]
-fn the_verdict_tells_the_lost_from_the_late() {
-    // a3 and b1 may still come, a2 may not: a3 is its successor.
+fn the_oracle_distinguishes_skipped_from_pending_events() {
+    // a3 and b1 can still arrive. a2 cannot once a3 is there.
     assert_eq!(verdict(&[(0, "a1")]), (["a2 a3 b1", "", "", ""].map(str::to_owned), 0));
     assert_eq!(verdict(&[(0, "a1"), (0, "a3")]), (["a2 b1", "a2", "", ""].map(str::to_owned), 0));
 }
 
 #[apply(test)]
-fn the_verdict_sees_an_inversion_and_a_key_that_moves() {
+fn the_oracle_detects_reordering_and_a_key_that_changes_partition() {
     let topic = [(0, "a2"), (0, "a1"), (0, "a3"), (1, "b1")];
     assert_eq!(verdict(&topic), (["", "", "a1", ""].map(str::to_owned), 0));
-    // In the order of offsets of one partition it would be right, but nobody reads two in step.
+    // The offsets are in order, but consumers have no ordering across partitions.
     let topic = [(0, "a1"), (0, "a2"), (2, "a3"), (1, "b1"), (2, "b1")];
     assert_eq!(verdict(&topic), (["", "", "a3 b1", ""].map(str::to_owned), 1));
 }
 
 #[apply(test)]
-fn the_verdict_sees_what_was_never_committed() {
+fn the_oracle_detects_uncommitted_events() {
     let topic = [(0, "a1"), (0, "a2"), (0, "a4"), (0, "a3"), (1, "b1")];
     assert_eq!(verdict(&topic), (["", "", "", "a4"].map(str::to_owned), 0));
 }
 
 const KEYS: u64 = 3;
 
-/// Takes the events of these numbers, in one partition.
+/// Counts the events with these numbers, all in one partition.
 fn tally(events: u64, numbers: &[u64]) -> Counts {
     let mut tally = Tally::new(events, KEYS);
     for n in numbers {
@@ -123,28 +124,28 @@ fn check(counts: Counts, expected: Counts, kept: bool) {
 
 #[apply(test)]
 fn the_tally_accepts_every_event_once_in_order() {
-    // Order across keys is free.
+    // Order across keys does not matter.
     check(tally(7, &[1, 0, 2, 4, 5, 3, 6]), Counts::default(), true);
 }
 
 #[apply(test)]
-fn the_tally_sees_a_missing_event() {
+fn the_tally_detects_a_missing_event() {
     check(tally(7, &[0, 1, 2, 3, 5, 6]), Counts { lost: 1, ..Counts::default() }, false);
 }
 
 #[apply(test)]
-fn the_tally_counts_a_repeat_and_allows_it() {
-    // As after a crash: the last ones come again, also in front of new ones.
+fn the_tally_allows_and_counts_duplicates() {
+    // As after a crash, the latest events are duplicated before new ones follow.
     check(tally(7, &[0, 1, 2, 3, 0, 3, 4, 5, 6]), Counts { repeats: 2, ..Counts::default() }, true);
 }
 
 #[apply(test)]
-fn the_tally_sees_an_inversion() {
+fn the_tally_detects_reordering() {
     check(tally(7, &[3, 0, 1, 2, 4, 5, 6]), Counts { inverted: 1, ..Counts::default() }, false);
 }
 
 #[apply(test)]
-fn the_tally_sees_a_key_that_moves_to_another_partition() {
+fn the_tally_detects_a_key_that_moves_to_another_partition() {
     let mut tally = Tally::new(4, KEYS);
     for (partition, n) in [(0, 0), (0, 1), (0, 2), (1, 3)] {
         take(&mut tally, partition, n);
@@ -153,7 +154,7 @@ fn the_tally_sees_a_key_that_moves_to_another_partition() {
 }
 
 #[apply(test)]
-fn the_tally_sees_what_is_no_event() {
+fn the_tally_detects_spurious_messages() {
     let mut tally = Tally::new(1, KEYS);
     let id = b"00000000-0000-0000-0000-000000000000";
     for (id, key, revision) in [

@@ -27,7 +27,7 @@ pub fn parts(page: &str) -> Vec<Part> {
     let mut text = String::new();
     let mut lines = page.lines();
     while let Some(line) = lines.next() {
-                if let Some(language) = line.strip_prefix("```") {
+        if let Some(language) = line.strip_prefix("```") {
             let block: Vec<String> =
                 lines.by_ref().take_while(|line| *line != "```").map(str::to_owned).collect();
             parts.push(match language {

@@ -198,9 +198,9 @@ impl Stage {
     /// Returns the output so far, without progress lines and notices that the pages omit.
     fn printed(&self, output: &str) -> String {
         let text = fs::read_to_string(self.folder.join(output)).unwrap_or_default();
-        let of_no_page = ["the configuration is outbox-tailer.toml", "The consumer rebalance protocol"];
+        let omitted = ["using configuration file outbox-tailer.toml", "The consumer rebalance protocol"];
         let passing =
-            |line: &&str| !line.starts_with("waiting ") && !of_no_page.iter().any(|text| line.contains(text));
+            |line: &&str| !line.starts_with("waiting ") && !omitted.iter().any(|text| line.contains(text));
         self.as_shown(&text.lines().filter(passing).map(|line| format!("{line}\n")).collect::<String>())
     }
 

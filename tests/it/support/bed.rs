@@ -19,7 +19,8 @@ use super::patience;
 use super::servers::{self, Kafka, Postgres};
 use super::worker::{self, Ended, Worker};
 
-/// The slot of the test's own, independent of the worker's.
+/// Name prefix of the observer slot, from which a test reads the committed events independently of
+/// the worker.
 const OBSERVER: &str = "observer";
 
 pub struct Bed {
@@ -29,51 +30,54 @@ pub struct Bed {
     pub slot: String,
     pub publication: String,
     pub topic: Topic,
-    /// What the worker is given; the oracle uses the broker's plain listener.
+    /// The bootstrap servers in the worker's configuration. The test's own clients use the broker's
+    /// plaintext listener.
     pub brokers: String,
-    /// How long the text is in each of many events.
+    /// Length of the padding in each payload that `insert_many` writes.
     pub note_bytes: i32,
-    /// The publication that the test's own slot is read with: the worker's, unless a test changes that one.
+    /// The publication that the observer slot is read with. It is the worker's, unless the test
+    /// modifies that one.
     pub observed: String,
-    /// The superuser's session in the test's database.
+    /// A superuser connection to the test's database.
     pub client: Client,
     pub config: PathBuf,
     pub settings: Settings,
-    /// What the test's own sessions connect to, wherever the primary is.
+    /// The connection string that the sampler uses to reach the current primary.
     pub sessions: String,
-    /// What was taken out of the test's own slot already.
+    /// Events already consumed from the observer slot.
     taken: Vec<Event>,
-    /// Events that an operator's decision left unpublished: the verdict does not expect them.
+    /// Ids of events that an operator command skipped, which the final check does not expect in the
+    /// topic.
     pub given_up: HashSet<String>,
     exempt: Vec<Rule>,
-    /// Whether the test's own slot is there.
+    /// Whether the observer slot exists.
     observing: Cell<bool>,
-    /// Runs from the first start of a worker.
+    /// Starts when the first worker does.
     sampler: RefCell<Option<Sampler>>,
 }
 
-/// What is judged at the end of every test with a worker, unless the test's own fault makes it
-/// meaningless: see [`Bed::exempt`].
+/// An invariant that is checked at the end of every test that runs a worker; see
+/// [`TestEnv::exempt`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rule {
-    /// The slot never confirms more than the position row says.
+    /// The slot's confirmed_flush_lsn never exceeds the position.
     SlotBehindPosition,
-    /// The slot never goes back.
+    /// The slot's confirmed_flush_lsn never decreases.
     SlotForward,
-    /// The position never goes back.
+    /// The position never decreases.
     PositionForward,
-    /// What the position has passed is in the topic.
+    /// Every event before the position is in the topic.
     PositionBehindTopic,
-    /// The topic holds nothing but committed events, and of each key the first ones, in commit order.
+    /// The topic contains only committed events, and for each key a prefix of them in commit order.
     Topic,
 }
 
-/// All that is about the events themselves.
+/// The invariants about the topic's contents.
 pub const EVENTS: &[Rule] = &[Rule::PositionBehindTopic, Rule::Topic];
-/// All that is about one slot and one row.
+/// The invariants about the slot and the position row.
 pub const POSITIONS: &[Rule] = &[Rule::SlotBehindPosition, Rule::SlotForward, Rule::PositionForward];
 
-/// What goes into the configuration file, as lines of TOML.
+/// The sections of the configuration file, as lines of TOML.
 #[derive(Debug, Clone, Default)]
 pub struct Settings {
     pub url: String,
@@ -87,18 +91,19 @@ pub struct Settings {
     pub outbox: String,
 }
 
-/// The default outbox of the sample domain without its orders: most tests want only events.
+/// The sample schema's outbox table without the orders table, which most tests do not need.
 pub const OUTBOX: &str = "CREATE TABLE outbox_event (
     event_id uuid PRIMARY KEY DEFAULT gen_random_uuid(), order_id bigint NOT NULL, revision bigint NOT NULL CHECK (revision > 0),
     event_type text NOT NULL, payload jsonb NOT NULL, CONSTRAINT outbox_order_revision_key UNIQUE (order_id, revision))";
 
-/// `$1` batch, `$2` number of events.
+/// Inserts `$2` events for batch number `$1`, with `$3` bytes of padding each.
 const MANY: &str = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
     SELECT 1000000 + n % 1000, $1::bigint * 1000000 + n, 'OrderPaid', jsonb_build_object('n', n, 'note', repeat('x', $3::integer))
     FROM generate_series(1, $2::bigint) n";
 
 impl Bed {
-    /// Shared servers, the order outbox, six partitions.
+    /// Creates an environment on the shared servers, with the sample outbox and a six-partition
+    /// topic.
     pub fn new() -> Self {
         Self::on(servers::shared_postgres(), servers::shared_kafka())
     }
@@ -107,11 +112,12 @@ impl Bed {
         Self::with(postgres, kafka, OUTBOX, &[])
     }
 
-    /// On a server of its own that gives up a slot after some 16 MB of WAL: see [`Bed::lose_slot`].
+    /// Creates an environment on a dedicated server that invalidates a slot after about 16 MB of
+    /// WAL; see [`TestEnv::lose_slot`].
     pub fn with_a_slot_to_lose() -> Self {
         let settings = ["max_slot_wal_keep_size=16MB", "max_wal_size=32MB", "min_wal_size=32MB"];
         let mut bed = Self::on(Arc::new(Postgres::start(&settings)), servers::shared_kafka());
-        bed.exempt(EVENTS, "the test's own slot is lost as well");
+        bed.exempt(EVENTS, "the observer slot is invalidated too");
         bed
     }
 
@@ -161,7 +167,8 @@ impl Bed {
             "[postgres]\nurl = {:?}\nslot = {:?}\npublication = {:?}\n",
             s.url, self.slot, self.publication
         );
-        // A busy machine may need more than ten seconds for an answer, and for a good end.
+        // On a busy machine, connecting and shutting down can take longer than the default ten
+        // seconds.
         if !s.postgres.contains("connect_timeout_ms") {
             text.push_str("connect_timeout_ms = 30000\n");
         }
@@ -189,22 +196,25 @@ impl Bed {
         worker::run(&self.config, arguments)
     }
 
-    /// Runs a command to its good end.
+    /// Runs a command and asserts that it succeeds.
     pub fn does(&self, arguments: &[&str]) -> Ended {
         let ended = self.is_answered(arguments);
         assert_eq!(ended.code, Some(0), "{arguments:?}: {}{}", ended.stdout, ended.stderr);
         ended
     }
 
-    /// Runs a command until the servers have answered it. It gives up on one that says nothing for seconds, which
-    /// on a busy machine is no fault.
+    /// Runs a command, and reruns it if it fails only because a server responded too slowly, which
+    /// is normal on a busy machine.
     pub fn is_answered(&self, arguments: &[&str]) -> Ended {
         let unanswered = [
             "no answer",
-            "does not answer",
-            "does not acknowledge",
-            "does not make topic",
-            "the witness topic",
+            "not answer",
+            "no response",
+            "did not respond",
+            ": timed out",
+            "not acknowledge",
+            "could not read witness topic",
+            "could not write to witness topic",
         ];
         let gave_up = |ended: &Ended| {
             ended.code == Some(4) && unanswered.iter().any(|text| ended.stderr.contains(text))
@@ -212,18 +222,19 @@ impl Bed {
         super::eventually("the servers answer", || Some(self.run(arguments)).filter(|ended| !gave_up(ended)))
     }
 
-    /// `init`, and a slot of the test's own at the same place.
+    /// Runs `init`, and creates the observer slot at the same LSN.
     pub fn init(&mut self) {
         self.init_with(&[]);
     }
 
     pub fn init_with(&mut self, arguments: &[&str]) {
-        // A slot is made only once no transaction of the whole server is open that is older.
+        // Creating a slot waits for all older transactions on the server, including those of other
+        // tests.
         self.does(&[&["init", "--wait", "100"], arguments].concat());
         self.observe();
     }
 
-    /// Makes a slot of the test's own at the place where the worker's is.
+    /// Creates the observer slot as a copy of the worker's slot.
     pub fn observe(&self) {
         let sql = "SELECT pg_copy_logical_replication_slot(slot_name, $2::text::name)
                    FROM pg_replication_slots WHERE slot_name = $1 AND database = current_database()";
@@ -232,7 +243,8 @@ impl Bed {
         self.observing.set(made > 0);
     }
 
-    /// Like `init`; the test's own slot is kept on standbys, too. Nobody may write meanwhile.
+    /// Runs `init`, and creates an observer slot that is synchronized to standbys. No events may be
+    /// written meanwhile.
     pub fn init_with_failover(&mut self) {
         let ended = self.run(&["init"]);
         assert_eq!(ended.code, Some(0), "init: {}", ended.stderr);
@@ -241,7 +253,8 @@ impl Bed {
         self.observing.set(true);
     }
 
-    /// The same before the worker has a slot: sees what pollers deliver until then, too.
+    /// Creates the observer slot before the worker has a slot, so that it also sees the events that
+    /// pollers deliver.
     pub fn observe_from_here(&mut self) {
         self.observe_apart();
         let sql = "SELECT pg_create_logical_replication_slot($1::text::name, 'pgoutput')";
@@ -253,13 +266,14 @@ impl Bed {
         format!("{OBSERVER}_{}", self.database)
     }
 
-    /// The worker and the commands are this role from now on.
+    /// Configures the worker and the commands to connect as `role`.
     pub fn log_in_as(&mut self, role: &str) {
         self.settings.url = self.postgres.url(&self.database).replace("postgres@", &format!("{role}@"));
         self.write_config();
     }
 
-    /// The same with a new role that has what the README grants the worker. Gives its name.
+    /// Creates a role with the worker privileges from docs/setup.md, configures the worker to use
+    /// it, and returns its name.
     pub fn log_in_as_tailer(&mut self) -> String {
         let role = format!("tailer_{}", self.database);
         self.sql(&format!(
@@ -279,7 +293,8 @@ impl Bed {
         self.start_with(&[])
     }
 
-    /// Starts a worker with these arguments; from the first one on, the test is watched.
+    /// Starts a worker with these arguments, and starts sampling the invariants if this is the
+    /// first one.
     pub fn start_with(&self, arguments: &[&str]) -> Worker {
         if !self.observing.get() && EVENTS.iter().any(|rule| !self.exempt.contains(rule)) {
             self.observe();
@@ -288,29 +303,31 @@ impl Bed {
         Worker::start(&self.config, arguments)
     }
 
-    /// From now on positions and topic are sampled.
+    /// Starts sampling the slot, the position and the topic's end offsets.
     pub fn watch(&self) {
         self.sampler.borrow_mut().get_or_insert_with(|| Sampler::start(self));
     }
 
-    /// Ends the sampling, and gives what it saw to a test that judges it itself.
+    /// Stops sampling and returns the samples, for a test that checks them itself.
     pub fn unwatch(&mut self) -> Samples {
         Samples(self.sampler.take().map_or_else(Vec::new, Sampler::stop))
     }
 
-    /// Takes rules out of the verdict; `_why`: what the test does that makes them meaningless.
+    /// Excludes invariants from the final check. `_why` documents why they do not apply to this
+    /// test.
     pub fn exempt(&mut self, rules: &[Rule], _why: &str) {
         self.exempt.extend(rules);
     }
 
-    /// A worker that streams already.
+    /// Starts a worker and waits until it is streaming.
     pub fn streaming(&self) -> Worker {
         let mut worker = self.start();
         worker.streams();
         worker
     }
 
-    /// A worker that has delivered and confirmed so many new events of key 1.
+    /// Starts a worker, inserts `events` events with key 1, and waits until they are published and
+    /// confirmed.
     pub fn delivering(&mut self, events: i64) -> Worker {
         let worker = self.streaming();
         self.insert(1, events);
@@ -319,7 +336,7 @@ impl Bed {
         worker
     }
 
-    /// Goes on with another server that has the same database; the worker too, from its next start on.
+    /// Switches to another server that has the same database. The worker follows at its next start.
     pub fn move_to(&mut self, server: Arc<Postgres>) {
         self.settings.url = server.url(&self.database);
         self.sessions.clone_from(&self.settings.url);
@@ -343,12 +360,13 @@ impl Bed {
         self.client.query_one(sql, &[]).unwrap_or_else(|e| panic!("{sql}: {e:?}")).get(0)
     }
 
-    /// Publications, slots and the worker's own tables with their rows: what a mistake leaves alone.
+    /// Lists the publications, slots, and the worker's tables and rows, none of which a usage error
+    /// may change.
     pub fn inventory(&mut self) -> Vec<String> {
         self.inventory_beside(false)
     }
 
-    /// Without what a worker that streams moves by itself.
+    /// Lists the inventory. If `streams` is set, omits the values that a streaming worker advances.
     fn inventory_beside(&mut self, streams: bool) -> Vec<String> {
         let made = "SELECT 'publication ' || pubname || ' ' || oid || ' ' || xmin FROM pg_publication
             UNION ALL SELECT 'slot ' || slot_name || ' ' || coalesce(plugin, '') || ' ' || coalesce(CASE WHEN NOT $2 THEN confirmed_flush_lsn END::text, '')
@@ -366,16 +384,19 @@ impl Bed {
         all
     }
 
-    /// The command prints one line that says all this, ends with exit code 2 and has changed nothing.
+    /// Asserts that a command exits with code 2, prints one line that contains all of `says`, and
+    /// changes nothing.
     pub fn mistakes(&mut self, arguments: &[&str], says: &[&str]) -> Ended {
-        // A worker that streams moves its own position meanwhile.
+        // A streaming worker advances its position while the command runs.
         let streams: bool = self.value(
             "SELECT EXISTS (SELECT FROM pg_replication_slots WHERE active AND database = current_database())",
         );
         let before = self.inventory_beside(streams);
         let ended = self.is_answered(&[&["--log", "error"], arguments].concat());
         assert_eq!(ended.code, Some(2), "{arguments:?}: {ended:#?}");
-        assert_eq!(ended.stderr.lines().count(), 1, "{arguments:?}: {}", ended.stderr);
+        // Creating a slot waits for the transactions of other tests on the same server, and prints a note if that is slow.
+        let errors = ended.stderr.lines().filter(|line| !line.starts_with("waiting for older transactions"));
+        assert_eq!(errors.count(), 1, "{arguments:?}: {}", ended.stderr);
         for text in says {
             assert!(ended.line().contains(text), "{arguments:?} does not say {text:?}: {}", ended.line());
         }
@@ -383,8 +404,8 @@ impl Bed {
         ended
     }
 
-    /// Writes until the server has given up the slot, which nobody may use; it needs a small
-    /// `max_slot_wal_keep_size`.
+    /// Generates WAL until the server invalidates the slot. The slot must be inactive, and
+    /// `max_slot_wal_keep_size` small.
     pub fn lose_slot(&mut self) {
         self.sql("CREATE TABLE noise (t text)");
         let status = format!("SELECT wal_status FROM pg_replication_slots WHERE slot_name = '{}'", self.slot);
@@ -395,7 +416,7 @@ impl Bed {
         });
     }
 
-    /// Inserts events of one key in one transaction, going on from its last revision.
+    /// Inserts events for one key in one transaction, continuing from the key's last revision.
     pub fn insert(&mut self, key: i64, events: i64) {
         let sql = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
                    SELECT $1, coalesce((SELECT max(revision) FROM outbox_event WHERE order_id = $1), 0) + n, 'OrderPaid',
@@ -403,13 +424,14 @@ impl Bed {
         self.client.execute(sql, &[&key, &events]).unwrap();
     }
 
-    /// Inserts events over a thousand keys of their own in one transaction; `batch` tells calls apart.
+    /// Inserts events across a thousand reserved keys in one transaction. Each call needs a
+    /// different `batch`.
     pub fn insert_many(&mut self, batch: i64, events: i64) {
         self.client.execute(MANY, &[&batch, &events, &self.note_bytes]).unwrap();
     }
 
-    /// As many rows as a test of memory has, which are more than it may take. `OUTBOX_ROWS` of a hundred bytes
-    /// each instead.
+    /// Returns the row count for a memory test, and sizes the payloads so that the rows exceed the
+    /// memory limit. `OUTBOX_ROWS` sets the count instead, with 100-byte payloads.
     pub fn more_than_memory(&mut self) -> i64 {
         let (few, rows) = (40_000, super::number("OUTBOX_ROWS", 0));
         if rows == 0 {
@@ -418,7 +440,7 @@ impl Bed {
         i64::try_from(if rows == 0 { few } else { rows }).unwrap()
     }
 
-    /// The same, in transactions of `size` events each.
+    /// Inserts events as `insert_many` does, but in transactions of `size` events.
     pub fn insert_in_transactions(&mut self, batch: i64, events: i64, size: i64) {
         self.sql("SET synchronous_commit = off");
         let insert = MANY
@@ -432,15 +454,15 @@ impl Bed {
         self.sql("RESET synchronous_commit");
     }
 
-    /// Everything committed since `init`, in commit order, from the test's own slot. Needs id and key
-    /// in columns of the names below.
+    /// Returns all events committed since `init`, in commit order, from the observer slot. The id
+    /// and key columns must have one of the names listed below.
     pub fn committed(&mut self) -> Committed {
         let sql = "SELECT data FROM pg_logical_slot_peek_binary_changes($1::text::name, NULL, NULL,
                      'proto_version', '1', 'publication_names', quote_ident($2))";
         let slot = self.observer();
         let rows = self.client.query(sql, &[&slot, &self.observed]).unwrap();
         let (mut events, mut columns) = (self.taken.clone(), std::collections::HashMap::new());
-        // A crash or a failover may put the slot back.
+        // A crash or a failover can move the slot backwards.
         let taken = events.last().map_or(0, |event| event.end_lsn);
         let mut open: Vec<(String, String)> = Vec::new();
         for row in &rows {
@@ -474,7 +496,7 @@ impl Bed {
         Committed { events }
     }
 
-    /// The same, and moves the test's own slot past it.
+    /// Returns all committed events, and advances the observer slot past them.
     pub fn take_committed(&mut self) -> Committed {
         let committed = self.committed();
         self.taken.clone_from(&committed.events);
@@ -485,13 +507,13 @@ impl Bed {
         committed
     }
 
-    /// After a failover: what was committed past `end` went with the old server. Gives it.
+    /// Removes and returns the events committed after `end`, which a failover has lost.
     pub fn forget_past(&mut self, end: u64) -> Vec<Event> {
         let survived = self.taken.partition_point(|event| event.end_lsn <= end);
         self.taken.split_off(survived)
     }
 
-    /// Waits until all that is committed has arrived, and checks the promise.
+    /// Waits until every committed event is in the topic, and checks the delivery guarantees.
     pub fn arrived(&mut self) -> (Vec<Message>, Verdict) {
         let committed = self.committed();
         let messages = self.topic.wait_for(committed.ids());
@@ -499,7 +521,8 @@ impl Bed {
         (messages, verdict)
     }
 
-    /// The same without what was given up.
+    /// Waits until every committed event except the skipped ones is in the topic, and checks the
+    /// delivery guarantees.
     pub fn others_arrived(&mut self) -> (Vec<Message>, Verdict) {
         let mut committed = self.committed();
         committed.events.retain(|event| !self.given_up.contains(&event.id));
@@ -508,12 +531,13 @@ impl Bed {
         (messages, verdict)
     }
 
-    /// (confirmed by the slot, persisted in the row), confirmed first.
+    /// Returns the slot's confirmed_flush_lsn and the position, read in that order.
     pub fn positions(&mut self) -> (u64, u64) {
         positions(&mut self.client, &self.slot)
     }
 
-    /// Gives the test's own slot a publication that no test touches: it sees what the worker's has missed.
+    /// Gives the observer slot a separate publication, so that it sees events which the worker's
+    /// publication omits.
     pub fn observe_apart(&mut self) {
         self.observed = format!("{}_observed", self.database);
         let make =
@@ -521,7 +545,8 @@ impl Bed {
         self.sql(&make);
     }
 
-    /// Ends the server processes of the worker: `walsender`, or `client backend` for its SQL session.
+    /// Terminates the worker's backends of this type: `walsender`, or `client backend` for its SQL
+    /// connection.
     pub fn terminate(&mut self, backend_type: &str) {
         let sql = format!(
             "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity
@@ -530,24 +555,26 @@ impl Bed {
         assert!(self.value::<i64>(&sql) > 0, "no {backend_type} of the worker");
     }
 
-    /// Waits until the server has noticed that the worker is gone.
+    /// Waits until the server has released the slot.
     pub fn released(&mut self) {
         let active =
             format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{}' AND active", self.slot);
-        super::eventually("nobody holds the slot", || (self.value::<i64>(&active) == 0).then_some(()));
+        super::eventually("the slot is released", || (self.value::<i64>(&active) == 0).then_some(()));
     }
 
-    /// Waits until commands find the worker's refusal: its log waits for that for a second only.
+    /// Waits until the refusal is stored in the position row. The worker logs it after a second
+    /// even if that write is pending.
     pub fn refusal_is_recorded(&mut self) {
         let recorded = "SELECT refusal IS NOT NULL FROM outbox_tailer.position";
         super::eventually("the refusal is in the row", || self.value::<bool>(recorded).then_some(()));
     }
 
-    /// Waits until the standby keeps the worker's slot, too.
+    /// Waits until the worker's slot is synchronized to the standby.
     pub fn slot_is_on(&mut self, standby: &Postgres) {
         let mut there = standby.connect(&self.database);
         super::eventually("the slot is on the standby", || {
-            // The standby takes a slot only once it needs no older catalog rows than the standby keeps.
+            // The standby persists a slot only once the slot needs no catalog rows that the standby
+            // has removed.
             self.insert(1, 1);
             self.sql("CHECKPOINT");
             let synced =
@@ -556,13 +583,13 @@ impl Bed {
         });
     }
 
-    /// Changes a setting of the test's own server while it runs.
+    /// Changes a setting of a dedicated server and reloads its configuration.
     pub fn reload(&mut self, change: &str) {
         self.sql(&format!("ALTER SYSTEM {change}"));
         self.sql("SELECT pg_reload_conf()");
     }
 
-    /// Waits until the slot has confirmed everything that is committed now.
+    /// Waits until the slot has confirmed every event committed so far.
     pub fn confirmed(&mut self) {
         let committed = self.committed();
         let last = committed.events.last().expect("something was committed").end_lsn;
@@ -573,14 +600,14 @@ impl Bed {
 }
 
 impl Bed {
-    /// The positions that the slot had confirmed in every sample so far.
+    /// Returns the slot's confirmed_flush_lsn from each sample so far.
     pub fn sampled(&self) -> Vec<u64> {
         let sampler = self.sampler.borrow();
         let samples = sampler.as_ref().expect("a worker was started").samples.lock().unwrap();
         samples.iter().map(|sample| sample.confirmed).collect()
     }
 
-    /// Judges what was sampled while the test ran, and what the topic holds at its end.
+    /// Checks the invariants against the samples and the topic's final contents.
     fn verdict(&mut self, samples: &[Sample]) {
         self.check_positions(samples);
         let holds = |rule| !self.exempt.contains(&rule);
@@ -588,9 +615,9 @@ impl Bed {
         if samples.is_empty() || !(persisted || topic) {
             return;
         }
-        // Committed last: a worker that still runs may publish meanwhile.
+        // Read the topic before the commits, because a running worker can publish in between.
         let messages = self.topic.read();
-        self.client = self.connect(); // the test may have left it in a transaction, or without a server
+        self.client = self.connect(); // the test may have left the old connection in a transaction, or stopped its server
         let mut committed = self.committed();
         committed.events.retain(|event| !self.given_up.contains(&event.id));
         if persisted {
@@ -601,7 +628,7 @@ impl Bed {
         }
     }
 
-    /// The order of truth in every sample, by what was committed and what the topic holds in the end.
+    /// Checks that every sample has confirmed_flush_lsn ≤ position ≤ the topic's contents.
     pub fn check_samples(&self, samples: &Samples, committed: &Committed, messages: &[Message]) {
         self.check_positions(&samples.0);
         if !self.exempt.contains(&Rule::PositionBehindTopic) {
@@ -633,14 +660,14 @@ impl Drop for Bed {
             if !std::thread::panicking() {
                 catch_unwind(AssertUnwindSafe(|| self.verdict(&samples)))
             } else if patience::was_late() && EVENTS.iter().all(|rule| !self.exempt.contains(rule)) {
-                // On a thread of its own: this one can say no more than that it has failed.
+                // Use another thread, because a second panic on this one would abort the process.
                 let judged = std::thread::scope(|scope| scope.spawn(|| self.verdict(&samples)).join());
                 judged.map(|()| patience::is_only_late())
             } else {
                 Ok(())
             }
         });
-        // The servers may be gone, by the test's own doing.
+        // The test may have stopped the servers.
         if let Ok(mut client) = Client::connect(&self.postgres.url("postgres"), NoTls) {
             let _ = client.batch_execute(&format!(
                 "SELECT pg_terminate_backend(active_pid, 10000) FROM pg_replication_slots WHERE database = '{0}' AND active;
@@ -648,7 +675,7 @@ impl Drop for Bed {
                 self.database
             ));
         }
-        // Hundreds of tests share one broker, which keeps something in memory for each partition.
+        // Hundreds of tests share one broker, and each partition uses some of its memory.
         if servers::is_shared(&self.kafka) {
             self.topic.delete();
         }
@@ -672,7 +699,7 @@ fn positions(client: &mut Client, slot: &str) -> (u64, u64) {
     (confirmed, client.query_one(persisted, &[&slot]).unwrap().get::<_, PgLsn>(0).into())
 }
 
-/// What was seen from outside while a test ran.
+/// The slot's and the topic's state, as sampled during a test.
 pub struct Samples(Vec<Sample>);
 
 impl Samples {
@@ -680,14 +707,14 @@ impl Samples {
         self.0.len()
     }
 
-    /// The greatest position that the slot was seen to have confirmed.
+    /// Returns the highest confirmed_flush_lsn in any sample.
     pub fn confirmed(&self) -> u64 {
         self.0.iter().map(|sample| sample.confirmed).max().unwrap_or(0)
     }
 }
 
-/// Watches the order of truth from outside while a test runs: confirmed ≤ persisted ≤ what the
-/// topic holds, read in this order. A server that cannot be reached is asked again.
+/// Periodically reads the slot's confirmed_flush_lsn, the position and the topic's end offsets, in
+/// that order. It reconnects if the server is unreachable.
 struct Sampler {
     stop: Arc<AtomicBool>,
     samples: Arc<Mutex<Vec<Sample>>>,
@@ -697,7 +724,7 @@ struct Sampler {
 struct Sample {
     confirmed: u64,
     persisted: u64,
-    /// The offset after the last message of each partition; `None` when Kafka did not answer.
+    /// The end offset of each partition, or `None` if Kafka did not respond.
     ends: Option<Vec<i64>>,
 }
 
@@ -713,7 +740,8 @@ impl Sampler {
                 let last = stopped.load(Ordering::Relaxed);
                 let seen = sample(&mut session, &url, &slot);
                 if let Some((confirmed, persisted)) = seen {
-                    // Where the position has not moved, what the topic held then is asked of it still.
+                    // If the position is unchanged, reuse the earlier end offsets, which must
+                    // already cover it.
                     let known =
                         sink.lock().unwrap().last().and_then(|last: &Sample| {
                             last.ends.clone().filter(|_| last.persisted == persisted)
@@ -724,7 +752,8 @@ impl Sampler {
                 if last {
                     return;
                 }
-                // The rate of sampling: only what moves can run ahead.
+                // Sample more often while the LSNs are changing, because only then can one run
+                // ahead.
                 std::thread::sleep(Duration::from_millis(if seen == before { 300 } else { 100 }));
                 before = seen;
             }
@@ -732,7 +761,7 @@ impl Sampler {
         Sampler { stop, samples, thread }
     }
 
-    /// After one more sample.
+    /// Takes one more sample, stops, and returns all samples.
     fn stop(self) -> Vec<Sample> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().unwrap();
@@ -740,7 +769,7 @@ impl Sampler {
     }
 }
 
-/// A session that asks the same again and again.
+/// A connection with the sampler's prepared statements.
 struct Watching {
     client: Client,
     confirmed: Statement,
@@ -756,7 +785,8 @@ impl Watching {
         Ok(Watching { client, confirmed, persisted })
     }
 
-    /// Either is missing when a test or `init` takes it away.
+    /// Returns confirmed_flush_lsn and the position, or `None` if the test or `init` has removed
+    /// either.
     fn look(&mut self, slot: &str) -> Result<Option<(u64, u64)>, postgres::Error> {
         let confirmed = self.client.query_opt(&self.confirmed, &[&slot])?;
         let persisted = self.client.query_opt(&self.persisted, &[&slot])?;
@@ -776,7 +806,8 @@ fn sample(session: &mut Option<Watching>, url: &str, slot: &str) -> Option<(u64,
     seen.ok().flatten()
 }
 
-/// What the position has passed was in the topic when it was sampled.
+/// Asserts that every event before a sampled position was already in the topic when the sample was
+/// taken.
 fn check_persisted(samples: &[Sample], committed: &Committed, messages: &[Message]) {
     let mut first: HashMap<String, (usize, i64)> = HashMap::new();
     for message in messages {
@@ -784,7 +815,7 @@ fn check_persisted(samples: &[Sample], committed: &Committed, messages: &[Messag
         first.entry(message.id()).and_modify(|p| *p = (*p).min(place)).or_insert(place);
     }
     let mut events = committed.events.iter().peekable();
-    // For each partition the greatest offset that an event at or below the position has.
+    // For each partition, the highest offset of an event at or below the position.
     let mut needed: Vec<(i64, &str)> = Vec::new();
     for Sample { persisted, ends, .. } in samples {
         while let Some(event) = events.next_if(|e| e.end_lsn <= *persisted) {
@@ -800,20 +831,21 @@ fn check_persisted(samples: &[Sample], committed: &Committed, messages: &[Messag
     }
 }
 
-/// Writers that commit transactions of mixed shape until told to stop.
+/// Writer threads that commit a mix of transactions until they are stopped.
 pub struct Load {
     stop: Arc<AtomicBool>,
     writers: Vec<JoinHandle<u64>>,
 }
 
 impl Load {
-    /// Each writer has keys of its own; some transactions are long, some roll back to a savepoint,
-    /// some roll back as a whole.
+    /// Starts the writers, each with its own keys. Some transactions have several events, some roll
+    /// back to a savepoint, and some roll back entirely.
     pub fn start(bed: &Bed, writers: i64, pause: std::time::Duration) -> Self {
         Self::start_writers(bed, 0..writers, pause)
     }
 
-    /// By number: a writer that comes back would use its revisions again.
+    /// Starts the writers with these numbers. Do not reuse a number, because that writer would
+    /// repeat its revisions.
     pub fn start_writers(bed: &Bed, writers: std::ops::Range<i64>, pause: std::time::Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let writer = |number: i64| {
@@ -829,7 +861,7 @@ impl Load {
                         Some(Ok(())) => commits += 1,
                         _ => client = None, // the server may be restarting
                     }
-                    std::thread::sleep(pause); // the rate of the load
+                    std::thread::sleep(pause); // limits the rate of the load
                 }
                 commits
             })
@@ -838,7 +870,7 @@ impl Load {
         Load { stop, writers }
     }
 
-    /// Gives the number of transactions that were seen to commit.
+    /// Stops the writers and returns the number of transactions that completed.
     pub fn stop(self) -> u64 {
         self.stop.store(true, Ordering::Relaxed);
         self.writers.into_iter().map(|w| w.join().unwrap()).sum()
@@ -846,7 +878,7 @@ impl Load {
 }
 
 fn transaction(client: &mut Client, writer: i64, revision: &mut i64) -> Result<(), postgres::Error> {
-    *revision += 10; // each transaction has ten numbers to itself, so that none is used twice
+    *revision += 10; // each transaction reserves ten revisions, so that none is used twice
     let (base, kind) = (*revision, *revision / 10 % 7);
     let key = writer * 100 + base / 10 % 5;
     let mut t = client.transaction()?;

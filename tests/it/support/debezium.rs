@@ -1,14 +1,12 @@
-//! Kafka Connect, standalone, with Debezium's connector for PostgreSQL: as its users start it.
+//! Runs standalone Kafka Connect with Debezium's PostgreSQL connector.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::servers::{self, ROOT};
 
-/// Where the jars of Connect (`libs`) and of Debezium (`plugins`) are.
-///
-/// # Errors
-/// Why there are none here.
+/// Downloads Connect (`libs`) and Debezium (`plugins`) and returns their directory, or the reason
+/// why they are unavailable.
 pub fn fetch() -> Result<PathBuf, String> {
     let output = Command::new(format!("{ROOT}/scripts/connect.sh")).arg("fetch").output();
     let output = output.map_err(|e| e.to_string())?;
@@ -17,20 +15,21 @@ pub fn fetch() -> Result<PathBuf, String> {
     fetched.filter(|_| output.status.success()).ok_or_else(|| text(&output.stderr))
 }
 
-/// What Connect is started with, in a folder of its own.
+/// The settings for one Kafka Connect process, which runs in its own directory.
 pub struct Connect<'a> {
     pub fetched: &'a Path,
     pub folder: &'a Path,
     pub brokers: &'a str,
-    /// The worker's settings besides those that every run needs.
+    /// Additional properties for the Connect worker.
     pub worker: &'a str,
     pub connectors: &'a [PathBuf],
-    /// Options of the virtual machine.
+    /// JVM options.
     pub java: &'a [&'a str],
 }
 
 impl Connect<'_> {
-    /// Writes the worker's file; the connectors start with it.
+    /// Writes the Connect worker's configuration, and returns the command that starts it with the
+    /// connectors.
     pub fn command(&self) -> Command {
         let Connect { fetched, folder, brokers, .. } = self;
         let worker = format!(
@@ -46,7 +45,8 @@ listeners=http://127.0.0.1:{port}
             port = servers::free_port(),
             more = self.worker,
         );
-        // Its statistics queue warns of every event when it is full.
+        // Log only errors: once Debezium's statistics queue is full, it logs a warning for every
+        // event.
         let logs = "appender.out.type=Console
 appender.out.name=out
 appender.out.layout.type=PatternLayout

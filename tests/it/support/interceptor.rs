@@ -1,5 +1,5 @@
-//! Somebody in the middle: ends the client's TLS with a certificate of their own, and passes what
-//! is said inside on to the server over TLS again.
+//! A TLS-intercepting proxy for the tests' own servers. It terminates the client's TLS with its own
+//! certificate, and forwards the traffic over a second TLS connection.
 
 use std::sync::Arc;
 
@@ -15,16 +15,17 @@ const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 
 pub struct Interceptor {
     pub server_port: u16,
-    /// Signs the server's own certificate, for `localhost`.
+    /// The CA that signed the server's certificate for `localhost`.
     pub authority: String,
-    /// What the client is shown: certificate and key.
+    /// The certificate and key that the proxy presents to the client.
     pub shown: (String, String),
-    /// Which connection is intercepted, from 0; the others pass untouched. `None`: all.
+    /// The index of the connection to intercept, from 0, or `None` for all. Other connections are
+    /// forwarded unchanged.
     pub connection: Option<usize>,
 }
 
 impl Interceptor {
-    /// Serves until the tests end; gives the port.
+    /// Starts the proxy, which runs until the process exits, and returns its port.
     pub fn start(self) -> u16 {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
@@ -59,7 +60,7 @@ impl Interceptor {
             let mut far = TcpStream::connect(("127.0.0.1", self.server_port)).await.unwrap();
             let (acceptor, connector) = (acceptor.clone(), connector.clone());
             let intercepted = self.connection.is_none_or(|n| n == number);
-            // Either end may go away at any time.
+            // Either side may disconnect at any time.
             tokio::spawn(async move {
                 if !intercepted {
                     return copy_bidirectional(&mut near, &mut far).await.map(drop);

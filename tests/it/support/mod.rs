@@ -1,5 +1,5 @@
-//! Servers, the worker as a process, the oracles, and a bed that puts them together. A `mod.rs`, so that
-//! `tests/bench` can use it, too.
+//! Test support: servers, worker processes, oracles, and the test environment that combines them.
+//! This is a `mod.rs` so that `tests/bench` can include it too.
 
 pub mod bed;
 pub mod debezium;
@@ -17,7 +17,7 @@ pub mod worker;
 
 use std::time::{Duration, Instant};
 
-/// Waits for a condition; panics with `what` when it does not come.
+/// Waits until `condition` returns a value. On timeout, panics with the description `what`.
 #[track_caller]
 pub fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     within(Duration::from_secs(180), what, &mut condition)
@@ -31,24 +31,25 @@ pub fn within<T>(limit: Duration, what: &str, condition: &mut dyn FnMut() -> Opt
             return value;
         }
         if began.elapsed() >= limit {
-            patience::out_of_time(&format!("not within {limit:?}: {what}"));
+            patience::out_of_time(&format!("timed out after {limit:?} waiting until: {what}"));
         }
         poll(began);
     }
 }
 
-/// Until a condition is looked at again: who waits for long keeps the machine less busy.
+/// Sleeps before the next check of a condition. Long waits poll less often, to reduce the load on
+/// the machine.
 pub fn poll(began: Instant) {
     const SHORT: Duration = Duration::from_millis(20);
     std::thread::sleep((began.elapsed() / 10).clamp(SHORT, SHORT * 5));
 }
 
-/// What a longer run sets.
+/// Reads a number from an environment variable, with which longer runs override `default`.
 pub fn number(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
 }
 
-/// Runs on every drop, also of a failing test.
+/// Runs a closure when dropped, including when the test fails.
 pub struct Defer<F: FnMut()>(pub F);
 
 impl<F: FnMut()> Drop for Defer<F> {

@@ -1,4 +1,5 @@
-//! The topic as a plain consumer sees it, and the promise checked against what was committed.
+//! Reads topics with an ordinary consumer, and checks the delivery guarantees against the committed
+//! events.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Mutex;
@@ -15,7 +16,7 @@ use rdkafka::message::{BorrowedMessage, Headers, Message as _, Timestamp};
 use rdkafka::types::RDKafkaErrorCode;
 use rdkafka::{Offset, TopicPartitionList};
 
-/// One message, byte for byte.
+/// An owned copy of a Kafka message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Message {
     pub partition: i32,
@@ -66,12 +67,12 @@ pub struct Topic {
     pub brokers: String,
     pub name: String,
     pub partitions: i32,
-    /// Asked again and again while something is waited for; a client of its own is not cheap.
+    /// A cached client for end offsets, which waits poll often. Creating a client is expensive.
     counter: Mutex<Option<Ends>>,
 }
 
 impl Topic {
-    /// One that is there.
+    /// Refers to an existing topic.
     pub fn at(brokers: &str, name: &str, partitions: i32) -> Self {
         Topic { brokers: brokers.to_owned(), name: name.to_owned(), partitions, counter: Mutex::default() }
     }
@@ -80,7 +81,7 @@ impl Topic {
         Self::create_all(brokers, &[name.to_owned()], partitions, settings).remove(0)
     }
 
-    /// Many at once, which takes no longer than one.
+    /// Creates several topics in one request, which is as fast as creating one.
     pub fn create_all(
         brokers: &str,
         names: &[String],
@@ -93,7 +94,7 @@ impl Topic {
             let topic = NewTopic::new(name, partitions, TopicReplication::Fixed(-1));
             topics.push(settings.iter().fold(topic, |topic, (key, value)| topic.set(key, value)));
         }
-        super::eventually("the topics are made", || {
+        super::eventually("the topics are created", || {
             let made = futures_lite(admin.create_topics(&topics, &AdminOptions::new())).ok()?;
             let is_there = |made| matches!(made, Ok(_) | Err((_, RDKafkaErrorCode::TopicAlreadyExists)));
             made.into_iter().all(is_there).then_some(())
@@ -137,46 +138,47 @@ impl Topic {
         metadata.is_ok_and(|m| m.topics().iter().any(|t| t.name() == self.name && !t.partitions().is_empty()))
     }
 
-    /// The offset after the last message of each partition.
+    /// Returns the end offset of each partition.
     pub fn ends(&self) -> Vec<i64> {
-        // A broker that has just come back may not lead its partitions yet.
+        // A broker that has just restarted might not lead its partitions yet.
         super::eventually("every partition has a leader", || {
             let mut counter = self.counter.lock().unwrap();
             let ends = counter.get_or_insert_with(|| Ends::new(self)).now();
             if ends.is_none() {
-                *counter = None; // it goes by the leaders of before
+                *counter = None; // the client's leader metadata might be stale
             }
             ends
         })
     }
 
-    /// How many messages are in the topic.
+    /// Returns the sum of the partitions' end offsets.
     pub fn count(&self) -> i64 {
         self.ends().iter().sum()
     }
 
-    /// Everything that is in the topic now.
+    /// Reads all messages that are currently in the topic.
     pub fn read(&self) -> Vec<Message> {
         let mut reader = Reader::new(self);
         reader.read_to(&self.ends());
         reader.messages
     }
 
-    /// Waits until so many messages are there, and gives everything read, by partition and offset.
+    /// Waits until the topic has `count` messages, and returns all messages, sorted by partition
+    /// and offset.
     pub fn wait_for_count(&self, count: usize) -> Vec<Message> {
         let mut reader = Reader::new(self);
         let deadline = Instant::now() + Duration::from_secs(180);
         while reader.messages.len() < count {
             let there = reader.messages.len();
             assert!(Instant::now() < deadline, "{there} messages are in {}, not {count}", self.name);
-            reader.poll(); // waits by itself
+            reader.poll(); // blocks briefly
         }
         reader.read_to(&self.ends());
         reader.messages.sort_by_key(|m| (m.partition, m.offset));
         reader.messages
     }
 
-    /// Waits until every id is there, and gives everything read.
+    /// Waits until every id is in the topic, and returns all messages.
     pub fn wait_for<'a>(&self, ids: impl IntoIterator<Item = &'a String>) -> Vec<Message> {
         self.wait_for_within(ids, Duration::from_secs(300))
     }
@@ -207,7 +209,8 @@ impl Topic {
             }
             seen = reader.messages.len();
             if last.elapsed() > Duration::from_secs(60) {
-                // A consumer may have lost its place, and what it has not seen is not lost.
+                // The consumer might be stuck. Start a new one, so that unread events are not
+                // reported as lost.
                 (reader, seen, last) = (Reader::new(self), 0, Instant::now());
             }
         }
@@ -216,7 +219,7 @@ impl Topic {
     }
 }
 
-/// Asks for the offset after the last message of each partition, in one request.
+/// A client that fetches the end offsets of all partitions in one request.
 pub struct Ends {
     consumer: BaseConsumer,
     partitions: TopicPartitionList,
@@ -231,7 +234,7 @@ impl Ends {
         Ends { consumer: consumer(&topic.brokers), partitions }
     }
 
-    /// `None` when Kafka does not answer.
+    /// Returns the current end offsets, or `None` if Kafka does not respond.
     pub fn now(&self) -> Option<Vec<i64>> {
         let found = self.consumer.offsets_for_times(self.partitions.clone(), Duration::from_secs(2)).ok()?;
         found.elements().iter().map(|partition| partition.offset().to_raw().filter(|end| *end >= 0)).collect()
@@ -279,7 +282,7 @@ impl Reader {
                 let fatal = e.rdkafka_error_code() == Some(RDKafkaErrorCode::Fatal);
                 assert!(!fatal, "the consumer: {e}");
             }
-            // A consumer that has followed a partition to its new leader may give a message again.
+            // After following a partition to a new leader, the consumer can return a message twice.
             Some(Ok(message)) if message.offset() < self.next[message.partition() as usize] => {}
             Some(Ok(message)) => {
                 self.next[message.partition() as usize] = message.offset() + 1;
@@ -288,7 +291,8 @@ impl Reader {
         }
     }
 
-    /// What lies before the end may be a mark that a transaction has left, and no message: then the consumer tells.
+    /// Reads up to the offsets `ends`. The last offset can be a transaction marker, so
+    /// end-of-partition also ends the read.
     fn read_to(&mut self, ends: &[i64]) {
         let deadline = Instant::now() + Duration::from_secs(180);
         if self.next.iter().zip(ends).any(|(next, end)| next < end) {
@@ -308,7 +312,8 @@ impl Reader {
     }
 }
 
-/// Partitions that the broker at this port leads; `None` when nobody says, or one has no leader.
+/// Returns the partitions that the broker at this port leads, or `None` if metadata is unavailable
+/// or a partition has no leader.
 pub fn led_by(topic: &Topic, port: u16) -> Option<Vec<i32>> {
     let consumer: BaseConsumer = consumer(&topic.brokers);
     let metadata = consumer.fetch_metadata(Some(&topic.name), Duration::from_secs(5)).ok()?;
@@ -318,7 +323,8 @@ pub fn led_by(topic: &Topic, port: u16) -> Option<Vec<i32>> {
     partitions.iter().all(|p| p.leader() >= 0).then_some(led)
 }
 
-/// How many replicas of the topic's worst partition are in sync; `None` when nobody says.
+/// Returns the smallest in-sync replica count among the partitions, or `None` if metadata is
+/// unavailable.
 pub fn replicas_in_sync(topic: &Topic) -> Option<usize> {
     let consumer: BaseConsumer = consumer(&topic.brokers);
     let metadata = consumer.fetch_metadata(Some(&topic.name), Duration::from_secs(5)).ok()?;
@@ -352,16 +358,16 @@ fn futures_lite<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
-/// One committed row, as a slot of the test's own streams it.
+/// A committed outbox row, as read from the observer slot.
 #[derive(Debug, Clone)]
 pub struct Event {
     pub key: String,
     pub id: String,
-    /// End of its commit.
+    /// The end LSN of the row's transaction.
     pub end_lsn: u64,
 }
 
-/// What was committed, in commit order.
+/// The committed events, in commit order.
 #[derive(Debug, Clone, Default)]
 pub struct Committed {
     pub events: Vec<Event>,
@@ -373,14 +379,14 @@ impl Committed {
     }
 }
 
-/// What the check found beside violations, which it panics on.
+/// The result of a successful check. Violations panic instead.
 #[derive(Debug)]
 pub struct Verdict {
     pub repeats: usize,
 }
 
-/// The promise: every committed id is there, no other, and for each key the first occurrences are
-/// in commit order.
+/// Asserts the delivery guarantees: the topic has every committed event and no other, and each
+/// key's first occurrences are in commit order.
 pub fn check(committed: &Committed, messages: &[Message]) -> Verdict {
     let found = judge(committed, messages);
     found.assert_so_far();
@@ -389,24 +395,25 @@ pub fn check(committed: &Committed, messages: &[Message]) -> Verdict {
     Verdict { repeats: found.repeats }
 }
 
-/// What must hold at every moment: no id is there that was not committed, and for each key the first
-/// occurrences are the first that were committed, in that order. Gives the number of repeats.
+/// Asserts what must hold at any moment: the topic has only committed events, and each key's first
+/// occurrences are a prefix of its commit order. Returns the number of duplicates.
 pub fn check_so_far(committed: &Committed, messages: &[Message]) -> usize {
     let found = judge(committed, messages);
     found.assert_so_far();
     found.repeats
 }
 
-/// The topic against what was committed, as event ids.
+/// The differences between the topic and the committed events, as event ids.
 #[derive(Debug, Default)]
 pub struct Findings {
-    /// Committed and not there; before the end these may still come, unless they are skipped.
+    /// Committed but not in the topic. These can still arrive, unless they are also in `skipped`.
     pub lost: Vec<String>,
-    /// Not there, although a later event of their key is.
+    /// Not in the topic, although a later event with the same key is.
     pub skipped: Vec<String>,
-    /// There for the first time after a later event of their key, or in another partition than it.
+    /// First seen after a later event with the same key, or in a different partition from the key's
+    /// other events.
     pub inverted: Vec<String>,
-    /// There and never committed, or under a key that is not theirs.
+    /// In the topic but never committed, or published with the wrong key.
     pub invented: Vec<String>,
     /// Second and further occurrences.
     pub repeats: usize,
@@ -417,7 +424,7 @@ impl Findings {
         for (what, ids) in [
             ("were never committed", &self.invented),
             ("are out of order or in another partition", &self.inverted),
-            ("are not there, but later ones of their keys are", &self.skipped),
+            ("are missing although later events of their keys are present", &self.skipped),
         ] {
             assert!(ids.is_empty(), "{} events {what}, such as {:?}", ids.len(), &ids[..ids.len().min(3)]);
         }
@@ -437,7 +444,7 @@ pub fn judge(committed: &Committed, messages: &[Message]) -> Findings {
     let mut sorted: Vec<&Message> = messages.iter().collect();
     sorted.sort_by_key(|m| (m.partition, m.offset));
     let mut seen: HashSet<&str> = HashSet::new();
-    // For each key the place after the furthest event so far, and the partition of its first.
+    // For each key, the index after its latest event so far, and the partition of its first event.
     let mut reached: HashMap<&str, (usize, i32)> = HashMap::new();
     for message in sorted {
         let id = message.id();

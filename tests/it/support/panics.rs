@@ -1,4 +1,5 @@
-//! Why tests have failed, once more at the end of a long output, of which somebody may see the last lines only.
+//! Repeats all panic messages at the end of the test output, where they are visible even in a
+//! truncated log.
 
 use std::panic::{PanicHookInfo, UnwindSafe, catch_unwind, set_hook, take_hook};
 use std::sync::Mutex;
@@ -6,7 +7,7 @@ use std::thread::{ThreadId, current};
 
 static SAID: Mutex<Vec<(ThreadId, String)>> = Mutex::new(Vec::new());
 
-/// A test may have threads of its own, and what their panic says is not in the test's.
+/// Installs a panic hook that records messages from all threads, including those that tests spawn.
 pub fn remember() {
     let usual = take_hook();
     set_hook(Box::new(move |panic: &PanicHookInfo<'_>| {
@@ -17,7 +18,7 @@ pub fn remember() {
     }));
 }
 
-/// Whether the job panics. It is meant to, so what it says is not told.
+/// Returns whether `job` panics. The panic is expected, so its message is omitted from the summary.
 pub fn on_purpose(job: impl FnOnce() + UnwindSafe) -> bool {
     let before = SAID.lock().unwrap().len();
     let panics = catch_unwind(job).is_err();
@@ -27,13 +28,13 @@ pub fn on_purpose(job: impl FnOnce() + UnwindSafe) -> bool {
     panics
 }
 
-/// Those of tests that ran out of time and passed alone are among them.
+/// Prints the recorded messages, including those of tests that timed out and then passed on retry.
 pub fn tell() {
-    eprintln!("\nwhat the tests said that did not pass:");
+    eprintln!("\npanic messages of the failed tests:");
     SAID.lock().unwrap().iter().for_each(|(_, said)| eprintln!("- {said}"));
 }
 
-/// Beginning and end.
+/// Shortens a long message to its beginning and end.
 fn shortened(said: &str) -> String {
     const PART: usize = 600;
     let said: Vec<char> = said.split_whitespace().collect::<Vec<_>>().join(" ").chars().collect();

@@ -1,5 +1,5 @@
-//! Two ways in which a test fails: it ran out of time, which on a busy machine is no fault, or it found one. The first
-//! may be tried once more, alone.
+//! Distinguishes tests that timed out, which can happen on a busy machine, from tests that found a
+//! bug. A test that only timed out can be retried on its own.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -9,7 +9,8 @@ thread_local! {
     static LATE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs each job in a thread of its own; fails as the first that does, also in whether it was late.
+/// Runs each job in its own thread. Propagates the first failure, including whether it was a
+/// timeout.
 pub fn together<T: Send>(jobs: impl IntoIterator<Item = impl FnOnce() -> T + Send>) -> Vec<T> {
     let ended = std::thread::scope(|scope| {
         let begin = |job| scope.spawn(|| (catch_unwind(AssertUnwindSafe(job)), was_late()));
@@ -25,27 +26,28 @@ pub fn together<T: Send>(jobs: impl IntoIterator<Item = impl FnOnce() -> T + Sen
     ended.into_iter().map(give).collect()
 }
 
-/// Ends a test that has waited for too long. Not for events that do not arrive: they may be lost.
+/// Fails the test with a timeout. Do not use it for events that never arrive, because they might be
+/// lost.
 #[track_caller]
 pub fn out_of_time(what: &str) -> ! {
     LATE.set(true);
     panic!("{what}")
 }
 
-/// Whether this thread's test has ended so, since somebody asked last.
+/// Returns whether this thread's test has timed out, and clears the flag.
 pub fn was_late() -> bool {
     LATE.take()
 }
 
-/// Fails where something took too long.
+/// Fails the test with a timeout if `took` has reached `limit`.
 #[track_caller]
 pub fn in_time(took: Duration, limit: Duration) {
     if took >= limit {
-        out_of_time(&format!("it took {took:?}, and {limit:?} at most is right"));
+        out_of_time(&format!("took {took:?}, but the limit is {limit:?}"));
     }
 }
 
-/// What was judged after a test had run out of time was well.
+/// Marks the failure as a plain timeout again, after the final checks found no violation.
 pub fn is_only_late() {
     LATE.set(true);
 }

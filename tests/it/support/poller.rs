@@ -1,6 +1,6 @@
-//! The reference poller: the outbox pattern by its own protocol. It locks an order that has pending
-//! events, publishes the first of them, waits for the acknowledgement, marks the event and commits.
-//! Several at once never work on the same order, so each order's events stay in order.
+//! A reference implementation of a polling outbox publisher. It locks an order that has pending
+//! events, publishes the first one, waits for the acknowledgement, marks the event and commits.
+//! Concurrent pollers never lock the same order, so each order's events stay in order.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +15,7 @@ use rdkafka::error::KafkaError;
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseRecord, DeliveryResult, ProducerContext, ThreadedProducer};
 
-/// The sample domain with what a poller needs beside it.
+/// The sample schema, with the column and index that a poller needs.
 pub const TABLES: &str = "
 CREATE TABLE sales_order (
     order_id bigint PRIMARY KEY, state text NOT NULL DEFAULT 'pending', revision bigint NOT NULL DEFAULT 0);
@@ -45,7 +45,7 @@ impl Poller {
         Self::by(url, brokers, topic, at_once, |sql| sql.to_owned())
     }
 
-    /// One that goes by a status, and knows nothing of a time.
+    /// Starts a poller that uses a status column instead of `published_at`.
     pub fn by_status(url: &str, brokers: &str, topic: &str, at_once: usize) -> Self {
         Self::by(url, brokers, topic, at_once, |sql| {
             sql.replace("published_at IS NULL", "status = 'NEW'")
@@ -53,7 +53,7 @@ impl Poller {
         })
     }
 
-    /// `sql`: what becomes of the statements.
+    /// Starts a poller whose statements are rewritten by `sql`.
     fn by(url: &str, brokers: &str, topic: &str, at_once: usize, sql: fn(&str) -> String) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let producer: ThreadedProducer<Acknowledge> = ClientConfig::new()
@@ -61,7 +61,7 @@ impl Poller {
             .set("acks", "all")
             .set("enable.idempotence", "true")
             .set("linger.ms", "0")
-            .set("partitioner", "murmur2_random") // as Java's producers, and the worker
+            .set("partitioner", "murmur2_random") // matches Java's producers and the worker
             .create_with_context(Acknowledge)
             .unwrap();
         let producer = Arc::new(producer);
@@ -82,14 +82,14 @@ impl Poller {
         Poller { stop, threads }
     }
 
-    /// Whatever was begun is finished.
+    /// Stops the poller after its current transactions.
     pub fn stop(self) {
         self.stop.store(true, Ordering::Relaxed);
         self.threads.into_iter().for_each(|thread| thread.join().unwrap());
     }
 }
 
-/// One transaction; `false` when nothing was pending that nobody else is at.
+/// Publishes one event in one transaction. Returns `false` if no unlocked order has pending events.
 fn publish_next(
     client: &mut Client,
     producer: &ThreadedProducer<Acknowledge>,
@@ -99,7 +99,7 @@ fn publish_next(
     let mut transaction = client.transaction().unwrap();
     let Some(order) = transaction.query_opt(lock_order, &[]).unwrap() else { return false };
     let order: i64 = order.get(0);
-    // Somebody may have published the last one between snapshot and lock.
+    // Another poller may have published the last event between the snapshot and the lock.
     let Some(event) = transaction.query_opt(first_pending, &[&order]).unwrap() else { return true };
     let [id, revision, event_type, payload] = [0, 1, 2, 3].map(|column| event.get::<_, String>(column));
     let headers = [("id", &id), ("eventType", &event_type), ("revision", &revision)]
@@ -115,7 +115,7 @@ fn publish_next(
     true
 }
 
-/// Tells whoever waits for the delivery.
+/// A producer context that sends each delivery result to the waiting thread.
 struct Acknowledge;
 
 impl ClientContext for Acknowledge {}

@@ -1,7 +1,7 @@
-//! A wire with faults: passes TCP on to one server, and spoils it when told to.
+//! A TCP proxy that forwards to one server and injects faults on request.
 //!
-//! Two threads serve a connection, one for each direction. A fault that needs a certain moment waits
-//! for bytes that somebody says on the wire ([`Proxy::when`]), so that tests need no clock.
+//! Each connection has one thread per direction. A fault can be triggered by specific bytes on the
+//! connection ([`Proxy::inject_on`]), so tests do not depend on timing.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -17,15 +17,15 @@ use Way::{ToClient, ToServer};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// Nothing more comes through, the connection stays.
+    /// Stops forwarding in this direction, but keeps the connection open.
     Hold(Way),
-    /// The connection ends at once on both sides, after so many more bytes of this direction.
+    /// Closes both sides after this many more bytes in this direction.
     Cut(Way, u64),
-    /// The byte after so many is another one: these bits of it are turned.
+    /// Flips the given bits in the byte that follows this many more bytes.
     Corrupt(Way, u64, u8),
 }
 
-/// A fault that waits for its moment.
+/// A fault to inject when a byte pattern is seen.
 struct Trigger {
     way: Way,
     said: Vec<u8>,
@@ -34,7 +34,7 @@ struct Trigger {
 
 #[derive(Default)]
 struct Connection {
-    /// What the client has said first, by which tests find it.
+    /// The first bytes that the client sent, by which tests identify the connection.
     opening: Vec<u8>,
     held: [bool; 2],
     cut: [Option<u64>; 2],
@@ -47,15 +47,15 @@ struct Connection {
 #[derive(Default)]
 struct State {
     upstream: u16,
-    /// New connections are taken and get no answer.
+    /// New connections are accepted but get no response.
     unanswered: bool,
-    /// The server's side stays when the client's ends.
+    /// The server side stays open when the client disconnects.
     keeps_upstream: bool,
     delay: Duration,
     bytes_per_s: Option<u64>,
     connections: Vec<Connection>,
     triggers: Vec<Trigger>,
-    /// How many faults have come about.
+    /// The number of faults injected so far.
     happened: usize,
 }
 
@@ -77,7 +77,7 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Serves until the tests end.
+    /// Starts the proxy, which runs until the process exits.
     pub fn start(upstream: u16) -> Self {
         Self::start_on(super::servers::free_port(), upstream)
     }
@@ -101,25 +101,25 @@ impl Proxy {
         self.shared.changed.notify_all();
     }
 
-    /// To another server, from the next connection on.
+    /// Forwards new connections to a different server.
     pub fn repoint(&self, upstream: u16) {
         self.change(|state| state.upstream = upstream);
     }
 
-    /// Every chunk is late by so much.
+    /// Delays every chunk by `delay`.
     pub fn delay(&self, delay: Duration) {
         self.change(|state| state.delay = delay);
     }
 
-    /// At most so much in each direction of each connection.
+    /// Limits the throughput of each direction of each connection.
     pub fn throttle(&self, bytes_per_s: Option<u64>) {
         self.change(|state| state.bytes_per_s = bytes_per_s);
     }
 
-    /// The fault, on the living connections whose client said `opening` first; waits until there is one,
-    /// since a client may just be coming back from the last fault.
+    /// Injects a fault into the open connections whose first bytes contain `opening`. Waits until
+    /// there is one, because the client might be reconnecting after the previous fault.
     pub fn spoil(&self, opening: &str, fault: Fault) {
-        super::eventually("a connection to spoil", || {
+        super::eventually("a matching connection is open", || {
             let mut spoilt = false;
             self.change(|state| {
                 let living = state.connections.iter_mut().filter(|c| !c.over);
@@ -132,14 +132,15 @@ impl Proxy {
         });
     }
 
-    /// The fault once, on the connection on which this is said next, before it is passed on: a cut or a
-    /// corruption in the same direction counts from its first byte.
+    /// Injects a fault once, when the text `said` next appears on a connection and before it is
+    /// forwarded. A cut or corruption in the same direction counts bytes from the start of that
+    /// text.
     pub fn when(&self, way: Way, said: &str, fault: Fault) {
         let said = said.as_bytes().to_vec();
         self.change(|state| state.triggers.push(Trigger { way, said, fault }));
     }
 
-    /// Both ways of every connection are held, and new ones get no answer.
+    /// Stops forwarding on all connections, and does not respond to new ones.
     pub fn black_hole(&self) {
         self.change(|state| {
             state.unanswered = true;
@@ -147,17 +148,18 @@ impl Proxy {
         });
     }
 
-    /// From now on a client that goes leaves its server waiting, as if its machine had lost its power.
+    /// Keeps the server side open when a client disconnects, as if the client's machine had lost
+    /// power.
     pub fn keep_upstream(&self) {
         self.change(|state| state.keeps_upstream = true);
     }
 
-    /// Ends every connection that there is; with what is held, if anything.
+    /// Closes all connections and discards any held data.
     pub fn cut_all(&self) {
         self.change(|state| state.connections.iter_mut().for_each(Connection::end));
     }
 
-    /// No fault any more; what was held goes on.
+    /// Removes all faults and forwards any held data.
     pub fn heal(&self) {
         self.change(|state| {
             state.triggers.clear();
@@ -169,9 +171,9 @@ impl Proxy {
         });
     }
 
-    /// Waits until so many faults have come about: something was held up, cut or corrupted.
+    /// Waits until `count` faults have taken effect by holding, cutting or corrupting data.
     pub fn happened(&self, count: usize) {
-        super::eventually("the fault on the wire", || (self.shared.lock().happened >= count).then_some(()));
+        super::eventually("the proxy has injected the fault", || (self.shared.lock().happened >= count).then_some(()));
     }
 }
 
@@ -198,7 +200,7 @@ fn has(text: &[u8], part: &[u8]) -> bool {
     part.is_empty() || text.windows(part.len()).any(|window| window == part)
 }
 
-/// One connection to its end; either side may go away at any time.
+/// Serves one connection until either side disconnects.
 fn serve(shared: &Arc<Shared>, near: TcpStream) {
     let mut state = shared.lock();
     let number = state.connections.len();
@@ -241,7 +243,8 @@ fn pump(shared: &Shared, number: usize, way: Way, mut from: TcpStream, mut to: T
     shared.changed.notify_all();
 }
 
-/// Waits as told, and gives how much of the chunk may go; `None` when the connection is over.
+/// Applies the active faults to a chunk, and returns how many bytes to forward, or `None` if the
+/// connection is closed.
 fn pass(shared: &Shared, number: usize, way: Way, chunk: &mut [u8]) -> Option<usize> {
     let mut state = shared.lock();
     state.pull_triggers(number, way, chunk);
@@ -260,7 +263,7 @@ fn pass(shared: &Shared, number: usize, way: Way, chunk: &mut [u8]) -> Option<us
             .bytes_per_s
             .map_or(Duration::ZERO, |rate| Duration::from_secs_f64(chunk.len() as f64 / rate as f64));
     if !pause.is_zero() {
-        // A change of the faults ends it.
+        // Changing the faults ends the pause early.
         state = shared.changed.wait_timeout(state, pause).unwrap().0;
     }
     let State { connections, happened, .. } = &mut *state;
@@ -277,7 +280,8 @@ fn pass(shared: &Shared, number: usize, way: Way, chunk: &mut [u8]) -> Option<us
     Some(cut.unwrap_or(chunk.len()))
 }
 
-/// Where in this chunk the fault is, or how far it still is.
+/// Returns the fault's offset if it falls in this chunk. Otherwise subtracts the chunk's length
+/// from the remaining distance.
 fn due(fault: &mut Option<u64>, chunk: usize) -> Option<usize> {
     let after = fault.take()?;
     let here = usize::try_from(after).ok().filter(|after| *after < chunk);
@@ -288,7 +292,8 @@ fn due(fault: &mut Option<u64>, chunk: usize) -> Option<usize> {
 }
 
 impl State {
-    /// Before what was said is passed on: the answer cannot be faster, and the chunk itself is not spared.
+    /// Fires the triggers that match a chunk. This runs before forwarding, so that the fault also
+    /// applies to the chunk and its response.
     fn pull_triggers(&mut self, number: usize, way: Way, chunk: &[u8]) {
         let connection = &mut self.connections[number];
         self.triggers.retain(|trigger| {

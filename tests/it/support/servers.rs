@@ -40,7 +40,7 @@ fn must_in(environment: &[(&str, &str)], name: &str, arguments: &[&str]) -> Stri
     String::from_utf8_lossy(&output.stdout).trim().lines().last().unwrap_or_default().to_owned()
 }
 
-/// Why the tests cannot run here; `None` when they can.
+/// Returns why the servers cannot run on this machine, or `None` if they can.
 pub fn missing() -> Option<String> {
     for (name, arguments) in [("postgres.sh", &["fetch", "18"][..]), ("kafka.sh", &["fetch"])] {
         let output = script(name, arguments);
@@ -51,10 +51,7 @@ pub fn missing() -> Option<String> {
     None
 }
 
-/// Where Debian's package is unpacked.
-///
-/// # Errors
-/// Why it is not to be had here.
+/// Unpacks a Debian package and returns its directory, or the reason why it is unavailable.
 pub fn of_debian(package: &str) -> Result<PathBuf, String> {
     let output = script("debian.sh", &["unpack", package]);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
@@ -65,17 +62,17 @@ pub fn of_debian(package: &str) -> Result<PathBuf, String> {
     }
 }
 
-/// Where the programs of a version are.
+/// Returns the `bin` directory of a PostgreSQL version.
 pub fn programs_of(version: &str) -> PathBuf {
     PathBuf::from(must("postgres.sh", &["fetch", version])).join("bin")
 }
 
-/// Where the servers and the tests write.
+/// Returns the directory under which the servers and the tests write.
 pub fn ground() -> PathBuf {
     std::env::var_os("OUTBOX_TESTS_FOLDER").map_or_else(|| Path::new(ROOT).join(".dev/test"), PathBuf::from)
 }
 
-/// A folder of this test run that an unprivileged server can use.
+/// Creates a directory for this test run that an unprivileged server can use.
 pub fn folder(name: &str) -> PathBuf {
     static NUMBER: AtomicU32 = AtomicU32::new(0);
     let number = NUMBER.fetch_add(1, Ordering::Relaxed);
@@ -84,8 +81,8 @@ pub fn folder(name: &str) -> PathBuf {
     path
 }
 
-/// A port that is free, never the same twice. Below the range that the kernel gives to outgoing
-/// connections: a client that knocks at a stopped server there may meet itself, or take its port.
+/// Returns a free port that has not been returned before. It is below the ephemeral range, where a
+/// client connecting to a stopped server could connect to itself or occupy the server's port.
 pub fn free_port() -> u16 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let first = std::process::id().wrapping_mul(131);
@@ -116,12 +113,12 @@ impl Postgres {
         server
     }
 
-    /// Initialised, so that files can be put into its folder before the start.
+    /// Initializes a server without starting it, so that files can be added to its data directory.
     pub fn stopped(version: &str, settings: &[&str]) -> Self {
         Self::stopped_in(folder("postgres"), version, settings)
     }
 
-    /// The same in a folder of the test's own.
+    /// Initializes a server in `folder` without starting it.
     pub fn stopped_in(folder: PathBuf, version: &str, settings: &[&str]) -> Self {
         let data = folder.join("data");
         must("postgres.sh", &["init", version, data.to_str().unwrap()]);
@@ -142,13 +139,14 @@ impl Postgres {
         }
     }
 
-    /// A server of version 18, on the same port, with all that a stopped one has held: by `pg_upgrade`.
+    /// Upgrades a stopped server to version 18 with `pg_upgrade`, and starts the new server on the
+    /// same port.
     pub fn upgraded(old: &Postgres, settings: &[&str]) -> Self {
         let mut new = Self::stopped("18", settings);
         new.port = old.port;
         let (data, old_data) = (new.data.to_str().unwrap(), old.data.to_str().unwrap());
         if old.version != "18" {
-            must("postgres.sh", &["run", "18", data, "pg_checksums", "--disable"]); // as older ones are made
+            must("postgres.sh", &["run", "18", data, "pg_checksums", "--disable"]); // older versions have no checksums by default
         }
         let (from, to) = (programs_of(&old.version), Self::programs());
         let (from, to) = (from.to_str().unwrap(), to.to_str().unwrap());
@@ -159,7 +157,7 @@ impl Postgres {
         new
     }
 
-    /// A physical standby, made from a base backup; of the same version.
+    /// Creates and starts a physical standby from a base backup.
     pub fn standby_of(primary: &Postgres, settings: &[&str]) -> Self {
         let standby = Self::stopped_standby_of(primary, settings);
         standby.start_again();
@@ -169,7 +167,7 @@ impl Postgres {
     pub fn stopped_standby_of(primary: &Postgres, settings: &[&str]) -> Self {
         let data = folder("standby").join("data");
         let program = must("postgres.sh", &["fetch", &primary.version]) + "/bin/pg_basebackup";
-        // With a database, for the synchronisation of slots.
+        // Slot synchronization requires a database name.
         let primary_conninfo = format!("host=127.0.0.1 port={} user=postgres dbname=postgres", primary.port);
         let backup = Command::new(program)
             .args(["-d", &primary_conninfo, "-R", "-c", "fast", "-D"])
@@ -193,7 +191,7 @@ impl Postgres {
         self.start_in(&[]);
     }
 
-    /// With these variables in its environment.
+    /// Starts the server with these environment variables.
     pub fn start_in(&self, environment: &[(&str, &str)]) {
         let port = self.port.to_string();
         let mut arguments = vec!["start", &self.version, self.data.to_str().unwrap(), &port];
@@ -206,8 +204,8 @@ impl Postgres {
         must("postgres.sh", &["stop", self.data.to_str().unwrap(), mode]);
     }
 
-    /// Freezes every row and restarts the server with this number for its next transaction: the first of a
-    /// page of `pg_xact` (32768 numbers), less than 2^31 from the present one. No slot may be there.
+    /// Freezes all rows and restarts the server with `next` as its next transaction id. `next` must
+    /// be the first id of a `pg_xact` page (32768 ids) and less than 2^31 ahead. No slot may exist.
     pub fn skip_transactions(&self, next: u64) {
         self.connect("postgres").batch_execute("ALTER DATABASE template0 ALLOW_CONNECTIONS true").unwrap();
         let vacuumed = Command::new(Self::programs().join("vacuumdb"))
@@ -226,12 +224,12 @@ impl Postgres {
     }
 
     pub fn connect(&self, database: &str) -> Client {
-        super::eventually("PostgreSQL takes a connection", || {
+        super::eventually("PostgreSQL accepts a connection", || {
             Client::connect(&self.url(database), NoTls).ok()
         })
     }
 
-    /// Where the programs of version 18 are.
+    /// Returns the `bin` directory of PostgreSQL 18.
     pub fn programs() -> PathBuf {
         programs_of("18")
     }
@@ -250,7 +248,7 @@ impl Drop for Postgres {
     }
 }
 
-/// A broker, alone or one of a cluster.
+/// A Kafka broker, either standalone or part of a cluster.
 pub struct Kafka {
     pub folder: PathBuf,
     pub port: u16,
@@ -260,12 +258,13 @@ pub struct Kafka {
     environment: Vec<(&'static str, &'static str)>,
 }
 
-/// For a broker that lives for seconds: what the better compiler gives comes too late.
+/// JVM options for a broker that runs for only seconds, too briefly to benefit from the optimizing
+/// compiler.
 const SHORT_LIVED: (&str, &str) =
     ("KAFKA_HEAP_OPTS", "-Xms64m -Xmx256m -XX:+UseSerialGC -XX:TieredStopAtLevel=1");
 
-/// For one that has a topic for each of hundreds of tests. With the memory of the above it got slower and
-/// slower, and the last tests found that nobody answered.
+/// JVM options for the broker that hundreds of tests share. With the smaller heap, it slows down
+/// until requests time out.
 const SHARED: (&str, &str) = (
     "KAFKA_HEAP_OPTS",
     "-Xms512m -Xmx1500m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -XX:+ExitOnOutOfMemoryError",
@@ -278,12 +277,13 @@ impl Kafka {
         Self::start_in(vec![SHORT_LIVED], properties)
     }
 
-    /// A node that takes others for its own cluster's that were started so.
+    /// Starts a node with a fixed cluster id, so that it can form a cluster with others started
+    /// this way.
     pub fn start_in_cluster(properties: &[&str]) -> Self {
         Self::start_in(vec![SHORT_LIVED, CLUSTER_ID], properties)
     }
 
-    /// One that is worth being compiled well.
+    /// Starts a broker with the optimizing compiler enabled, for load tests.
     pub fn start_for_load(properties: &[&str]) -> Self {
         Self::start_in(Vec::new(), properties)
     }
@@ -297,8 +297,8 @@ impl Kafka {
         kafka
     }
 
-    /// Three brokers, each of which is a controller, too: any two of them go on without the third. A
-    /// topic has three replicas, and two of them must be in sync.
+    /// Starts three brokers that are also controllers, so the cluster survives the loss of any one.
+    /// Topics have three replicas, of which two must be in sync.
     pub fn cluster(properties: &[&str]) -> Vec<Arc<Self>> {
         let nodes: Vec<(u16, u16)> = (0..3).map(|_| (free_port(), free_port())).collect();
         let list = |separator: &str, entry: &dyn Fn(usize) -> String| {
@@ -313,8 +313,8 @@ impl Kafka {
                 "default.replication.factor=3".to_owned(),
                 "min.insync.replicas=2".to_owned(),
                 "offsets.topic.replication.factor=3".to_owned(),
-                // A dead follower leaves the in-sync replicas, and a dead controller its office, in
-                // seconds (defaults: 30 s and 2 s).
+                // Remove a dead follower from the in-sync replicas, and replace a dead controller,
+                // within seconds (defaults: 30 s and 2 s).
                 "replica.lag.time.max.ms=3000".to_owned(),
                 "controller.quorum.fetch.timeout.ms=2000".to_owned(),
                 "leader.imbalance.check.interval.seconds=1".to_owned(),
@@ -329,7 +329,7 @@ impl Kafka {
             })
         };
         let brokers: Vec<Arc<Self>> = (0..nodes.len()).map(broker).collect();
-        // None of them serves before there is a quorum.
+        // Start the brokers in parallel, because none is ready until there is a quorum.
         together(brokers.iter().map(|broker| || broker.start_again()));
         brokers
     }
@@ -346,19 +346,19 @@ impl Kafka {
         must("kafka.sh", &["stop", self.folder.to_str().unwrap(), signal]);
     }
 
-    /// `STOP` freezes it, `CONT` wakes it up.
+    /// Sends a signal to the broker: `STOP` freezes it, and `CONT` resumes it.
     pub fn signal(&self, signal: &str) {
         let pid = self.pid().to_string();
         assert!(Command::new("kill").args(["-s", signal, &pid]).status().unwrap().success());
     }
 
-    /// Whether its process has ended.
+    /// Returns whether the broker's process has exited.
     pub fn is_gone(&self) -> bool {
         std::fs::read_to_string(format!("/proc/{}/stat", self.pid()))
             .map_or(true, |stat| stat.rsplit(')').next().is_some_and(|rest| rest.trim().starts_with('Z')))
     }
 
-    /// What clients are given: every broker of the cluster.
+    /// Returns the bootstrap list, which contains every broker of the cluster.
     pub fn brokers(&self) -> String {
         self.cluster.clone()
     }
@@ -380,7 +380,8 @@ type Shared<T> = LazyLock<Mutex<Option<Arc<T>>>>;
 static POSTGRES: Shared<Postgres> = LazyLock::new(|| Mutex::new(None));
 static KAFKA: Shared<Kafka> = LazyLock::new(|| Mutex::new(None));
 
-/// The server of all tests that neither stop nor reconfigure one; a database for each test.
+/// Returns the server shared by all tests that do not stop or reconfigure it. Each test has its own
+/// database.
 pub fn shared_postgres() -> Arc<Postgres> {
     let mut shared = POSTGRES.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     let server = shared.get_or_insert_with(|| {
@@ -397,8 +398,8 @@ pub fn shared_postgres() -> Arc<Postgres> {
 
 static CALM: Shared<Postgres> = LazyLock::new(|| Mutex::new(None));
 
-/// The same for tests that wait until every older transaction of the server has ended: none of them leaves
-/// one open for long.
+/// Returns a second shared server, for tests that wait for all older transactions to end. Tests on
+/// it must not keep a transaction open for long.
 pub fn calm_postgres() -> Arc<Postgres> {
     let mut shared = CALM.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     let start =
@@ -406,7 +407,7 @@ pub fn calm_postgres() -> Arc<Postgres> {
     Arc::clone(shared.get_or_insert_with(start))
 }
 
-/// The broker of all tests that do not stop one; a topic for each test.
+/// Returns the broker shared by all tests that do not stop it. Each test has its own topic.
 pub fn shared_kafka() -> Arc<Kafka> {
     let mut shared = KAFKA.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     Arc::clone(shared.get_or_insert_with(|| Arc::new(kafka_with_proxies())))
@@ -417,14 +418,15 @@ pub fn is_shared(kafka: &Arc<Kafka>) -> bool {
     shared.as_ref().is_some_and(|shared| Arc::ptr_eq(shared, kafka))
 }
 
-/// The same, with a listener that is reached through a proxy of the test's own.
+/// Returns the shared broker and a dedicated proxy in front of one of its listeners.
 pub fn shared_kafka_through_a_proxy() -> (Arc<Kafka>, Proxy) {
     let kafka = shared_kafka();
-    let proxy = PROXIES.lock().unwrap().pop().expect("more of LISTENERS_BEHIND_PROXIES");
+    let proxy = PROXIES.lock().unwrap().pop().expect("no proxy is left; raise LISTENERS_BEHIND_PROXIES");
     (kafka, proxy)
 }
 
-/// One for each test that needs one: clients go where a listener says that it is.
+/// Each test that uses a proxy needs its own listener, because clients connect to the listener's
+/// advertised address.
 const LISTENERS_BEHIND_PROXIES: usize = 20;
 static PROXIES: Mutex<Vec<Proxy>> = Mutex::new(Vec::new());
 
@@ -434,7 +436,8 @@ fn kafka_with_proxies() -> Kafka {
         "listeners=PLAINTEXT://127.0.0.1:{port}".to_owned(),
         "advertised.listeners=PLAINTEXT://127.0.0.1:{port}".to_owned(),
     ];
-    // It may stand still for longer than those that tests kill may be away.
+    // The shared broker can stall for longer than the short session timeout that suits brokers
+    // which tests kill.
     let mut more = vec!["broker.session.timeout.ms=60000".to_owned()];
     for n in 0..LISTENERS_BEHIND_PROXIES {
         let (listener, proxy) = (free_port(), free_port());

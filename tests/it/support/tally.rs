@@ -1,25 +1,26 @@
-//! The promise checked for millions of messages, in a bit for each event and a few bytes for each key.
+//! Checks the delivery guarantees for millions of messages, using one bit per event and a few bytes
+//! per key.
 //!
 //! The events are numbered from 0 in commit order, and everything follows from the number: event `n`
 //! has the id `n` as a uuid, the key `n % keys` and the revision `n / keys + 1`.
 
-/// What of event `n` an SQL expression over `n` and `keys` gives: `event_id, order_id, revision`.
+/// SQL expressions over `n` and `keys` for the `event_id`, `order_id` and `revision` of event `n`.
 pub const NUMBERED: &str = "lpad(to_hex(n), 32, '0')::uuid, n % keys, n / keys + 1";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counts {
-    /// Events that are not there.
+    /// Events that are missing from the topic.
     pub lost: u64,
-    /// First occurrences that came after a later event of their key, or in another partition than it.
+    /// Events first seen after a later event with the same key, or in a different partition.
     pub inverted: u64,
     /// Second and further occurrences.
     pub repeats: u64,
-    /// Messages that are no event: unknown id, or a key or revision that is not the id's.
+    /// Messages with an unknown id, or with a key or revision that does not match their id.
     pub foreign: u64,
 }
 
 impl Counts {
-    /// Repeats are allowed.
+    /// Returns whether the delivery guarantees hold. Duplicates are allowed.
     pub fn kept_the_promise(&self) -> bool {
         self.lost == 0 && self.inverted == 0 && self.foreign == 0
     }
@@ -28,7 +29,7 @@ impl Counts {
 pub struct Tally {
     events: u64,
     seen: Vec<u64>,
-    /// For each key the last revision that came for the first time, and its partition.
+    /// For each key, the highest revision seen so far and its partition.
     newest: Vec<(u64, i32)>,
     distinct: u64,
     counts: Counts,
@@ -45,7 +46,7 @@ impl Tally {
         }
     }
 
-    /// Takes the next message of a partition, and gives its number if it is an event of ours.
+    /// Counts the next message of a partition, and returns its event number unless it is spurious.
     pub fn take(&mut self, partition: i32, id: &[u8], key: &[u8], revision: &[u8]) -> Option<u64> {
         let keys = self.newest.len() as u64;
         let event = number_of(id).filter(|n| {
@@ -76,7 +77,7 @@ impl Tally {
     }
 }
 
-/// The uuid as a number.
+/// Parses a UUID as a number.
 fn number_of(id: &[u8]) -> Option<u64> {
     let digits = id.iter().filter(|b| **b != b'-');
     digits.into_iter().try_fold(0u64, |n, b| {

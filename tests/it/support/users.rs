@@ -1,4 +1,4 @@
-//! A broker that knows its users, and goes by what each of them may do.
+//! A broker with SASL authentication and ACLs.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::bed::Bed;
 use super::servers::{Kafka, free_port};
 
-/// As Kafka's protocol numbers them (`AclOperation`).
+/// Operation codes from Kafka's protocol (`AclOperation`).
 pub const ALL: i8 = 2;
 pub const READ: i8 = 3;
 pub const WRITE: i8 = 4;
@@ -15,26 +15,28 @@ pub const CREATE: i8 = 5;
 pub const DESCRIBE: i8 = 8;
 pub const DESCRIBE_CONFIGS: i8 = 10;
 
-/// Keys of CreateAcls and DeleteAcls, of which version 1 is spoken: librdkafka has both, its Rust binding neither.
+/// API keys of CreateAcls and DeleteAcls. The tests send version 1 themselves, because librdkafka's
+/// Rust binding exposes neither.
 const CREATE_ACLS: i16 = 30;
 const DELETE_ACLS: i16 = 31;
 
 const ALLOW: i8 = 3;
 
-/// Its type, and how its name is meant: as it is, or as a beginning.
+/// An ACL's resource type and pattern type (literal or prefixed).
 type Resource = (u8, u8);
 const TOPIC: Resource = (2, 3);
 const TRANSACTIONAL_IDS: Resource = (5, 4);
 
-/// Everybody may do everything at its plain listener.
+/// A broker with an authorizer. Clients on its plaintext listener are superusers.
 pub struct Guarded {
     pub kafka: Arc<Kafka>,
-    /// Where users log in.
+    /// The port of the SASL listener.
     pub port: u16,
 }
 
 impl Guarded {
-    /// All of them have the same password. `properties`: more of the broker's.
+    /// Starts a broker with these users, who share one password, and with additional broker
+    /// `properties`.
     pub fn start(users: &[&str], properties: &[&str]) -> Self {
         let port = free_port();
         let logins: String = users.iter().map(|user| format!(" user_{user}=\"S3cr3t\"")).collect();
@@ -52,7 +54,7 @@ impl Guarded {
         Guarded { kafka: Arc::new(Kafka::start(&[&own, properties].concat())), port }
     }
 
-    /// The bed's worker and commands are this user from now on.
+    /// Configures the environment's worker and commands to authenticate as `user`.
     pub fn log_in(&self, bed: &mut Bed, user: &str) {
         bed.settings.kafka = "sasl_password = 'S3cr3t'".to_owned();
         bed.settings.properties = format!(
@@ -66,18 +68,18 @@ impl Guarded {
         self.change(CREATE_ACLS, user, (TOPIC, topic), operations, ALLOW);
     }
 
-    /// All transactional ids that begin so.
+    /// Allows the user to use all transactional ids with this prefix.
     pub fn allow_transactions(&self, user: &str, prefix: &str) {
         self.change(CREATE_ACLS, user, (TRANSACTIONAL_IDS, prefix), &[WRITE, DESCRIBE], ALLOW);
     }
 
-    /// Denies the user everything with the topic, or takes that back.
+    /// Adds or removes an ACL that denies the user all operations on the topic.
     pub fn deny(&self, user: &str, topic: &str, denied: bool) {
         const DENY: i8 = 2;
         self.change(if denied { CREATE_ACLS } else { DELETE_ACLS }, user, (TOPIC, topic), &[ALL], DENY);
     }
 
-    /// Takes Write from the user, or gives it back.
+    /// Adds or removes an ACL that denies the user Write on the topic.
     pub fn change_write(&self, user: &str, topic: &str, may: bool) {
         const DENY: i8 = 2;
         self.change(if may { DELETE_ACLS } else { CREATE_ACLS }, user, (TOPIC, topic), &[WRITE], DENY);
@@ -107,7 +109,8 @@ impl Guarded {
     }
 }
 
-/// Sends a request whose answer begins with a throttle time, the number of entries and the first one's error.
+/// Sends a request and asserts that it succeeded. The response must start with a throttle time, an
+/// entry count and the first entry's error code.
 pub fn send(port: u16, request: &[u8]) {
     let mut broker = TcpStream::connect(("127.0.0.1", port)).unwrap();
     broker.write_all(&i32::try_from(request.len()).unwrap().to_be_bytes()).unwrap();
@@ -117,7 +120,7 @@ pub fn send(port: u16, request: &[u8]) {
     assert_eq!(answer[16..], [0, 0], "{answer:?}");
 }
 
-/// A length and the bytes, as Kafka's protocol has strings.
+/// Encodes a string for Kafka's protocol: a length followed by the bytes.
 pub fn string(text: &str) -> Vec<u8> {
     [&i16::try_from(text.len()).unwrap().to_be_bytes()[..], text.as_bytes()].concat()
 }
