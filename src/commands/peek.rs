@@ -92,7 +92,7 @@ fn note(text: &str) {
 
 /// Returns the position row, or fails if the slot cannot be streamed. Prints a note if the worker
 /// could not publish.
-async fn usable(client: &Client, config: &Config) -> Result<position::Row> {
+async fn usable(client: &Client, config: &Config) -> Result<position::PositionRow> {
     let name = &config.postgres.slot;
     let snapshot = Snapshot::of(client, config, None).await?;
     let is_usable = |slot| diagnosis::unusable(name, slot, &snapshot.server.database).is_none();
@@ -113,7 +113,7 @@ async fn usable(client: &Client, config: &Config) -> Result<position::Row> {
 async fn bind(
     client: &Client,
     config: &Config,
-    row: &position::Row,
+    row: &position::PositionRow,
     kafka: Result<Preflight>,
 ) -> Result<Sources> {
     let now = position::describe(client, config).await?;

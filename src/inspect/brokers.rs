@@ -55,7 +55,7 @@ impl ProducerContext for Watched {
 }
 
 /// The cluster and topic metadata that the brokers returned.
-pub(crate) struct Metadata {
+pub(crate) struct ProbeResult {
     pub cluster: String,
     /// The number of brokers in the cluster.
     pub brokers: usize,
@@ -93,7 +93,7 @@ pub(crate) fn producer_with(kafka: &Kafka, settings: &[(&str, &str)]) -> Result<
 }
 
 /// Fetches the metadata of the topics and waits for a producer id. Blocks the calling thread.
-pub(crate) fn ask(producer: &ThreadedProducer<Watched>, names: &[String]) -> Result<Metadata, Cause> {
+pub(crate) fn ask(producer: &ThreadedProducer<Watched>, names: &[String]) -> Result<ProbeResult, Cause> {
     let (client, heard) = (producer.client(), &producer.context().ears.heard);
     let mut leaders = BTreeSet::new();
     let (mut topics, mut brokers) = (BTreeMap::new(), 0);
@@ -136,5 +136,5 @@ pub(crate) fn ask(producer: &ThreadedProducer<Watched>, names: &[String]) -> Res
         }
         std::thread::sleep(Duration::from_millis(20));
     };
-    Ok(Metadata { cluster, brokers, topics, barred })
+    Ok(ProbeResult { cluster, brokers, topics, barred })
 }

@@ -332,9 +332,9 @@ async fn owned(server: &Server<'_>, needs: &Needs) -> Result<Vec<Finding>> {
             (quote::sql(row.get(0)), quote::sql(row.get(1)), row.get(2), row.get(3));
         let (quoted, owner) = (quote::quoted_identifier(&owner), quote::comment(&owner));
         let fix = if is_super {
-            format!("/* run `outbox-tailer {}` as {owner}, or */ ALTER {alter} {};", needs.command, server.role)
+            format!("/* log in as {owner}, or */ ALTER {alter} {};", server.role)
         } else {
-            format!("/* run `outbox-tailer {}` as {owner}, or */ GRANT {quoted} TO {};", needs.command, server.role)
+            format!("/* log in as {owner}, or */ GRANT {quoted} TO {};", server.role)
         };
         Finding::fault(
             "ownership",

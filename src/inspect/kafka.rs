@@ -19,7 +19,7 @@ use crate::inspect::topics::Led;
 use crate::kafka::heard::{Cause, Trouble};
 use crate::kafka::topics::is_other_cluster;
 use crate::kafka::{self, Preflight, TopicFacts, tools};
-use crate::state::position::Row;
+use crate::state::position::PositionRow;
 
 pub(crate) const UNREACHABLE: &str = "kafka_unreachable";
 /// The maximum number of topics sampled for a different partitioner. Each takes up to two seconds.
@@ -106,7 +106,7 @@ pub(crate) async fn check(
 /// Returns the finding for a failed request, distinguishing a rejected connection from an
 /// unreachable broker.
 fn unanswered(config: &Config, cause: &Cause) -> Finding {
-    let found = format!("no response from Kafka at {}: {}", config.kafka.brokers, cause.found);
+    let found = format!("no answer from Kafka at {}: {}", config.kafka.brokers, cause.found);
     let (name, needed) = match cause.kind {
         Trouble::Login | Trouble::Tls | Trouble::Protocol => ("kafka_refused", "a connection that the brokers accept"),
         Trouble::Advertised | Trouble::Name | Trouble::Port | Trouble::Silence => {
@@ -117,7 +117,7 @@ fn unanswered(config: &Config, cause: &Cause) -> Finding {
 }
 
 pub(crate) fn silent(config: &Config, said: &str) -> Finding {
-    let found = format!("no response from Kafka at {}: {said}", config.kafka.brokers);
+    let found = format!("no answer from Kafka at {}: {said}", config.kafka.brokers);
     let fix =
         "start the brokers, or correct kafka.brokers and the security settings; a running worker reconnects automatically";
     Finding::fault(UNREACHABLE, found, "a reachable broker", fix)
@@ -407,7 +407,7 @@ fn unreadable(
 pub(crate) async fn compare(
     config: &Config,
     now: &Preflight,
-    row: Option<&Row>,
+    row: Option<&PositionRow>,
     purpose: Option<Purpose>,
 ) -> Vec<Finding> {
     let mut findings = Vec::new();

@@ -18,7 +18,7 @@ use crate::ownership::{self, Phase};
 use crate::postgres::{Sql, replication};
 use crate::setup::fence::Flag;
 use crate::setup::fresh::open_transactions;
-use crate::state::position::{self, Row};
+use crate::state::position::{self, PositionRow};
 use crate::state::snapshot::{self, Snapshot};
 
 /// The default age above which an open transaction is reported. It leaves room for batch jobs.
@@ -45,7 +45,7 @@ pub(crate) struct Scope {
 }
 
 /// Runs the PostgreSQL checks. Returns the position row if it exists and can be read.
-pub(crate) async fn check(config: &Config, scope: &Scope, findings: &mut Vec<Finding>) -> Option<Row> {
+pub(crate) async fn check(config: &Config, scope: &Scope, findings: &mut Vec<Finding>) -> Option<PositionRow> {
     let (sql, standbys) = connect(&config.postgres, findings).await?;
     look(config, sql, &standbys, scope, findings).await.unwrap_or_else(|e| {
         let fix = "resolve this error, then run the command again: the remaining PostgreSQL checks were skipped";
@@ -60,7 +60,7 @@ async fn look(
     standbys: &[Sql],
     scope: &Scope,
     findings: &mut Vec<Finding>,
-) -> Result<Option<Row>> {
+) -> Result<Option<PositionRow>> {
     let server = Server::new(config, sql).await?;
     let client = &server.sql.client;
     let slot = read_slot(client, &config.postgres.slot).await?;
@@ -184,7 +184,7 @@ pub(crate) async fn check_in_time(
     config: &Config,
     scope: &Scope,
     findings: &mut Vec<Finding>,
-) -> Option<position::Row> {
+) -> Option<position::PositionRow> {
     let checked = timeout(TIME_LIMIT, check(config, scope, findings)).await;
     checked.unwrap_or_else(|_| {
         findings.push(silent("the PostgreSQL checks timed out"));

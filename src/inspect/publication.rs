@@ -8,7 +8,7 @@ use crate::inspect::finding::{Finding, RECOVER};
 use crate::inspect::server::Server;
 use crate::inspect::subscription;
 use crate::postgres::sql_error;
-use crate::state::position::Row;
+use crate::state::position::PositionRow;
 
 const NOT_PUBLISHED: &str = "publication_without_table";
 
@@ -17,7 +17,7 @@ pub(crate) fn publication(
     config: &Config,
     now: &Descriptor,
     has_slot: bool,
-    row: Option<&Row>,
+    row: Option<&PositionRow>,
 ) -> Vec<Finding> {
     let name = &config.postgres.publication;
     let alter = format!("ALTER PUBLICATION {}", quote::quoted_identifier(name));

@@ -1,4 +1,5 @@
-//! Prometheus, its alerts, Grafana and the runbook, against each other and what they watch.
+//! Checks that the Prometheus and Grafana files, the runbook and the worker's metrics agree with
+//! each other.
 
 use std::collections::BTreeSet;
 
@@ -35,27 +36,27 @@ fn prometheus() -> Prometheus {
     serde_saphyr::from_str(&read("docker/prometheus/prometheus.yml")).unwrap()
 }
 
-/// Where the worker of the stack listens.
+/// Returns the port on which the Compose stack's worker listens.
 fn worker_port() -> String {
     let config: toml::Table = read("docker/outbox-tailer.toml").parse().unwrap();
     let listen = config["observe"]["listen"].as_str().unwrap();
     listen.strip_prefix("0.0.0.0:").expect("other containers must reach it").to_owned()
 }
 
-/// The file that a service finds at a path.
+/// Returns the repository file that is mounted at `path` in a service's container.
 fn mounted(service: &Service, path: &str) -> Option<String> {
     let source = |m: crate::files::Mount| Some(m.source + path.strip_prefix(&m.target)?);
     service.mounts().into_iter().find_map(source).map(|file| format!("docker/{file}"))
 }
 
 #[test]
-fn rules_and_dashboard_ask_for_what_there_is() {
+fn rules_and_dashboard_query_only_existing_metrics() {
     let known: BTreeSet<String> = rules::documented().union(&rules::exported()).cloned().collect();
     let asked = rules::asked();
     let unknown: Vec<_> = asked.difference(&known).collect();
-    assert!(unknown.is_empty(), "nobody has {unknown:?}");
+    assert!(unknown.is_empty(), "unknown metrics: {unknown:?}");
     assert!(asked.len() > 20);
-    // Every query is about the worker or the slot, or about what Prometheus itself knows.
+    // Every query uses a metric of the worker, of the slot exporter or of Prometheus itself.
     let exprs = rules::alerts().into_iter().map(|rule| (rule.alert, rule.expr)).chain(rules::dashboard());
     for (name, expr) in exprs {
         let of_prometheus = expr.contains("up{") || expr.contains("ALERTS{");
@@ -80,7 +81,7 @@ fn every_alert_has_its_section_in_the_runbook() {
     assert!(without_alert.is_empty(), "no such alerts: {without_alert:?}");
 }
 
-/// `promtool` runs them (`tests/it/alerts.rs`).
+/// `tests/it/alerts.rs` runs these rule tests with `promtool`.
 #[test]
 fn every_alert_has_a_test_in_which_it_fires() {
     let tests = read("docker/prometheus/alerts.test.yml");
@@ -100,7 +101,7 @@ fn prometheus_finds_the_worker_the_exporter_and_the_rules() {
     assert_eq!(config.rule_files, rules::RULE_FILES);
     let service = &compose.services["prometheus"];
     for file in ["prometheus.yml", "alerts.yml", "alerts-slot.yml"] {
-        // Where the image looks.
+        // The Prometheus image reads its configuration from this directory.
         let found = mounted(service, &format!("/etc/prometheus/{file}")).expect(file);
         assert!(root(&found).is_file(), "{found}");
     }
@@ -112,7 +113,7 @@ fn prometheus_finds_the_worker_the_exporter_and_the_rules() {
     for (service, _) in ports {
         assert!(compose.services.contains_key(service), "{service}");
     }
-    // The rules tell our job by its name.
+    // The rules select the worker's job by its name.
     let ours: Vec<&str> = config.scrape_configs.iter().map(|s| s.job_name.as_str()).collect();
     assert_eq!(ours, ["outbox-tailer", "postgres"]);
     let exporter = &compose.services["postgres-exporter"];
@@ -144,7 +145,7 @@ fn grafana_finds_prometheus_and_its_dashboard() {
 }
 
 #[test]
-fn only_the_host_itself_reaches_what_is_published() {
+fn published_ports_are_bound_to_localhost() {
     let compose = Compose::read();
     let mut published = BTreeSet::new();
     for (name, service) in &compose.services {

@@ -1,11 +1,12 @@
-//! What watches the worker, as its files say it. `tests/it/alerts.rs` reads them here, too.
+//! Parses the alert rules, the dashboard and the exporter's queries. `tests/it/alerts.rs` includes
+//! this module too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// In `docker/prometheus`.
+/// The rule files in `docker/prometheus`.
 pub const RULE_FILES: [&str; 2] = ["alerts.yml", "alerts-slot.yml"];
 
 #[derive(Deserialize, Serialize)]
@@ -26,14 +27,14 @@ pub struct Group {
 pub struct Rule {
     pub alert: String,
     pub expr: String,
-    /// How long it must hold before it fires.
+    /// How long the condition must hold before the alert fires.
     #[serde(rename = "for", default, skip_serializing_if = "Option::is_none")]
     pub hold: Option<String>,
     pub labels: BTreeMap<String, String>,
     pub annotations: BTreeMap<String, String>,
 }
 
-/// A query of postgres_exporter, and what becomes of its columns.
+/// A custom query of postgres_exporter, with the mapping of its columns to metrics.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Query {
@@ -68,7 +69,7 @@ pub fn alerts() -> Vec<Rule> {
     RULE_FILES.into_iter().flat_map(|file| rules(file).groups).flat_map(|group| group.rules).collect()
 }
 
-/// Title and expression of everything that the dashboard asks.
+/// Returns the panel title and expression of every query in the dashboard.
 pub fn dashboard() -> Vec<(String, String)> {
     let dashboard: Value =
         serde_json::from_str(&text("docker/grafana/dashboards/outbox-tailer.json")).unwrap();
@@ -80,33 +81,33 @@ pub fn dashboard() -> Vec<(String, String)> {
     dashboard["panels"].as_array().unwrap().iter().flat_map(of_panel).collect()
 }
 
-/// The metrics of ours that an expression names.
+/// Returns the names of this project's metrics that an expression uses.
 pub fn metrics(expr: &str) -> BTreeSet<String> {
     let outside_of_texts = expr.split('"').step_by(2);
     let words = outside_of_texts.flat_map(|part| part.split(|c: char| !(c.is_alphanumeric() || c == '_')));
     words.filter(|word| word.starts_with("outbox_")).map(family).collect()
 }
 
-/// A histogram goes by one name.
+/// Returns a sample's metric name without the suffixes of a histogram.
 pub fn family(sample: &str) -> String {
     let parts = ["_bucket", "_sum", "_count"];
     parts.into_iter().find_map(|part| sample.strip_suffix(part)).unwrap_or(sample).to_owned()
 }
 
-/// All that rules and dashboard ask for.
+/// Returns all metrics that the rules and the dashboard query.
 pub fn asked() -> BTreeSet<String> {
     let rules = alerts().into_iter().map(|rule| rule.expr);
     rules.chain(dashboard().into_iter().map(|(_, expr)| expr)).flat_map(|expr| metrics(&expr)).collect()
 }
 
-/// The worker's metrics, as the manual lists them.
+/// Returns the worker's metrics that the manual lists.
 pub fn documented() -> BTreeSet<String> {
     let manual = text("docs/operations.md");
     let rows = manual.lines().filter_map(|line| line.strip_prefix("| `outbox_tailer_"));
     rows.map(|row| format!("outbox_tailer_{}", row.split(['`', '{']).next().unwrap())).collect()
 }
 
-/// The queries on the slot, by the name that their metrics begin with.
+/// Returns the exporter's slot queries, keyed by the prefix of their metric names.
 pub fn slot_queries() -> BTreeMap<String, Query> {
     yaml("docker/prometheus/slot-queries.yaml")
 }
@@ -117,7 +118,7 @@ impl Query {
     }
 }
 
-/// The metrics that come of the slot's queries.
+/// Returns the metrics that the exporter's slot queries produce.
 pub fn exported() -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for (prefix, query) in slot_queries() {

@@ -1,4 +1,4 @@
-//! What the worker may do, and the secrets it does it with, change while it runs.
+//! Tests ACLs and credentials that change while the worker runs.
 
 use std::sync::Arc;
 
@@ -10,17 +10,17 @@ use crate::support::servers;
 use crate::support::users::Guarded;
 
 #[apply(test)]
-fn a_right_to_the_topic_that_is_taken_away_is_waited_for() {
+fn the_worker_retries_while_its_topic_acl_is_revoked() {
     let broker = Guarded::start(&["tailer"], &["allow.everyone.if.no.acl.found=true"]);
     let mut bed = Bed::on(servers::shared_postgres(), Arc::clone(&broker.kafka));
     bed.init();
     broker.log_in(&mut bed, "tailer");
     let mut worker = bed.delivering(10);
     broker.deny("tailer", &bed.topic.name, true);
-    // The broker may go by the new rule only a moment after its answer.
+    // The broker may apply a new ACL shortly after acknowledging it.
     eventually("the worker notices", || {
         bed.insert(1, 1);
-        worker.logged("does not let this user see topic").into_iter().find(|said| said["ready"] == false)
+        worker.logged("not authorized to describe topic").into_iter().find(|said| said["ready"] == false)
     });
     let committed = bed.committed().events;
     assert!(
@@ -55,7 +55,7 @@ fn a_rotated_certificate_and_password_are_read_at_the_next_connection() {
     let mut worker = bed.streaming();
     bed.insert(1, 10);
     bed.arrived();
-    // The server first: the worker waits until it is told, too.
+    // Rotate on the server first. The worker retries until its own files are updated too.
     let (certificate, key) = new.certify("localhost");
     std::fs::write(bed.postgres.data.join("server.crt"), certificate).unwrap();
     std::fs::write(bed.postgres.data.join("server.key"), key).unwrap();

@@ -68,7 +68,8 @@ fn status_check_and_the_worker_give_the_same_diagnosis() {
         let worker = bed.run(&["run", "--exit-on-refusal"]);
         assert_eq!((status_code, worker.code), (Some(*code), Some(*code)), "{name}: {status}: {worker:#?}");
         assert_eq!(finding["severity"], "fault");
-        // The end of the WAL moves, and the SQL of a fix is in the middle of the line.
+        // Compare in parts, because the end of WAL moves and the SQL of a fix appears in the middle
+        // of the line.
         let fact = finding["found"].as_str().unwrap().split([',', ':']).next().unwrap();
         let advice = finding["fix"].as_str().unwrap().split("; ");
         for part in advice.chain([fact]) {
@@ -88,7 +89,7 @@ fn status_check_and_the_worker_give_the_same_diagnosis() {
 }
 
 #[apply(test)]
-fn nobody_advises_recover_for_a_change_that_the_worker_settles() {
+fn recover_is_not_advised_for_a_change_that_the_worker_can_verify() {
     let mut bed = with_reachable_worker();
     bed.init();
     sql(&mut bed, "ALTER PUBLICATION {publication} SET (publish = 'insert, truncate')");
@@ -108,7 +109,7 @@ fn nobody_advises_recover_for_a_change_that_the_worker_settles() {
     eventually("the worker has settled the change", || {
         let found = findings(&bed, &[]);
         assert!(found.iter().all(|finding| finding["name"] != "worker_blocked"), "{found:#?}");
-        (worker.logged("streaming").len() >= 2).then_some(())
+                (worker.logged("streaming").iter().filter(|line| line["message"] == "streaming").count() >= 2).then_some(())
     });
     bed.arrived();
     worker.stop();
@@ -116,7 +117,7 @@ fn nobody_advises_recover_for_a_change_that_the_worker_settles() {
 }
 
 #[apply(test)]
-fn a_change_that_has_left_a_row_out_is_refused_by_all_once_the_worker_has_checked() {
+fn a_change_that_excluded_a_row_is_a_refusal_everywhere_once_the_worker_has_checked() {
     let mut bed = Bed::on(calm_postgres(), shared_kafka());
     bed.does(&["init", "--wait", "100"]);
     sql(&mut bed, "ALTER PUBLICATION {publication} SET (publish = 'truncate')");
@@ -131,7 +132,7 @@ fn a_change_that_has_left_a_row_out_is_refused_by_all_once_the_worker_has_checke
 }
 
 #[apply(test)]
-fn check_reports_a_refusal_for_a_column_that_has_its_name_again() {
+fn check_reports_a_refusal_for_a_column_that_was_renamed_back() {
     let mut bed = with_reachable_worker();
     bed.init();
     let mut worker = bed.delivering(1);
@@ -148,7 +149,7 @@ fn check_reports_a_refusal_for_a_column_that_has_its_name_again() {
 }
 
 #[apply(test)]
-fn the_documented_role_settles_a_change_after_a_write_to_another_schema() {
+fn the_documented_role_can_verify_a_change_after_a_write_to_another_schema() {
     let mut bed = Bed::on(calm_postgres(), shared_kafka());
     bed.sql("CREATE SCHEMA \"The App\"; CREATE TABLE \"The App\".t (n int)");
     bed.init();
@@ -160,7 +161,7 @@ fn the_documented_role_settles_a_change_after_a_write_to_another_schema() {
     bed.insert(1, 1);
     let mut worker = bed.start();
     let has_settled = eventually("the worker has checked the WAL", || {
-        let has_settled = !worker.logged("no row was left out").is_empty();
+        let has_settled = !worker.logged("no row was excluded").is_empty();
         (has_settled || !worker.logged("refused: ").is_empty()).then_some(has_settled)
     });
     assert!(has_settled, "{:#?}", worker.log());

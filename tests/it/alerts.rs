@@ -1,5 +1,5 @@
-//! What watches the worker, at work: the alert rules and the dashboard's queries in a real Prometheus, the
-//! slot's figures in a real exporter, and the way out of the worst alert.
+//! Runs the alert rules and the dashboard's queries in a real Prometheus, the slot queries in a
+//! real exporter, and the runbook's procedure for a lost slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -26,7 +26,7 @@ mod rules;
 const PROMETHEUS: &str = "prometheus";
 const EXPORTER: &str = "prometheus-postgres-exporter";
 
-/// Why these tests cannot run here.
+/// Returns why these tests cannot run on this machine, if they cannot.
 fn missing() -> Option<String> {
     let reason = [PROMETHEUS, EXPORTER].into_iter().find_map(|package| unpacked(package).err());
     let must_run = std::env::var_os("OUTBOX_TESTS_MUST_RUN").is_some();
@@ -34,7 +34,7 @@ fn missing() -> Option<String> {
     reason
 }
 
-/// Where a package of Debian's is unpacked.
+/// Unpacks a Debian package and returns its directory.
 pub fn unpacked(package: &str) -> Result<PathBuf, String> {
     let script = format!("{ROOT}/scripts/debian.sh");
     let output = Command::new(script).args(["unpack", package]).stdin(Stdio::null()).output().unwrap();
@@ -46,7 +46,7 @@ fn program(package: &str, name: &str) -> PathBuf {
     unpacked(package).unwrap().join("usr/bin").join(name)
 }
 
-/// A server that is no child of root's, whoever runs the test; killed by its process id when dropped.
+/// A server process that never runs as root. It is killed when dropped.
 struct Server {
     process: Child,
     address: String,
@@ -54,7 +54,8 @@ struct Server {
 }
 
 impl Server {
-    /// Its files are written to a folder of its own first; `{folder}` and `{address}` stand for themselves.
+    /// Writes `files` to a new directory and starts the server there. `{folder}` and `{address}` in
+    /// the arguments are substituted.
     fn start(
         program: &Path,
         files: &[(&str, String)],
@@ -88,11 +89,11 @@ impl Server {
         std::fs::read_to_string(self.folder.join("log")).unwrap_or_default()
     }
 
-    /// The body of an answer with status 200.
+    /// Returns the response body if the status is 200.
     fn get(&self, path: &str) -> Option<String> {
         let mut connection = TcpStream::connect(&self.address).ok()?;
         connection.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-        // HTTP/1.0: the answer comes in one piece and ends with the connection.
+        // With HTTP/1.0 the body is not chunked, and ends when the connection closes.
         write!(connection, "GET {path} HTTP/1.0\r\n\r\n").ok()?;
         let mut answer = String::new();
         connection.read_to_string(&mut answer).ok()?;
@@ -109,7 +110,8 @@ impl Drop for Server {
     }
 }
 
-/// As nobody; where nobody cannot reach the files, as somebody in a namespace, as `postgres.sh` does it.
+/// Returns a command that runs as `nobody` or, if that user cannot access the files, in a user
+/// namespace, as `postgres.sh` does.
 fn unprivileged(program: &Path, folder: &Path) -> Command {
     if std::fs::metadata("/proc/self").unwrap().uid() != 0 {
         return Command::new(program);
@@ -127,7 +129,8 @@ fn unprivileged(program: &Path, folder: &Path) -> Command {
 struct Prometheus(Server);
 
 impl Prometheus {
-    /// Scrapes each second; the shipped rules, but a minute takes two seconds.
+    /// Starts Prometheus with a one-second scrape interval and the shipped rules, sped up so that a
+    /// minute takes two seconds.
     fn start(jobs: &[(&str, &str)]) -> Self {
         let scrape = |(job, target): &(&str, &str)| json!({ "job_name": job, "static_configs": [{ "targets": [target] }] });
         let config = json!({
@@ -142,7 +145,7 @@ impl Prometheus {
                 rule.expr = sped_up(&rule.expr);
                 rule.hold = rule.hold.as_deref().map(sped_up);
             }
-            // JSON is YAML.
+            // JSON is valid YAML.
             files.push((file, serde_json::to_string(&all).unwrap()));
         }
         let arguments = [
@@ -160,7 +163,7 @@ impl Prometheus {
         serde_json::from_str::<Value>(&answer).unwrap()["data"].take()
     }
 
-    /// How many series an expression gives now.
+    /// Returns the number of series that an expression currently yields.
     fn series(&self, expr: &str) -> usize {
         let mut query = String::new();
         for byte in expr.bytes() {
@@ -188,7 +191,7 @@ impl Prometheus {
     }
 }
 
-/// `5m` becomes `10s`, and a number of seconds a thirtieth of itself.
+/// Divides the durations in an expression by 30: `5m` becomes `10s`, and `300` becomes `10`.
 fn sped_up(expr: &str) -> String {
     let mut text = String::new();
     for part in expr.split_inclusive(|c: char| !c.is_alphanumeric()) {
@@ -206,7 +209,7 @@ fn sped_up(expr: &str) -> String {
 
 #[apply(test)]
 #[unless(missing)]
-fn the_alert_rules_do_what_their_own_tests_say() {
+fn the_alert_rules_pass_their_promtool_tests() {
     let folder = format!("{ROOT}/docker/prometheus");
     for arguments in [&["check", "config", "prometheus.yml"][..], &["test", "rules", "alerts.test.yml"]] {
         let promtool = program(PROMETHEUS, "promtool");
@@ -230,12 +233,12 @@ fn a_live_worker_has_the_metrics_of_the_manual() {
     let there: BTreeSet<String> =
         samples.map(|line| rules::family(line.split(['{', ' ']).next().unwrap())).collect();
     assert_eq!(there, rules::documented());
-    // What the example for Kubernetes asks.
+    // Request the probe paths of the Kubernetes example.
     let manifest = rules::text("docker/kubernetes.yaml");
     let probes: Vec<&str> = manifest.split("httpGet: { path: ").skip(1).collect();
     for probe in &probes {
         let path = probe.split(", port").next().unwrap().trim_matches('"');
-        eventually(path, || (worker.get(path).0 == 200).then_some(())); // not while Kafka is late
+        eventually(path, || (worker.get(path).0 == 200).then_some(())); // fails while Kafka is slow
     }
     assert_eq!(probes.len(), 2);
     worker.stop();
@@ -244,8 +247,8 @@ fn a_live_worker_has_the_metrics_of_the_manual() {
 #[apply(test)]
 #[before_release]
 #[unless(missing)]
-fn alerts_fire_and_clear_and_the_dashboard_has_answers() {
-    // Servers of its own: the WAL of other tests would look like a lag.
+fn alerts_fire_and_clear_and_the_dashboard_has_data() {
+    // Use dedicated servers, because the WAL of other tests would look like lag.
     let mut bed = Bed::on(Arc::new(Postgres::start(&[])), Arc::new(Kafka::start(&[])));
     let port = servers::free_port();
     bed.settings.observe = format!("listen = '127.0.0.1:{port}'");
@@ -263,7 +266,8 @@ fn alerts_fire_and_clear_and_the_dashboard_has_answers() {
     bed.insert(1, 10);
     bed.arrived();
     for (title, expr) in rules::dashboard() {
-        // Alerts have no answer while all is well, and a slot without a limit has no headroom to draw.
+        // The alerts panel is empty while nothing fires, and a slot without a limit has no headroom
+        // to draw.
         let may_be_empty = expr.contains("ALERTS") || expr.ends_with("< Inf");
         let expr = expr.replace("$job", "outbox-tailer").replace("$__rate_interval", "1m");
         eventually(&format!("{title} ({expr})"), || {
@@ -272,7 +276,8 @@ fn alerts_fire_and_clear_and_the_dashboard_has_answers() {
     }
     prometheus.is_quiet();
 
-    // Not frozen: a broker that is its own controller may not come back from half a minute of that.
+    // Kill the broker instead of suspending it: one that is its own controller may not survive a 30
+    // s suspension.
     bed.kafka.stop("KILL");
     bed.insert(2, 10);
     prometheus.fires(&["OutboxTailerLag", "OutboxTailerOldEvent", "OutboxTailerNotReady"]);
@@ -292,7 +297,7 @@ fn alerts_fire_and_clear_and_the_dashboard_has_answers() {
     worker.stop();
 }
 
-/// The shipped queries, asked by the exporter that they are made for, about the test's slot.
+/// Starts postgres_exporter with the shipped queries, applied to the test's slot.
 fn exporter(bed: &Bed) -> Server {
     let queries = rules::text("docker/prometheus/slot-queries.yaml")
         .replace("'outbox_tailer'", &format!("'{}'", bed.slot));
@@ -306,7 +311,7 @@ fn exporter(bed: &Bed) -> Server {
     Server::start(&program(EXPORTER, EXPORTER), &[("queries.yaml", queries)], &arguments, &environment)
 }
 
-/// The row of the query on the slot; NULL is NaN, as for the exporter.
+/// Runs the exporter's slot query. NULL becomes NaN, as in the exporter.
 fn figures(client: &mut Client) -> Option<BTreeMap<String, f64>> {
     let query = &rules::slot_queries()["outbox_slot"];
     let row = client.query_opt(&query.query, &[]).unwrap()?;
@@ -323,7 +328,7 @@ fn figures(client: &mut Client) -> Option<BTreeMap<String, f64>> {
 #[apply(test)]
 #[before_release]
 #[unless(missing)]
-fn the_slots_figures_hold_on_every_version() {
+fn the_slot_query_is_correct_on_every_version() {
     for version in ["14", "15", "16", "17", "18"] {
         let mut settings = vec!["max_slot_wal_keep_size=64MB", "max_wal_size=32MB", "min_wal_size=32MB"];
         if version == "18" {
@@ -331,7 +336,7 @@ fn the_slots_figures_hold_on_every_version() {
         }
         let server = Postgres::start_version(version, &settings);
         let mut client = server.connect("postgres");
-        // Any role may ask.
+        // The query needs no privileges.
         let mut watcher = server.connect("postgres");
         watcher.batch_execute("CREATE ROLE watcher; SET ROLE watcher").unwrap();
         let mut look = || figures(&mut watcher).unwrap();
@@ -375,18 +380,18 @@ fn the_slots_figures_hold_on_every_version() {
 #[apply(test)]
 #[before_release]
 #[unless(missing)]
-fn a_standby_tells_nothing_of_the_slot() {
+fn the_slot_query_returns_no_row_on_a_standby() {
     let primary = Postgres::start(&[]);
     let standby = Postgres::standby_of(&primary, &[]);
     assert!(figures(&mut primary.connect("postgres")).is_some());
-    assert!(figures(&mut standby.connect("postgres")).is_none(), "it would tell of a missing slot");
+    assert!(figures(&mut standby.connect("postgres")).is_none(), "a row would report the slot as missing");
 }
 
 #[apply(test)]
 #[unless(missing)]
-fn the_runbook_brings_back_what_a_lost_slot_had_not_streamed() {
+fn the_runbook_recovers_the_unstreamed_events_of_a_lost_slot() {
     let mut bed = Bed::with_a_slot_to_lose();
-    bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");
+    bed.exempt(&[Rule::SlotBehindPosition], "the new slot is created before the new position is written");
     bed.init();
     let mut worker = bed.delivering(5);
     worker.stop();

@@ -1,5 +1,5 @@
-//! `check` finds each fault under its name, mends it with what it says, and finds nothing where nothing
-//! is wrong.
+//! Tests that `check` reports each fault under its name, that its fixes work, and that it reports
+//! nothing on a correct setup.
 
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
@@ -12,14 +12,15 @@ use rdkafka::config::ClientConfig;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use serde_json::Value;
 
-use crate::support::bed::{Bed, Load, OUTBOX};
+use crate::support::bed::{Bed, EVENTS, Load, OUTBOX};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::patience::in_time;
 use crate::support::servers::{self, Kafka, Postgres};
 use crate::support::users::Guarded;
 
-/// What `check` finds, with the exit code that belongs to it. Nothing else is said, nothing is changed.
+/// Runs `check --json` and returns the findings, after asserting that the exit code matches them
+/// and that stderr is empty.
 pub fn findings(bed: &Bed, arguments: &[&str]) -> Vec<Value> {
     let ended = bed.run(&[&["check", "--json"], arguments].concat());
     assert_eq!(ended.stderr, "");
@@ -46,10 +47,11 @@ pub fn names(findings: &[Value]) -> BTreeSet<&str> {
     findings.iter().map(|finding| finding["name"].as_str().unwrap()).collect()
 }
 
-/// The findings have these names, each at least once, and no other.
+/// Asserts that the set of finding names is exactly `expected`, and returns the findings.
 #[track_caller]
 pub fn finds(bed: &Bed, arguments: &[&str], expected: &[&str]) -> Vec<Value> {
-    // `check` gives everybody a few seconds, and a busy machine may need them itself.
+    // These findings can be caused by `check`'s short timeouts on a busy machine, so retry if they
+    // are unexpected.
     const LATE: &[&str] = &[
         "kafka_unreachable",
         "kafka_write",
@@ -61,7 +63,7 @@ pub fn finds(bed: &Bed, arguments: &[&str], expected: &[&str]) -> Vec<Value> {
         "witness",
     ];
     const YOUNGER: &str = "publication_younger_than_slot";
-    let found = eventually("everybody answers in time", || {
+    let found = eventually("both servers respond in time", || {
         let found = findings(bed, arguments);
         let is_late = names(&found).iter().any(|name| LATE.contains(name) && !expected.contains(name));
         (!is_late).then_some(found)
@@ -75,7 +77,7 @@ pub fn finds(bed: &Bed, arguments: &[&str], expected: &[&str]) -> Vec<Value> {
     found
 }
 
-/// Runs the statements that mend the findings of these names, as an operator would: in psql.
+/// Runs the fixes of the named findings in psql, as an operator would.
 pub fn mend(url: &str, findings: &[Value], names: &[&str]) {
     let meant = findings.iter().filter(|finding| names.contains(&finding["name"].as_str().unwrap()));
     let fixes: Vec<&str> = meant.map(|finding| finding["fix"].as_str().unwrap()).collect();
@@ -91,10 +93,10 @@ pub fn mend(url: &str, findings: &[Value], names: &[&str]) {
     assert!(ended.status.success(), "{}: {fixes:#?}", String::from_utf8_lossy(&ended.stderr));
 }
 
-/// PostgreSQL 18 with a limit for what slots retain, above `max_wal_size`; three brokers, each topic on
-/// all of them, two of which must have what is acknowledged; no other setting.
+/// The setup is PostgreSQL 18 with `max_slot_wal_keep_size` above `max_wal_size`, and three brokers
+/// with replication factor 3 and `min.insync.replicas` 2. All other settings are defaults.
 #[apply(test)]
-fn nothing_is_found_on_a_good_set_up() {
+fn a_correct_setup_has_no_findings() {
     let brokers = Kafka::cluster(&[]);
     let server = Postgres::start(&["max_slot_wal_keep_size=10GB"]);
     let mut bed = Bed::on(Arc::new(server), Arc::clone(&brokers[0]));
@@ -105,7 +107,7 @@ fn nothing_is_found_on_a_good_set_up() {
     let before = bed.inventory();
     finds(&bed, &[], &[]);
     assert_eq!(bed.inventory(), before);
-    // A worker at work is no fault, however fast its position moves.
+    // A running worker causes no finding, however fast its position advances.
     let mut worker = bed.streaming();
     let waits = worker.logged("waiting: ").len();
     let load = Load::start(&bed, 2, Duration::from_millis(20));
@@ -119,7 +121,7 @@ fn nothing_is_found_on_a_good_set_up() {
     assert!(worker.logged("waiting: ").len() == waits && worker.logged("session ended").len() == 1);
 }
 
-/// Tables with the order columns and one fault each; `odd` has a payload that cannot be published.
+/// Outbox tables with one fault each. `odd` has no payload column.
 const FAULTY_TABLES: &str = "
     CREATE TABLE filtered (LIKE outbox_event INCLUDING ALL);
     CREATE TABLE narrowed (LIKE outbox_event INCLUDING ALL);
@@ -142,7 +144,7 @@ fn configure(bed: &mut Bed, tables: &[&str]) {
     bed.write_config();
 }
 
-/// Everything that can be wrong with a server at once, and with the tables of one publication.
+/// Combines every fault of the server's settings with every fault of a publication's tables.
 #[apply(test)]
 fn faults_of_server_and_tables_are_found_and_gone_after_their_fix() {
     let settings = [
@@ -151,11 +153,11 @@ fn faults_of_server_and_tables_are_found_and_gone_after_their_fix() {
         "max_wal_senders=0",
         "idle_replication_slot_timeout=1h",
         "max_prepared_transactions=5",
-        "autovacuum=off", // its transactions would be told
+        "autovacuum=off", // its transactions would be reported as old
     ];
     let server = Arc::new(Postgres::start(&settings));
     let mut bed = Bed::with(Arc::clone(&server), servers::shared_kafka(), OUTBOX, &[]);
-    // Nobody is a standby here: a commit that waits for one would wait for ever.
+    // There is no standby server, so a synchronous commit would wait forever.
     bed.sql("ALTER ROLE postgres SET synchronous_commit = local");
     bed.client = bed.connect();
     for statement in FAULTY_TABLES.split(';') {
@@ -206,7 +208,8 @@ fn faults_of_server_and_tables_are_found_and_gone_after_their_fix() {
         "wal_unlimited",
     ];
     let mut found = finds(&bed, &arguments, &[&remain[..], &mended].concat());
-    // Also for a role without pg_read_all_stats, which sees nobody's sync_state.
+    // The finding must also appear for a role without pg_read_all_stats, which cannot see
+    // sync_state.
     let role = format!("sees_little_{}", bed.database);
     bed.sql(&format!("CREATE ROLE {role} LOGIN"));
     bed.log_in_as(&role);
@@ -215,33 +218,34 @@ fn faults_of_server_and_tables_are_found_and_gone_after_their_fix() {
     for finding in &mut found {
         if finding["name"] == "synchronous_standby" {
             let fix = finding["fix"].as_str().unwrap().replace("<the names of your standbys, or ''>", "''");
-            finding["fix"] = fix.into(); // as it says itself
+            finding["fix"] = fix.into(); // fill in the fix's placeholder
         }
     }
     mend(&server.url(&bed.database), &found, &mended);
     server.stop("fast");
     server.start_again();
-    // Logged now, the table can be published.
+    // The formerly unlogged table can now be added to the publication.
     let found = finds(&bed, &arguments, &[&remain[..], &["publication_without_table"]].concat());
     mend(&server.url(&bed.database), &found, &mended);
     finds(&bed, &arguments, &remain);
 
-    // What is left is a matter of the configuration, of a decision, and of `init`.
+    // The remaining findings need a configuration change and `init --from-now`.
     configure(&mut bed, &tables[..7]);
     let made = bed.run(&["init", "--from-now", "--wait", "100"]);
     assert_eq!(made.code, Some(0), "{}", made.stderr);
     finds(&bed, &arguments, &["replication_factor"]);
 }
 
-/// A fault of what `init` has made: its name, what makes it, and what takes it back.
+/// A fault in the objects that `init` creates: the finding's name, the SQL that causes it, and the
+/// SQL that undoes it.
 struct Fault {
     name: &'static str,
     seed: &'static str,
     undo: &'static str,
 }
 
-/// `{slot}`, `{publication}` and `{topic}` stand for the test's own; `kept` is a copy of the slot, and
-/// `kept_position` one of its row.
+/// `{slot}`, `{publication}` and `{topic}` are substituted. `kept_{slot}` is a copy of the slot,
+/// and `kept_position` a copy of the position row.
 const FAULTS: &[Fault] = &[
     Fault { name: "slot_missing", seed: "SELECT pg_drop_replication_slot('{slot}')", undo: COPY_BACK },
     Fault {
@@ -324,10 +328,10 @@ fn faults_of_slot_and_position_are_found() {
     };
     sql(&mut bed, "SELECT pg_copy_logical_replication_slot('{slot}', 'kept_{slot}')");
     sql(&mut bed, "CREATE TABLE kept_position AS SELECT * FROM outbox_tailer.position");
-    // The shared servers are no good set-up.
+    // The shared test servers always cause these warnings.
     let always = ["replication_factor", "wal_unlimited"];
     finds(&bed, &[], &always);
-    // A copy is not kept on standbys.
+    // A copied slot does not have the failover option.
     sql(&mut bed, "SELECT pg_drop_replication_slot('{slot}')");
     sql(&mut bed, COPY_BACK);
     let found = finds(&bed, &[], &[&always[..], &["slot_failover"]].concat());
@@ -342,17 +346,17 @@ fn faults_of_slot_and_position_are_found() {
         assert!(!found.iter().any(|f| f["fix"].as_str().unwrap().contains("{")), "{found:#?}");
         sql(&mut bed, undo);
     }
-    // What has torn the stream comes before what the role lacks to mend it.
+    // The problem that stopped the stream is listed before the privileges needed to repair it.
     let role = format!("sees_little_{}", bed.database);
     sql(&mut bed, "SELECT pg_drop_replication_slot('{slot}')");
     bed.sql(&format!("CREATE ROLE {role} LOGIN REPLICATION; GRANT USAGE ON SCHEMA outbox_tailer TO {role}; GRANT SELECT ON ALL TABLES IN SCHEMA outbox_tailer TO {role}"));
     bed.log_in_as(&role);
     let found = findings(&bed, &[]);
     assert!(found[0]["name"] == "slot_missing" && names(&found).contains("privileges"), "{found:#?}");
-    assert!(found.iter().any(|found| found["needed"].as_str().unwrap().contains("`recover`")), "{found:#?}");
+    assert!(found.iter().any(|found| found["needed"].as_str().unwrap().contains("`outbox-tailer recover`")), "{found:#?}");
     bed.log_in_as("postgres");
     sql(&mut bed, COPY_BACK);
-    let again = bed.run(&["recover"]); // as the last fix says
+    let again = bed.run(&["recover"]); // the fix of the last fault above
     assert_eq!(again.code, Some(0), "{}", again.stderr);
     bed.settings.witness = "topic = 'none'".to_owned();
     bed.write_config();
@@ -364,7 +368,7 @@ fn faults_of_slot_and_position_are_found() {
 
 #[apply(test)]
 #[before_release]
-fn a_slot_that_is_about_to_be_lost_and_one_that_is_are_told_apart() {
+fn an_unreserved_slot_and_a_lost_slot_have_different_findings() {
     let server = Arc::new(Postgres::start(&["max_slot_wal_keep_size=16MB"]));
     let mut bed = Bed::on(server, servers::shared_kafka());
     assert_eq!(bed.run(&["init", "--wait", "100"]).code, Some(0));
@@ -379,7 +383,7 @@ fn a_slot_that_is_about_to_be_lost_and_one_that_is_are_told_apart() {
     finds(&bed, &[], &[&always[..], &["slot_lost"]].concat());
 }
 
-/// A record whose key belongs to another partition, as another partitioner would place it.
+/// Produces a record in the wrong partition for its key, as a different partitioner would.
 fn misplace(topic: &Topic) {
     let producer: BaseProducer =
         ClientConfig::new().set("bootstrap.servers", &topic.brokers).create().unwrap();
@@ -407,7 +411,7 @@ fn faults_of_topics_are_found_and_gone_after_their_fix() {
         })
         .collect();
     misplace(&bed.topic);
-    // The tables are not there, either: that is told apart.
+    // The tables do not exist either, which causes separate findings.
     let entry = |(n, topic): (usize, &str)| format!("[[outbox]]\ntable = 'outbox{n}'\ntopic = '{topic}'\n");
     let of_faults = topics.iter().map(|topic| topic.name.as_str());
     let all = of_faults.chain([bed.topic.name.as_str(), "no-such-topic"]);
@@ -425,7 +429,8 @@ fn faults_of_topics_are_found_and_gone_after_their_fix() {
         let found = findings(&bed, &[]);
         (of_kafka(&found) == expected).then_some(found)
     });
-    // kafka-configs.sh does not come with the broker's library.
+    // The test broker's distribution has no kafka-configs.sh, so apply each fix through the admin
+    // API.
     for topic in &topics {
         let of_topic = found.iter().filter_map(|finding| finding["fix"].as_str());
         let mut fixes = of_topic.filter(|fix| fix.contains(&format!("--alter --topic {} ", topic.name)));
@@ -433,14 +438,39 @@ fn faults_of_topics_are_found_and_gone_after_their_fix() {
         let (setting, value) = change.split(' ').next().unwrap().split_once('=').unwrap();
         topic.set(setting, value);
     }
-    eventually("the topics are mended", || (of_kafka(&findings(&bed, &[])) == remain).then_some(()));
+    eventually("the topics are fixed", || (of_kafka(&findings(&bed, &[])) == remain).then_some(()));
     bed.settings.properties = "\"no.such.property\" = 1".to_owned();
     bed.write_config();
     assert!(names(&findings(&bed, &[])).contains("kafka_settings"));
 }
 
 #[apply(test)]
-fn a_role_is_told_what_it_lacks_for_each_command() {
+fn a_missing_topic_is_not_reported_once_its_only_event_is_skipped() {
+    let mut bed = Bed::new();
+    bed.exempt(EVENTS, "the only event is skipped");
+    let typo = format!("{}.typo", bed.topic.name);
+    bed.settings.outbox = "[[outbox]]\ntable = 'outbox_event'\ntopic = '{event_type}'\n".to_owned();
+    bed.settings.observe = format!("listen = '127.0.0.1:{}'", servers::free_port());
+    bed.write_config();
+    bed.init();
+    let mut worker = bed.streaming();
+    let id: String = bed.value(&format!(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+         VALUES (1, 1, '{typo}', '1') RETURNING event_id::text"
+    ));
+    // `check` reports nothing about topics if Kafka times out.
+    let is_reported = |bed: &Bed| {
+        let found = findings(bed, &[]);
+        (!names(&found).contains("kafka_unreachable")).then(|| names(&found).contains("topic_missing"))
+    };
+    eventually("the topic is reported", || is_reported(&bed).filter(|reported| *reported));
+    eventually("the event is skipped", || (bed.run(&["skip", &id]).code == Some(0)).then_some(()));
+    assert!(!eventually("Kafka responds in time", || is_reported(&bed)));
+    worker.stop();
+}
+
+#[apply(test)]
+fn missing_privileges_are_reported_for_each_command() {
     let mut bed = Bed::new();
     let (role, superuser) = (format!("r_{}", bed.database), bed.settings.url.clone());
     bed.sql(&format!("CREATE ROLE {role} LOGIN"));
@@ -467,7 +497,7 @@ fn a_role_is_told_what_it_lacks_for_each_command() {
 }
 
 #[apply(test)]
-fn a_kafka_user_is_told_what_it_lacks() {
+fn missing_kafka_acls_are_reported() {
     let broker = Guarded::start(&["tailer"], &[]);
     let mut bed = Bed::on(servers::shared_postgres(), Arc::clone(&broker.kafka));
     broker.log_in(&mut bed, "tailer");
@@ -490,7 +520,8 @@ fn a_kafka_user_is_told_what_it_lacks() {
     assert!(!format!("{found:?}").contains("wr0ng"), "{found:#?}");
 }
 
-/// Takes connections, and says this to whoever asks something; nothing at all when it is empty.
+/// Listens on a free port and answers every PostgreSQL startup message with `says`. If that is
+/// empty, it never responds.
 fn listener(says: Vec<u8>) -> u16 {
     let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -515,7 +546,7 @@ fn listener(says: Vec<u8>) -> u16 {
 }
 
 #[apply(test)]
-fn who_does_not_answer_is_named_and_the_other_half_is_checked() {
+fn an_unreachable_server_is_reported_and_the_other_is_still_checked() {
     let mut bed = Bed::new();
     bed.init();
     let (silent, good) = (listener(Vec::new()), bed.settings.url.clone());
@@ -537,11 +568,11 @@ fn who_does_not_answer_is_named_and_the_other_half_is_checked() {
 }
 
 #[apply(test)]
-fn what_is_no_primary_is_named() {
+fn standbys_poolers_and_multiple_primaries_are_reported() {
     let server = Arc::new(Postgres::start(&[]));
     let mut bed = Bed::on(Arc::clone(&server), servers::shared_kafka());
     let other = servers::shared_postgres();
-    // Both have this one.
+    // Both servers have the database `postgres`.
     let both = |first: u16, second: u16| {
         format!("host=127.0.0.1,127.0.0.1 port={first},{second} user=postgres dbname=postgres")
     };
@@ -553,7 +584,7 @@ fn what_is_no_primary_is_named() {
     };
     named(both(server.port, other.port), "several_primaries", true);
     named(both(server.port, server.port), "several_primaries", false);
-    // As PgBouncer answers to `options` and `replication`.
+    // This is how PgBouncer rejects the startup parameters `options` and `replication`.
     let refusal = b"SFATAL\0C08P01\0Munsupported startup parameter: options\0\0";
     let length = u32::try_from(4 + refusal.len()).unwrap().to_be_bytes();
     let says = [&b"E"[..], &length, refusal].concat();
@@ -567,20 +598,20 @@ fn what_is_no_primary_is_named() {
 }
 
 #[apply(test)]
-fn people_read_what_was_found_what_is_needed_and_what_mends_it() {
+fn the_text_output_shows_found_needed_and_fix() {
     let bed = Bed::new();
     let ended = eventually("Kafka answers in time", || {
         Some(bed.run(&["check"])).filter(|ended| !ended.stdout.contains("FAULT  kafka_"))
     });
     assert_eq!((ended.code, ended.stderr.as_str()), (Some(3), ""));
     let fault = format!(
-        "FAULT  not_set_up\n  found   neither slot {} nor its position row exists in database {}",
+        "FAULT  not_set_up\n  found   neither replication slot {} nor its position row exists in database {}",
         bed.slot, bed.database
     );
     assert!(ended.stdout.starts_with(&fault), "{}", ended.stdout);
     for text in [
         "\n  needed  ",
-        "\n  fix     `outbox-tailer init`; beside pollers",
+        "\n  fix     run `outbox-tailer init`;",
         "warning  wal_unlimited\n",
         "\n1 fault, ",
     ] {

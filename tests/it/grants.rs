@@ -1,4 +1,5 @@
-//! What `check` names is enough: a fresh role with exactly these grants runs each command.
+//! Tests that the grants which `check` suggests are sufficient: a new role with exactly those can
+//! run each command.
 
 use std::io::{BufRead, BufReader};
 
@@ -9,12 +10,12 @@ use crate::support::eventually;
 use crate::support::servers;
 use crate::support::worker::{self, Ended};
 
-/// All that is about rights.
+/// The names of all findings about privileges.
 const RIGHTS: &[&str] =
     &["privileges", "privileges_after_init", "ownership", "row_security", "role_replication"];
 
-/// An outbox as a careful administrator has it: in a schema of its own, of an owner who is no superuser, and nobody may
-/// make temporary tables.
+/// Returns a locked-down environment: the outbox is in its own schema, its owner is not a
+/// superuser, and TEMPORARY is revoked from PUBLIC.
 fn careful(columns: &str, topic: &[(&str, &str)]) -> Bed {
     let mut bed = Bed::with(servers::calm_postgres(), servers::shared_kafka(), OUTBOX, topic);
     let (name, topic) = (bed.database.clone(), bed.topic.name.clone());
@@ -30,7 +31,7 @@ fn careful(columns: &str, topic: &[(&str, &str)]) -> Bed {
     bed
 }
 
-/// A new role, as which commands log in from now on.
+/// Creates a role and makes later commands log in as that role.
 fn role(bed: &mut Bed, name: &str) -> String {
     let role = format!("{name}_{}", bed.database);
     bed.sql(&format!("CREATE ROLE {role} LOGIN"));
@@ -38,7 +39,7 @@ fn role(bed: &mut Bed, name: &str) -> String {
     role
 }
 
-/// A fresh role with what `check` names for the command, which is all that it finds at the first look.
+/// Creates a role and applies the fixes that a single run of `check --for command` suggests.
 fn given(bed: &mut Bed, name: &str, command: &str) -> String {
     let role = role(bed, name);
     let found = findings(bed, &["--for", command]);
@@ -67,12 +68,12 @@ fn drop_slot(bed: &mut Bed) {
 }
 
 #[apply(test)]
-fn what_check_names_is_enough_to_set_up_publish_and_clean_up() {
+fn the_suggested_grants_suffice_to_set_up_publish_and_clean_up() {
     let mut bed = careful("", &[("max.message.bytes", "10000")]);
     bed.exempt(EVENTS, "an event from before the slot is published, too");
     bed.insert(1, 1);
     let maker = given(&mut bed, "makes", "init");
-    does(&bed, &["init", "--from-now", "--wait", "100"], "made slot");
+    does(&bed, &["init", "--from-now", "--wait", "100"], "created replication slot");
 
     given(&mut bed, "works", "run");
     let mut worker = bed.streaming();
@@ -97,7 +98,7 @@ fn what_check_names_is_enough_to_set_up_publish_and_clean_up() {
     worker.streams_again(2);
     worker.stop();
 
-    // A worker that prunes needs more.
+    // A worker that prunes needs additional privileges.
     bed.settings.outbox.insert_str(0, "[prune]\nretention = '1s'\n");
     bed.insert(3, 50);
     given(&mut bed, "works_and_prunes", "run");
@@ -114,12 +115,12 @@ fn what_check_names_is_enough_to_set_up_publish_and_clean_up() {
 }
 
 #[apply(test)]
-fn what_check_names_is_enough_to_go_on_behind_a_gap() {
+fn the_suggested_grants_suffice_to_resume_after_a_gap() {
     let mut bed = careful("", &[]);
-    bed.exempt(POSITIONS, "the slot is made anew and advanced by hand");
-    bed.exempt(EVENTS, "some events are given up");
+    bed.exempt(POSITIONS, "the slot is recreated and advanced manually");
+    bed.exempt(EVENTS, "some events are abandoned");
     given(&mut bed, "makes", "init");
-    does(&bed, &["init", "--wait", "100"], "made slot");
+    does(&bed, &["init", "--wait", "100"], "created replication slot");
     bed.insert(1, 10);
     drop_slot(&mut bed);
     given(&mut bed, "recovers", "recover");
@@ -128,7 +129,7 @@ fn what_check_names_is_enough_to_go_on_behind_a_gap() {
     let publication = bed.publication.clone();
     bed.sql(&format!("DROP PUBLICATION {publication}"));
     given(&mut bed, "recovers_more", "recover");
-    does(&bed, &["recover"], "made slot");
+    does(&bed, &["recover"], "created replication slot");
 
     bed.insert(1, 3);
     let advance = format!("SELECT pg_replication_slot_advance('{}', pg_current_wal_lsn())", bed.slot);
@@ -144,18 +145,18 @@ fn what_check_names_is_enough_to_go_on_behind_a_gap() {
 }
 
 #[apply(test)]
-fn what_check_names_is_enough_to_take_over_from_pollers_and_back() {
+fn the_suggested_grants_suffice_for_cutover_and_handback() {
     let mut bed = careful("ADD published_at timestamptz,", &[]);
-    bed.exempt(POSITIONS, "the slot is made anew");
+    bed.exempt(POSITIONS, "the slot is recreated");
     bed.exempt(EVENTS, "the slot begins before the last events of the pollers");
     bed.insert(1, 20);
     given(&mut bed, "takes", "cutover");
-    does(&bed, &["cutover", "--drain", "--wait", "100"], "delivered 20 events in their place");
+    does(&bed, &["cutover", "--drain", "--wait", "100"], "delivered 20 events");
     bed.insert(1, 5);
     drop_slot(&mut bed);
     given(&mut bed, "recovers", "recover");
     does(&bed, &["recover"], "published 5 events");
-    // Another role than the one that has made the trigger.
+    // This role is not the one that created the trigger.
     given(&mut bed, "returns", "cutover");
     let mut worker = bed.streaming();
     does(&bed, &["handback", "--wait", "100"], "");
@@ -163,14 +164,14 @@ fn what_check_names_is_enough_to_take_over_from_pollers_and_back() {
 }
 
 #[apply(test)]
-fn a_worker_that_cannot_see_the_pollers_is_told_which_column_shows_them() {
+fn a_missing_privilege_on_the_ownership_column_is_reported() {
     let mut bed = careful("ADD published_at timestamptz,", &[]);
     bed.exempt(POSITIONS, "nothing is streamed");
     bed.exempt(EVENTS, "the pollers have not delivered them");
     bed.insert(1, 5);
     let mut cutover = worker::spawn(&bed.config, &["cutover"]);
     let mut said = BufReader::new(cutover.stdout.take().unwrap()).lines().map_while(Result::ok);
-    assert!(said.any(|line| line == "5 events are left to the pollers"));
+    assert!(said.any(|line| line.starts_with("5 events are still to be delivered")));
     cutover.kill().unwrap();
     cutover.wait().unwrap();
     given(&mut bed, "works", "run");
@@ -182,7 +183,7 @@ fn a_worker_that_cannot_see_the_pollers_is_told_which_column_shows_them() {
 }
 
 #[apply(test)]
-fn before_init_a_role_is_told_what_comes_after_it() {
+fn before_init_the_grants_for_afterwards_are_listed() {
     let mut bed = careful("", &[]);
     role(&mut bed, "works");
     let found = findings(&bed, &["--for", "run"]);
@@ -204,7 +205,7 @@ fn before_init_a_role_is_told_what_comes_after_it() {
 }
 
 #[apply(test)]
-fn what_cannot_be_granted_is_named_as_such() {
+fn role_attributes_and_ownership_have_their_own_fixes() {
     let mut bed = careful("ENABLE ROW LEVEL SECURITY,", &[]);
     let role = role(&mut bed, "tries");
     bed.sql("ALTER TABLE outbox_event OWNER TO postgres");
@@ -215,10 +216,10 @@ fn what_cannot_be_granted_is_named_as_such() {
     };
     assert!(fix("role_replication").starts_with(&format!("ALTER ROLE \"{role}\" REPLICATION;")));
     assert!(fix("row_security").starts_with(&format!("ALTER ROLE \"{role}\" BYPASSRLS;")));
-    // Nobody is made a member of a superuser.
+    // The fix must not make the role a member of a superuser.
     let owner = fix("ownership");
     assert!(
-        owner.contains("run `init` as postgres, or") && owner.contains(&format!("OWNER TO \"{role}\";")),
+        owner.contains("log in as postgres, or") && owner.contains(&format!("OWNER TO \"{role}\";")),
         "{owner}"
     );
 }

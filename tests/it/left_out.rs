@@ -29,7 +29,7 @@ fn the_rows_of_a_table_that_is_added_from_now_are_reported() {
     bed.write_config();
     let added = bed.does(&["init", "--from-now"]).stdout;
     assert!(
-        added.contains(&format!("{rows} rows that are in the outbox already will not be published")),
+        added.contains(&format!("{rows} rows that are already in the outbox table will not be published")),
         "{added}"
     );
     assert_eq!(bed.run(&["check"]).code, before.code);

@@ -1,4 +1,4 @@
-//! What a topic reader sees beside an open Kafka transaction, and while retention deletes records.
+//! Tests reading a topic while a Kafka transaction is open, and while retention deletes records.
 
 use std::time::Duration;
 

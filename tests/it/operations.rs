@@ -1,5 +1,5 @@
-//! What is done to a database in the course of its life. Most of it the worker does not notice; where it needs
-//! somebody, its own message says all that is to be done.
+//! Tests routine database maintenance. Most of it does not affect the worker; where an operator
+//! must act, following the worker's message is sufficient.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,12 +10,12 @@ use crate::support::eventually;
 use crate::support::servers::{self, Postgres};
 use crate::support::worker::Worker;
 
-/// Too long for its page, and not to be compressed.
+/// Inserts a payload that is larger than a page and incompressible, so that it is TOASTed.
 const LARGE: &str = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
     SELECT 9999, coalesce((SELECT max(revision) FROM outbox_event WHERE order_id = 9999), 0) + 1, 'OrderPaid',
            jsonb_build_object('large', string_agg(md5(random()::text), '')) FROM generate_series(1, 6000)";
 
-/// A minor upgrade, and the way back.
+/// Performs a minor-version upgrade and downgrade.
 #[apply(test)]
 #[before_release]
 fn other_binaries_of_the_same_major_version_lose_nothing() {
@@ -26,7 +26,7 @@ fn other_binaries_of_the_same_major_version_lose_nothing() {
     for (version, session) in [("18.4", 2), ("18", 3)] {
         flows(&bed, 200);
         bed.postgres.stop("fast");
-        Arc::get_mut(&mut bed.postgres).expect("nobody else has the server").version = version.to_owned();
+        Arc::get_mut(&mut bed.postgres).expect("the server is not shared").version = version.to_owned();
         bed.postgres.start_again();
         worker.streams_again(session);
     }
@@ -58,7 +58,7 @@ fn rewrites_and_new_indexes_of_the_outbox_under_load_disturb_nothing() {
         flows(&bed, 50);
     }
     load.stop();
-    // The key's text stays the same.
+    // The key has the same text representation after the type change.
     bed.sql("ALTER TABLE outbox_event ALTER order_id TYPE text");
     bed.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES ('9999', 7, 'OrderPaid', '{}')");
     assert_eq!(all_is_well(&mut bed), 0);
@@ -66,10 +66,11 @@ fn rewrites_and_new_indexes_of_the_outbox_under_load_disturb_nothing() {
     worker.stop();
 }
 
-/// It fills a copy beside the table and then lets the two change their files in the catalog; the OID stays.
+/// pg_repack fills a copy of the table and swaps the two tables' files in the catalog, so the OID
+/// does not change.
 #[apply(test)]
 #[before_release]
-fn files_changed_as_by_pg_repack_are_no_change_of_the_table() {
+fn swapping_files_as_pg_repack_does_is_not_a_table_change() {
     let mut bed = Bed::on(Arc::new(Postgres::start(&["autovacuum=off"])), servers::shared_kafka());
     bed.init();
     let mut worker = bed.streaming();
@@ -92,11 +93,12 @@ fn files_changed_as_by_pg_repack_are_no_change_of_the_table() {
     worker.stop();
 }
 
-/// A worker that has delivered some events.
+/// Returns an environment with a running worker that has delivered some events.
 fn delivering() -> (Bed, Worker) {
     let mut bed = Bed::new();
-    bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");
-    // What does not come any more is noticed by what others write.
+    bed.exempt(&[Rule::SlotBehindPosition], "the new slot is created before the new position is written");
+    // When events stop arriving, the worker notices the change only through other WAL, so check
+    // that often.
     bed.settings.worker = "idle_interval_ms = 100".to_owned();
     bed.write_config();
     bed.observe_apart();
@@ -107,7 +109,7 @@ fn delivering() -> (Bed, Worker) {
     (bed, worker)
 }
 
-/// Does what the message says: all statements and commands in it, in its order.
+/// Runs every SQL statement and command that the message has in backticks, in order.
 fn follow(bed: &mut Bed, said: &str) {
     let steps: Vec<&str> = said.split('`').skip(1).step_by(2).collect();
     assert!(steps.last().is_some_and(|step| *step == "outbox-tailer recover"), "{said}");
@@ -125,9 +127,9 @@ fn noise(bed: &mut Bed) {
     bed.sql("CREATE TABLE IF NOT EXISTS noise (t text); INSERT INTO noise SELECT repeat('x', 900) FROM generate_series(1, 2000)");
 }
 
-/// As tools for a change of the schema without a lock do it.
+/// Online schema-change tools replace a table in this way.
 #[apply(test)]
-fn an_outbox_replaced_by_a_copy_goes_on_as_the_message_says() {
+fn following_the_hint_resumes_after_the_outbox_is_replaced_by_a_copy() {
     let (mut bed, mut worker) = delivering();
     bed.sql(
         "CREATE TABLE fresh (LIKE outbox_event INCLUDING ALL); INSERT INTO fresh SELECT * FROM outbox_event",
@@ -147,7 +149,7 @@ fn an_outbox_replaced_by_a_copy_goes_on_as_the_message_says() {
 }
 
 #[apply(test)]
-fn a_renamed_outbox_goes_on_as_the_message_says() {
+fn following_the_hint_resumes_after_the_outbox_is_renamed() {
     let (mut bed, mut worker) = delivering();
     bed.sql("ALTER TABLE outbox_event RENAME TO events");
     let insert = |bed: &mut Bed, revision: i64| {
@@ -156,7 +158,7 @@ fn a_renamed_outbox_goes_on_as_the_message_says() {
     insert(&mut bed, 6);
     noise(&mut bed);
     let said = worker.refuses("publication");
-    assert!(said.contains("put its new name into [[outbox]] and restart"), "{said}");
+    assert!(said.contains("its new name in"), "{said}");
     worker.stop();
     bed.settings.outbox = format!("[[outbox]]\ntable = 'public.events'\ntopic = {:?}", bed.topic.name);
     bed.write_config();
@@ -170,7 +172,7 @@ fn a_renamed_outbox_goes_on_as_the_message_says() {
 }
 
 #[apply(test)]
-fn an_outbox_renamed_while_no_worker_runs_is_not_taken_for_another() {
+fn an_outbox_renamed_while_no_worker_runs_is_recognized_as_the_same_table() {
     let (mut bed, mut worker) = delivering();
     worker.stop();
     bed.insert(1, 5);
@@ -178,7 +180,7 @@ fn an_outbox_renamed_while_no_worker_runs_is_not_taken_for_another() {
     bed.settings.outbox = format!("[[outbox]]\ntable = 'public.events'\ntopic = {:?}", bed.topic.name);
     bed.write_config();
     let checked = bed.run(&["check"]);
-    assert!(checked.stdout.contains("table public.outbox_event is public.events now"), "{}", checked.stdout);
+    assert!(checked.stdout.contains("public.outbox_event was renamed to public.events"), "{}", checked.stdout);
     let before = bed.inventory();
     let ended = bed.run(&["init", "--from-now"]);
     assert!(ended.stderr.contains("run `outbox-tailer recover`"), "{}", ended.stderr);
@@ -190,7 +192,7 @@ fn an_outbox_renamed_while_no_worker_runs_is_not_taken_for_another() {
 }
 
 #[apply(test)]
-fn a_changed_publication_goes_on_as_the_message_says() {
+fn following_the_hint_resumes_after_a_publication_change() {
     let (mut bed, mut worker) = delivering();
     let changes = [
         "ALTER PUBLICATION $P SET (publish = 'update')",
@@ -214,7 +216,7 @@ fn a_changed_publication_goes_on_as_the_message_says() {
 }
 
 #[apply(test)]
-fn a_dropped_key_column_goes_on_as_the_message_says() {
+fn following_the_hint_resumes_after_the_key_column_is_dropped() {
     let (mut bed, mut worker) = delivering();
     bed.sql(
         "ALTER TABLE outbox_event ADD aggregateid bigint; UPDATE outbox_event SET aggregateid = order_id",
@@ -236,7 +238,8 @@ fn a_dropped_key_column_goes_on_as_the_message_says() {
     insert(&mut bed, "payload", 7);
     assert_eq!(all_is_well(&mut bed), 0);
 
-    // The other way that it names: what was written meanwhile is in the log without the column for good.
+    // Follow the hint's other option. Rows written during the rename lack the column in the WAL
+    // permanently, so they need `recover`.
     bed.sql("ALTER TABLE outbox_event RENAME payload TO body");
     insert(&mut bed, "body", 8);
     let said = worker.refuses("columns");

@@ -1,4 +1,4 @@
-//! The status page in a real browser: headless Chromium, on a live worker and on answers of the test's own.
+//! Tests the status page in headless Chromium, against a live worker and against fixed responses.
 
 use std::ffi::OsString;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -16,11 +16,12 @@ use crate::support::bed::Bed;
 use crate::support::eventually;
 use crate::support::servers::{self, ROOT};
 
-/// The browser's path, where it is not on `PATH`.
+/// The environment variable with the browser's path, for when it is not on `PATH`.
 const BROWSER: &str = "OUTBOX_CHROMIUM";
 const PAGE: &str = include_str!("../../src/worker/observe/page.html");
 
-/// Why these tests cannot run here. Where they must, the browser is installed, if we may.
+/// Returns why these tests cannot run on this machine. If they are required to run, first tries to
+/// install the browser.
 fn missing() -> Option<String> {
     if Command::new(browser()).arg("--version").output().is_ok_and(|output| output.status.success()) {
         return None;
@@ -42,7 +43,7 @@ fn browser() -> OsString {
     std::env::var_os(BROWSER).unwrap_or_else(|| "chromium".into())
 }
 
-/// Opens the page in a browser that knows nothing yet; gives what it prints.
+/// Opens the URL in a browser with a new profile, and returns the browser's standard output.
 fn open(url: &str, arguments: &[&str]) -> String {
     let mut browser = Command::new(browser());
     let profile = servers::folder("browser");
@@ -65,7 +66,7 @@ fn open(url: &str, arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// The page as the script has made it.
+/// Returns the page's DOM after its script has run.
 fn dom(url: &str) -> String {
     open(url, &["--dump-dom"])
 }
@@ -73,7 +74,7 @@ fn dom(url: &str) -> String {
 #[apply(test)]
 #[unless(missing)]
 fn the_page_shows_state_positions_and_events_and_no_payload() {
-    // Of its own: the log of a shared server never stands still.
+    // Use a dedicated server, because the WAL of a shared one never stops advancing.
     let server = servers::Postgres::start(&["autovacuum=off"]);
     let mut bed = Bed::on(Arc::new(server), servers::shared_kafka());
     bed.init();
@@ -84,7 +85,7 @@ fn the_page_shows_state_positions_and_events_and_no_payload() {
     bed.arrived();
     bed.confirmed();
     let url = format!("http://{}/", worker.address());
-    // A position may move between the answer that the page got and ours.
+    // A position may advance between the page's request and the test's.
     let page = eventually("the page shows the worker's positions", || {
         let page = dom(&url);
         let status: Value = serde_json::from_str(&worker.get("/status.json").1).unwrap();
@@ -118,7 +119,7 @@ fn the_page_is_drawn_in_light_and_dark() {
 
 #[apply(test)]
 #[unless(missing)]
-fn the_page_shows_text_as_text_and_bears_what_is_not_known() {
+fn the_page_escapes_data_and_tolerates_unknown_values() {
     let script = "<img src=x onerror=\"document.title='run'\">";
     let mut refused = status("refused", script);
     refused["slot"] = script.into();
@@ -137,9 +138,34 @@ fn the_page_shows_text_as_text_and_bears_what_is_not_known() {
 
 #[apply(test)]
 #[unless(missing)]
-fn the_page_says_when_the_worker_answers_no_more() {
+fn backticks_in_a_fix_and_in_a_hint_are_rendered_as_code() {
+    let mut refused = status("refused", "halted");
+    let advice = "run `outbox-tailer skip <b>x</b>` now";
+    refused["hint"] = advice.into();
+    refused["findings"] = json!([{ "severity": "fault", "name": "a", "found": "b", "needed": advice, "fix": advice }]);
+    let page = dom(&serve(&refused, usize::MAX));
+    let body = page.split("<script").next().unwrap();
+    let rendered = "run <code class=\"\">outbox-tailer skip &lt;b&gt;x&lt;/b&gt;</code> now";
+    assert!(body.matches(rendered).count() == 3 && !body.contains('`'), "{body}");
+}
+
+#[apply(test)]
+#[unless(missing)]
+fn the_time_to_catch_up_is_shown_only_with_a_measured_rate() {
+    let meaning = |rate: Value| {
+        let mut behind = status("catching_up", "");
+        behind["slot_sample"] = json!({ "unconfirmed_bytes": 3000, "unconfirmed_bytes_per_second": rate });
+        let page = dom(&serve(&behind, usize::MAX));
+        page.split("<p id=\"meaning\">").nth(1).unwrap().split('<').next().unwrap().to_owned()
+    };
+    assert!(!meaning(Value::Null).contains("cleared"));
+    assert!(meaning(json!(-100)).contains("cleared in 30 s"));
+}
+#[apply(test)]
+#[unless(missing)]
+fn the_page_shows_that_the_worker_has_stopped_responding() {
     let page = dom(&serve(&status("streaming", ""), 1));
-    assert!(page.contains(">No answer<") && page.contains("when the state was “Streaming”"), "{page}");
+    assert!(page.contains(">No response<") && page.contains("when the state was “Streaming”"), "{page}");
 }
 
 #[apply(test)]
@@ -157,10 +183,11 @@ fn a_lost_slot_shows_the_fields_of_its_refusal_and_no_lag() {
     let page = dom(&format!("http://{}/", worker.address()));
     let page = page.split("<script").next().unwrap();
     assert!(page.contains("<strong>unknown</strong>") && !page.contains("under 1 s"), "{page}");
-    for (id, field) in [("reason", "message"), ("hint", "hint")] {
-        let text = status[field].as_str().unwrap();
-        assert!(page.contains(&format!("<p id=\"{id}\">{text}</p>")), "{text}: {page}");
-    }
+        let text = page.replace("<code class=\"\">", "`").replace("</code>", "`").replace("<span class=\"\">", "");
+        for (id, field) in [("reason", "message"), ("hint", "hint")] {
+            let expected = status[field].as_str().unwrap();
+            assert!(text.contains(&format!("<p id=\"{id}\">{expected}</")), "{expected}: {page}");
+        }
     assert!(page.contains("<li class=\"\"><code class=\"\">outbox-tailer recover</code></li>"), "{page}");
     worker.stop();
 }
@@ -185,25 +212,25 @@ fn row_data_becomes_no_command_on_the_page_and_does_not_mirror_it() {
 #[apply(test)]
 #[before_release]
 #[unless(missing)]
-fn an_event_that_kafka_has_not_acknowledged_is_told_from_others() {
+fn an_event_that_kafka_has_not_acknowledged_is_marked_as_such() {
     let (mut bed, proxy) = kafka_through_a_proxy();
     let mut worker = bed.streaming();
     let url = format!("http://{}/", worker.address());
     bed.insert(1, 1);
     let shows = |text: &str| eventually(text, || dom(&url).contains(&format!(">{text}</td>")).then_some(()));
-    shows("has it");
+    shows("acknowledged");
     proxy.black_hole();
     bed.insert(2, 1);
     shows("not acknowledged yet");
     proxy.heal();
     eventually("Kafka has both", || {
         let page = dom(&url);
-        (page.matches(">has it</td>").count() >= 2).then_some(())
+        (page.matches(">acknowledged</td>").count() >= 2).then_some(())
     });
     worker.stop();
 }
 
-/// `/status.json` of a worker that has just started.
+/// Returns the `/status.json` of a worker that has just started.
 fn status(state: &str, reason: &str) -> Value {
     json!({
         "version": "0.1.0", "instance": "here:1", "slot": "s", "publication": "p",
@@ -217,7 +244,8 @@ fn status(state: &str, reason: &str) -> Value {
     })
 }
 
-/// Serves the page and so many answers of `/status.json`, then only silence. Ends with the process.
+/// Serves the page, and `/status.json` for the first `answers` requests only. The server runs until
+/// the process exits.
 fn serve(status: &Value, answers: usize) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());

@@ -1,4 +1,4 @@
-//! `peek`: shows what is then published, byte for byte, and leaves no trace.
+//! Tests that `peek` shows exactly the records that are later published, and changes nothing.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::support::oracle::Message;
 use crate::support::servers::{self, Postgres, free_port};
 use crate::support::worker::{self, Ended};
 
-/// Slots of this database that are copies for a look.
+/// Counts the temporary slot copies that `peek` has created in this database.
 const COPIES: &str = "SELECT count(*) FROM pg_replication_slots WHERE slot_name ~ '^outbox_tailer_peek_' AND database = current_database()";
 
 fn peek(bed: &Bed, arguments: &[&str]) -> Vec<Value> {
@@ -28,7 +28,7 @@ fn messages(ended: &Ended) -> Vec<Value> {
     ended.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-/// Everything but offset and time, in the order of `peek`.
+/// Asserts that the shown records equal the published ones, except for offset and timestamp.
 fn assert_published(shown: &[Value], published: &[Message]) {
     assert_eq!(shown.len(), published.len());
     for shown in shown {
@@ -46,7 +46,7 @@ fn assert_published(shown: &[Value], published: &[Message]) {
 }
 
 #[apply(test)]
-fn what_it_shows_is_what_is_published() {
+fn peek_shows_the_records_that_are_then_published() {
     let mut bed = Bed::new();
     bed.init();
     for key in [1, 2, i64::MAX] {
@@ -79,7 +79,7 @@ fn what_it_shows_is_what_is_published() {
 }
 
 #[apply(test)]
-fn beside_a_live_worker_the_stream_goes_on() {
+fn peek_does_not_disturb_a_running_worker() {
     let mut bed = Bed::new();
     bed.init();
     let mut worker = bed.streaming();
@@ -94,7 +94,7 @@ fn beside_a_live_worker_the_stream_goes_on() {
 }
 
 #[apply(test)]
-fn what_a_stopped_worker_has_in_flight_is_still_to_come() {
+fn peek_shows_the_events_that_a_suspended_worker_has_not_confirmed() {
     let mut bed = Bed::new();
     bed.init();
     let mut worker = bed.streaming();
@@ -113,19 +113,19 @@ fn what_a_stopped_worker_has_in_flight_is_still_to_come() {
 }
 
 #[apply(test)]
-fn it_says_when_there_is_nothing_to_come() {
+fn peek_reports_that_no_records_are_pending() {
     let mut bed = Bed::new();
     bed.init();
     assert_eq!(peek(&bed, &[]), [] as [Value; 0]);
-    // WAL of others is no event.
+    // The WAL of other tables produces no records.
     bed.sql("CREATE TABLE other AS SELECT n FROM generate_series(1, 1000) n");
     let ended = bed.run(&["peek"]);
     assert_eq!(ended.code, Some(0), "{ended:#?}");
-    assert!(ended.stdout.starts_with("nothing to come"), "{ended:#?}");
+    assert!(ended.stdout.starts_with("no pending records"), "{ended:#?}");
 }
 
 #[apply(test)]
-fn it_shows_one_key_and_no_more_than_asked_for() {
+fn peek_filters_by_key_and_respects_the_limit() {
     let mut bed = Bed::new();
     bed.init();
     for _ in 0..3 {
@@ -138,11 +138,11 @@ fn it_shows_one_key_and_no_more_than_asked_for() {
     assert_eq!(revisions, ["1", "2", "3", "4", "5", "6", "7"]);
     assert!(shown.iter().all(|m| m["key"] == "2"));
     let none = bed.run(&["peek", "--key", "3"]);
-    assert!(none.stdout.starts_with("nothing to come of key 3"), "{none:#?}");
+    assert!(none.stdout.starts_with("no pending records with key 3"), "{none:#?}");
 }
 
 #[apply(test)]
-fn what_cannot_be_published_ends_it() {
+fn peek_stops_at_an_unpublishable_event() {
     let limit = [("max.message.bytes", "10000")];
     let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
     bed.init();
@@ -158,7 +158,7 @@ fn what_cannot_be_published_ends_it() {
 }
 
 #[apply(test)]
-fn what_waits_behind_a_refusal_is_shown_all_the_same() {
+fn peek_shows_pending_events_despite_a_refusal() {
     let mut bed = Bed::new();
     bed.init();
     bed.insert(1, 2);
@@ -168,11 +168,11 @@ fn what_waits_behind_a_refusal_is_shown_all_the_same() {
     ));
     let ended = bed.run(&["peek", "--json"]);
     assert_eq!((ended.code, messages(&ended).len()), (Some(0), 2), "{ended:#?}");
-    assert!(ended.line().starts_with("note: the worker publishes nothing"), "{ended:#?}");
+    assert!(ended.line().starts_with("note: the worker cannot publish"), "{ended:#?}");
 }
 
 #[apply(test)]
-fn it_needs_no_kafka_once_the_partitions_are_known() {
+fn peek_works_without_kafka_once_the_partition_counts_are_recorded() {
     let mut bed = Bed::new();
     bed.init();
     bed.streaming().stop();
@@ -182,11 +182,11 @@ fn it_needs_no_kafka_once_the_partitions_are_known() {
     bed.write_config();
     let ended = bed.run(&["peek", "--json"]);
     assert_eq!((ended.code, messages(&ended)), (Some(0), shown), "{ended:#?}");
-    assert!(ended.line().starts_with("note: no answer from Kafka"), "{ended:#?}");
+    assert!(ended.line().starts_with("note: ") && ended.line().contains("no answer from Kafka"), "{ended:#?}");
 }
 
 #[apply(test)]
-fn it_knows_the_partitions_of_a_topic_that_no_event_has_gone_to_yet() {
+fn peek_resolves_the_partitions_of_a_topic_without_events() {
     let mut bed = Bed::new();
     bed.sql(&format!("ALTER TABLE outbox_event ADD topic text DEFAULT '{}'", bed.topic.name));
     bed.settings.outbox = "[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\n".to_owned();
@@ -200,13 +200,13 @@ fn it_knows_the_partitions_of_a_topic_that_no_event_has_gone_to_yet() {
 }
 
 #[apply(test)]
-fn a_killed_one_leaves_nothing_behind() {
+fn a_killed_peek_leaves_no_slot_behind() {
     let mut bed = Bed::new();
     bed.init();
     bed.insert_many(1, 5000);
-    // Not INT: what runs in the background of a script ignores it.
+    // SIGINT is not tested, because background processes of a script ignore it.
     for signal in ["TERM", "KILL"] {
-        // Nobody reads what it prints, so it waits with its copy of the slot.
+        // The test does not read its output, so it blocks while it holds the slot copy.
         let mut peeking = worker::spawn(&bed.config, &["peek", "--limit", "5000"]);
         eventually("the copy is there", || (bed.value::<i64>(COPIES) == 1).then_some(()));
         let sent = Command::new("kill").args(["-s", signal, &peeking.id().to_string()]).status().unwrap();
@@ -217,8 +217,8 @@ fn a_killed_one_leaves_nothing_behind() {
 }
 
 #[apply(test)]
-fn it_says_when_no_slot_is_free() {
-    // The worker's and the test's own.
+fn peek_reports_that_no_slot_is_free() {
+    // The worker's slot and the test's own slot use both.
     let server = Postgres::start(&["max_replication_slots=2"]);
     let mut bed = Bed::on(Arc::new(server), servers::shared_kafka());
     bed.init();

@@ -1,4 +1,4 @@
-//! A server on which little is written: what changes must show all the same, and nobody may wait for us.
+//! Tests on an idle server: the worker must still notice changes, and must not make commits wait.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -11,10 +11,11 @@ use crate::support::patience::in_time;
 use crate::support::servers::{self, Postgres};
 use crate::support::worker::Worker;
 
-/// The position follows only what somebody waits for.
+/// Disables periodic position updates on an idle stream, so that only a waiting commit can trigger
+/// one.
 const NEVER_BY_ITSELF: &str = "idle_interval_ms = 600000";
 
-/// A worker with the README's roles on a server where nobody else writes.
+/// Starts a worker with the documented role on a server that has no other writers.
 fn quiet(server: &Arc<Postgres>, tables: &str, outbox: &str) -> (Bed, Worker) {
     let mut bed = Bed::with(Arc::clone(server), servers::shared_kafka(), tables, &[]);
     bed.settings.worker = NEVER_BY_ITSELF.to_owned();
@@ -26,15 +27,15 @@ fn quiet(server: &Arc<Postgres>, tables: &str, outbox: &str) -> (Bed, Worker) {
     (bed, worker)
 }
 
-/// Waits until nothing was written between two looks of the worker at the catalogs.
+/// Waits until no WAL is written during two of the worker's catalog checks.
 fn stands_still(bed: &mut Bed) {
     let look = "SELECT max(query_start) FROM pg_stat_activity WHERE datname = current_database()
                 AND application_name = 'outbox-tailer' AND query LIKE 'WITH now AS%'";
-    eventually("the log stands still", || {
+    eventually("no WAL is written", || {
         let before: PgLsn = bed.value("SELECT pg_current_wal_insert_lsn()");
         for _ in 0..2 {
             let last: Option<SystemTime> = bed.value(look);
-            eventually("the worker looks", || (bed.value::<Option<SystemTime>>(look) > last).then_some(()));
+            eventually("the worker checks the catalogs", || (bed.value::<Option<SystemTime>>(look) > last).then_some(()));
         }
         (bed.value::<PgLsn>("SELECT pg_current_wal_insert_lsn()") == before).then_some(())
     });
@@ -44,14 +45,14 @@ fn stands_still(bed: &mut Bed) {
 fn a_changed_publication_is_refused_although_nothing_is_written() {
     let server = Arc::new(Postgres::start(&[]));
     let changes = [
-        ("ALTER PUBLICATION $P DROP TABLE outbox_event", "taken out of publication"),
-        ("ALTER PUBLICATION $P SET TABLE outbox_event WHERE (order_id < 2)", "put in again"),
-        ("ALTER TABLE outbox_event SET SCHEMA old", "does not exist any more"),
+        ("ALTER PUBLICATION $P DROP TABLE outbox_event", "removed from publication"),
+        ("ALTER PUBLICATION $P SET TABLE outbox_event WHERE (order_id < 2)", "added again"),
+        ("ALTER TABLE outbox_event SET SCHEMA old", "no longer exists"),
         (
             "BEGIN; ALTER TABLE outbox_event RENAME TO old_outbox; CREATE TABLE outbox_event (LIKE old_outbox INCLUDING ALL); COMMIT",
-            "another table now",
+            "replaced by another table",
         ),
-        ("DROP PUBLICATION $P", "does not exist any more"),
+        ("DROP PUBLICATION $P", "no longer exists"),
     ];
     let started = changes.map(|(change, says)| {
         let (mut bed, worker) = quiet(&server, &format!("CREATE SCHEMA old; {OUTBOX}"), "");
@@ -72,7 +73,7 @@ fn a_changed_publication_is_refused_although_nothing_is_written() {
 }
 
 #[apply(test)]
-fn a_new_partition_is_taken_in_although_nothing_is_written() {
+fn a_new_partition_is_detected_although_nothing_is_written() {
     let tables = "CREATE TABLE outbox_event (event_id uuid NOT NULL DEFAULT gen_random_uuid(), order_id bigint NOT NULL,
         revision bigint NOT NULL, event_type text NOT NULL, payload jsonb NOT NULL) PARTITION BY RANGE (revision);
         CREATE TABLE first PARTITION OF outbox_event FOR VALUES FROM (1) TO (10)";
@@ -94,16 +95,16 @@ fn an_idle_database_stays_idle() {
     worker.stop();
 }
 
-/// Without the right to see who waits for what.
+/// The worker's role cannot see the wait events of other sessions here.
 #[apply(test)]
 #[before_release]
-fn a_commit_to_any_table_waits_for_a_worker_that_is_a_standby_only_briefly() {
+fn commits_wait_only_briefly_for_a_worker_that_is_a_synchronous_standby() {
     let settings = ["autovacuum=off", "max_prepared_transactions=5"];
     let (mut bed, mut worker) = quiet(&Arc::new(Postgres::start(&settings)), OUTBOX, "");
     bed.sql("CREATE TABLE other (n int); SET synchronous_commit = local");
     bed.reload("SET synchronous_standby_names = '*'");
-    worker.says("counts this worker as a standby");
-    bed.sql("SET synchronous_commit = on; SET statement_timeout = '60s'"); // such a commit is told as cancelled
+    worker.says("treats it as a synchronous standby");
+    bed.sql("SET synchronous_commit = on; SET statement_timeout = '60s'"); // a commit that keeps waiting is then cancelled
     let mut took = Vec::new();
     for n in 0..10 {
         let asked = Instant::now();
@@ -113,7 +114,8 @@ fn a_commit_to_any_table_waits_for_a_worker_that_is_a_standby_only_briefly() {
     in_time(*took.iter().max().unwrap(), Duration::from_secs(5));
     took.sort_unstable();
     in_time(took[5], Duration::from_secs(1));
-    // Of another database, which is not in the stream; and in two steps, the second one without a number.
+    // Also test a commit in another database, which is not streamed, and COMMIT PREPARED, which has
+    // no transaction id of its own.
     let mut elsewhere = bed.postgres.connect("postgres");
     elsewhere.batch_execute("SET statement_timeout = '60s'").unwrap();
     let asked = Instant::now();
@@ -127,7 +129,7 @@ fn a_commit_to_any_table_waits_for_a_worker_that_is_a_standby_only_briefly() {
         bed.sql(step);
         in_time(asked.elapsed(), Duration::from_secs(5));
     }
-    // Beside others, who wait for nobody.
+    // Also test with a concurrent writer whose commits do not wait.
     let mut busy = bed.connect();
     let (stop, stopped) = std::sync::mpsc::channel::<()>();
     let writer = std::thread::spawn(move || {
@@ -145,20 +147,20 @@ fn a_commit_to_any_table_waits_for_a_worker_that_is_a_standby_only_briefly() {
     writer.join().unwrap();
     bed.insert(1, 10);
     bed.arrived();
-    // What the worker itself has written calls for nothing.
+    // The worker's own position writes must not trigger further writes.
     stands_still(&mut bed);
     bed.sql("SET synchronous_commit = local");
     bed.reload("RESET synchronous_standby_names");
     worker.stop();
 }
 
-/// Nobody tells the worker that it waits for nothing.
+/// The worker cannot distinguish an open transaction from a commit that is waiting for it.
 #[apply(test)]
-fn an_open_transaction_does_not_keep_a_standby_writing() {
+fn an_open_transaction_does_not_cause_constant_position_writes() {
     let (mut bed, mut worker) = quiet(&Arc::new(Postgres::start(&["autovacuum=off"])), OUTBOX, "");
     bed.sql("CREATE TABLE other (n int); SET synchronous_commit = local");
     bed.reload("SET synchronous_standby_names = '*'");
-    worker.says("counts this worker as a standby");
+    worker.says("treats it as a synchronous standby");
     let mut open = bed.connect();
     open.batch_execute("SET synchronous_commit = on; BEGIN; INSERT INTO other VALUES (1)").unwrap();
     bed.sql("INSERT INTO other VALUES (2)");
@@ -166,10 +168,10 @@ fn an_open_transaction_does_not_keep_a_standby_writing() {
     let mut seen = Vec::new();
     while began.elapsed() < Duration::from_secs(10) {
         seen.push(bed.positions().1);
-        std::thread::sleep(Duration::from_millis(50)); // the rate of sampling
+        std::thread::sleep(Duration::from_millis(50)); // the sampling interval
     }
     seen.dedup();
-    assert!(seen.len() < 40, "{} positions in ten seconds", seen.len()); // of a hundred that would be possible
+    assert!(seen.len() < 40, "{} positions in ten seconds", seen.len()); // a hundred are possible
     let asked = Instant::now();
     open.batch_execute("COMMIT").unwrap();
     in_time(asked.elapsed(), Duration::from_secs(5));
@@ -177,10 +179,11 @@ fn an_open_transaction_does_not_keep_a_standby_writing() {
     worker.stop();
 }
 
-/// Its commit waits for our confirmation; it is confirmed exactly, and then it shows.
+/// The change's commit waits for the worker, which confirms exactly that commit, then sees the
+/// change and halts.
 #[apply(test)]
 #[before_release]
-fn a_change_of_the_publication_that_waits_for_the_worker_is_let_go() {
+fn a_change_of_the_publication_that_waits_for_the_worker_is_released() {
     // Up to version 14 the stream also has transactions without a published row.
     let server = Arc::new(Postgres::start_version("14", &["autovacuum=off"]));
     let (mut bed, mut worker) = quiet(&server, OUTBOX, "");
@@ -189,7 +192,7 @@ fn a_change_of_the_publication_that_waits_for_the_worker_is_let_go() {
     bed.confirmed();
     bed.sql("SET synchronous_commit = local");
     bed.reload("SET synchronous_standby_names = '*'");
-    worker.says("counts this worker as a standby");
+    worker.says("treats it as a synchronous standby");
     let (mut changing, publication) = (bed.connect(), bed.publication.clone());
     let change = std::thread::spawn(move || {
         let asked = Instant::now();
@@ -208,8 +211,8 @@ fn a_change_of_the_publication_that_waits_for_the_worker_is_let_go() {
     let publication = bed.publication.clone();
     bed.sql(&format!("ALTER PUBLICATION {publication} ADD TABLE outbox_event"));
     bed.log_in_as("postgres");
-    bed.unwatch(); // slot and position are made anew
+    bed.unwatch(); // `recover` recreates the slot and the position row
     bed.does(&["recover"]);
-    eventually("what was left out is published", || (bed.topic.count() == 20).then_some(()));
+    eventually("the unstreamed events are published", || (bed.topic.count() == 20).then_some(()));
     worker.stop();
 }

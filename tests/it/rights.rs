@@ -1,4 +1,4 @@
-//! A broker that denies what was not allowed: the README's rights are enough.
+//! Tests against a broker that denies by default, to show that the documented ACLs are sufficient.
 
 use std::sync::{Arc, Mutex, Weak};
 
@@ -13,7 +13,7 @@ use crate::support::servers;
 use crate::support::users::{CREATE, DESCRIBE, DESCRIBE_CONFIGS, Guarded, READ, WRITE};
 use crate::support::worker::Worker;
 
-/// One for all tests of this file that run at the same time.
+/// Returns the broker that all concurrently running tests of this file share.
 fn guarded_broker() -> Arc<Guarded> {
     static BROKER: Mutex<Weak<Guarded>> = Mutex::new(Weak::new());
     let mut broker = BROKER.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
@@ -25,7 +25,7 @@ fn guarded_broker() -> Arc<Guarded> {
     started
 }
 
-/// A bed whose worker logs in as this user, with a witness of its own.
+/// Returns an environment whose worker logs in as `user` and has its own witness topic.
 fn bed(broker: &Guarded, user: &str, topic_settings: &[(&str, &str)]) -> Bed {
     let (postgres, kafka) = (servers::shared_postgres(), Arc::clone(&broker.kafka));
     let mut bed = Bed::with(postgres, kafka, OUTBOX, topic_settings);
@@ -38,21 +38,21 @@ fn witness(bed: &Bed) -> String {
     format!("witness.{}", bed.database)
 }
 
-/// The broker may go by a new rule only a moment after its answer.
+/// Retries `init`, because the broker may apply a new ACL shortly after acknowledging it.
 fn init(bed: &Bed) {
     eventually("the broker knows the rules", || (bed.run(&["init"]).code == Some(0)).then_some(()));
     bed.observe();
 }
 
 #[apply(test)]
-fn the_rights_that_the_readme_names_are_enough_for_every_command() {
+fn the_documented_acls_suffice_for_every_command() {
     let broker = guarded_broker();
     let mut bed = bed(&broker, "careful", &[]);
     broker.allow("careful", &bed.topic.name, &[WRITE, DESCRIBE, DESCRIBE_CONFIGS]);
     broker.allow("careful", &witness(&bed), &[READ, WRITE, DESCRIBE, CREATE]);
     init(&bed);
     for _ in 0..2 {
-        // The second time there is a record to read.
+        // On the second start there is a witness record to read.
         let mut worker = bed.delivering(10);
         worker.stop();
     }
@@ -64,7 +64,7 @@ fn the_rights_that_the_readme_names_are_enough_for_every_command() {
 
 #[apply(test)]
 #[before_release]
-fn with_exactly_once_check_tells_that_the_right_to_transactions_is_missing() {
+fn with_exactly_once_check_reports_a_missing_transactional_id_acl() {
     let broker = guarded_broker();
     let mut bed = bed(&broker, "once", &[]);
     bed.settings.kafka.push_str("\ndelivery = 'exactly_once'");
@@ -73,19 +73,19 @@ fn with_exactly_once_check_tells_that_the_right_to_transactions_is_missing() {
     broker.allow("once", &witness(&bed), &[READ, WRITE, DESCRIBE, CREATE]);
     let denied = || {
         let found = bed.run(&["check", "--json"]).stdout;
-        assert!(!found.contains("transactions_silent"), "the first of this cluster: {found}");
+        assert!(!found.contains("transactions_silent"), "the cluster's first transaction timed out: {found}");
         found.contains("transactions_denied")
     };
     eventually("the fault is found before `init`", || denied().then_some(()));
     broker.allow_transactions("once", "outbox-tailer");
-    eventually("it is mended", || (!denied()).then_some(()));
+    eventually("the finding is gone", || (!denied()).then_some(()));
     init(&bed);
     let mut worker = bed.delivering(10);
     let found = bed.run(&["check", "--json"]).stdout;
     assert!(!found.contains("transactions_"), "{found}");
     bed.insert(1, 10);
     all_is_well(&mut bed);
-    assert_eq!(worker.logged("streaming").len(), 1, "it was fenced off");
+    assert_eq!(worker.logged("streaming").len(), 1, "check has fenced the worker");
     worker.stop();
 }
 
@@ -102,11 +102,11 @@ fn a_limit_that_the_user_may_not_read_is_left_to_the_broker() {
     bed.sql(large);
     bed.insert(1, 10);
     bed.arrived();
-    worker.says("DescribeConfigs is needed");
-    // One that is too large for the topic is refused by its name.
+    worker.says("DescribeConfigs ACL is required");
+    // The refusal for an event that is too large for the topic identifies that event.
     bed.sql(&large.replace("(1, 1,", "(2, 1,").replace("2000000", "4000000"));
     let said = worker.refuses("poison");
-    for text in ["key 2", "max.message.bytes is not known", "outbox-tailer skip"] {
+    for text in ["key 2", "max.message.bytes is unknown", "outbox-tailer skip"] {
         assert!(said.contains(text), "{said}");
     }
     worker.kill();
@@ -114,17 +114,17 @@ fn a_limit_that_the_user_may_not_read_is_left_to_the_broker() {
 }
 
 #[apply(test)]
-fn init_needs_no_right_to_create_a_witness_that_is_there() {
+fn init_needs_no_create_acl_for_an_existing_witness_topic() {
     let broker = guarded_broker();
     let mut bed = bed(&broker, "plain", &[]);
     broker.allow("plain", &bed.topic.name, &[WRITE, DESCRIBE, DESCRIBE_CONFIGS]);
     broker.allow("plain", &witness(&bed), &[READ, WRITE, DESCRIBE]);
     let ended = eventually("the broker knows the rules", || {
-        Some(bed.run(&["init"])).filter(|ended| !ended.stderr.contains("Describe and Write are needed"))
+        Some(bed.run(&["init"])).filter(|ended| !ended.stderr.contains("Describe and Write ACLs"))
     });
     assert_eq!(ended.code, Some(2), "{ended:#?}");
-    assert!(ended.line().contains("make it by hand"), "{ended:#?}");
-    bed.mistakes(&["init", "--dry-run"], &["make it by hand"]);
+    assert!(ended.line().contains("create it manually"), "{ended:#?}");
+    bed.mistakes(&["init", "--dry-run"], &["create it manually"]);
     let _witness = Topic::create(&bed.kafka.brokers(), &witness(&bed), 1, &[("cleanup.policy", "compact")]);
     let (outbox, letters) = (bed.settings.outbox.clone(), format!("{}.dead", bed.topic.name));
     bed.settings.outbox = format!(
@@ -133,7 +133,7 @@ fn init_needs_no_right_to_create_a_witness_that_is_there() {
     );
     bed.write_config();
     let denied = bed.run(&["init", "--dry-run"]);
-    assert!(denied.code == Some(4) && denied.line().contains("does not let this user see"), "{denied:#?}");
+    assert!(denied.code == Some(4) && denied.line().contains("not authorized to describe"), "{denied:#?}");
     assert!(
         denied.line().contains(&format!("--operation DescribeConfigs --topic {letters}`")),
         "{denied:#?}"
@@ -141,7 +141,7 @@ fn init_needs_no_right_to_create_a_witness_that_is_there() {
     broker.allow("plain", &letters, &[WRITE, DESCRIBE]);
     eventually("the rule is known", || (bed.run(&["init", "--dry-run"]).code == Some(2)).then_some(()));
     for arguments in [&["init", "--dry-run"][..], &["init"]] {
-        bed.mistakes(arguments, &[&format!("Kafka does not make topic {letters}, for dead letters")]);
+        bed.mistakes(arguments, &[&format!("creation of dead-letter topic {letters}")]);
     }
     bed.settings.outbox = outbox;
     bed.write_config();
@@ -153,7 +153,7 @@ fn init_needs_no_right_to_create_a_witness_that_is_there() {
 }
 
 #[apply(test)]
-fn the_right_to_topics_that_a_column_chooses_is_given_by_their_prefix() {
+fn the_acl_for_topics_chosen_by_a_column_uses_their_prefix() {
     let broker = guarded_broker();
     let mut bed = bed(&broker, "new", &[]);
     bed.settings.outbox = "[[outbox]]\ntable = 'outbox_event'\ntopic = 'billing.{event_type}'\n".to_owned();
@@ -165,10 +165,11 @@ fn the_right_to_topics_that_a_column_chooses_is_given_by_their_prefix() {
     assert!(fix.contains("--topic billing. --resource-pattern-type prefixed") && !fix.contains('{'), "{fix}");
 }
 
-/// What a user may not write is tried again and again; what it may is published once, whatever lies beside it.
+/// A denied write is retried indefinitely, but the retries must not duplicate the events of other
+/// topics.
 #[apply(test)]
 #[before_release]
-fn a_topic_or_a_witness_that_may_not_be_written_repeats_nothing_at_each_attempt() {
+fn retrying_a_denied_topic_or_witness_publishes_no_duplicates() {
     let broker = guarded_broker();
     let mut bed = bed(&broker, "halved", &[]);
     bed.exempt(EVENTS, "some are in a topic of their own");
@@ -193,7 +194,7 @@ fn a_topic_or_a_witness_that_may_not_be_written_repeats_nothing_at_each_attempt(
     bed.sql(&[insert(&allowed, 20), insert(&denied, 5)].join(";"));
     bed.topic.wait_for_count(20);
     other.wait_for_count(5);
-    // Only some commands read what was published.
+    // Only some commands need the Read ACL on the event topics.
     for (command, is_missing) in [("status", false), ("handback", true)] {
         let found = findings(&bed, &["--for", command]);
         assert_eq!(
@@ -209,21 +210,21 @@ fn a_topic_or_a_witness_that_may_not_be_written_repeats_nothing_at_each_attempt(
         eventually("three more attempts", || (attempts(worker) >= before + 3).then_some(()));
     };
     broker.change_write("halved", &denied, false);
-    // A transaction of its own for each: the position passes whole ones.
+    // Use separate transactions, because the position advances only over whole transactions.
     for sql in [insert(&allowed, 50), insert(&denied, 1), insert(&allowed, 50)] {
         bed.sql(&sql);
     }
-    worker.says("does not let this user write to topic");
+    worker.says("not authorized to write to topic");
     few_more(&worker);
     let stands = bed.topic.count();
     few_more(&worker);
-    assert_eq!(bed.topic.count(), stands, "an attempt repeats nothing");
+    assert_eq!(bed.topic.count(), stands, "a retry has published duplicates");
     let before = attempts(&worker);
     eventually("three more attempts, none of which is ready", || {
         assert_eq!(worker.get("/readyz").0, 503);
         (attempts(&worker) >= before + 3).then_some(())
     });
-    let said = worker.logged("trying again: Kafka does not let this user write to topic");
+    let said = worker.logged("trying again: this Kafka user is not authorized to write to topic");
     assert!(said.last().is_some_and(|said| said["ready"] == false), "{said:?}");
     eventually("it is blocked", || {
         let status: Value = serde_json::from_str(&worker.get("/status.json").1).unwrap();
@@ -235,13 +236,13 @@ fn a_topic_or_a_witness_that_may_not_be_written_repeats_nothing_at_each_attempt(
     assert!(fix.as_ref().is_some_and(|fix| fix.contains("--operation Write --topic")), "{found:#?}");
     broker.change_write("halved", &denied, true);
     other.wait_for_count(6);
-    worker.says("Kafka takes events again");
+    worker.says("Kafka accepts events again");
     eventually("all are there", || (bed.topic.count() >= 120).then_some(()));
 
     broker.change_write("halved", &witness(&bed), false);
     bed.sql(&insert(&allowed, 50));
-    worker.says("cannot be written");
-    eventually("a check names what is lacking", || {
+    worker.says("could not write to witness topic");
+    eventually("check names the missing ACL", || {
         let found = findings(&bed, &[]);
         let blocked = found.iter().find(|found| found["name"] == "worker_blocked")?;
         let fix = blocked["fix"].as_str().unwrap();

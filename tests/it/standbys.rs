@@ -1,4 +1,4 @@
-//! Servers after a switchover, and workers that stand by.
+//! Tests the checks of slot synchronization to standby servers, before and after a switchover.
 
 use std::io::Write as _;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ fn host_of(bed: &Bed, servers: &[&Postgres]) -> String {
     format!("host={hosts} port={} user=postgres dbname={}", ports.join(","), bed.database)
 }
 
-/// What `check` says of standbys.
+/// Returns the `standby_slot` findings of `check`.
 fn of_standbys(bed: &Bed) -> Vec<Value> {
     findings(bed, &[]).into_iter().filter(|finding| finding["name"] == "standby_slot").collect()
 }
@@ -28,7 +28,8 @@ fn status(bed: &Bed) -> Value {
     serde_json::from_str(&bed.run(&["status", "--json"]).stdout).unwrap()
 }
 
-/// The standby takes a slot only once it needs no older catalog rows than the standby keeps.
+/// Waits until the standby has synchronized the slot, which it does only once the slot needs no
+/// catalog rows that the standby has removed.
 fn until_it_is_kept(bed: &mut Bed) {
     eventually("the standby keeps the slot", || {
         bed.insert(1, 1);
@@ -38,7 +39,7 @@ fn until_it_is_kept(bed: &mut Bed) {
 }
 
 #[apply(test)]
-fn after_a_switchover_the_slot_that_the_old_primary_has_left_is_found_and_mended() {
+fn after_a_switchover_the_old_primarys_leftover_slot_is_reported_and_fixed() {
     let mut bed =
         Bed::on(Arc::new(Postgres::start(&["max_slot_wal_keep_size=10GB"])), servers::shared_kafka());
     bed.exempt(EVENTS, "the test's own slot is not on the standby");
@@ -51,9 +52,9 @@ fn after_a_switchover_the_slot_that_the_old_primary_has_left_is_found_and_mended
     bed.write_config();
     let mut worker = bed.streaming();
 
-    // Nobody has told the standby to keep slots.
+    // `sync_replication_slots` is still off on the standby.
     let found = eventually("the standby is found without the slot", || {
-        of_standbys(&bed).into_iter().find(|f| f["found"].as_str().unwrap().contains("is not there"))
+        of_standbys(&bed).into_iter().find(|f| f["found"].as_str().unwrap().contains("does not exist"))
     });
     assert!(found["fix"].as_str().unwrap().starts_with("ALTER SYSTEM SET sync_replication_slots = on;"));
     mend(&standby.url("postgres"), &[found], &["standby_slot"]);
@@ -78,7 +79,7 @@ fn after_a_switchover_the_slot_that_the_old_primary_has_left_is_found_and_mended
 
     let mut worker = bed.streaming();
     let found = of_standbys(&bed);
-    let says = format!("standby 127.0.0.1:{}: slot {} there is one of its own", old.port, bed.slot);
+    let says = format!("standby 127.0.0.1:{}: replication slot {} on this standby is left over", old.port, bed.slot);
     assert!(found.len() == 1 && found[0]["found"].as_str().unwrap().starts_with(&says), "{found:#?}");
     let json = eventually("it streams", || Some(status(&bed)).filter(|json| json["status"] == "fine"));
     assert!(json["summary"].as_str().unwrap().contains("a failover to 127.0.0.1"), "{json:#}");
@@ -90,14 +91,14 @@ fn after_a_switchover_the_slot_that_the_old_primary_has_left_is_found_and_mended
 
 #[apply(test)]
 #[before_release]
-fn behind_one_host_a_standbys_slot_is_not_known_and_a_server_alone_is_fine() {
+fn a_standby_that_is_not_in_the_url_causes_a_note_and_no_standby_causes_none() {
     let mut bed =
         Bed::on(Arc::new(Postgres::start(&["max_slot_wal_keep_size=10GB"])), servers::shared_kafka());
     bed.init();
     let notes = |bed: &Bed| -> Value {
         let ended = bed.run(&["check", "--json"]);
         let found: Value = serde_json::from_str(&ended.stdout).unwrap();
-        assert_eq!(ended.code, Some(6), "{found:#}"); // replication_factor, as everywhere here
+        assert_eq!(ended.code, Some(6), "{found:#}"); // the test broker always causes the replication_factor warning
         found["notes"].clone()
     };
     assert_eq!(notes(&bed), serde_json::json!([]));
@@ -105,7 +106,7 @@ fn behind_one_host_a_standbys_slot_is_not_known_and_a_server_alone_is_fine() {
     let standby = Postgres::standby_of(&bed.postgres, KEEPS_SLOTS);
     let notes = notes(&bed);
     assert_eq!(notes[0]["name"], "standbys_not_asked", "{notes:#}");
-    // The query that it gives is one for the standby.
+    // The suggested query must run on the standby.
     let query = notes[0]["fix"].as_str().unwrap().split(';').next().unwrap().to_owned();
     standby.connect("postgres").query(&query, &[]).unwrap();
     let found = findings(&bed, &[]);

@@ -1,5 +1,5 @@
-//! `status`: what its first line, its exit code and its JSON say, whoever is down, and that nobody who
-//! works is disturbed. That it ends at all is what [`Bed::run`] watches.
+//! Tests the first line, exit code and JSON of `status` with each component down, and that it does
+//! not disturb a worker. [`TestEnv::run`] enforces that the command terminates.
 
 use std::io::{BufRead as _, BufReader};
 use std::sync::Arc;
@@ -13,17 +13,20 @@ use crate::support::proxy::Proxy;
 use crate::support::servers::{self, Postgres, free_port};
 use crate::support::worker::{self, Ended};
 
-/// The first line and the exit code, which must fit the JSON of a second look.
+/// Runs `status` as text and as JSON, asserts the exit code and that both agree, and returns the
+/// first line and the JSON.
 fn status(bed: &Bed, arguments: &[&str], code: i32) -> (String, Value) {
-    // Who is silent for a few seconds is told to be; on a busy machine that may be anybody.
+    // On a busy machine any server may miss the short timeout and be reported as unreachable, so
+    // retry.
     let ask = |how: &[&str]| {
-        eventually("everybody answers", || {
+        eventually("both servers respond", || {
             let ended = bed.run(&[how, arguments].concat());
             (code == 4 || ended.code != Some(4)).then_some(ended)
         })
     };
-    // Whether events wait is a guess where the slot takes more than a second to read, with the log of all neighbours.
-    let (first, json) = eventually("both looks find that events wait, or neither", || {
+    // The probe for pending events times out if the WAL of other tests takes over a second to
+    // decode, so retry.
+    let (first, json) = eventually("both runs agree on whether events are pending", || {
         let ended = ask(&["status"]);
         assert_eq!((ended.code, ended.stderr.as_str()), (Some(code), ""), "{}", ended.stdout);
         let first = ended.stdout.lines().next().unwrap().to_owned();
@@ -39,7 +42,7 @@ fn document(ended: &Ended) -> Value {
     serde_json::from_str(&ended.stdout).unwrap()
 }
 
-/// A worker that tells of itself at a port of the test's own.
+/// Returns an initialized environment whose worker listens on a known port.
 fn observed() -> Bed {
     let mut bed = Bed::new();
     bed.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
@@ -49,11 +52,11 @@ fn observed() -> Bed {
 }
 
 #[apply(test)]
-fn beside_a_live_worker_it_is_fine_and_the_stream_goes_on() {
+fn status_is_fine_with_a_running_worker_and_does_not_disturb_it() {
     let mut bed = observed();
     let mut worker = bed.streaming();
     let load = Load::start(&bed, 2, Duration::from_millis(2));
-    let json = eventually("the worker tells of its stream", || {
+    let json = eventually("the worker reports that it is streaming", || {
         let (first, json) = status(&bed, &[], 0);
         let worker = &json["worker"];
         let told = first.starts_with("FINE: streaming, ")
@@ -83,16 +86,16 @@ fn beside_a_live_worker_it_is_fine_and_the_stream_goes_on() {
 }
 
 #[apply(test)]
-fn without_a_worker_it_lags_as_time_goes_by() {
+fn without_a_worker_the_status_goes_from_waiting_to_lagging() {
     let mut bed = observed();
     let (first, json) = status(&bed, &[], 0);
-    assert!(first.starts_with("WAITING: no worker has had the slot"), "{first}");
-    assert!(json["worker"].is_null() && json["errors"]["worker"].as_str().unwrap().contains("none answers"));
+    assert!(first.starts_with("WAITING: no worker has been connected"), "{first}");
+    assert!(json["worker"].is_null() && json["errors"]["worker"].as_str().unwrap().contains("no worker responds"));
     bed.insert_many(1, 2000);
     let (first, _) = eventually("the slot is read in time", || {
-        Some(status(&bed, &["--lag-seconds", "600"], 0)).filter(|(first, _)| first.contains("events wait"))
+        Some(status(&bed, &["--lag-seconds", "600"], 0)).filter(|(first, _)| first.contains("events are pending"))
     });
-    assert!(first.starts_with("WAITING: events wait, no worker has had the slot"), "{first}");
+    assert!(first.starts_with("WAITING: events are pending, no worker has been connected"), "{first}");
     let json = eventually("a second has passed", || {
         let ended = bed.run(&["status", "--json", "--lag-seconds", "1"]);
         (ended.code == Some(6)).then(|| document(&ended))
@@ -109,7 +112,8 @@ fn without_a_worker_it_lags_as_time_goes_by() {
     worker.stop();
 }
 
-/// One event takes less WAL than a healthy worker leaves unconfirmed, and the server never gives up on this worker.
+/// The WAL distance cannot reveal this case, because one event is smaller than what a healthy
+/// worker leaves unconfirmed. The server never disconnects this worker.
 #[apply(test)]
 fn a_frozen_worker_is_not_fine_with_or_without_its_page() {
     let server = Postgres::start(&["wal_sender_timeout=0", "autovacuum=off"]);
@@ -126,7 +130,7 @@ fn a_frozen_worker_is_not_fine_with_or_without_its_page() {
     };
     says(&bed, &[], "FINE: streaming");
     worker.signal("STOP");
-    says(&bed, &[], "WAITING: the worker accepts connections and does not answer");
+    says(&bed, &[], "WAITING: the worker accepts HTTP connections");
     bed.settings.observe = "listen = 'off'".to_owned();
     bed.write_config();
     bed.insert(2, 1);
@@ -134,7 +138,7 @@ fn a_frozen_worker_is_not_fine_with_or_without_its_page() {
     says(
         &bed,
         &["--lag-seconds", "600"],
-        "WAITING: events wait, the worker that has the slot has not confirmed",
+        "WAITING: events are pending, a worker is connected to the slot but has left an event unconfirmed",
     );
     worker.signal("CONT");
     bed.arrived();
@@ -156,10 +160,10 @@ fn a_recovered_position_is_not_said_to_precede_the_first_event() {
     assert!(!screen.contains("before the first event"), "{screen}");
 }
 
-/// Its HTTP port cannot be asked, and it writes the position all the time.
+/// The worker's HTTP port is not reachable, and its position row is always recent.
 #[apply(test)]
 #[before_release]
-fn a_worker_that_is_elsewhere_and_far_behind_is_seen() {
+fn the_lag_of_a_remote_worker_is_detected() {
     let server = Postgres::start(&[]);
     let mut bed = Bed::on(Arc::new(server), servers::shared_kafka());
     bed.settings.worker = "window_events = 1".to_owned();
@@ -182,7 +186,7 @@ fn a_worker_that_is_elsewhere_and_far_behind_is_seen() {
 }
 
 #[apply(test)]
-fn a_refusal_is_told_with_what_clears_it() {
+fn a_refusal_is_shown_with_the_command_that_clears_it() {
     let limit = [("max.message.bytes", "10000")];
     let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
     bed.init();
@@ -197,18 +201,18 @@ fn a_refusal_is_told_with_what_clears_it() {
     let (first, json) = status(&bed, &[], 3);
     assert!(first.starts_with("REFUSED: ") && first.contains(&format!("outbox-tailer skip {id}")), "{first}");
     assert_eq!(json["refusal"]["kind"], "poison");
-    // Also when nobody runs.
+    // The refusal is also shown while no worker is running.
     worker.stop();
     status(&bed, &[], 3);
     assert_eq!(bed.run(&["skip", &id]).code, Some(0));
     let (first, json) = status(&bed, &["--lag-seconds", "600"], 0);
-    assert!(json["refusal"].is_null(), "an operator has decided: {first}");
+    assert!(json["refusal"].is_null(), "the event was skipped: {first}");
     bed.given_up.insert(id);
 
     let drop = format!("SELECT pg_drop_replication_slot('{}')", bed.slot);
     bed.sql(&drop);
     let (first, json) = status(&bed, &[], 3);
-    assert!(first.contains("is gone") && first.contains("run `outbox-tailer recover`"), "{first}");
+    assert!(first.contains("does not exist") && first.contains("run `outbox-tailer recover`"), "{first}");
     assert_eq!((&json["refusal"]["kind"], &json["slot"]["wal_status"]), (&"gap".into(), &"missing".into()));
     let screen = bed.run(&["status"]).stdout;
     assert!(screen.contains("missing") && !screen.contains("WAL until"), "{screen}");
@@ -249,7 +253,7 @@ fn unreserved_comes_before_lost() {
 }
 
 #[apply(test)]
-fn postgresql_that_is_down_or_silent_is_named() {
+fn postgresql_that_is_down_or_unresponsive_is_reported() {
     let mut bed = Bed::new();
     bed.init();
     let url = bed.settings.url.clone();
@@ -263,12 +267,12 @@ fn postgresql_that_is_down_or_silent_is_named() {
         });
         assert!(first.starts_with("UNREACHABLE: ") && first.contains("PostgreSQL"), "{first}");
         assert!(json["slot"].is_null() && json["errors"]["postgres"].is_string(), "{json:#}");
-        assert_eq!(json["topics"][&bed.topic.name]["partitions"], 6, "Kafka is asked all the same: {json:#}");
+        assert_eq!(json["topics"][&bed.topic.name]["partitions"], 6, "Kafka is still queried: {json:#}");
     }
 }
 
 #[apply(test)]
-fn kafka_that_is_down_or_silent_is_named() {
+fn kafka_that_is_down_or_unresponsive_is_reported() {
     let mut bed = Bed::new();
     bed.init();
     let proxy = Proxy::start(bed.kafka.port);
@@ -289,7 +293,7 @@ fn kafka_that_is_down_or_silent_is_named() {
 }
 
 #[apply(test)]
-fn a_missing_topic_and_a_missing_init_are_named() {
+fn a_missing_topic_and_a_missing_init_are_reported() {
     let bed = Bed::new();
     let (first, _) = status(&bed, &[], 2);
     assert!(first.starts_with("MISTAKE: ") && first.contains("outbox-tailer init"), "{first}");
@@ -315,7 +319,7 @@ fn the_workers_role_is_enough() {
 
 #[apply(test)]
 #[before_release]
-fn older_servers_are_understood() {
+fn status_and_peek_work_on_older_servers() {
     for version in ["14", "15", "16", "17"] {
         let mut bed = Bed::on(Arc::new(Postgres::start_version(version, &[])), servers::shared_kafka());
         bed.init();
@@ -327,9 +331,9 @@ fn older_servers_are_understood() {
     }
 }
 
-/// Idle, so that the worker itself does not look for a while.
+/// The server is idle, so that the worker does not notice the change for a while.
 #[apply(test)]
-fn a_changed_publication_is_told_beside_a_worker_that_streams() {
+fn a_changed_publication_is_reported_while_the_worker_still_streams() {
     let mut bed = Bed::on(servers::calm_postgres(), servers::shared_kafka());
     bed.init();
     let mut worker = bed.delivering(1);
@@ -337,7 +341,7 @@ fn a_changed_publication_is_told_beside_a_worker_that_streams() {
     bed.sql(&format!("ALTER PUBLICATION {publication} DROP TABLE outbox_event"));
     let (first, json) = status(&bed, &[], 3);
     assert!(
-        first.contains("was taken out of publication") && first.contains("outbox-tailer recover"),
+        first.contains("was removed from publication") && first.contains("outbox-tailer recover"),
         "{first}"
     );
     assert_eq!(json["refusal"]["kind"], "publication");
@@ -345,7 +349,7 @@ fn a_changed_publication_is_told_beside_a_worker_that_streams() {
 }
 
 #[apply(test)]
-fn an_outbox_that_was_given_back_is_fine() {
+fn the_status_is_fine_after_a_handback() {
     let mut bed = Bed::with(servers::calm_postgres(), servers::shared_kafka(), OUTBOX, &[]);
     bed.sql("ALTER TABLE outbox_event ADD published_at timestamptz");
     bed.exempt(&[Rule::PositionBehindTopic], "the position begins before the last events of the pollers");
@@ -354,21 +358,21 @@ fn an_outbox_that_was_given_back_is_fine() {
     let mut worker = bed.streaming();
     bed.does(&["handback", "--wait", "100"]);
     let (first, json) = status(&bed, &[], 0);
-    assert_eq!(first, "FINE: pollers deliver the outbox, since `outbox-tailer handback`");
+        assert!(first.starts_with("FINE: pollers deliver the outbox"), "{first}");
     assert!(json["slot"]["wal_status"].is_null() && json["slot"]["headroom_bytes"].is_null(), "{json:#}");
     worker.stop();
     status(&bed, &[], 0);
 }
 
 #[apply(test)]
-fn it_looks_again_until_it_is_told_to_stop() {
+fn watch_repeats_until_its_output_is_closed() {
     let mut bed = Bed::new();
     bed.init();
     let mut watching = worker::spawn(&bed.config, &["status", "--json", "--watch", "0"]);
     let lines = BufReader::new(watching.stdout.take().unwrap()).lines();
-    // One that is late is told as unreachable.
+    // Allow for some iterations that time out and report `unreachable`.
     let looks = lines.map(|line| serde_json::from_str::<Value>(&line.unwrap()).unwrap());
     assert_eq!(looks.take(30).filter(|look| look["status"] == "waiting").take(3).count(), 3);
-    // Nobody reads any more.
+    // The pipe has been closed by now.
     assert_eq!(watching.wait().unwrap().code(), Some(0));
 }

@@ -1,5 +1,5 @@
-//! The stream in normal life: the promise watched from outside, the ways in (hosts, sockets, TLS to
-//! Kafka), and the demo.
+//! Tests normal operation: the delivery guarantees, the connection options (multiple hosts, Unix
+//! sockets, TLS to Kafka), and the demo.
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Command, Stdio};
@@ -11,7 +11,7 @@ use crate::support::servers::{self, Kafka, Postgres, ROOT};
 use crate::support::{eventually, within};
 
 #[apply(test)]
-fn a_steady_stream_keeps_every_promise() {
+fn a_steady_stream_meets_the_delivery_guarantees() {
     let mut bed = Bed::new();
     bed.init();
     let mut worker = bed.streaming();
@@ -43,13 +43,13 @@ fn the_primary_is_found_among_dead_hosts_and_standbys() {
     bed.insert(1, 3);
     bed.arrived();
     worker.stop();
-    // With the standby alone there is nothing to stream from, and the worker says so.
+    // With only the standby server in the URL, the worker cannot stream and logs why.
     bed.settings.url = format!("postgres://postgres@127.0.0.1:{}/{}", standby.port, bed.database);
     bed.write_config();
-    bed.start().says("is in recovery (a standby)");
+    bed.start().says("is a standby server");
 }
 
-/// The worker uses the server's Unix socket.
+/// Configures the worker to use the server's Unix socket.
 fn by_unix_socket(bed: &mut Bed) {
     let directory = bed.value::<String>("SELECT trim(current_setting('unix_socket_directories'), '\"')");
     let port = bed.postgres.port;
@@ -57,14 +57,15 @@ fn by_unix_socket(bed: &mut Bed) {
     bed.write_config();
 }
 
-/// A worker that is slower than the server has something to publish all the time, and never waits for more.
+/// A worker that is slower than the server never waits for input, but must still answer keepalives.
 #[apply(test)]
 #[before_release]
 fn a_backlog_from_a_unix_socket_comes_in_one_session() {
-    // Far less than it takes, and more than a busy machine may keep the worker from saying a word.
+    // The timeout is far shorter than the backlog takes, yet longer than a busy machine may stall
+    // the worker.
     let mut bed = Bed::on(Arc::new(Postgres::start(&["wal_sender_timeout=5s"])), servers::shared_kafka());
     bed.settings.postgres = "silence_timeout_ms = 5000".to_owned();
-    bed.settings.worker = "window_events = 400000\nwindow_bytes = 1000000000".to_owned(); // nor for Kafka
+    bed.settings.worker = "window_events = 400000\nwindow_bytes = 1000000000".to_owned(); // never wait for Kafka either
     by_unix_socket(&mut bed);
     bed.init();
     bed.insert_in_transactions(1, 120_000, 1000);
@@ -80,7 +81,7 @@ fn a_unix_socket_works_for_both_sessions() {
     let mut bed = Bed::new();
     bed.init();
     by_unix_socket(&mut bed);
-    bed.settings.observe = "listen = 'off'".to_owned(); // its session comes when it comes
+    bed.settings.observe = "listen = 'off'".to_owned(); // the sampler's connection would make the count unpredictable
     bed.write_config();
     let mut worker = bed.streaming();
     bed.insert(1, 100);
@@ -127,7 +128,8 @@ fn kafka_is_reached_over_tls_with_a_password() {
     bed.arrived();
     worker.stop();
 
-    // A rotated password is read anew; a wrong one is waited out, and never printed.
+    // The password file is read again on each attempt. A wrong password is retried and never
+    // printed.
     std::fs::write(folder.join("password"), "wr0ng\n").unwrap();
     let mut worker = bed.start();
     let line = worker.says("uthentication");
@@ -140,8 +142,8 @@ fn kafka_is_reached_over_tls_with_a_password() {
 
 #[apply(test)]
 #[before_release]
-fn a_frozen_walsender_is_given_up_and_the_stream_goes_on_when_it_wakes() {
-    // The server's own time-out is the least that silence is borne.
+fn a_suspended_walsender_times_out_and_streaming_resumes_when_it_continues() {
+    // The worker's silence timeout is never shorter than wal_sender_timeout.
     let server = Postgres::start(&["wal_sender_timeout=8s"]);
     let mut bed = Bed::on(Arc::new(server), servers::shared_kafka());
     bed.init();
@@ -156,11 +158,11 @@ fn a_frozen_walsender_is_given_up_and_the_stream_goes_on_when_it_wakes() {
     ));
     signal(walsender, "STOP");
     bed.insert(1, 3);
-    worker.says("PostgreSQL has said nothing for");
+    worker.says("PostgreSQL has sent nothing");
     worker.says(&format!(
-        "our own last connection, which the server has not given up yet (active for PID {walsender})"
+        "previous connection, which the server has not closed yet (active for PID {walsender})"
     ));
-    assert!(worker.get("/readyz").1.starts_with("disconnected: "), "it is no standby");
+    assert!(worker.get("/readyz").1.starts_with("disconnected: "), "the worker must not report standby");
     signal(walsender, "CONT");
     worker.streams_again(2);
     bed.arrived();
@@ -171,7 +173,7 @@ fn signal(pid: i32, name: &str) {
     assert!(Command::new("kill").args(["-s", name, &pid.to_string()]).status().unwrap().success());
 }
 
-/// `make demo` as the README has it, but with the program that is being tested.
+/// Returns the README's `make demo` command, using the binary under test.
 fn demo(variables: &[(&str, &str)]) -> Command {
     let mut command = Command::new("make");
     command.args(["-s", "demo"]).current_dir(ROOT).stdin(Stdio::null());
@@ -181,7 +183,7 @@ fn demo(variables: &[(&str, &str)]) -> Command {
     command
 }
 
-/// The last line, as `name=value` pairs.
+/// Parses the demo's summary line into `name=value` pairs.
 fn summary(output: &str) -> Vec<(&str, u64)> {
     let line = output
         .lines()
@@ -232,7 +234,8 @@ fn the_demo_without_kafka_uses_the_mock_broker_and_says_so() {
 
 #[apply(test)]
 fn the_demo_stops_at_ctrl_c_and_leaves_nothing_running() {
-    // A group of its own, as a terminal gives it, so that the signal reaches all of it.
+    // Use a new process group, as a terminal does, so that the signal reaches every process of the
+    // demo.
     let mut setsid = Command::new("setsid");
     let mut demo = demo(&[("RATE", "100")]);
     let work = servers::folder("demo").join("work");
@@ -254,7 +257,7 @@ fn the_demo_stops_at_ctrl_c_and_leaves_nothing_running() {
     let mut errors = String::new();
     child.stderr.take().unwrap().read_to_string(&mut errors).unwrap();
     assert!(rest.iter().any(|l| l.contains("lost=0 inverted=0")), "{seen:?}{rest:?}{errors}");
-    // make may end a moment before what it has started.
+    // make may exit shortly before its children.
     let left = || Command::new("pgrep").args(["-f", work.to_str().unwrap()]).output().unwrap().stdout;
     eventually("nothing of the demo runs any more", || left().is_empty().then_some(()));
 }

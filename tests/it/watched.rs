@@ -1,4 +1,4 @@
-//! What the worker tells of itself, against what the servers say.
+//! Compares the worker's metrics and health endpoints with the state of PostgreSQL and Kafka.
 
 use std::collections::HashMap;
 use std::net::TcpStream;
@@ -14,7 +14,7 @@ use crate::support::servers::{self, Postgres};
 use crate::support::worker::Worker;
 use crate::wires::signal_all;
 
-/// The figures of one scrape, by name with labels and without the common prefix.
+/// Scrapes the metrics, keyed by name and labels without the `outbox_tailer_` prefix.
 pub fn figures(worker: &mut Worker) -> HashMap<String, f64> {
     let (status, text) = worker.get("/metrics");
     assert_eq!(status, 200);
@@ -28,7 +28,7 @@ pub fn figures(worker: &mut Worker) -> HashMap<String, f64> {
     figures
 }
 
-/// Waits until a figure is as it should be; gives that scrape.
+/// Waits until a metric satisfies the predicate, and returns that scrape.
 pub fn shows(worker: &mut Worker, name: &str, right: impl Fn(f64) -> bool) -> HashMap<String, f64> {
     let mut last = None;
     eventually(name, || {
@@ -38,7 +38,7 @@ pub fn shows(worker: &mut Worker, name: &str, right: impl Fn(f64) -> bool) -> Ha
     })
 }
 
-/// Waits until the worker is as ready as that and its state begins so.
+/// Waits until `/readyz` returns this status and a body that starts with `says`.
 pub fn is_ready(worker: &mut Worker, status: u16, says: &str) {
     eventually(says, || {
         let (found, text) = worker.get("/readyz");
@@ -53,7 +53,7 @@ fn of_slot(bed: &mut Bed, what: &str) -> f64 {
 
 #[apply(test)]
 #[before_release]
-fn the_figures_agree_with_those_of_the_servers() {
+fn the_metrics_agree_with_those_of_the_servers() {
     let (mut bed, proxy) = kafka_through_a_proxy();
     bed.settings.observe = "listen = '127.0.0.1:0'\nwal_budget_bytes = 10_000_000_000".to_owned();
     bed.write_config();
@@ -72,7 +72,7 @@ fn the_figures_agree_with_those_of_the_servers() {
     let confirmed = of_slot(&mut bed, "confirmed_flush_lsn - '0/0'");
     shows(&mut worker, "position_lsn{position=\"confirmed\"}", |lsn| lsn >= confirmed);
 
-    // Under load, with Kafka holding everything up: the slot stands, and the log grows.
+    // Block Kafka under load, so that the slot stalls while the WAL grows.
     proxy.black_hole();
     bed.insert_in_transactions(7, 30_000, 100);
     let compared = [
@@ -80,14 +80,14 @@ fn the_figures_agree_with_those_of_the_servers() {
         ("slot_retained_bytes", "pg_current_wal_lsn() - restart_lsn"),
         ("slot_headroom_bytes", "10000000000 - (pg_current_wal_lsn() - restart_lsn)"),
     ];
-    // Others write to the same server.
+    // Other tests write to the same server, so compare with a range.
     let before = compared.map(|(_, sql)| of_slot(&mut bed, sql));
     let sampled = figures(&mut worker)["slot_sampled_timestamp_seconds"];
     let all = shows(&mut worker, "slot_sampled_timestamp_seconds", |at| at > sampled);
     for ((figure, sql), before) in compared.into_iter().zip(before) {
-        let (told, after) = (all[figure], of_slot(&mut bed, sql));
+        let (reported, after) = (all[figure], of_slot(&mut bed, sql));
         let (least, most) = (before.min(after) * 0.9, before.max(after) * 1.1);
-        assert!((least..=most).contains(&told), "{figure}: {told}, the server says {before} to {after}");
+        assert!((least..=most).contains(&reported), "{figure}: {reported}, the server says {before} to {after}");
     }
     assert_eq!(all["slot_wal_status{wal_status=\"reserved\"}"], 1.0);
     assert_eq!(all["slot_active"], 1.0);
@@ -100,9 +100,9 @@ fn the_figures_agree_with_those_of_the_servers() {
 }
 
 #[apply(test)]
-fn repeats_and_latencies_agree_with_the_topic() {
+fn duplicates_and_latencies_agree_with_the_topic() {
     let mut bed = Bed::new();
-    // What is acknowledged is not persisted for long, and so is repeated.
+    // Delay position writes, so that acknowledged events are published again after a reconnect.
     bed.settings.worker = "position_interval_ms = 600000".to_owned();
     bed.write_config();
     bed.init();
@@ -129,12 +129,12 @@ fn limits_positions_and_partitions_agree_with_those_of_the_servers() {
     bed.init();
     let mut worker = bed.delivering(50);
     let end = of_slot(&mut bed, "pg_current_wal_lsn() - '0/0'");
-    let all = shows(&mut worker, "slot_active", |active| active == 1.0); // the first look may come before
+    let all = shows(&mut worker, "slot_active", |active| active == 1.0); // the first sample may predate the stream
     for position in ["received", "published", "acknowledged", "confirmed"] {
-        let told = all[&format!("position_lsn{{position=\"{position}\"}}")];
-        assert!(told <= end + 1e6 && told > 0.0, "{position}: {told}, the log ends at {end}");
+        let reported = all[&format!("position_lsn{{position=\"{position}\"}}")];
+        assert!(reported <= end + 1e6 && reported > 0.0, "{position}: {reported}, the WAL ends at {end}");
     }
-    let close = |told: f64, is: f64| assert!((told - is).abs() <= is / 10.0, "{told}, the server says {is}");
+    let close = |reported: f64, is: f64| assert!((reported - is).abs() <= is / 10.0, "{reported}, the server says {is}");
     close(all["slot_safe_wal_bytes"], of_slot(&mut bed, "safe_wal_size"));
     close(all["slot_headroom_bytes"], of_slot(&mut bed, "safe_wal_size"));
     assert_eq!(all["slot_seconds_until_idle_timeout"], f64::INFINITY, "a worker has the slot");
@@ -157,7 +157,8 @@ fn limits_positions_and_partitions_agree_with_those_of_the_servers() {
 #[apply(test)]
 #[before_release]
 fn an_old_transaction_retains_wal_that_is_confirmed() {
-    // Of its own: nobody could make a slot meanwhile.
+    // Use a dedicated server, because the open transaction would keep other tests from creating
+    // slots.
     let mut bed = Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     bed.settings.worker = "idle_interval_ms = 100".to_owned();
     bed.write_config();
@@ -179,11 +180,12 @@ fn an_old_transaction_retains_wal_that_is_confirmed() {
 
 #[apply(test)]
 #[before_release]
-fn the_lag_in_seconds_grows_while_nobody_streams_and_not_beside_the_wal_of_others() {
+fn the_lag_grows_while_disconnected_but_not_with_the_wal_of_other_tables() {
     let mut bed = Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     bed.init();
     let mut worker = bed.delivering(1);
-    // Another's WAL is passed as fast as it is written; the slot follows it lazily, the lag does not.
+    // The worker skips the WAL of other tables at once. The slot is confirmed lazily, but that must
+    // not count as lag.
     bed.sql("CREATE TABLE noise (t text)");
     let before =
         shows(&mut worker, "slot_sampled_timestamp_seconds", |at| at > 0.0)["slot_sampled_timestamp_seconds"];
@@ -192,7 +194,7 @@ fn the_lag_in_seconds_grows_while_nobody_streams_and_not_beside_the_wal_of_other
         let all = figures(&mut worker);
         (all["slot_sampled_timestamp_seconds"] > before + 10.0 && all["slot_lag_seconds"] < 9.0).then_some(())
     });
-    // The position is out of reach, so nobody streams, and the log grows.
+    // Hide the position table, so that the worker cannot stream while the WAL grows.
     bed.sql("ALTER TABLE outbox_tailer.position RENAME TO hidden");
     bed.terminate("walsender");
     is_ready(&mut worker, 503, "disconnected: ");
@@ -207,21 +209,23 @@ fn the_lag_in_seconds_grows_while_nobody_streams_and_not_beside_the_wal_of_other
 }
 
 #[apply(test)]
-fn readiness_names_what_is_missing_and_comes_back_by_itself() {
+fn readiness_names_the_unreachable_server_and_recovers_automatically() {
     let (mut bed, proxy) = kafka_through_a_proxy();
     let load = Load::start(&bed, 1, Duration::from_millis(5));
     let mut worker = bed.streaming();
     is_ready(&mut worker, 200, "streaming");
     assert_eq!(worker.get("/healthz"), (200, "alive\n".to_owned()));
     proxy.black_hole();
-    is_ready(&mut worker, 503, "blocked: Kafka does not a");
+    // Depending on timing, either the unacknowledged event or the unresponsive brokers are reported
+    // first.
+        is_ready(&mut worker, 503, "blocked: Kafka ");
     assert_eq!(worker.get("/healthz").0, 200, "a restart would not help");
     proxy.heal();
     is_ready(&mut worker, 200, "streaming");
     load.stop();
     bed.arrived();
     bed.confirmed();
-    // While nothing is in flight, too.
+    // The outage is also detected while no event is in flight.
     proxy.black_hole();
     is_ready(&mut worker, 503, "blocked: Kafka does not answer");
     proxy.heal();
@@ -233,7 +237,7 @@ fn readiness_names_what_is_missing_and_comes_back_by_itself() {
     bed.init();
     let mut worker = bed.streaming();
     bed.postgres.stop("fast");
-    is_ready(&mut worker, 503, "disconnected: cannot connect to PostgreSQL");
+    is_ready(&mut worker, 503, "disconnected: could not connect to PostgreSQL");
     let failures = figures(&mut worker)["slot_sample_failures_total"];
     shows(&mut worker, "slot_sample_failures_total", |n| n > failures);
     bed.postgres.start_again();
@@ -244,27 +248,27 @@ fn readiness_names_what_is_missing_and_comes_back_by_itself() {
 
 #[apply(test)]
 #[before_release]
-fn a_frozen_postgresql_shows_before_the_stream_gives_up() {
+fn a_suspended_postgresql_is_reported_before_the_stream_times_out() {
     let mut bed = Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     bed.init();
     let mut worker = bed.streaming();
     shows(&mut worker, "slot_sampled_timestamp_seconds", |at| at > 0.0);
     signal_all(&bed.postgres, "STOP");
-    let told = std::panic::catch_unwind(AssertUnwindSafe(|| {
-        is_ready(&mut worker, 503, "disconnected: PostgreSQL is silent");
-        worker.says("PostgreSQL is silent: ")
+    let reported = std::panic::catch_unwind(AssertUnwindSafe(|| {
+        is_ready(&mut worker, 503, "disconnected: PostgreSQL has stopped responding");
+        worker.says("PostgreSQL has stopped responding: ")
     }));
-    signal_all(&bed.postgres, "CONT"); // or nothing could end it
-    told.unwrap();
+    signal_all(&bed.postgres, "CONT"); // otherwise the server could not be shut down
+    reported.unwrap();
     is_ready(&mut worker, 200, "streaming");
-    worker.says("PostgreSQL answers again");
-    assert_eq!(worker.logged("PostgreSQL is silent: ").len(), 1);
+    worker.says("PostgreSQL is responding again");
+    assert_eq!(worker.logged("PostgreSQL has stopped responding: ").len(), 1);
     assert!(worker.logged("streaming").len() == 1, "one session");
     worker.stop();
 }
 
 #[apply(test)]
-fn a_topic_that_is_gone_shows_within_seconds() {
+fn a_deleted_topic_is_reported_within_seconds() {
     let mut bed = Bed::new();
     bed.init();
     let mut worker = bed.delivering(1);
@@ -275,9 +279,9 @@ fn a_topic_that_is_gone_shows_within_seconds() {
 }
 
 #[apply(test)]
-fn a_standby_is_alive_and_names_who_has_the_slot() {
+fn a_standby_worker_is_alive_and_names_the_active_worker() {
     let mut bed = Bed::new();
-    bed.settings.worker = "idle_interval_ms = 100".to_owned(); // beside the WAL of others
+    bed.settings.worker = "idle_interval_ms = 100".to_owned(); // keep up with the WAL of other tests
     bed.write_config();
     bed.init();
     let mut active = bed.streaming();
@@ -289,7 +293,8 @@ fn a_standby_is_alive_and_names_who_has_the_slot() {
     assert_eq!(standby.get("/healthz").0, 200);
     let all = shows(&mut standby, "slot_sampled_timestamp_seconds", |at| at > 0.0);
     assert_eq!(all["state{state=\"standby\"}"], 1.0);
-    // Only the worker that streams knows the lag; without others' WAL there is none for anybody to see.
+    // A standby worker reports NaN while little WAL is unconfirmed, because only the streaming
+    // worker knows the lag then.
     shows(&mut standby, "slot_lag_seconds", f64::is_nan);
     active.stop();
     is_ready(&mut standby, 200, "streaming");
@@ -307,7 +312,8 @@ fn a_standby_that_could_not_take_over_is_not_ready() {
             (ready == code && says.contains(text)).then_some(())
         });
     };
-    // A topic that is missing, a witness that is, and another one than the worker's: what a start would meet.
+    // A standby worker must detect the problems that it would hit on taking over: a missing topic,
+    // witness topic or column.
     let topic = bed.topic.name.clone();
     let outbox = |topic: &str| format!("[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'");
     bed.settings.outbox = outbox("not-there");
@@ -319,7 +325,7 @@ fn a_standby_that_could_not_take_over_is_not_ready() {
     bed.settings.witness = "topic = 'no-witness'".to_owned();
     bed.write_config();
     let mut standby = bed.start();
-    says(&mut standby, 503, "topic no-witness, the witness, does not exist");
+    says(&mut standby, 503, "witness topic no-witness does not exist");
     standby.kill();
     bed.settings.witness = String::new();
     bed.settings.outbox = outbox(&topic) + "\nkey = 'nobody'";
@@ -330,7 +336,7 @@ fn a_standby_that_could_not_take_over_is_not_ready() {
     bed.write_config();
     let mut standby = bed.start();
     says(&mut standby, 200, "standby: ");
-    // Nothing of this has disturbed the worker.
+    // The active worker was not disturbed by any of this.
     bed.insert(1, 5);
     assert_eq!(bed.arrived().1.repeats, 0);
     assert_eq!(active.logged("streaming").len(), 1);
@@ -340,14 +346,14 @@ fn a_standby_that_could_not_take_over_is_not_ready() {
 }
 
 #[apply(test)]
-fn a_port_that_is_taken_holds_up_no_event() {
+fn a_listen_address_in_use_does_not_delay_events() {
     let mut bed = Bed::new();
     bed.init();
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     bed.settings.observe = format!("listen = '{}'", taken.local_addr().unwrap());
     bed.write_config();
     let mut worker = bed.streaming();
-    worker.says("observe.listen is in use");
+    worker.says("observe.listen is already in use");
     bed.insert(1, 5);
     all_is_well(&mut bed);
     drop(taken);
@@ -359,14 +365,15 @@ fn a_port_that_is_taken_holds_up_no_event() {
 }
 
 #[apply(test)]
-fn those_who_watch_cannot_use_up_the_files_of_the_stream() {
+fn http_clients_cannot_exhaust_the_workers_file_descriptors() {
     let mut bed = Bed::new();
     bed.init();
     let mut worker = bed.streaming();
     let address = worker.address();
     let idle: Vec<TcpStream> = (0..500).map(|_| TcpStream::connect(&address).unwrap()).collect();
-    // Sockets only. The worker inherits the pipes of every Kafka client that some test had open when it was started:
-    // librdkafka makes them without close-on-exec (`rd_pipe_nonblocking` in rdposix.h).
+    // Count only sockets. The worker inherits the pipes of every Kafka client that another test had
+    // open when it was started, because librdkafka creates them without close-on-exec
+    // (`rd_pipe_nonblocking` in rdposix.h).
     let sockets = std::fs::read_dir(format!("/proc/{}/fd", worker.pid()))
         .unwrap()
         .filter_map(|file| std::fs::read_link(file.ok()?.path()).ok())

@@ -173,7 +173,7 @@ pub(crate) async fn kafka(config: &Config) -> Result<Preflight> {
     kafka.knows_limits = false; // `status` does not need the topics' size limits
     let topics = config.topics();
     let asked = kafka::preflight_within(KAFKA_ASK_LIMIT, &kafka, topics);
-    let silent = |_| Error::wait(format!("no response from Kafka at {}", kafka.brokers));
+    let silent = |_| Error::wait(format!("no answer from Kafka at {}", kafka.brokers));
     timeout(KAFKA_LIMIT, asked).await.map_err(silent)?
 }
 
