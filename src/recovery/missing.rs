@@ -12,11 +12,10 @@ use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, Result};
 use crate::output::{Progress, note};
 use crate::recovery::{Behind, Recovery};
-use crate::state::forks::full_xid;
+use crate::state::forks::{CLOCK_SKEW, full_xid};
 use crate::stored::gaps::Gaps;
 use crate::stored::reading::{self, text};
 use crate::stored::rows::Stored;
-use crate::stored::topic::CLOCKS;
 use crate::stored::topics::check_number;
 use crate::stored::unproven::unproven;
 
@@ -69,7 +68,7 @@ impl Recovery<'_> {
 
     /// Returns a time before which none of the unproven events was published, if one is known.
     fn first_published(&self) -> Option<SystemTime> {
-        let sealed = self.seal.as_ref().map(|seal| UNIX_EPOCH + Duration::from_secs_f64(seal.at) - CLOCKS);
+        let sealed = self.seal.as_ref().map(|seal| UNIX_EPOCH + Duration::from_secs_f64(seal.at) - CLOCK_SKEW);
         self.behind.as_ref().map(|behind| behind.since).or(sealed)
     }
 

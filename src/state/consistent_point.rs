@@ -139,7 +139,7 @@ pub(crate) fn refusal(gap: Gap, slot: &str, from: Lsn) -> Error {
 
 /// Prints a warning from PostgreSQL to the user of a command.
 pub(crate) fn print_warning(text: &str) {
-    note(&format!("PostgreSQL says: {text}"));
+    note(&format!("PostgreSQL sent a notice: {text}"));
 }
 
 /// Starts the configured slot, which must not be in use. Also returns the server's timeline.

@@ -115,12 +115,12 @@ impl Problem {
             Problem::Sealed { slot, is_complete } => {
                 let accept = Command::tailer("handover --accept");
                 let (is, hint) = if is_complete {
-                    ("is", format!("run `{accept}` on the server where streaming should continue"))
+                    ("is", format!("run `{accept}` on the server that the worker will use from now on"))
                 } else {
                     (
                         "is being",
                         format!(
-                            "if `outbox-tailer handover --seal` was interrupted, run it again; to resume streaming on this server, run `{accept}`"
+                            "if `outbox-tailer handover --seal` was interrupted, run it again; to resume on this server, run `{accept}`"
                         ),
                     )
                 };

@@ -26,7 +26,7 @@ pub(crate) async fn check(
         let Some(settled) = settle::settled(&sql.client, config, &accepted, &now).await? else {
             return Err(Problem::PublicationChanged(what).error());
         };
-        tracing::warn!(publication, "{what}; the WAL shows that no row was excluded from the stream, so streaming resumes");
+        tracing::warn!(publication, "{what}; the WAL shows that no row was excluded from the stream, so the worker continues");
         (accepted, *changed) = (settled, None);
     }
     if let Some(error) = changed.take() {

@@ -278,7 +278,7 @@ impl Start<'_> {
         if let Some(encoding) = &self.found.encoding {
             tracing::info!(
                 encoding = encoding.name(),
-                "streaming text in the database's encoding, to find the value that cannot be converted to UTF-8"
+                "reading text in the database's encoding, to find the value that cannot be converted to UTF-8"
             );
             Encoding::as_stored(&mut replication).await?;
         }

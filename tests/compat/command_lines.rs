@@ -1,4 +1,4 @@
-//! Command lines that the release's documents show are understood.
+//! The command lines in the released documentation still parse.
 
 use clap::Parser;
 use clap::error::ErrorKind;
@@ -6,7 +6,7 @@ use outbox_tailer::internal::cli::Cli;
 
 use crate::released::{blocks, read};
 
-/// What is typed, without the prompt and a comment.
+/// Returns the command on a line, without the prompt and any comment.
 fn typed(line: &str) -> Option<String> {
     let line = line.trim_start_matches("$ ").split(" #").next().unwrap_or_default().trim();
     line.starts_with("outbox-tailer ").then(|| line.to_owned())
@@ -20,14 +20,14 @@ fn shown(file: &str) -> Vec<String> {
 }
 
 #[test]
-fn each_command_line_of_the_documents_is_understood() {
+fn each_documented_command_line_parses() {
     let mut all: Vec<String> =
         ["README.md", "docs/operations.md", "docs/migration.md"].into_iter().flat_map(shown).collect();
     all.sort();
     all.dedup();
     for line in &all {
         let Err(e) = Cli::try_parse_from(line.split_whitespace()) else { continue };
-        // The text may name a command without what it needs.
+        // Prose can name a command without its required arguments.
         let is_a_name =
             line.split_whitespace().count() == 2 && e.kind() == ErrorKind::MissingRequiredArgument;
         assert!(is_a_name, "{line}: {e}");

@@ -1,4 +1,4 @@
-//! Configurations that the release's documents show load, and mean what they meant.
+//! The configurations in the released documentation still load, with the same meaning.
 
 use outbox_tailer::internal::config::{self, Config, Overrides};
 
@@ -23,7 +23,7 @@ fn the_readmes_configuration_loads() {
     assert_eq!(config.tables[0].topic.to_string(), "outbox.event.order");
 }
 
-/// The README has most keys in comments, with a value; each loads when it is taken out of there.
+/// The README shows most keys commented out, with a value.
 #[test]
 fn each_key_that_the_readme_shows_in_a_comment_loads() {
     let text = readme();
@@ -43,7 +43,7 @@ fn each_key_that_the_readme_shows_in_a_comment_loads() {
     assert!(keys >= 10, "{keys}");
 }
 
-/// `OUTBOX_TAILER_` + section + key means what the key means in the file.
+/// The variable `OUTBOX_TAILER_<SECTION>_<KEY>` is equivalent to the key in the file.
 #[test]
 fn each_key_of_the_readme_may_be_given_as_a_variable() {
     let text = readme();

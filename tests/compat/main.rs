@@ -1,12 +1,13 @@
-//! What was released goes on working: programs written against that release, its configuration and its command
-//! lines. What it has stored, and what its watchers ask for, needs servers: `tests/it/compat.rs`.
+//! Checks that programs, configurations and command lines written for the released version still
+//! work. Its stored data and its monitoring interfaces need servers, and are tested in
+//! `tests/it/compat.rs`.
 //!
 //! `released/` holds the release's own files and is never edited; see the README beside this file.
 
 #![allow(deprecated, reason = "the released code uses the released entry points")]
-#![allow(clippy::duplicate_mod)] // each bench brings its own
+#![allow(clippy::duplicate_mod)] // each benchmark includes its own copy of the module
 
-// The release's `tests/core`, which names its modules from the root.
+// The release's `tests/core` refers to these modules from the crate root.
 #[path = "released/tests/core/golden.rs"]
 mod golden;
 #[path = "released/tests/core/histories.rs"]
@@ -16,7 +17,7 @@ mod line;
 #[path = "released/tests/core/wire.rs"]
 mod wire;
 
-// Its benches must build; what they measure runs below.
+// The released benchmarks must build. The test below runs their stages.
 #[allow(dead_code)]
 #[path = "released/benches/core.rs"]
 mod bench_core;

@@ -7,7 +7,8 @@ pub fn read(path: &str) -> String {
     std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
 }
 
-/// The lines of a Markdown file's code blocks in this language (`""`: in none), without their indentation.
+/// Returns the unindented lines of each Markdown code block in this language. `""` selects blocks
+/// without a language.
 pub fn blocks(text: &str, language: &str) -> Vec<Vec<String>> {
     let (mut found, mut open) = (Vec::new(), None::<(bool, Vec<String>)>);
     for line in text.lines().map(str::trim_start) {

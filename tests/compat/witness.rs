@@ -1,4 +1,4 @@
-//! The witness's record in full: what a failover and a handover add is not in every one.
+//! Tests a witness record with all fields, including those that only a failover or a handover adds.
 
 use outbox_tailer::internal::Record;
 

@@ -1,7 +1,8 @@
-//! Features in combination. A seed draws configurations, and for each an order of writes, kills and commands. The
-//! topics are then compared with what was written.
+//! Tests features in combination. A seed generates configurations, and for each a sequence of
+//! writes, kills and commands. The topics are then compared with the rows that were written.
 //!
-//! `OUTBOX_SEED` gives another draw, and `OUTBOX_COMBINATION` runs one of its configurations.
+//! `OUTBOX_SEED` selects another seed, and `OUTBOX_COMBINATION` runs only one of its
+//! configurations.
 
 mod events;
 mod options;
@@ -17,10 +18,10 @@ use options::{Options, covering_set};
 use scenario::Scenario;
 
 const DEFAULT_SEED: u64 = 1;
-/// A scenario mostly waits.
+/// The number of concurrent scenarios, which spend most of their time waiting.
 const AT_ONCE: usize = 3;
 
-/// Runs the selected configurations of the draw, and fails at the end if any of them has failed.
+/// Runs the selected configurations, and fails at the end if any of them has failed.
 fn run(mut is_selected: impl FnMut(&Options) -> bool) {
     let seed = number("OUTBOX_SEED", DEFAULT_SEED);
     let only = std::env::var("OUTBOX_COMBINATION").ok().map(|text| text.parse().expect("a number"));
@@ -45,7 +46,7 @@ fn run(mut is_selected: impl FnMut(&Options) -> bool) {
         failed.collect::<Vec<_>>()
     };
     let failed = together([work; AT_ONCE]).concat();
-    assert!(count > 0, "the draw has no such configuration");
+    assert!(count > 0, "the seed generates no such configuration");
     assert!(failed.is_empty(), "{} of {count} configurations failed: {failed:#?}", failed.len());
 }
 

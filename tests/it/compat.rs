@@ -1,5 +1,6 @@
-//! What the release has stored and what its users rely on, against today's build. The expected files below
-//! `tests/compat/released` were written by the released program in these same tests: `tests/compat/capture.sh`.
+//! Tests the current build against the data that the release stored and the interfaces that its
+//! users rely on. `tests/compat/capture.sh` recorded the expected files in `tests/compat/released`
+//! by running these tests with the released program.
 
 #[path = "../compat/released.rs"]
 mod documents;
@@ -16,13 +17,13 @@ use crate::support::eventually;
 use crate::support::{servers, worker};
 use surface::{expect, expect_at_least};
 
-/// Without the released program, of which `OUTBOX_RELEASED` is the path.
+/// Returns a reason to skip the test unless `OUTBOX_RELEASED` is the path of the released program.
 fn missing() -> Option<String> {
     let named = std::env::var_os("OUTBOX_RELEASED").is_some();
     (!named).then(|| "OUTBOX_RELEASED does not name the released program".to_owned())
 }
 
-/// Two outboxes of one slot, which pollers have delivered before; one of them is partitioned.
+/// Two outbox tables of one slot, previously delivered by pollers. One of them is partitioned.
 const TABLES: &str = "
 CREATE TABLE outbox_event (
     event_id uuid PRIMARY KEY, order_id bigint NOT NULL, revision bigint NOT NULL, event_type text NOT NULL,
@@ -34,7 +35,7 @@ CREATE TABLE parcel_event (
 CREATE TABLE parcel_event_north PARTITION OF parcel_event FOR VALUES IN ('north');
 INSERT INTO outbox_event SELECT md5('pollers/' || n)::uuid, n, 1, 'OrderPaid', '{}', '2026-01-01' FROM generate_series(1, 3) n";
 
-/// The topic takes no larger message.
+/// The topic's limit on the size of a record.
 const LARGEST: (&str, &str) = ("max.message.bytes", "4000");
 
 fn shop(tables: &str) -> Bed {
@@ -57,7 +58,7 @@ fn id(bed: &mut Bed, order: i64, revision: i64) -> String {
     bed.value(&format!("SELECT md5('{order}/{revision}')::uuid::text"))
 }
 
-/// One event in a transaction of its own.
+/// Commits one event in its own transaction, and returns its id.
 fn pay(bed: &mut Bed, order: i64, revision: i64, bytes: usize) -> String {
     bed.sql(&format!(
         "INSERT INTO outbox_event VALUES
@@ -77,7 +78,7 @@ fn send(bed: &mut Bed, parcel: &str, payload: &str) -> String {
 
 const TOO_LARGE: usize = 6_000;
 
-/// A day in the life of the release, which ends with a refusal and events behind it.
+/// Creates the fixture: runs a typical day, which ends with a halted worker and unpublished events.
 fn a_day(bed: &mut Bed) {
     bed.does(&["cutover", "--wait", "100"]);
     let mut worker = bed.start();
@@ -95,7 +96,7 @@ fn a_day(bed: &mut Bed) {
     watermark_passed(bed);
     worker.stop();
 
-    // Two events that the stream never brings.
+    // The slot is advanced past these two events, so they are never streamed.
     pay(bed, 5, 1, 10);
     pay(bed, 5, 2, 10);
     let slot = bed.slot.clone();
@@ -124,24 +125,24 @@ fn a_day(bed: &mut Bed) {
     stored::save_rows(bed, surface::file);
 }
 
-/// One that cannot be published, and two behind it.
+/// Commits an unpublishable event and two later events.
 fn the_last_events(bed: &mut Bed) {
     pay(bed, 2, 3, TOO_LARGE);
     pay(bed, 2, 4, 10);
     send(bed, "second", "NULL");
 }
 
-/// Killed in the middle, and run again the next day.
+/// The backfill that is killed on the first day and resumed on the next.
 const BACKFILL: &[&str] = &["backfill", "--table", "outbox_event", "--from-key", "1", "--to-key", "4"];
 
-/// Stored events of the first day.
+/// Returns the events of the first day that are still stored.
 fn left(bed: &mut Bed) -> Vec<String> {
     let events = "SELECT order_id || '/' || revision FROM outbox_event WHERE (order_id, revision) NOT IN ((2, 3), (2, 4), (3, 3))
                   UNION ALL SELECT parcel FROM parcel_event WHERE parcel = 'first' ORDER BY 1";
     bed.client.query(events, &[]).unwrap().iter().map(|row| row.get(0)).collect()
 }
 
-/// What a build makes of the day before, whichever it is: all that its users see is recorded.
+/// Continues from the fixture, and compares everything that users can observe with the recording.
 fn the_next_day(bed: &mut Bed) {
     let mut seen = surface::Seen::default();
     let before = bed.topic.ends();
@@ -184,7 +185,7 @@ fn the_next_day(bed: &mut Bed) {
 }
 
 #[apply(test)]
-fn what_the_release_has_stored_is_taken_over_where_it_stopped() {
+fn the_worker_resumes_from_the_state_that_the_release_stored() {
     let mut bed = shop(if surface::is_recording() { TABLES } else { "" });
     if surface::is_recording() {
         bed.exempt(POSITIONS, "the slot is advanced by hand");
@@ -197,7 +198,7 @@ fn what_the_release_has_stored_is_taken_over_where_it_stopped() {
 }
 
 #[apply(test)]
-fn init_makes_the_schema_that_the_release_made() {
+fn init_creates_the_same_schema_as_the_release() {
     let mut bed = Bed::with(servers::calm_postgres(), servers::shared_kafka(), OUTBOX, &[]);
     let mut seen = surface::Seen::default();
     seen.runs(&bed, &["check", "--json"]);
@@ -225,14 +226,14 @@ fn the_grants_of_the_release_are_enough_for_the_worker() {
 }
 
 #[apply(test)]
-fn each_command_has_the_flags_that_it_had() {
+fn each_command_keeps_its_released_flags() {
     let help = |arguments: &[&str]| worker::run_in(&[], arguments).stdout;
     expect_at_least("flags.txt", &surface::flags(help));
 }
 
 #[apply(test)]
 #[unless(missing)]
-fn todays_program_and_the_released_one_go_on_where_the_other_has_stopped() {
+fn the_current_and_the_released_worker_can_alternate() {
     let released = std::env::var_os("OUTBOX_RELEASED").expect("the released program");
     let mut bed = Bed::new();
     bed.init();
@@ -252,19 +253,19 @@ fn todays_program_and_the_released_one_go_on_where_the_other_has_stopped() {
         bed.arrived();
         assert!(Command::new("kill").args(["-s", "TERM", &pid]).status().unwrap().success());
         assert!(worker.wait().unwrap().success(), "{program:?}");
-        bed.insert(2, 5); // for the other one
+        bed.insert(2, 5); // for the next program
     }
     bed.streaming().stop();
 }
 
-/// The day before by today's build, and the next one by the release.
+/// The current build runs the first day, and the release runs the next one.
 #[apply(test)]
 #[unless(missing)]
-fn the_released_program_takes_over_what_todays_has_stored() {
+fn the_release_resumes_from_the_state_that_the_current_build_stored() {
     let folder = servers::folder("compat");
     let runs = |variable: &str, value: &OsStr| {
         let mut test = Command::new(std::env::current_exe().unwrap());
-        test.args(["--exact", "compat::what_the_release_has_stored_is_taken_over_where_it_stopped"]);
+        test.args(["--exact", "compat::the_worker_resumes_from_the_state_that_the_release_stored"]);
         let status = test.env("OUTBOX_COMPAT_FOLDER", &folder).env(variable, value).status().unwrap();
         assert!(status.success(), "with {variable}");
     };

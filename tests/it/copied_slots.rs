@@ -8,6 +8,7 @@ use postgres::Client;
 use postgres::types::PgLsn;
 
 use crate::prune::{self, eager, stored, watermark_passed};
+use crate::refusals::has_streamed;
 use crate::support::bed::{Bed, EVENTS, POSITIONS};
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event};
@@ -16,7 +17,8 @@ use crate::support::worker::Worker;
 
 const SETTINGS: &[&str] = &["max_prepared_transactions=2", "autovacuum=off", "wal_keep_size=256MB"];
 
-/// A primary with an outbox, and a standby that has none of the snapshots that decoding saves from now on.
+/// Starts a primary with an outbox, and a standby that lacks the snapshots that decoding saves from
+/// now on.
 fn cluster(version: &str, kafka: &str) -> (Bed, Postgres) {
     let mut bed = Bed::on(Arc::new(Postgres::start_version(version, SETTINGS)), servers::shared_kafka());
     bed.settings.kafka = kafka.to_owned();
@@ -136,9 +138,9 @@ fn halts(bed: &mut Bed) -> Worker {
     let before = (bed.positions(), bed.topic.count());
     let mut worker = bed.start();
     eventually("the worker halts or streams", || {
-        (worker.logged("refused: ").len() + worker.logged("streaming").len() > 0).then_some(())
+        (!worker.logged("refused: ").is_empty() || has_streamed(&worker)).then_some(())
     });
-    assert!(worker.logged("streaming").is_empty(), "{:#?}", worker.log());
+    assert!(!has_streamed(&worker), "{:#?}", worker.log());
     let message = worker.refuses("gap");
     let position = PgLsn::from(before.0.1).to_string();
     assert!(message.contains("consistent point") && message.contains(&position), "{message}");
@@ -156,7 +158,7 @@ fn halts_and_recovers(version: &str, kafka: &str) {
     let status = bed.run(&["status"]);
     assert!(status.code == Some(3) && status.stdout.contains("outbox-tailer recover"), "{status:#?}");
 
-    // The next process finds the gap again, even without the record of it.
+    // The next process detects the gap again, even without the recorded refusal.
     bed.sql("UPDATE outbox_tailer.position SET refusal = NULL");
     let mut worker = halts(&mut bed);
     bed.does(&["recover"]);
@@ -192,7 +194,8 @@ fn commands_find_the_gap_before_a_worker_has_started() {
     assert_eq!(all_arrive(&mut bed), 0);
 }
 
-/// The walsender waits for a lock then. It sends nothing, and keeps the slot after its client is gone.
+/// While the walsender waits for the transaction, it sends nothing and keeps the slot even after
+/// its client has disconnected.
 #[apply(test)]
 fn a_search_that_waits_for_a_transaction_is_a_gap_that_can_be_accepted() {
     let mut bed = after_a_lossy_failover("15", "", true);
@@ -222,7 +225,7 @@ fn a_search_that_waits_for_a_transaction_is_a_gap_that_can_be_accepted() {
 
 /// The consistent point is before the position, but the server restores it from a snapshot that another slot has saved.
 #[apply(test)]
-fn a_transaction_that_is_open_at_a_borrowed_snapshot_is_not_torn() {
+fn a_transaction_that_is_open_at_another_slots_snapshot_is_not_partly_published() {
     let (mut bed, standby) = cluster("17", "");
     let other = "other";
     bed.sql(&format!("SELECT pg_create_logical_replication_slot('{other}', 'pgoutput')"));
@@ -256,14 +259,15 @@ fn a_transaction_that_is_open_at_a_borrowed_snapshot_is_not_torn() {
     worker.stop();
 }
 
-/// The server passes both "initial" points on its way, and so does the first start of a slot that was created under load.
+/// The server logs both "initial" points here, as it does at the first start of a slot that was
+/// created under load.
 #[apply(test)]
-fn a_copy_that_becomes_consistent_before_the_position_streams_on() {
+fn a_copy_that_becomes_consistent_before_the_position_keeps_streaming() {
     let (mut bed, standby) = cluster("18", "");
     let worker = bed.streaming();
     let mut long = overlap_transactions(&mut bed);
     bed.sql("CHECKPOINT");
-    // The file as it was then, and the position as it is later: the copy is not advanced.
+    // Copy the slot now and never advance the copy, so that it is older than the position.
     standby.stop("fast");
     standby.copy_slot_from(&bed.postgres, &bed.slot);
     standby.start_again();
@@ -277,13 +281,14 @@ fn a_copy_that_becomes_consistent_before_the_position_streams_on() {
     let mut worker = bed.streaming();
     assert_eq!(all_arrive(&mut bed), 0);
     assert!(bed.postgres.log().contains("initial consistent point"), "{}", bed.postgres.log());
-    assert!(worker.logged("PostgreSQL says").is_empty(), "{:#?}", worker.log());
+    assert!(worker.logged("PostgreSQL sent a notice").is_empty(), "{:#?}", worker.log());
     worker.stop();
 }
 
-/// The walsender reads no WAL then, so it cannot report its consistent point either.
+/// While it waits for the standby, the walsender reads no WAL and so cannot report its consistent
+/// point.
 #[apply(test)]
-fn a_start_waits_for_a_synchronized_standby_and_is_no_gap() {
+fn a_start_waits_for_a_synchronized_standby_and_reports_no_gap() {
     let mut bed = Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     bed.settings.observe = format!("listen = '127.0.0.1:{}'", servers::free_port());
     bed.write_config();
@@ -295,7 +300,7 @@ fn a_start_waits_for_a_synchronized_standby_and_is_no_gap() {
     });
     bed.insert(1, 5);
     let mut worker = bed.start();
-    worker.says("PostgreSQL says");
+    worker.says("PostgreSQL sent a notice");
     let (code, body) = eventually("it is not ready", || {
         Some(worker.get("/readyz")).filter(|(_, body)| body.contains("blocked"))
     });
@@ -313,7 +318,7 @@ fn a_start_waits_for_a_synchronized_standby_and_is_no_gap() {
 #[before_release]
 fn a_slot_that_was_created_under_load_starts_after_a_crash() {
     let mut bed = Bed::on(Arc::new(Postgres::start_version("14", &[])), servers::shared_kafka());
-    bed.exempt(POSITIONS, "a crash makes a slot forget what it had not saved yet");
+    bed.exempt(POSITIONS, "a crash loses the slot's unsaved progress");
     bed.sql("CREATE TABLE other (n integer)");
     let mut open = open_transaction(&bed);
     let mut init = crate::support::worker::spawn(&bed.config, &["init", "--wait", "100"]);

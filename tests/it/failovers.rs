@@ -10,7 +10,7 @@ use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event};
 use crate::support::servers::{self, Postgres};
 
-/// A primary with a standby that streams from it.
+/// Starts a primary and a streaming standby.
 fn primary_and_standby(settings: &[&str]) -> (Bed, Postgres) {
     let mut bed = Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     bed.exempt(EVENTS, "the test's own slot is not on the standby");
@@ -21,7 +21,7 @@ fn primary_and_standby(settings: &[&str]) -> (Bed, Postgres) {
     (bed, standby)
 }
 
-/// The standby takes the old primary's place, with what it has.
+/// Stops the primary and promotes the standby, without waiting for it to catch up.
 fn promote(bed: &mut Bed, standby: Postgres) {
     bed.postgres.stop("immediate");
     standby.connect("postgres").batch_execute("SELECT pg_promote()").unwrap();
@@ -29,15 +29,16 @@ fn promote(bed: &mut Bed, standby: Postgres) {
     bed.client = bed.connect();
 }
 
-/// What the table holds: the commits of a key have rising revisions.
+/// Returns the stored events in commit order for each key, which is the order of their revisions.
 fn in_the_table(bed: &mut Bed) -> Committed {
     let sql = "SELECT order_id::text, event_id::text FROM outbox_event ORDER BY order_id, revision";
     let event = |row: postgres::Row| Event { key: row.get(0), id: row.get(1), end_lsn: 0 };
     Committed { events: bed.client.query(sql, &[]).unwrap().into_iter().map(event).collect() }
 }
 
-/// The server lets the worker see only what the standby has, so that nothing is published that a
-/// failover loses; what commits without the standby is lost by the database, not by us.
+/// With `synchronized_standby_slots`, the worker receives only WAL that the standby has, so a
+/// failover loses no published event. Commits that the standby lacks are lost by the database
+/// itself.
 #[apply(test)]
 fn a_promoted_standby_that_has_the_slot_loses_nothing_behind_the_same_address() {
     let settings = ["hot_standby_feedback=on", "primary_slot_name=standby", "sync_replication_slots=on"];
@@ -61,28 +62,29 @@ fn a_promoted_standby_that_has_the_slot_loses_nothing_behind_the_same_address() 
 }
 
 #[apply(test)]
-fn a_promoted_standby_without_the_slot_is_refused() {
+fn a_promoted_standby_without_the_slot_halts_the_worker() {
     let (mut bed, standby) = primary_and_standby(&["primary_slot_name=standby"]);
     let proxy = postgres_through_a_proxy(&mut bed);
     let mut worker = bed.streaming();
     bed.insert(1, 10);
     bed.topic.wait_for_count(10);
     let end: postgres::types::PgLsn = bed.value("SELECT pg_current_wal_flush_lsn()");
-    eventually("the standby has all", || {
+    eventually("the standby has all WAL", || {
         let replayed = "SELECT pg_last_wal_replay_lsn() >= $1";
         standby.connect("postgres").query_one(replayed, &[&end]).unwrap().get::<_, bool>(0).then_some(())
     });
     proxy.repoint(standby.port);
     promote(&mut bed, standby);
     let said = worker.refuses("gap");
-    assert!(said.contains("is gone"), "{said}");
+    assert!(said.contains("does not exist"), "{said}");
     bed.insert(1, 10);
     assert_eq!(bed.topic.count(), 10);
 }
 
-/// The server says with a warning that it waits for the standby, under the code that skipped rows have.
+/// The server's warning that it waits for the standby has the same SQLSTATE as its warning about
+/// skipped rows.
 #[apply(test)]
-fn a_standby_that_is_away_holds_up_the_stream_and_is_no_gap() {
+fn an_absent_standby_delays_the_stream_and_is_not_a_gap() {
     let mut bed = Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     bed.init();
     bed.sql("SELECT pg_create_physical_replication_slot('standby', true)");
@@ -95,7 +97,7 @@ fn a_standby_that_is_away_holds_up_the_stream_and_is_no_gap() {
         (set == "standby").then_some(())
     });
     bed.insert(1, 5);
-    worker.says("PostgreSQL says");
+    worker.says("PostgreSQL sent a notice");
     assert_eq!(bed.topic.count(), 5);
     bed.reload("RESET synchronized_standby_slots");
     let (messages, verdict) = bed.arrived();

@@ -1,4 +1,5 @@
-//! `accept-gap` goes on behind a gap and puts on record what lies in it; `drop` removes what `init` has made.
+//! `accept-gap` resumes after a gap and records its events as not streamed. `drop` removes what
+//! `init` created.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,8 +9,8 @@ use crate::support::bed::{Bed, EVENTS, POSITIONS, Rule};
 use crate::support::worker::{self, Ended, Worker};
 use crate::support::{eventually, number};
 
-/// A worker that has delivered five events of key 1, all behind a watermark; with a slot of the test's own
-/// that sees what the worker's misses.
+/// Starts a worker, and waits until it has published five events of key 1 and passed a watermark.
+/// The test's own slot sees the events that the worker's slot misses.
 fn delivered(bed: &mut Bed) -> Worker {
     bed.observe_apart();
     bed.init();
@@ -38,15 +39,11 @@ fn accept(bed: &mut Bed, arguments: &[&str]) -> Ended {
     ended
 }
 
-/// What is given up is on record, and all else arrives and can be pruned.
+/// Asserts that exactly the events in `left_out` are recorded as not streamed, and that all others
+/// are published and pruned.
 fn goes_on_without(bed: &mut Bed, worker: &mut Worker, left_out: &BTreeSet<String>) {
     assert_eq!(&on_record(bed), left_out);
-    let streams = |worker: &Worker| {
-        let log = worker.log();
-        let last = |text| log.iter().rposition(|l| l["message"].as_str().is_some_and(|m| m.contains(text)));
-        last("streaming") > last("refused: ")
-    };
-    eventually("it streams on", || streams(worker).then_some(()));
+    crate::refusals::streams_on(worker);
     bed.insert(9, 5);
     let mut committed = bed.committed();
     committed.events.retain(|event| !left_out.contains(&event.id));
@@ -75,7 +72,7 @@ fn behind_a_gap(bed: &mut Bed, tear: &str) {
     let before: String = bed.value(row);
     let dry = accept(bed, &["--dry-run"]);
     assert!(
-        dry.stdout.contains("would accept: ") && dry.stdout.contains("4 stored events"),
+        dry.stdout.contains("would accept") && dry.stdout.contains(": 4 events"),
         "{}",
         dry.stdout
     );
@@ -89,27 +86,27 @@ fn behind_a_gap(bed: &mut Bed, tear: &str) {
 }
 
 #[apply(test)]
-fn behind_an_advanced_slot_exactly_what_lies_between_is_left_out() {
+fn an_advanced_slot_records_exactly_the_skipped_events() {
     behind_a_gap(&mut calm(), "SELECT pg_replication_slot_advance('$S', pg_current_wal_lsn())");
 }
 
 #[apply(test)]
-fn behind_a_slot_made_anew_the_same_holds() {
+fn a_recreated_slot_records_exactly_the_skipped_events() {
     let again =
         "SELECT pg_drop_replication_slot('$S'); SELECT pg_create_logical_replication_slot('$S', 'pgoutput')";
     behind_a_gap(&mut calm(), again);
 }
 
 #[apply(test)]
-fn a_position_that_another_hand_has_raised_goes_back_and_nothing_is_lost() {
+fn an_externally_advanced_position_is_moved_back_without_loss() {
     for witness in ["", "kind = 'none'"] {
         let mut bed = calm();
         bed.settings.witness = witness.to_owned();
         bed.write_config();
         bed.exempt(POSITIONS, "the position is raised by hand");
-        bed.exempt(&[Rule::PositionBehindTopic], "the same");
+        bed.exempt(&[Rule::PositionBehindTopic], "the position is raised by hand");
         let mut worker = delivered(&mut bed);
-        // The next write finds that it is not where it was.
+        // The worker's next update of the position detects the change.
         bed.sql("UPDATE outbox_tailer.position SET confirmed_lsn = pg_current_wal_insert_lsn()");
         bed.insert(2, 4);
         worker.refuses("gap");
@@ -118,7 +115,7 @@ fn a_position_that_another_hand_has_raised_goes_back_and_nothing_is_lost() {
         });
         let accepted = accept(&mut bed, &[]);
         assert!(
-            accepted.stdout.contains("every stored event is delivered or still in it"),
+            accepted.stdout.contains("every event in the outbox is already published"),
             "{}",
             accepted.stdout
         );
@@ -127,7 +124,7 @@ fn a_position_that_another_hand_has_raised_goes_back_and_nothing_is_lost() {
 }
 
 #[apply(test)]
-fn a_publication_that_was_changed_for_a_while_leaves_out_what_came_meanwhile() {
+fn events_written_during_a_publication_change_are_recorded() {
     let mut bed = calm();
     let mut worker = delivered(&mut bed);
     worker.stop();
@@ -135,11 +132,11 @@ fn a_publication_that_was_changed_for_a_while_leaves_out_what_came_meanwhile() {
     let publication = bed.publication.clone();
     bed.insert(2, 3); // streamed
     bed.sql(&format!("ALTER PUBLICATION {publication} SET (publish = 'update')"));
-    bed.insert(3, 4); // never
+    bed.insert(3, 4); // never streamed
     let early = bed.run(&["accept-gap"]);
     assert_eq!(early.code, Some(2), "{early:#?}");
     assert!(
-        early.stderr.contains("does not publish inserts") && early.stderr.contains("put that right first")
+        early.stderr.contains("does not publish inserts") && early.stderr.contains("fix that before")
     );
     bed.sql(&format!("ALTER PUBLICATION {publication} SET (publish = 'insert')"));
     bed.insert(4, 3); // streamed
@@ -150,9 +147,10 @@ fn a_publication_that_was_changed_for_a_while_leaves_out_what_came_meanwhile() {
     goes_on_without(&mut bed, &mut worker, &missed);
 }
 
-/// Rows are decoded with the catalogs of their time, so what is in the slot already cannot be had.
+/// Rows are decoded with the catalogs of their time, so the events that are already in the slot
+/// cannot be streamed.
 #[apply(test)]
-fn a_publication_that_was_made_anew_leaves_out_what_is_not_delivered() {
+fn a_recreated_publication_records_all_undelivered_events() {
     let mut bed = calm();
     let mut worker = delivered(&mut bed);
     let publication = bed.publication.clone();
@@ -167,7 +165,7 @@ fn a_publication_that_was_made_anew_leaves_out_what_is_not_delivered() {
 }
 
 #[apply(test)]
-fn a_writer_from_before_the_repair_is_waited_for() {
+fn accept_gap_waits_for_writers_that_started_before_the_repair() {
     let mut bed = calm();
     let mut worker = delivered(&mut bed);
     worker.stop();
@@ -190,9 +188,9 @@ fn a_writer_from_before_the_repair_is_waited_for() {
 }
 
 #[apply(test)]
-fn where_there_is_no_gap_nothing_is_accepted() {
+fn accept_gap_fails_without_a_gap() {
     let mut bed = calm();
-    bed.exempt(EVENTS, "the slot is taken away");
+    bed.exempt(EVENTS, "the slot is dropped");
     let mut worker = delivered(&mut bed);
     let early = bed.run(&["accept-gap"]);
     assert_eq!(early.code, Some(2), "{early:#?}");
@@ -205,11 +203,11 @@ fn where_there_is_no_gap_nothing_is_accepted() {
     bed.sql(&drop);
     let gone = bed.run(&["accept-gap"]);
     assert_eq!(gone.code, Some(3), "{gone:#?}");
-    assert!(gone.stderr.contains("is gone"), "{}", gone.stderr);
+    assert!(gone.stderr.contains("does not exist"), "{}", gone.stderr);
 }
 
 #[apply(test)]
-fn a_gap_whose_acceptance_is_killed_can_be_accepted_again() {
+fn a_killed_accept_gap_can_be_run_again() {
     let mut bed = calm();
     bed.exempt(&[Rule::SlotBehindPosition], "the slot is moved by hand");
     let mut worker = delivered(&mut bed);
@@ -224,16 +222,16 @@ fn a_gap_whose_acceptance_is_killed_can_be_accepted_again() {
         bed.sql(&advance);
         bed.insert(3, 50);
         let mut accepting = worker::spawn(&bed.config, &["accept-gap"]);
-        std::thread::sleep(Duration::from_millis(random.u64(0..800))); // the moment is what is random
+        std::thread::sleep(Duration::from_millis(random.u64(0..800))); // randomizes the moment of the kill
         let _ = accepting.kill();
         accepting.wait().unwrap();
         bed.released();
         let again = bed.run(&["accept-gap"]);
-        // It may have come to its end.
+        // The killed process might have finished.
         let done = again.code == Some(2) && again.stderr.contains("has no gap");
         assert!(again.code == Some(0) || done, "seed {seed}, round {round}: {again:#?}");
     }
-    // Later gaps have swallowed the events of key 3, too, except those of the last round.
+    // Later gaps include the events of key 3 too, except those of the last round.
     let last = "SELECT event_id::text FROM outbox_event WHERE order_id = 3 ORDER BY revision DESC LIMIT 50";
     let last: BTreeSet<String> = bed.client.query(last, &[]).unwrap().iter().map(|row| row.get(0)).collect();
     let missed = &(&of_key(&mut bed, 2) | &of_key(&mut bed, 3)) - &last;
@@ -244,22 +242,22 @@ fn a_gap_whose_acceptance_is_killed_can_be_accepted_again() {
 #[apply(test)]
 fn drop_refuses_while_events_are_not_delivered() {
     let mut bed = calm();
-    bed.exempt(EVENTS, "events are given up");
+    bed.exempt(EVENTS, "events are abandoned");
     bed.exempt(&[Rule::SlotBehindPosition], "the slot is moved by hand");
     let mut worker = delivered(&mut bed);
     let slot = bed.slot.clone();
     let early = bed.run(&["drop"]);
     assert_eq!(early.code, Some(2), "{early:#?}");
-    assert!(early.stderr.contains("is in use") && early.stderr.contains("stop what uses it first"));
+    assert!(early.stderr.contains("is in use") && early.stderr.contains("stop the worker"));
     worker.stop();
     bed.released();
     bed.insert(2, 3);
     let before = bed.inventory();
     let kept = bed.run(&["drop"]);
     assert_eq!(kept.code, Some(3), "{kept:#?}");
-    assert!(kept.stderr.contains(&format!("3 events of slot {slot} are not delivered")), "{}", kept.stderr);
-    bed.mistakes(&["drop", "--give-up-undelivered", "another"], &["the configured slot is", &slot]);
-    // Where the slot was advanced, nobody can tell.
+    assert!(kept.stderr.contains(&format!("{slot} still holds 3 undelivered events")), "{}", kept.stderr);
+    bed.mistakes(&["drop", "--give-up-undelivered", "another"], &["does not match", &slot]);
+    // After the slot was advanced, delivery cannot be verified.
     let advance = format!("SELECT pg_replication_slot_advance('{slot}', pg_current_wal_lsn())");
     let dry = bed.run(&["drop", "--dry-run", "--give-up-undelivered", &slot]);
     assert!(dry.stdout.contains(&format!("SELECT pg_drop_replication_slot('{slot}')")), "{}", dry.stdout);
@@ -267,14 +265,14 @@ fn drop_refuses_while_events_are_not_delivered() {
     bed.sql(&advance);
     let doubt = bed.run(&["drop"]);
     assert_eq!(doubt.code, Some(3), "{doubt:#?}");
-    assert!(doubt.stderr.contains("nobody can tell"), "{}", doubt.stderr);
+    assert!(doubt.stderr.contains("could not verify"), "{}", doubt.stderr);
     let dropped = bed.run(&["drop", "--give-up-undelivered", &slot, "--reason", "a test"]);
     assert_eq!(dropped.code, Some(0), "{dropped:#?}");
     let audit = "SELECT detail->>'reason' FROM outbox_tailer.audit WHERE action = 'drop'";
     assert_eq!(bed.value::<String>(audit), "a test");
 }
 
-/// What belongs to the slot, except the audit records.
+/// Asserts that the slot, its publication and its rows are gone. Audit records may remain.
 fn nothing_is_left(bed: &mut Bed) {
     let left = format!(
         "SELECT (SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{0}') + (SELECT count(*) FROM pg_publication WHERE pubname = '{1}')
@@ -288,14 +286,14 @@ fn nothing_is_left(bed: &mut Bed) {
 #[apply(test)]
 fn drop_removes_everything_and_init_can_begin_again() {
     let mut bed = calm();
-    bed.exempt(POSITIONS, "they begin anew");
+    bed.exempt(POSITIONS, "the slot and the position are recreated");
     let mut worker = delivered(&mut bed);
     worker.stop();
     bed.released();
     let dropped = bed.run(&["drop"]);
     assert_eq!(dropped.code, Some(0), "{dropped:#?}");
     nothing_is_left(&mut bed);
-    bed.mistakes(&["drop"], &["there is neither slot"]);
+    bed.mistakes(&["drop"], &["nothing to drop"]);
     let made = bed.run(&["init", "--from-now"]);
     assert_eq!(made.code, Some(0), "{made:#?}");
     let mut worker = bed.streaming();
@@ -305,14 +303,14 @@ fn drop_removes_everything_and_init_can_begin_again() {
 }
 
 #[apply(test)]
-fn drop_that_was_killed_behind_the_slot_can_be_run_again() {
+fn drop_that_was_killed_after_dropping_the_slot_can_be_run_again() {
     let mut bed = calm();
-    bed.exempt(EVENTS, "the slot goes");
+    bed.exempt(EVENTS, "the slot is dropped");
     let mut worker = delivered(&mut bed);
     worker.stop();
     bed.released();
     let slot = bed.slot.clone();
-    // As such a kill leaves it.
+    // Reproduce the state that such a kill leaves.
     bed.sql(&format!(
         "INSERT INTO outbox_tailer.audit (slot, action) VALUES ('{slot}', 'drop'); SELECT pg_drop_replication_slot('{slot}')"
     ));
@@ -322,7 +320,7 @@ fn drop_that_was_killed_behind_the_slot_can_be_run_again() {
 }
 
 #[apply(test)]
-fn drop_leaves_a_publication_that_others_need() {
+fn drop_keeps_a_publication_that_another_slot_uses() {
     let mut bed = calm();
     let mut worker = delivered(&mut bed);
     worker.stop();
@@ -331,7 +329,7 @@ fn drop_leaves_a_publication_that_others_need() {
     assert_eq!(made.code, Some(0), "{made:#?}");
     let dropped = bed.run(&["drop", "--slot", &other]);
     assert_eq!(dropped.code, Some(0), "{dropped:#?}");
-    assert!(dropped.stdout.contains("stays: another slot needs it"), "{}", dropped.stdout);
+    assert!(dropped.stdout.contains("another replication slot uses it"), "{}", dropped.stdout);
     let mut worker = bed.streaming();
     bed.insert(2, 3);
     bed.arrived();

@@ -73,13 +73,45 @@ fn rows_that_a_killed_worker_has_staged_are_invisible_and_parked_once() {
     bed.insert(2, 50);
     let all = "SELECT count(*) FROM outbox_tailer.set_aside";
     eventually("rows are staged", || (bed.value::<i64>(all) > 0).then_some(()));
-    assert_eq!(bed.does(&["parked"]).stdout, "nothing is set aside\n");
+    assert_eq!(bed.does(&["parked"]).stdout, "no events are parked or dead-lettered\n");
     worker.kill();
     bed.terminate("client backend");
     lock.rollback().unwrap();
     let mut worker = bed.streaming();
     wait_for_parked(&mut bed, 51);
     assert_eq!(bed.value::<i64>(all), 51);
+    retry_all(&bed);
+    assert_eq!(bed.arrived().1.repeats, 0);
+    worker.stop();
+}
+
+#[apply(test)]
+fn decoding_stops_when_unwritten_parked_rows_fill_the_window() {
+    let mut bed = small_limit("");
+    bed.settings.worker = "window_events = 10".to_owned();
+    let mut worker = start(&mut bed);
+    insert_large(&mut bed);
+    wait_for_parked(&mut bed, 1);
+    let mut other = bed.connect();
+    let mut lock = other.transaction().unwrap();
+    lock.batch_execute("LOCK outbox_tailer.set_aside IN SHARE MODE").unwrap();
+    worker.signal("STOP"); // so that it finds many rows in one read
+    bed.insert(2, 100);
+    let end: String = bed.value("SELECT pg_current_wal_flush_lsn()::text");
+    let sent = format!(
+        "SELECT count(*) > 0 FROM pg_stat_replication JOIN pg_replication_slots ON active_pid = pid
+         WHERE database = current_database() AND sent_lsn >= '{end}'"
+    );
+    eventually("the rows are sent", || bed.value::<bool>(&sent).then_some(()));
+    worker.signal("CONT");
+    let parked = eventually("more rows are parked", || {
+        let metrics = worker.get("/metrics").1;
+        let count = metrics.lines().find_map(|line| line.strip_prefix("outbox_tailer_parked_events "))?;
+        count.parse::<f64>().ok().filter(|count| *count > 10.0)
+    });
+    assert_eq!(parked, 11.0);
+    lock.rollback().unwrap();
+    wait_for_parked(&mut bed, 101);
     retry_all(&bed);
     assert_eq!(bed.arrived().1.repeats, 0);
     worker.stop();
@@ -243,7 +275,7 @@ fn failing_retry(error: i16) -> (Bed, Worker, Arc<AtomicBool>) {
         }
         _ => Action::Forward,
     });
-    // Giving the first event up retries the others.
+    // Skipping the first event retries the others.
     bed.log_in_as("postgres");
     let first: String = bed.value("SELECT event_id FROM outbox_tailer.set_aside ORDER BY id LIMIT 1");
     bed.run(&["parked", "--give-up", &first, "--wait", "0"]);
@@ -299,7 +331,7 @@ fn a_key_that_the_broker_rejects_stays_parked_and_other_keys_continue() {
 #[apply(test)]
 #[before_release]
 fn a_key_whose_partition_has_no_leader_stays_parked_and_other_keys_continue() {
-    a_failed_retry_does_not_halt_the_stream(NOT_LEADER_OR_FOLLOWER, "has not acknowledged it for 60 s");
+    a_failed_retry_does_not_halt_the_stream(NOT_LEADER_OR_FOLLOWER, "within 60 s");
 }
 
 #[apply(test)]

@@ -1,5 +1,5 @@
-//! `recover`: what a lost slot has left in the table is published, in order, once, and by a run that may
-//! be killed anywhere.
+//! After a slot is lost, `recover` publishes the missing events from the table, in order and once,
+//! even if it is killed and run again.
 
 use std::collections::HashSet;
 use std::process::Command;
@@ -16,6 +16,7 @@ use serde_json::Value;
 
 use crate::check::findings;
 use crate::prune::{eager, partitioned, watermark_passed};
+use crate::refusals::has_streamed;
 use crate::support::bed::{Bed, EVENTS, Load, OUTBOX, POSITIONS, Rule};
 use crate::support::oracle::{self, Committed, Event, Message, Topic};
 use crate::support::servers::{self, Postgres};
@@ -26,7 +27,7 @@ use crate::witness::restore_a_copy;
 mod scale;
 mod unpublishable;
 
-/// A worker that has delivered half of what there is, and is gone; so will be the slot.
+/// Publishes 50 events, stops the worker, and commits 70 more.
 fn half_delivered(bed: &mut Bed) {
     bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");
     bed.observe_apart();
@@ -49,7 +50,8 @@ fn recovers(bed: &Bed, arguments: &[&str]) -> Ended {
     bed.does(&[&["recover", "--wait", "100"], arguments].concat())
 }
 
-/// Events go on to arrive, each once and in order. Gives the number of repeats.
+/// Checks that the worker publishes new events in order, and returns the number of duplicates in
+/// the topic.
 fn goes_on(bed: &mut Bed, worker: &mut Worker) -> usize {
     worker.streams();
     (1..10).for_each(|key| bed.insert(key, 2));
@@ -59,7 +61,7 @@ fn goes_on(bed: &mut Bed, worker: &mut Worker) -> usize {
     verdict.repeats
 }
 
-/// What the table holds, as if it had been committed in that order.
+/// Returns the stored events in the order of key and revision, as if that were their commit order.
 pub fn stored(bed: &mut Bed) -> Committed {
     let sql = "SELECT order_id::text, event_id::text FROM outbox_event ORDER BY order_id, revision";
     let rows = bed.client.query(sql, &[]).unwrap();
@@ -68,28 +70,30 @@ pub fn stored(bed: &mut Bed) -> Committed {
 }
 
 #[apply(test)]
-fn a_dropped_slot_is_recovered_without_loss_or_repeat() {
+fn a_dropped_slot_is_recovered_without_loss_or_duplicates() {
     let mut bed = Bed::new();
     half_delivered(&mut bed);
     drop_slot(&mut bed);
-    bed.insert(1, 5); // never in any slot of the worker's
+    bed.insert(1, 5); // no slot of the worker ever has these
     let mut worker = bed.start();
     let said = worker.refuses("gap");
     assert!(said.contains("run `outbox-tailer recover`"), "{said}");
-    // Keys stay where they are although the topic has grown.
+    // Keys keep their partitions although the topic has grown.
     bed.topic.grow(9);
     let ended = recovers(&bed, &[]);
     assert!(ended.stdout.contains("published 75 events"), "{}", ended.stdout);
-    assert!(ended.stdout.contains(&format!("made slot {}, position ", bed.slot)), "{}", ended.stdout);
+    assert!(ended.stdout.contains(&format!("slot {} at position ", bed.slot)), "{}", ended.stdout);
     assert!(!ended.stdout.contains("missing:"), "{}", ended.stdout);
-    // It goes on by itself.
+    let cause = ended.stderr.lines().find(|line| line.contains("recovering: ")).expect("the cause is printed");
+    assert!(cause.contains("does not exist") && !cause.contains("outbox-tailer recover"), "{cause}");
+    // The halted worker resumes without a restart.
     assert_eq!(goes_on(&mut bed, &mut worker), 0);
     let audit = "SELECT detail->>'published' FROM outbox_tailer.audit WHERE action = 'recover'";
     assert_eq!(bed.value::<String>(audit), "75");
 }
 
 #[apply(test)]
-fn a_dry_run_says_what_is_missing_and_changes_nothing() {
+fn a_dry_run_reports_missing_events_and_changes_nothing() {
     let mut bed = Bed::new();
     half_delivered(&mut bed);
     let found = findings(&bed, &["--publication", "other"]);
@@ -114,7 +118,7 @@ fn a_lost_slot_is_recovered_under_load() {
     bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");
     bed.init();
     let mut worker = bed.streaming();
-    // `recover` publishes 300 a second, and has to come to an end again and again.
+    // `recover` publishes 300 events a second, so the load must be lower for it to catch up.
     let load = Load::start(&bed, 3, Duration::from_millis(20));
     eventually("events flow", || (bed.topic.count() > 300).then_some(()));
     worker.kill();
@@ -128,7 +132,7 @@ fn a_lost_slot_is_recovered_under_load() {
             eventually("some are published", || (bed.topic.count() >= before + 30).then_some(()));
         } else {
             let slots = "SELECT count(*) FROM pg_replication_slots WHERE slot_name ~ '^outbox_tailer_init_'";
-            eventually("a new slot is being made", || (bed.value::<i64>(slots) == 1).then_some(()));
+            eventually("a new slot is being created", || (bed.value::<i64>(slots) == 1).then_some(()));
         }
         recover.kill().unwrap();
         recover.wait().unwrap();
@@ -136,7 +140,7 @@ fn a_lost_slot_is_recovered_under_load() {
     recovers(&bed, &[]);
     worker.streams();
     load.stop();
-    // Every row of the table has its message, and each key's are in order.
+    // Every row of the table has a record, in order for each key.
     let committed = stored(&mut bed);
     let messages = bed.topic.wait_for(committed.ids());
     let verdict = oracle::check(&committed, &messages);
@@ -145,10 +149,10 @@ fn a_lost_slot_is_recovered_under_load() {
     worker.stop();
 }
 
-/// Of a transaction that ends while the server still waits for older ones, the snapshot of a new slot says only
-/// that everything before a later one has ended: its `xmax` is below its `xmin`.
+/// If a transaction ends while the new slot still waits for older ones, the slot's snapshot has an
+/// `xmax` below its `xmin`.
 #[apply(test)]
-fn what_is_committed_while_the_new_slot_waits_is_not_left_out() {
+fn events_committed_while_the_new_slot_waits_are_published() {
     let server = Arc::new(Postgres::start(&["autovacuum=off"]));
     let mut bed = Bed::on(server, servers::shared_kafka());
     half_delivered(&mut bed);
@@ -193,10 +197,10 @@ fn a_slot_advanced_by_hand_is_recovered() {
     assert_eq!(goes_on(&mut bed, &mut worker), 0);
 }
 
-/// What was written without a publication is published after what came later: that cannot be helped, and
-/// is told.
+/// Events that the publication excluded are unavoidably published after later ones, and the report
+/// says so.
 #[apply(test)]
-fn a_publication_made_again_is_recovered_from_and_late_events_are_told() {
+fn a_publication_change_is_recovered_and_out_of_order_keys_are_reported() {
     let mut bed = Bed::new();
     bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");
     bed.exempt(EVENTS, "events come after later ones of their key");
@@ -211,12 +215,12 @@ fn a_publication_made_again_is_recovered_from_and_late_events_are_told() {
     bed.insert(2, 5);
     bed.sql(&format!("ALTER PUBLICATION {name} SET (publish = 'insert')"));
     bed.insert(1, 5);
-    eventually("what came after the change is published", || (bed.topic.count() >= 10).then_some(()));
+    eventually("the events after the change are published", || (bed.topic.count() >= 10).then_some(()));
     bed.terminate("walsender");
     worker.refuses("publication");
     let ended = recovers(&bed, &[]);
     assert!(ended.stdout.contains("published 10 events"), "{}", ended.stdout);
-    assert!(ended.stdout.contains("of 1 keys later events had been published before"), "{}", ended.stdout);
+    assert!(ended.stdout.contains("1 key is now out of order"), "{}", ended.stdout);
     worker.streams_again(2);
     let committed = stored(&mut bed);
     let messages = bed.topic.wait_for(committed.ids());
@@ -250,13 +254,13 @@ fn a_restored_copy_is_recovered_when_its_identity_is_accepted() {
     bed.insert(3, 10);
     let committed = stored(&mut bed);
     let messages = bed.topic.wait_for(committed.ids());
-    // What the other history has published since the copy was made stays in the topic.
+    // The events that the original published after the copy was made stay in the topic.
     assert_eq!(messages.len(), 40);
     worker.stop();
 }
 
 #[apply(test)]
-fn events_that_are_gone_from_the_table_are_told_by_key_and_number() {
+fn deleted_events_are_reported_by_key_and_sequence_number() {
     let mut bed = Bed::new();
     half_delivered(&mut bed);
     bed.exempt(EVENTS, "deleted events are lost");
@@ -266,8 +270,8 @@ fn events_that_are_gone_from_the_table_are_told_by_key_and_number() {
            OR order_id = 2 AND revision < 8", // delivered
     );
     let ended = recovers(&bed, &[]);
-    for line in ["key 1, 11 to 12: neither", "key 1, 15: neither", "key 6, 1 to 2: neither"] {
-        assert!(ended.stdout.contains(line), "{line}: {}", ended.stdout);
+    for gap in ["1, sequence numbers 11 to 12:", "1, sequence number 15:", "6, sequence numbers 1 to 2:"] {
+        assert!(ended.stdout.contains(&format!("key {gap}")), "{gap}: {}", ended.stdout);
     }
     assert_eq!(ended.stdout.matches("missing: ").count(), 3, "{}", ended.stdout);
     let committed = stored(&mut bed);
@@ -275,7 +279,7 @@ fn events_that_are_gone_from_the_table_are_told_by_key_and_number() {
 }
 
 #[apply(test)]
-fn an_event_that_cannot_be_published_is_named_and_left_out_on_request() {
+fn an_unpublishable_event_is_reported_and_skipped_on_request() {
     let limit = [("max.message.bytes", "100000")];
     let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
     half_delivered(&mut bed);
@@ -294,7 +298,7 @@ fn an_event_that_cannot_be_published_is_named_and_left_out_on_request() {
     }
     let ended = recovers(&bed, &["--skip", &id]);
     assert!(
-        ended.stdout.contains(&format!("left out for good: event {id} of public.outbox_event")),
+        ended.stdout.contains(&format!("skipped permanently: event {id} of public.outbox_event")),
         "{}",
         ended.stdout
     );
@@ -306,13 +310,13 @@ fn an_event_that_cannot_be_published_is_named_and_left_out_on_request() {
     assert_eq!(oracle::check(&committed, &messages).repeats, 0);
     bed.confirmed();
     worker.stop();
-    // It stays left out.
+    // The next recovery skips the event too.
     drop_slot(&mut bed);
     let ended = recovers(&bed, &[]);
     assert!(ended.stdout.contains("published 0 events"), "{}", ended.stdout);
 }
 
-/// Removes what the topic holds now, as its retention would, but for the last messages of each partition.
+/// Deletes the topic's records as retention would, except for the last `left` of each partition.
 pub fn forget_messages(bed: &Bed, left: i64) {
     let mut offsets = TopicPartitionList::new();
     for (partition, end) in (0..).zip(bed.topic.ends()) {
@@ -325,7 +329,7 @@ pub fn forget_messages(bed: &Bed, left: i64) {
 }
 
 #[apply(test)]
-fn what_a_watermark_proves_is_not_sent_again_although_the_topic_has_lost_it() {
+fn events_before_a_watermark_are_not_republished_after_retention_deleted_them() {
     let mut bed = Bed::new();
     bed.exempt(EVENTS, "the topic is emptied");
     bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");
@@ -361,7 +365,7 @@ fn what_a_watermark_proves_is_not_sent_again_although_the_topic_has_lost_it() {
 }
 
 #[apply(test)]
-fn without_any_proof_old_events_are_not_sent_again_unasked() {
+fn unproven_events_are_republished_only_on_request() {
     let mut bed = Bed::new();
     half_delivered(&mut bed);
     bed.exempt(EVENTS, "the topic is emptied");
@@ -376,7 +380,7 @@ fn without_any_proof_old_events_are_not_sent_again_unasked() {
 }
 
 #[apply(test)]
-fn rows_that_the_slot_never_had_to_stream_are_left_alone() {
+fn rows_recorded_as_not_streamed_are_not_published() {
     let mut bed = Bed::new();
     bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");
     bed.insert(1, 10);
@@ -390,7 +394,7 @@ fn rows_that_the_slot_never_had_to_stream_are_left_alone() {
 }
 
 #[apply(test)]
-fn a_kill_while_events_are_published_repeats_only_what_was_in_flight() {
+fn a_kill_while_publishing_duplicates_only_events_in_flight() {
     let mut bed = Bed::new();
     half_delivered(&mut bed);
     drop_slot(&mut bed);
@@ -411,24 +415,25 @@ fn a_kill_while_events_are_published_repeats_only_what_was_in_flight() {
     assert!(interrupt.unwrap().success());
     let interrupted = recover.wait_with_output().unwrap();
     assert_eq!(interrupted.status.code(), Some(4));
-    assert!(String::from_utf8_lossy(&interrupted.stderr).contains("run it again to go on"));
+    assert!(String::from_utf8_lossy(&interrupted.stderr).contains("again to resume"));
     recovers(&bed, &[]);
     let mut worker = bed.start();
     let repeats = goes_on(&mut bed, &mut worker);
-    assert!(repeats <= 6, "{repeats} repeats after 3 kills at 50 events a second");
+    assert!(repeats <= 6, "{repeats} duplicates after 3 kills at 50 events a second");
 }
 
 #[apply(test)]
-fn a_kill_between_the_new_slot_and_the_new_position_is_made_good() {
+fn a_kill_between_the_new_slot_and_the_new_position_is_recovered() {
     let mut bed = Bed::new();
     half_delivered(&mut bed);
     drop_slot(&mut bed);
     let mut other = bed.connect();
     let mut lock = other.transaction().unwrap();
-    // Without a transaction number, for whose end the new slot would wait.
+    // This lock takes no transaction id, for which the new slot would wait.
     lock.batch_execute("LOCK TABLE outbox_tailer.position IN SHARE MODE").unwrap();
     let mut recover = worker::spawn(&bed.config, &["recover"]);
-    // Not the making of the slot, which waits for the transactions of other tests.
+    // Match only relation locks, because creating the slot waits for the transactions of other
+    // tests.
     let waits = "SELECT count(*) FROM pg_stat_activity
                  WHERE wait_event_type = 'Lock' AND wait_event = 'relation' AND datname = current_database()";
     eventually("the new position waits for the lock", || (bed.value::<i64>(waits) == 1).then_some(()));
@@ -437,9 +442,9 @@ fn a_kill_between_the_new_slot_and_the_new_position_is_made_good() {
     recover.kill().unwrap();
     recover.wait().unwrap();
     bed.terminate("client backend");
-    eventually("the write is given up", || (bed.value::<i64>(waits) == 0).then_some(()));
+    eventually("the write is aborted", || (bed.value::<i64>(waits) == 0).then_some(()));
     lock.rollback().unwrap();
-    bed.insert(1, 5); // in the new slot, which nobody may use
+    bed.insert(1, 5); // these are in the new slot, which the worker must not use
     let mut worker = bed.start();
     worker.refuses("gap");
     let ended = recovers(&bed, &[]);
@@ -465,23 +470,23 @@ fn recover_killed_at_any_moment_can_be_run_again() {
         let began = std::time::Instant::now();
         let mut recover = worker::spawn(&bed.config, &["recover"]);
         if round > 0 {
-            std::thread::sleep(whole.mul_f64(random.f64())); // the moment is what is random
+            std::thread::sleep(whole.mul_f64(random.f64())); // randomizes the moment of the kill
             let _ = recover.kill();
         }
         recover.wait().unwrap();
         if round == 0 {
             whole = began.elapsed();
         }
-        // Whether it came to its end or not, nothing is lost, and a worker starts only if it did.
+        // Nothing is lost either way, and a worker streams only if the recovery finished.
         let mut worker = bed.start();
-        let state = eventually("the worker streams or refuses", || {
-            let said = |text: &str| !worker.logged(text).is_empty();
-            (said("streaming") || said("refused: ")).then(|| said("streaming"))
+        let state = eventually("the worker streams or halts", || {
+            let streams = has_streamed(&worker);
+            (streams || !worker.logged("refused: ").is_empty()).then_some(streams)
         });
         if !state {
             recovers(&bed, &[]);
         }
-        eprintln!("round {round}: {}", if state { "came to its end" } else { "was run again" });
+        eprintln!("round {round}: {}", if state { "finished" } else { "was run again" });
         worker.streams();
         bed.insert(9, 1);
         bed.arrived();
@@ -513,9 +518,9 @@ fn a_partitioned_outbox_is_recovered() {
 }
 
 #[apply(test)]
-fn what_was_written_to_a_detached_partition_is_recovered() {
+fn events_written_to_a_detached_partition_are_recovered() {
     let mut bed = partitioned();
-    bed.exempt(EVENTS, "what is written to a detached partition is in no slot");
+    bed.exempt(EVENTS, "rows written to a detached partition are in no slot");
     bed.exempt(POSITIONS, "the new slot is there before the new position");
     bed.init();
     let mut worker = bed.streaming();
@@ -528,11 +533,11 @@ fn what_was_written_to_a_detached_partition_is_recovered() {
     bed.sql(
         "ALTER TABLE outbox_event ATTACH PARTITION past FOR VALUES FROM ('2020-01-01') TO ('2021-01-01')",
     );
-    bed.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))"); // makes the worker look
+    bed.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))"); // makes the worker check the publication
     let said = worker.refuses("publication");
     assert!(said.contains("detached and attached again"), "{said}");
     let ended = recovers(&bed, &[]);
-    assert!(ended.stdout.contains("published 1 events"), "{}", ended.stdout);
+    assert!(ended.stdout.contains("published 1 event missing"), "{}", ended.stdout);
     worker.streams_again(2);
     bed.insert(1, 5);
     let committed = stored(&mut bed);
@@ -541,12 +546,12 @@ fn what_was_written_to_a_detached_partition_is_recovered() {
     worker.stop();
 }
 
-/// The ten hours in which it was open are made by changing the times on record.
+/// The test simulates a transaction that was open for ten hours by changing the recorded times.
 #[apply(test)]
 #[before_release]
-fn what_was_delivered_beside_an_old_transaction_is_not_sent_again() {
+fn events_delivered_during_a_long_transaction_are_not_republished() {
     let mut bed = eager(Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka()));
-    bed.exempt(EVENTS, "the topic is made anew");
+    bed.exempt(EVENTS, "the topic is recreated");
     bed.exempt(POSITIONS, "the new slot is there before the new position");
     bed.init();
     let mut worker = bed.streaming();
@@ -556,7 +561,7 @@ fn what_was_delivered_beside_an_old_transaction_is_not_sent_again() {
     old.batch_execute("BEGIN; SELECT pg_current_xact_id()").unwrap();
     bed.sql("UPDATE outbox_tailer.watermark SET taken_at = taken_at - interval '11 hours'");
     let beside = "SELECT count(*) FROM outbox_tailer.watermark WHERE taken_at > now() - interval '1 hour'";
-    eventually("a watermark is taken beside it", || {
+    eventually("a watermark is taken during the transaction", || {
         bed.insert(2, 1);
         (bed.value::<i64>(beside) > 0).then_some(())
     });
@@ -573,7 +578,7 @@ fn what_was_delivered_beside_an_old_transaction_is_not_sent_again() {
     assert!(ended.stdout.contains("published 0 events"), "{}", ended.stdout);
 }
 
-/// The same messages, as if they had been published so long ago.
+/// Publishes the records again, with their timestamps moved back by `ago`.
 fn publish_as_of(topic: &Topic, messages: &[Message], ago: Duration) {
     let mut config = ClientConfig::new();
     let producer: BaseProducer = config.set("bootstrap.servers", &topic.brokers).create().unwrap();
@@ -590,13 +595,13 @@ fn publish_as_of(topic: &Topic, messages: &[Message], ago: Duration) {
 }
 
 #[apply(test)]
-fn two_tables_that_count_their_ids_alike_are_told_apart() {
+fn events_of_two_tables_with_the_same_ids_are_distinguished() {
     let table =
         "CREATE TABLE $T (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, aggregateid text NOT NULL,
                    type text NOT NULL DEFAULT 'x', payload jsonb)";
     let tables = format!("{}; {}", table.replace("$T", "orders"), table.replace("$T", "invoices"));
     let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), &tables, &[]);
-    bed.exempt(EVENTS, "the test's own slot takes an id for one event");
+    bed.exempt(EVENTS, "the test's own slot assumes that ids are unique");
     bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");
     let outbox = |table: &str| {
         format!("[[outbox]]\ntable = '{table}'\npreset = 'debezium'\ntopic = '{}'\n", bed.topic.name)
@@ -622,7 +627,7 @@ fn two_tables_that_count_their_ids_alike_are_told_apart() {
     let events: HashSet<_> = messages.iter().map(|message| (message.key(), message.id())).collect();
     assert_eq!((messages.len(), events.len()), (20, 20));
 
-    // With the same key as well, the topic cannot tell.
+    // If the key is the same too, the records cannot be distinguished.
     let mut worker = bed.streaming();
     bed.sql("INSERT INTO orders (aggregateid) VALUES ('42')");
     bed.topic.wait_for_count(21);
@@ -634,13 +639,13 @@ fn two_tables_that_count_their_ids_alike_are_told_apart() {
     );
     drop_slot(&mut bed);
     let ended = recovers(&bed, &[]);
-    assert!(ended.stderr.contains("published again"), "{}", ended.stderr);
+    assert!(ended.stderr.contains("might already be in Kafka"), "{}", ended.stderr);
     let of_42 = |message: &Message| message.key() == "42";
     assert!(bed.topic.read().into_iter().filter(of_42).count() > 1, "the invoice is not there");
 }
 
 #[apply(test)]
-fn a_table_that_the_slot_never_carried_is_not_taken_for_delivered() {
+fn a_table_that_the_slot_never_streamed_does_not_count_as_delivered() {
     let extra = OUTBOX.replace("outbox_event (", "extra (").replace("outbox_order_revision_key", "extra_key");
     let tables = format!("{OUTBOX}; {extra}");
     let mut bed = eager(Bed::with(servers::calm_postgres(), servers::shared_kafka(), &tables, &[]));
@@ -659,24 +664,24 @@ fn a_table_that_the_slot_never_carried_is_not_taken_for_delivered() {
     bed.sql(&format!("ALTER PUBLICATION {} ADD TABLE extra", bed.publication));
     bed.released();
     let ended = recovers(&bed, &[]);
-    assert!(ended.stdout.contains("published 1 events"), "{}", ended.stdout);
+    assert!(ended.stdout.contains("published 1 event missing"), "{}", ended.stdout);
     let mut worker = bed.streaming();
     assert!(bed.topic.read().iter().any(|message| message.key() == "100"));
     worker.stop();
 
-    // The other way round, a table's events would go with the slot.
+    // Conversely, the events of a table that is no longer configured would be lost with the slot.
     bed.settings.outbox = entry("outbox_event");
     bed.write_config();
     bed.sql(&format!("ALTER PUBLICATION {} SET (publish = 'insert')", bed.publication));
     bed.released();
-    bed.mistakes(&["recover"], &["table public.extra", "put its [[outbox]] back"]);
+    bed.mistakes(&["recover"], &["table public.extra", "restore its [[outbox]]"]);
 }
 
-/// Producers may delete what they have written.
+/// An application may delete outbox rows right after it inserts them.
 #[apply(test)]
-fn what_only_the_slot_has_is_not_given_up() {
+fn events_that_only_the_slot_has_are_not_discarded() {
     let mut bed = Bed::new();
-    bed.exempt(&[Rule::SlotBehindPosition], "the slot is looked at");
+    bed.exempt(&[Rule::SlotBehindPosition], "the commands read the slot");
     bed.init();
     let mut worker = bed.delivering(5);
     worker.stop();
@@ -693,7 +698,7 @@ fn what_only_the_slot_has_is_not_given_up() {
     eventually("the refusal is in the row", || {
         bed.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position").then_some(())
     });
-    bed.mistakes(&["recover"], &["3 events are in slot", "outbox-tailer accept-gap"]);
+    bed.mistakes(&["recover"], &["3 events are in replication slot", "outbox-tailer accept-gap"]);
     let ended = bed.run(&["accept-gap"]);
     assert_eq!(ended.code, Some(0), "{}{}", ended.stdout, ended.stderr);
     worker.streams_again(1);
@@ -703,7 +708,7 @@ fn what_only_the_slot_has_is_not_given_up() {
 }
 
 #[apply(test)]
-fn a_slot_of_somebody_else_is_left_alone() {
+fn a_slot_of_the_wrong_kind_is_not_replaced() {
     let mut bed = Bed::new();
     half_delivered(&mut bed);
     drop_slot(&mut bed);

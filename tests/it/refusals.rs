@@ -1,4 +1,5 @@
-//! Where history may be lost the worker says so and stops, until an operator's command clears it.
+//! If events might be lost, the worker reports that and halts until an operator's command resolves
+//! it.
 
 use std::collections::{HashMap, HashSet};
 use std::process::Command;
@@ -13,7 +14,7 @@ use crate::support::servers::{self, Kafka, Postgres};
 use crate::support::worker::Worker;
 use crate::watched::{figures, shows};
 
-/// A worker that has delivered ten events of two keys.
+/// Starts a worker and waits until it has published ten events of two keys.
 fn streaming(bed: &mut Bed) -> Worker {
     bed.observe_apart();
     bed.init();
@@ -33,8 +34,8 @@ fn slot_row(bed: &mut Bed) -> String {
     bed.value(&sql)
 }
 
-/// Waits for the refusal; after it nothing is published or confirmed, and another process refuses
-/// as well. Gives the worker, which still runs, and what it said.
+/// Waits until the worker halts, and checks that it then publishes and confirms nothing, and that a
+/// new process halts too. Returns the running worker and its message.
 fn stays_refused(bed: &mut Bed, mut worker: Worker, reason: &str) -> (Worker, String) {
     let said = worker.refuses(reason);
     let line = worker.logged("refused: ").remove(0);
@@ -43,12 +44,12 @@ fn stays_refused(bed: &mut Bed, mut worker: Worker, reason: &str) -> (Worker, St
     assert!(ready == 503 && says.starts_with("refused: ") && says.contains(&said[9..]), "{says}: {said}");
     assert_eq!(worker.get("/healthz").0, 200, "a restart would not help");
     assert_eq!(figures(&mut worker)[&format!("refusal{{refusal=\"{reason}\"}}")], 1.0);
-    // Its last word may still be on the way.
+    // The worker's last status update might still be in transit.
     let sql =
         format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{}' AND active", bed.slot);
-    eventually("the slot is let go", || (bed.value::<i64>(&sql) == 0).then_some(()));
+    eventually("the slot is released", || (bed.value::<i64>(&sql) == 0).then_some(()));
     let before = (bed.topic.count(), slot_row(bed));
-    // Goes nowhere; the table may be gone too.
+    // This row must not be published. The insert fails if the table was dropped.
     let insert = "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 77000, 'OrderPaid', '{}')";
     let _ = bed.client.batch_execute(insert);
 
@@ -58,15 +59,16 @@ fn stays_refused(bed: &mut Bed, mut worker: Worker, reason: &str) -> (Worker, St
     restarted.refuses(reason);
     restarted.stop();
     if reason == "poison" {
-        bed.refusal_is_recorded(); // the worker that still runs renews what the other one has cleared
+        bed.refusal_is_recorded(); // the running worker rewrites the refusal that the other one cleared
     }
     assert_eq!(worker.get("/readyz").0, 503);
-    assert!(worker.logged("checking again").is_empty(), "nothing but an operator's command clears it");
+    assert!(worker.logged("whether the worker can resume").is_empty(), "nothing but an operator's command clears it");
     assert_eq!((bed.topic.count(), slot_row(bed)), before);
     (worker, said)
 }
 
-/// What the topic holds was committed and is in order, and all that was persisted is there.
+/// Asserts that the topic has only committed events, in order, including all events before the
+/// position.
 fn holds(bed: &mut Bed) {
     let committed = bed.committed();
     let persisted: Option<postgres::types::PgLsn> = bed
@@ -80,12 +82,13 @@ fn holds(bed: &mut Bed) {
         let persisted = persisted.is_some_and(|p| event.end_lsn <= p.into());
         assert!(!persisted || there.contains(&event.id), "event {} is persisted and not published", event.id);
     }
-    // What is left when the missing are taken out is in order, and nothing was invented.
+    // Apart from the missing events, the topic is in order and has no unknown records.
     let events = committed.events.into_iter().filter(|e| there.contains(&e.id)).collect();
     oracle::check(&Committed { events }, &messages);
 }
 
-/// `init --start-over --from-now` lets the worker that still runs go on with what comes from now.
+/// Runs `init --start-over --from-now`, and checks that the running worker then publishes new
+/// events.
 fn starts_over(bed: &mut Bed, worker: &mut Worker) {
     holds(bed);
     let before: HashSet<String> = bed.topic.read().iter().map(|m| m.id()).collect();
@@ -94,13 +97,24 @@ fn starts_over(bed: &mut Bed, worker: &mut Worker) {
     goes_on(bed, worker, &before);
 }
 
-/// Waits until it streams after its refusal.
-fn streams_on(worker: &mut Worker) {
-    let said = |text: &str| {
-        worker.log().iter().rposition(|l| l["message"].as_str().is_some_and(|said| said.contains(text)))
-    };
+/// Returns whether a log line announces the start of a streaming session.
+fn is_session_start(line: &serde_json::Value) -> bool {
+    line["message"].as_str().is_some_and(|text| text == "streaming" || text.starts_with("streaming: "))
+}
+
+pub fn has_streamed(worker: &Worker) -> bool {
+    worker.log().iter().any(is_session_start)
+}
+
+/// Waits until the worker has started a session after its last refusal.
+pub fn streams_on(worker: &mut Worker) {
+    let is_refusal =
+        |line: &serde_json::Value| line["message"].as_str().is_some_and(|text| text.contains("refused: "));
     let what = format!("the worker (pid {}) streams after the refusal", worker.pid());
-    eventually(&what, || (said("streaming") > said("refused: ")).then_some(()));
+    eventually(&what, || {
+        let log = worker.log();
+        (log.iter().rposition(is_session_start) > log.iter().rposition(is_refusal)).then_some(())
+    });
 }
 
 fn goes_on(bed: &mut Bed, worker: &mut Worker, before: &HashSet<String>) {
@@ -119,7 +133,7 @@ fn goes_on(bed: &mut Bed, worker: &mut Worker, before: &HashSet<String>) {
     worker.stop();
 }
 
-/// Takes the slot away from the worker and drops it.
+/// Terminates the walsender and drops the slot.
 fn drop_slot(bed: &mut Bed) {
     let drop = format!(
         "SELECT pg_terminate_backend(active_pid, 5000) FROM pg_replication_slots WHERE slot_name = '{0}';
@@ -130,29 +144,29 @@ fn drop_slot(bed: &mut Bed) {
 }
 
 fn make_slot(bed: &mut Bed) {
-    bed.exempt(&[Rule::SlotBehindPosition], "a slot that is made now is ahead of the position");
+    bed.exempt(&[Rule::SlotBehindPosition], "a newly created slot is ahead of the position");
     let make = format!("SELECT pg_create_logical_replication_slot('{}', 'pgoutput')", bed.slot);
     bed.sql(&make);
 }
 
 #[apply(test)]
-fn a_dropped_slot_is_refused() {
+fn a_dropped_slot_halts_the_worker() {
     let mut bed = Bed::new();
     let worker = streaming(&mut bed);
     bed.confirmed();
     drop_slot(&mut bed);
     bed.insert(1, 3);
     let (worker, said) = stays_refused(&mut bed, worker, "gap");
-    assert!(said.contains("is gone") && said.contains("run `outbox-tailer recover`"), "{said}");
-    // Its mere return clears nothing, neither for the running worker nor for a new one.
+    assert!(said.contains("does not exist") && said.contains("run `outbox-tailer recover`"), "{said}");
+    // Recreating the slot resolves nothing, for the running worker or for a new one.
     make_slot(&mut bed);
     let (mut worker, said) = stays_refused(&mut bed, worker, "gap");
-    assert!(said.contains("is gone"), "{said}");
+    assert!(said.contains("does not exist"), "{said}");
     starts_over(&mut bed, &mut worker);
 }
 
 #[apply(test)]
-fn a_slot_dropped_and_made_again_is_refused() {
+fn a_recreated_slot_halts_the_worker() {
     let mut bed = Bed::new();
     let mut worker = streaming(&mut bed);
     bed.confirmed();
@@ -162,12 +176,12 @@ fn a_slot_dropped_and_made_again_is_refused() {
     make_slot(&mut bed);
     let worker = bed.start();
     let (mut worker, said) = stays_refused(&mut bed, worker, "gap");
-    assert!(said.contains("made it anew"), "{said}");
+    assert!(said.contains("recreated"), "{said}");
     starts_over(&mut bed, &mut worker);
 }
 
 #[apply(test)]
-fn a_slot_advanced_by_hand_is_refused() {
+fn a_slot_advanced_by_hand_halts_the_worker() {
     let mut bed = Bed::new();
     let mut worker = streaming(&mut bed);
     bed.confirmed();
@@ -185,10 +199,10 @@ fn a_slot_advanced_by_hand_is_refused() {
     starts_over(&mut bed, &mut worker);
 }
 
-/// Between the first look at the slot and the start of the stream lies the talk with Kafka.
+/// The worker contacts Kafka between its first read of the slot and the start of the stream.
 #[apply(test)]
 #[before_release]
-fn a_slot_advanced_while_the_worker_starts_is_refused() {
+fn a_slot_advanced_while_the_worker_starts_halts_it() {
     let mut bed = Bed::on(servers::shared_postgres(), Arc::new(Kafka::start(&[])));
     let mut worker = streaming(&mut bed);
     bed.confirmed();
@@ -203,7 +217,7 @@ fn a_slot_advanced_while_the_worker_starts_is_refused() {
     let mut worker = bed.start();
     let sessions = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()
                     AND application_name = 'outbox-tailer'";
-    eventually("the worker has looked", || (bed.value::<i64>(sessions) == 2).then_some(()));
+    eventually("the worker has connected", || (bed.value::<i64>(sessions) == 2).then_some(()));
     let looked = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()
                   AND application_name = 'outbox-tailer' AND query LIKE '%commit_lsn%'";
     eventually("the worker asks Kafka", || (bed.value::<i64>(looked) == 1).then_some(()));
@@ -213,10 +227,10 @@ fn a_slot_advanced_while_the_worker_starts_is_refused() {
     worker.refuses("gap");
 }
 
-/// Decoding sees a commit before it is visible: the position must not pass it.
+/// Decoding sees a commit before queries do, and the position must not pass it.
 #[apply(test)]
 #[before_release]
-fn a_change_that_waits_for_synchronous_replication_holds_up_the_position() {
+fn a_change_that_waits_for_synchronous_replication_holds_back_the_position() {
     let mut bed = Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     bed.settings.worker = "idle_interval_ms = 50".to_owned();
     bed.write_config();
@@ -240,7 +254,7 @@ fn a_change_that_waits_for_synchronous_replication_holds_up_the_position() {
     let after: postgres::types::PgLsn = bed.value("SELECT pg_current_wal_insert_lsn()");
     bed.sql("SET synchronous_commit = local");
     bed.sql("CREATE TABLE noise AS SELECT repeat('x', 900) FROM generate_series(1, 2000)");
-    worker.says("a change of publication");
+    worker.says("changes publication");
     let persisted = bed.positions().1;
     assert!(
         persisted <= u64::from(after),
@@ -252,9 +266,9 @@ fn a_change_that_waits_for_synchronous_replication_holds_up_the_position() {
     worker.refuses("publication");
 }
 
-/// A batch over the new limit fails as a whole; each of its events fits.
+/// A batch above the new limit fails as a whole, although each of its events fits.
 #[apply(test)]
-fn a_limit_lowered_under_the_worker_is_blamed_on_no_event() {
+fn lowering_the_size_limit_while_streaming_makes_no_event_unpublishable() {
     let mut bed = Bed::new();
     bed.settings.properties = "\"linger.ms\" = 100".to_owned();
     bed.write_config();
@@ -269,7 +283,7 @@ fn a_limit_lowered_under_the_worker_is_blamed_on_no_event() {
 }
 
 #[apply(test)]
-fn a_lost_slot_is_refused() {
+fn a_lost_slot_halts_the_worker() {
     let mut bed = Bed::with_a_slot_to_lose();
     let mut worker = streaming(&mut bed);
     bed.confirmed();
@@ -283,7 +297,7 @@ fn a_lost_slot_is_refused() {
     crate::prune::refused(&bed, "is lost (wal_removed)");
     let all = shows(&mut worker, "slot_wal_status{wal_status=\"lost\"}", |lost| lost == 1.0);
     assert!(all["slot_retained_bytes"].is_nan() && all["slot_headroom_bytes"] == 0.0, "{all:#?}");
-    // The test's own slot starts over with the worker's.
+    // The test's own slot must be recreated together with the worker's.
     bed.sql("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE NOT active");
     let ended = bed.run(&["init", "--start-over", "--from-now"]);
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
@@ -301,7 +315,7 @@ fn a_lost_slot_is_refused() {
 
 #[apply(test)]
 #[before_release]
-fn a_slot_that_was_idle_for_too_long_is_refused() {
+fn a_slot_that_was_idle_for_too_long_halts_the_worker() {
     let mut bed =
         Bed::on(Arc::new(Postgres::start(&["idle_replication_slot_timeout=1s"])), servers::shared_kafka());
     bed.exempt(EVENTS, "the test's own slot is lost as well");
@@ -319,23 +333,23 @@ fn a_slot_that_was_idle_for_too_long_is_refused() {
 
 #[apply(test)]
 #[before_release]
-fn a_slot_that_is_about_to_be_idle_for_too_long_is_told() {
+fn status_warns_before_an_idle_slot_is_invalidated() {
     let server = Postgres::start(&["idle_replication_slot_timeout=10s", "checkpoint_timeout=1d"]);
     let mut bed = Bed::on(Arc::new(server), servers::shared_kafka());
     bed.exempt(EVENTS, "the test's own slot may be lost as well");
     let mut worker = streaming(&mut bed);
     bed.confirmed();
     worker.stop();
-    eventually("status tells it", || {
+    eventually("status reports the idle slot", || {
         let ended = bed.run(&["status"]);
         let first = ended.stdout.lines().next().unwrap_or_default();
-        let told = first.starts_with("LAGGING") && first.contains("gives up the slot at its next checkpoint");
+        let told = first.starts_with("LAGGING") && first.contains("the slot at its next checkpoint");
         (told && ended.code == Some(6)).then_some(())
     });
 }
 
 #[apply(test)]
-fn a_publication_dropped_and_made_again_under_load_is_refused() {
+fn a_publication_recreated_under_load_halts_the_worker() {
     let mut bed = Bed::new();
     let worker = streaming(&mut bed);
     let load = Load::start(&bed, 2, Duration::from_millis(2));
@@ -355,10 +369,10 @@ fn a_publication_dropped_and_made_again_under_load_is_refused() {
     starts_over(&mut bed, &mut worker);
 }
 
-/// Two changes that undo each other, with rows between them that are never streamed.
+/// Changes the publication and reverts the change, with rows in between that are never streamed.
 fn changed_and_back(there: &str, back: &str) {
     let mut bed = Bed::new();
-    // Both changes come between two looks.
+    // Both changes happen between two checks of the publication.
     bed.settings.worker = "position_interval_ms = 600000".to_owned();
     bed.write_config();
     let mut worker = streaming(&mut bed);
@@ -367,9 +381,9 @@ fn changed_and_back(there: &str, back: &str) {
     bed.insert(1, 5); // never streamed
     bed.sql(&back.replace("$P", &name));
     bed.insert(1, 5);
-    eventually("what came after the change is published", || (bed.topic.count() >= 15).then_some(()));
-    assert_eq!(bed.topic.count(), 15, "what came between is not in the stream");
-    bed.terminate("walsender"); // the next session looks again
+    eventually("the events after the changes are published", || (bed.topic.count() >= 15).then_some(()));
+    assert_eq!(bed.topic.count(), 15, "the events between the changes are not streamed");
+    bed.terminate("walsender"); // the next session checks the publication
     worker.refuses("publication");
     holds(&mut bed);
     let (mut worker, said) = stays_refused(&mut bed, worker, "publication");
@@ -383,7 +397,7 @@ fn changed_and_back(there: &str, back: &str) {
 }
 
 #[apply(test)]
-fn a_publication_changed_and_changed_back_between_two_looks_is_refused() {
+fn a_publication_change_reverted_between_two_checks_halts_the_worker() {
     changed_and_back(
         "ALTER PUBLICATION $P SET (publish = 'update')",
         "ALTER PUBLICATION $P SET (publish = 'insert')",
@@ -391,7 +405,7 @@ fn a_publication_changed_and_changed_back_between_two_looks_is_refused() {
 }
 
 #[apply(test)]
-fn a_table_taken_out_and_put_in_again_between_two_looks_is_refused() {
+fn a_table_removed_and_added_between_two_checks_halts_the_worker() {
     changed_and_back(
         "ALTER PUBLICATION $P DROP TABLE outbox_event",
         "ALTER PUBLICATION $P ADD TABLE outbox_event",
@@ -399,7 +413,7 @@ fn a_table_taken_out_and_put_in_again_between_two_looks_is_refused() {
 }
 
 #[apply(test)]
-fn a_row_filter_is_refused_and_start_over_does_not_accept_it() {
+fn a_row_filter_halts_the_worker_and_start_over_does_not_accept_it() {
     let mut bed = Bed::new();
     let worker = streaming(&mut bed);
     bed.sql("ALTER TABLE outbox_event REPLICA IDENTITY FULL");
@@ -413,13 +427,13 @@ fn a_row_filter_is_refused_and_start_over_does_not_accept_it() {
     let ended = bed.run(&["init", "--start-over", "--from-now"]);
     assert_eq!(ended.code, Some(2), "{}", ended.stderr);
     assert!(ended.line().contains("row filter"), "{}", ended.stderr);
-    assert_eq!(slot_row(&mut bed), before, "a mistake changes nothing");
+    assert_eq!(slot_row(&mut bed), before, "a usage error changes nothing");
     bed.sql(&format!("ALTER PUBLICATION {name} SET TABLE outbox_event"));
     starts_over(&mut bed, &mut worker);
 }
 
 #[apply(test)]
-fn a_table_swapped_with_a_copy_is_refused() {
+fn a_table_swapped_with_a_copy_halts_the_worker() {
     let mut bed = Bed::new();
     let worker = streaming(&mut bed);
     bed.sql(
@@ -431,7 +445,7 @@ fn a_table_swapped_with_a_copy_is_refused() {
         "INSERT INTO old_outbox (order_id, revision, event_type, payload) VALUES (5, 1, 'OrderPaid', '{}')",
     );
     let (mut worker, said) = stays_refused(&mut bed, worker, "publication");
-    assert!(said.contains("another table now"), "{said}");
+    assert!(said.contains("replaced by another table"), "{said}");
     for publication in [&bed.publication.clone(), &bed.observed.clone()] {
         bed.sql(&format!("ALTER PUBLICATION {publication} SET TABLE outbox_event, old_outbox"));
     }
@@ -439,7 +453,7 @@ fn a_table_swapped_with_a_copy_is_refused() {
 }
 
 #[apply(test)]
-fn a_dropped_table_is_refused() {
+fn a_dropped_table_halts_the_worker() {
     let mut bed = Bed::new();
     bed.settings.worker = "idle_interval_ms = 100".to_owned();
     bed.write_config();
@@ -448,10 +462,10 @@ fn a_dropped_table_is_refused() {
     bed.sql("DROP TABLE outbox_event; CREATE TABLE noise AS SELECT repeat('x', 900) FROM generate_series(1, 2000)");
     let mut worker = worker;
     worker.refuses("publication");
-    // Another one of the same name is another table.
+    // A new table with the same name is still a different table.
     bed.sql(OUTBOX);
     let (mut worker, said) = stays_refused(&mut bed, worker, "publication");
-    assert!(said.contains("does not exist any more"), "{said}");
+    assert!(said.contains("no longer exists"), "{said}");
     for publication in [&bed.publication.clone(), &bed.observed.clone()] {
         bed.sql(&format!("ALTER PUBLICATION {publication} ADD TABLE outbox_event"));
     }
@@ -459,7 +473,7 @@ fn a_dropped_table_is_refused() {
 }
 
 #[apply(test)]
-fn a_renamed_key_column_is_refused_and_loses_nothing() {
+fn a_renamed_key_column_halts_the_worker_and_loses_nothing() {
     let mut bed = Bed::new();
     let mut worker = streaming(&mut bed);
     bed.sql("ALTER TABLE outbox_event RENAME order_id TO aggregateid");
@@ -469,7 +483,7 @@ fn a_renamed_key_column_is_refused_and_loses_nothing() {
     assert!(said.contains("outbox_event") && said.contains("order_id"), "{said}");
     bed.sql("ALTER TABLE outbox_event RENAME aggregateid TO order_id");
     bed.insert(1, 1);
-    // The row is in the WAL under the other name, so the configuration must know both.
+    // The WAL has the row with the other column name, so the configuration must list both.
     let (mut worker, _) = stays_refused(&mut bed, worker, "columns");
     worker.stop();
     bed.settings.outbox = format!(
@@ -484,7 +498,7 @@ fn a_renamed_key_column_is_refused_and_loses_nothing() {
 }
 
 #[apply(test)]
-fn a_deleted_position_row_is_refused() {
+fn a_deleted_position_row_halts_the_worker() {
     let mut bed = Bed::new();
     let worker = streaming(&mut bed);
     bed.confirmed();
@@ -495,14 +509,14 @@ fn a_deleted_position_row_is_refused() {
     starts_over(&mut bed, &mut worker);
 }
 
-/// The fault is the edit: nowhere else does a test write to the row.
+/// Injects the fault by editing the position row directly.
 fn raise_position(bed: &mut Bed, to: &str) {
     bed.sql(&format!("UPDATE outbox_tailer.position SET confirmed_lsn = {to}"));
 }
 
 #[apply(test)]
-fn a_position_raised_by_hand_past_what_was_asked_for_is_refused() {
-    // By the next write of the position, and by the next start check.
+fn a_position_raised_by_hand_past_the_last_write_halts_the_worker() {
+    // Both the next update of the position and the next start check detect the change.
     for ends_the_session in [false, true] {
         let mut bed = Bed::new();
         if ends_the_session {
@@ -517,14 +531,14 @@ fn a_position_raised_by_hand_past_what_was_asked_for_is_refused() {
         raise_position(&mut bed, "pg_current_wal_insert_lsn()");
         let says = if ends_the_session {
             bed.terminate("walsender");
-            "more than we have asked for"
+            "beyond the last position that this worker wrote"
         } else {
             bed.insert(1, 1);
-            "by another hand"
+            "modified externally"
         };
         let said = worker.refuses("gap");
         assert!(said.contains(says), "{said}");
-        // A new process has no memory, and remembers all the same.
+        // A new process cannot detect the change, so it relies on the stored refusal.
         eventually("the refusal is in the row", || {
             bed.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position").then_some(())
         });
@@ -539,7 +553,7 @@ fn a_position_raised_by_hand_past_what_was_asked_for_is_refused() {
 }
 
 #[apply(test)]
-fn a_position_raised_by_hand_past_the_end_of_the_wal_is_refused() {
+fn a_position_raised_by_hand_past_the_end_of_the_wal_halts_the_worker() {
     let mut bed = Bed::new();
     bed.exempt(&[Rule::PositionBehindTopic], "the position is past everything");
     let mut worker = streaming(&mut bed);
@@ -554,7 +568,7 @@ fn a_position_raised_by_hand_past_the_end_of_the_wal_is_refused() {
 
 #[apply(test)]
 #[before_release]
-fn another_server_behind_the_url_is_refused() {
+fn another_server_behind_the_url_halts_the_worker() {
     let mut bed = Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     bed.exempt(EVENTS, "the topic holds what another server committed");
     bed.exempt(POSITIONS, "the two servers' positions have nothing to do with each other");
@@ -603,7 +617,8 @@ fn another_server_behind_the_url_is_refused() {
     drop(original);
 }
 
-/// The worker refuses event `id`, which an operator then skips; everything else arrives.
+/// Checks that the worker halts at event `id`, and that all other events arrive after an operator
+/// skips it.
 fn poison(bed: &mut Bed, worker: Worker, id: &str, says: &[&str]) {
     let (worker, said) = stays_refused(bed, worker, "poison");
     for text in ["public.outbox_event", id, &format!("skip {id}")].iter().chain(says) {
@@ -614,19 +629,19 @@ fn poison(bed: &mut Bed, worker: Worker, id: &str, says: &[&str]) {
     let before = Committed { events: committed.events[..place].to_vec() };
     oracle::check(&before, &bed.topic.read());
     let (confirmed, poisoned) = (bed.positions().0, &committed.events[place]);
-    assert!(confirmed >= before.events.last().unwrap().end_lsn, "what was before it is confirmed");
+    assert!(confirmed >= before.events.last().unwrap().end_lsn, "the earlier events are confirmed");
     assert!(confirmed < poisoned.end_lsn);
 
     skips(bed, worker, id, &before.events[0].id);
 }
 
-/// An operator skips event `id`, after trying another one; everything else arrives.
+/// Checks that `skip` rejects `another` and accepts `id`, and that all other events then arrive.
 fn skips(bed: &mut Bed, mut worker: Worker, id: &str, another: &str) {
     bed.refusal_is_recorded();
     let other = bed.run(&["skip", another]);
     assert_eq!(other.code, Some(2), "{}", other.stderr);
     assert!(other.line().contains(id), "{}", other.stderr);
-    assert!(worker.logged("checking again").is_empty());
+    assert!(worker.logged("whether the worker can resume").is_empty());
     let skipped = bed.run(&["skip", id, "--reason", "a test"]);
     assert_eq!(skipped.code, Some(0), "{}", skipped.stderr);
     bed.given_up.insert(id.to_owned());
@@ -645,7 +660,7 @@ fn skips(bed: &mut Bed, mut worker: Worker, id: &str, another: &str) {
     worker.stop();
 }
 
-/// A row whose payload is about 200 kB that do not compress; gives its id.
+/// Inserts a row with an incompressible payload of about 200 kB, and returns its id.
 pub fn insert_large(bed: &mut Bed) -> String {
     bed.value(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload)
@@ -663,21 +678,21 @@ pub fn small_limit(properties: &str) -> Bed {
 }
 
 #[apply(test)]
-fn an_oversized_payload_is_refused_and_skipped() {
+fn an_oversized_payload_halts_the_worker_until_it_is_skipped() {
     let mut bed = small_limit("");
     let worker = streaming(&mut bed);
     bed.insert(1, 5);
     let id = insert_large(&mut bed);
     bed.insert(1, 5);
     bed.insert(2, 5);
-    let says = ["key 2", "max.message.bytes is 100000", "message.max.bytes is 1004096", "record takes 200"];
+    let says = ["key 2", "max.message.bytes is 100000", "message.max.bytes is 1004096", "too large (200"];
     poison(&mut bed, worker, &id, &says);
 }
 
-/// Compressed, it might have fitted: only the broker can tell. What it acknowledged before that is
-/// persisted, so that a restart repeats nothing.
+/// With compression, only the broker can determine whether the record fits. The position covers the
+/// events that it acknowledged earlier, so a restart duplicates nothing.
 #[apply(test)]
-fn a_payload_that_only_the_broker_can_refuse_is_refused_and_skipped() {
+fn a_payload_that_only_the_broker_rejects_halts_the_worker_until_it_is_skipped() {
     let mut bed = small_limit("\"compression.type\" = \"lz4\"");
     let mut worker = streaming(&mut bed);
     bed.confirmed();
@@ -687,7 +702,7 @@ fn a_payload_that_only_the_broker_can_refuse_is_refused_and_skipped() {
     bed.insert(1, 5);
     bed.insert(2, 5);
     let said = worker.refuses("poison");
-    for text in ["public.outbox_event", "key 2", "the broker refuses its 200", &format!("skip {id}")] {
+    for text in ["public.outbox_event", "key 2", "rejected the record (200", &format!("skip {id}")] {
         assert!(said.contains(text), "{text:?} is not in {said}");
     }
     let published = bed.topic.read().len();
@@ -699,7 +714,7 @@ fn a_payload_that_only_the_broker_can_refuse_is_refused_and_skipped() {
     let found = findings(&bed, &[]);
     assert!(found.iter().any(|found| found["commands"][0] == skip), "{found:#?}");
     holds(&mut bed);
-    assert_eq!(bed.topic.read().len(), published, "the restart repeated something");
+    assert_eq!(bed.topic.read().len(), published, "the restart duplicated events");
     let committed = bed.committed();
     let poisoned = committed.events.iter().find(|e| e.id == id).unwrap();
     assert!(bed.positions().1 < poisoned.end_lsn);
@@ -710,9 +725,9 @@ fn a_payload_that_only_the_broker_can_refuse_is_refused_and_skipped() {
     skips(&mut bed, worker, &id, &committed.events[0].id);
 }
 
-/// The other remedy: the order of its key holds, although the event was refused at first.
+/// Raising the limit is the alternative to `skip`, and preserves the order of the key.
 #[apply(test)]
-fn a_refused_payload_is_published_in_order_once_the_topic_takes_it() {
+fn a_rejected_payload_is_published_in_order_after_the_limit_is_raised() {
     let mut bed = small_limit("\"compression.type\" = \"lz4\"");
     let mut worker = streaming(&mut bed);
     insert_large(&mut bed);
@@ -722,10 +737,10 @@ fn a_refused_payload_is_published_in_order_once_the_topic_takes_it() {
     worker.stop();
     let before = bed.topic.count();
     bed.topic.set("max.message.bytes", "1000000");
-    // The broker may go by the new limit a moment after it was set.
-    let mut worker = eventually("the topic takes it", || {
+    // The broker may apply the new limit a moment after it was set.
+    let mut worker = eventually("the topic accepts the event", || {
         let mut worker = bed.streaming();
-        let is_refused = eventually("one or the other", || match worker.logged("refused: ").len() {
+        let is_refused = eventually("the worker publishes or halts", || match worker.logged("refused: ").len() {
             0 => (bed.topic.count() > before).then_some(false),
             _ => Some(true),
         });
@@ -740,7 +755,7 @@ fn a_refused_payload_is_published_in_order_once_the_topic_takes_it() {
 }
 
 #[apply(test)]
-fn a_null_key_is_refused_and_skipped() {
+fn a_null_key_halts_the_worker_until_it_is_skipped() {
     let table = OUTBOX.replace("order_id bigint NOT NULL", "order_id bigint");
     let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), &table, &[]);
     let worker = streaming(&mut bed);
@@ -748,13 +763,13 @@ fn a_null_key_is_refused_and_skipped() {
         "INSERT INTO outbox_event (revision, event_type, payload) VALUES (1, 'OrderPaid', '{}') RETURNING event_id::text",
     );
     bed.insert(1, 5);
-    poison(&mut bed, worker, &id, &["key NULL", "its key is NULL"]);
+    poison(&mut bed, worker, &id, &["key NULL", "key is NULL"]);
 }
 
-/// Two tables share the topic; of one the time of the commit counts, which the broker finds too old.
-/// It refuses the batch, and does not say for whom.
+/// Two tables share a topic, and one uses the commit time as the timestamp, which the broker finds
+/// too old. The broker rejects the whole batch without naming the record.
 #[apply(test)]
-fn of_a_batch_with_one_invalid_record_that_event_is_blamed() {
+fn the_invalid_event_in_a_rejected_batch_is_identified() {
     let late = OUTBOX.replace("outbox_event (", "late (").replace("outbox_order_revision_key", "late_key");
     let limit = [("message.timestamp.before.max.ms", "8000")];
     let tables = format!("{OUTBOX}; {late}");
@@ -765,7 +780,8 @@ fn of_a_batch_with_one_invalid_record_that_event_is_blamed() {
     bed.write_config();
     bed.init();
     let mut worker = bed.delivering(1);
-    // It sleeps until the commit is too old, and then sends the three transactions as one batch.
+    // Suspend the worker until the commit is too old. It then sends the three transactions as one
+    // batch.
     worker.signal("STOP");
     bed.insert(1, 5);
     let insert =
@@ -776,15 +792,15 @@ fn of_a_batch_with_one_invalid_record_that_event_is_blamed() {
     eventually("the commit is too old", || (committed.elapsed() > Duration::from_secs(9)).then_some(()));
     worker.signal("CONT");
     let said = worker.refuses("poison");
-    for text in ["public.late", "key 1", "it is too old for the topic", &format!("skip {id}")] {
+    for text in ["public.late", "key 1", "too old for the topic", &format!("skip {id}")] {
         assert!(said.contains(text), "{text:?} is not in {said}");
     }
-    assert_eq!(bed.topic.count(), 6, "what was before it is published, what was after it is not");
+    assert_eq!(bed.topic.count(), 6, "only the events before it are published");
     let first = bed.committed().events[0].id.clone();
     skips(&mut bed, worker, &id, &first);
 }
 
-/// `skip` goes by what the row says.
+/// `skip` depends on the refusal in the position row.
 #[apply(test)]
 fn a_refusal_that_could_not_be_recorded_is_recorded_later() {
     let table = OUTBOX.replace("order_id bigint NOT NULL", "order_id bigint");
@@ -801,7 +817,7 @@ fn a_refusal_that_could_not_be_recorded_is_recorded_later() {
     let row = "INSERT INTO outbox_event (revision, event_type, payload) VALUES (1, 'OrderPaid', '{}') RETURNING event_id::text";
     let id: String = bed.value(row);
     worker.refuses("poison");
-    worker.says("cannot record the refusal");
+    worker.says("could not record the refusal");
     let early = bed.run(&["skip", &id]);
     assert_eq!(early.code, Some(2), "{}", early.stderr);
     bed.sql("DROP TRIGGER not_now ON outbox_tailer.position");
@@ -813,7 +829,7 @@ fn a_refusal_that_could_not_be_recorded_is_recorded_later() {
     skips(&mut bed, worker, &id, &first);
 }
 
-/// The messages of a topic that is not the one where the earlier events went.
+/// Checks that a new topic receives new events, and none of the `known` ones.
 fn only_what_is_new(bed: &mut Bed, worker: &mut Worker, known: &HashMap<String, ()>) {
     bed.insert(1, 5);
     bed.insert(3, 5);
@@ -831,14 +847,14 @@ fn known(bed: &mut Bed) -> HashMap<String, ()> {
 
 #[apply(test)]
 #[before_release]
-fn another_kafka_cluster_is_refused_until_it_is_accepted() {
+fn another_kafka_cluster_halts_the_worker_until_it_is_accepted() {
     let mut bed = Bed::new();
     bed.exempt(EVENTS, "they are in two topics");
     let mut worker = streaming(&mut bed);
     bed.confirmed();
     let known = known(&mut bed);
     let ended = bed.run(&["init", "--accept-kafka"]);
-    assert_eq!(ended.code, Some(2), "a worker at work must be stopped first: {}", ended.stderr);
+    assert_eq!(ended.code, Some(2), "a running worker must be stopped first: {}", ended.stderr);
     worker.stop();
     bed.kafka = Arc::new(Kafka::start(&[]));
     bed.brokers = bed.kafka.brokers();
@@ -855,9 +871,9 @@ fn another_kafka_cluster_is_refused_until_it_is_accepted() {
 }
 
 #[apply(test)]
-fn a_topic_made_again_with_fewer_partitions_is_refused() {
+fn a_topic_recreated_with_fewer_partitions_halts_the_worker() {
     let mut bed = Bed::new();
-    bed.exempt(EVENTS, "what was in the topic goes with it");
+    bed.exempt(EVENTS, "the records are deleted with the topic");
     let mut worker = streaming(&mut bed);
     bed.confirmed();
     let known = known(&mut bed);
@@ -867,7 +883,7 @@ fn a_topic_made_again_with_fewer_partitions_is_refused() {
     bed.topic = Topic::create(&bed.topic.brokers, &bed.topic.name, 3, &[]);
     let worker = bed.start();
     let (mut worker, said) = stays_refused(&mut bed, worker, "kafka");
-    assert!(said.contains("3 partitions") && said.contains("over 6"), "{said}");
+    assert!(said.contains("3 partitions") && said.contains("recorded 6"), "{said}");
     worker.stop();
     let ended = bed.run(&["init", "--accept-kafka"]);
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
@@ -876,7 +892,7 @@ fn a_topic_made_again_with_fewer_partitions_is_refused() {
 }
 
 #[apply(test)]
-fn a_topic_that_has_grown_keeps_its_placement() {
+fn keys_keep_their_partitions_when_partitions_are_added() {
     let mut bed = Bed::new();
     bed.init();
     let mut worker = bed.streaming();
@@ -887,13 +903,13 @@ fn a_topic_that_has_grown_keeps_its_placement() {
     bed.arrived();
     worker.stop();
     worker = bed.streaming();
-    let said = worker.says("the topic has grown");
+    let said = worker.says("partitions were added");
     assert_eq!(
         (&said["level"], &said["partitions"], &said["recorded"]),
         (&"WARN".into(), &12.into(), &6.into())
     );
     insert(&mut bed);
-    // The check says that no key has moved.
+    // This also checks that no key has changed partition.
     let (messages, verdict) = bed.arrived();
     assert_eq!((messages.len(), verdict.repeats), (300, 0));
     assert!(messages.iter().all(|m| m.partition < 6));
@@ -903,7 +919,7 @@ fn a_topic_that_has_grown_keeps_its_placement() {
 }
 
 #[apply(test)]
-fn rows_written_under_another_name_are_not_published_before_somebody_looks() {
+fn rows_written_under_another_table_name_halt_the_worker() {
     let replaced = "BEGIN; ALTER TABLE outbox_event RENAME TO archive;
         CREATE TABLE outbox_event (LIKE archive INCLUDING ALL); COMMIT";
     let moved = "CREATE SCHEMA attic; ALTER TABLE outbox_event SET SCHEMA attic";
@@ -911,14 +927,14 @@ fn rows_written_under_another_name_are_not_published_before_somebody_looks() {
         let mut bed = Bed::new();
         bed.exempt(
             &[EVENTS, POSITIONS].concat(),
-            "what was written under the other name was never to come, and recover makes a slot",
+            "rows written under the other name are not streamed, and recover creates a slot",
         );
         bed.init();
         let mut worker = bed.streaming();
         bed.insert(1, 1);
         bed.topic.wait_for_count(1);
         bed.sql(away);
-        // One transaction, which no look at the catalogs interrupts.
+        // One transaction, so that no check of the catalogs can interrupt it.
         bed.sql(&format!(
             "INSERT INTO {name} (order_id, revision, event_type, payload)
              SELECT 2, n, 'Old', '{{}}' FROM generate_series(1, 50) n"
@@ -927,7 +943,7 @@ fn rows_written_under_another_name_are_not_published_before_somebody_looks() {
         assert!(said.contains("recover"), "{said}");
         assert_eq!(bed.topic.count(), 1);
         let recorded = "SELECT refusal IS NOT NULL FROM outbox_tailer.position";
-        eventually("the refusal is on record", || bed.value::<bool>(recorded).then_some(()));
+        eventually("the refusal is recorded", || bed.value::<bool>(recorded).then_some(()));
         let publication = bed.publication.clone();
         let back = if name == "archive" {
             format!("ALTER PUBLICATION {publication} SET TABLE outbox_event")
@@ -946,14 +962,14 @@ fn rows_written_under_another_name_are_not_published_before_somebody_looks() {
 }
 
 #[apply(test)]
-fn rows_written_under_another_name_and_deleted_can_be_given_up() {
+fn deleted_rows_written_under_another_table_name_can_be_accepted_as_a_gap() {
     let mut bed = Bed::new();
-    bed.exempt(EVENTS, "what was written under the other name was never to come");
+    bed.exempt(EVENTS, "rows written under the other name are not streamed");
     bed.init();
     let mut worker = bed.streaming();
     bed.insert(1, 1);
     bed.topic.wait_for_count(1);
-    // One transaction: no look at the catalogs sees another name.
+    // One transaction, so that no check of the catalogs sees the other name.
     bed.sql(
         "BEGIN; ALTER TABLE outbox_event RENAME TO attic;
          INSERT INTO attic (order_id, revision, event_type, payload) VALUES (2, 1, 'Old', '{}');
@@ -962,7 +978,7 @@ fn rows_written_under_another_name_and_deleted_can_be_given_up() {
     bed.insert(3, 2);
     worker.refuses("publication");
     let recorded = "SELECT refusal IS NOT NULL FROM outbox_tailer.position";
-    eventually("the refusal is on record", || bed.value::<bool>(recorded).then_some(()));
+    eventually("the refusal is recorded", || bed.value::<bool>(recorded).then_some(()));
     let named = bed.run(&["recover", "--wait", "100"]);
     assert!(named.code == Some(2) && named.line().contains("`outbox-tailer accept-gap`"), "{named:?}");
     bed.does(&["accept-gap", "--wait", "100"]);

@@ -1,4 +1,5 @@
-//! One event that cannot be published, and all the others that can.
+//! `on_poison` parks or dead-letters an unpublishable event, so that the other events can be
+//! published.
 
 use serde_json::Value;
 
@@ -8,7 +9,8 @@ use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::worker::Worker;
 
-/// Its topic takes 100,000 bytes. `properties`: with compression only the broker can tell what is too large.
+/// Starts a worker whose topic accepts 100,000 bytes. If `properties` enables compression, only the
+/// broker can detect an oversized record.
 fn bed(on_poison: &str, properties: &str) -> (Bed, Worker) {
     let mut bed = small_limit(properties);
     sets_aside(&mut bed, on_poison);
@@ -18,7 +20,7 @@ fn bed(on_poison: &str, properties: &str) -> (Bed, Worker) {
     (bed, worker)
 }
 
-/// Without `init`.
+/// Configures `on_poison`, without running `init`.
 pub fn sets_aside(bed: &mut Bed, on_poison: &str) {
     let topic = &bed.topic.name;
     bed.settings.outbox =
@@ -27,10 +29,10 @@ pub fn sets_aside(bed: &mut Bed, on_poison: &str) {
         bed.settings.outbox += &format!("dead_letter_topic = '{topic}.dead'\n");
     }
     bed.write_config();
-    bed.exempt(&[Rule::PositionBehindTopic], "the position passes what is set aside");
+    bed.exempt(&[Rule::PositionBehindTopic], "the position passes quarantined events");
 }
 
-/// What `parked --json` lists.
+/// Returns the output of `parked --json`.
 fn listed(bed: &Bed) -> Vec<Value> {
     let listed = bed.run(&["parked", "--json"]);
     assert_eq!(listed.code, Some(0), "{}", listed.stderr);
@@ -51,7 +53,7 @@ fn parks_and_delivers(properties: &str) {
     let id = insert_large(&mut bed);
     bed.insert(2, 2);
     bed.insert(1, 3);
-    eventually("the other key goes on", || (of_key(&bed, "1") == 5).then_some(()));
+    eventually("the other key continues", || (of_key(&bed, "1") == 5).then_some(()));
     eventually("the position passes them", || (listed(&bed).len() == 3).then_some(()));
     assert_eq!(listed(&bed)[0]["event_id"], id);
     assert!(listed(&bed)[0]["why"].as_str().unwrap().contains("100000"), "{:?}", listed(&bed));
@@ -60,17 +62,17 @@ fn parks_and_delivers(properties: &str) {
     let mut worker = bed.streaming();
     bed.insert(2, 1);
     bed.insert(1, 1);
-    eventually("the other key goes on", || (of_key(&bed, "1") == 6).then_some(()));
+    eventually("the other key continues", || (of_key(&bed, "1") == 6).then_some(()));
     eventually("its key still waits", || (listed(&bed).len() == 4).then_some(()));
-    assert_eq!(of_key(&bed, "2"), 1, "what lies before the event has gone its way");
+    assert_eq!(of_key(&bed, "2"), 1, "the earlier event of the key is published");
 
     let in_vain = bed.run(&["parked", "--retry"]);
     assert!(in_vain.code == Some(3) && in_vain.stdout.starts_with("4 parked\n"), "{in_vain:#?}");
     bed.topic.set("max.message.bytes", "1000000");
-    // The broker may go by the new limit a moment after it was set.
+    // The broker may apply the new limit a moment after it was set.
     eventually("it is delivered", || {
         let tried = bed.run(&["parked", "--retry", "2"]);
-        (tried.stdout.contains("nothing is set aside")).then_some(())
+        (tried.stdout.contains("no events are parked")).then_some(())
     });
     bed.insert(2, 2);
     bed.arrived();
@@ -84,11 +86,11 @@ fn a_parked_key_waits_and_is_delivered_in_order_once_it_can_be() {
 }
 
 #[apply(test)]
-fn what_only_the_broker_refuses_is_parked_likewise() {
+fn an_event_that_only_the_broker_rejects_is_parked() {
     parks_and_delivers("\"compression.type\" = \"lz4\"");
 }
 
-/// More than is read at a time; a kill amid the delivery inverts nothing.
+/// The queue spans several batches, and a kill during the retry must not reorder it.
 #[apply(test)]
 fn a_long_queue_behind_a_parked_event_is_delivered_in_order() {
     let (mut bed, mut worker) = bed("park_key", "");
@@ -97,7 +99,7 @@ fn a_long_queue_behind_a_parked_event_is_delivered_in_order() {
         bed.insert(2, 500);
     }
     bed.insert(1, 3);
-    eventually("the other key goes on", || (of_key(&bed, "1") == 5).then_some(()));
+    eventually("the other key continues", || (of_key(&bed, "1") == 5).then_some(()));
     eventually("they are parked", || (listed(&bed).len() == 3001).then_some(()));
     bed.topic.set("max.message.bytes", "1000000");
     eventually("a part of them is delivered", || {
@@ -107,24 +109,24 @@ fn a_long_queue_behind_a_parked_event_is_delivered_in_order() {
     worker.kill();
     let mut worker = bed.streaming();
     bed.insert(2, 10);
-    eventually("the next worker goes on with it", || listed(&bed).is_empty().then_some(()));
+    eventually("the next worker finishes the retry", || listed(&bed).is_empty().then_some(()));
     bed.arrived();
     bed.confirmed();
     worker.stop();
 }
 
 #[apply(test)]
-fn a_parked_event_that_is_given_up_lets_its_key_go_on() {
+fn giving_up_a_parked_event_releases_its_key() {
     let (mut bed, mut worker) = bed("park_key", "");
     let id = insert_large(&mut bed);
     bed.insert(2, 3);
     eventually("they are parked", || (listed(&bed).len() == 4).then_some(()));
     bed.mistakes(&["parked", "--give-up", "nothing"], &["event nothing is not parked"]);
-    bed.mistakes(&["parked", "--retry", "nothing"], &["no event of key nothing is parked"]);
+    bed.mistakes(&["parked", "--retry", "nothing"], &["no event with key nothing is parked"]);
     bed.given_up.insert(id.clone());
-    bed.log_in_as("postgres"); // who may write to the audit table
+    bed.log_in_as("postgres"); // this role may write to the audit table
     let given_up = bed.run(&["parked", "--give-up", &id, "--reason", "a test"]);
-    assert!(given_up.code == Some(0) && given_up.stdout == "nothing is set aside\n", "{given_up:#?}");
+    assert!(given_up.code == Some(0) && given_up.stdout == "no events are parked or dead-lettered\n", "{given_up:#?}");
     let audit = "SELECT detail->>'event_id' FROM outbox_tailer.audit WHERE action = 'skip' AND detail->>'reason' = 'a test'";
     assert_eq!(bed.value::<String>(audit), id);
     bed.others_arrived();
@@ -153,12 +155,12 @@ fn becomes_a_dead_letter(properties: &str) {
 }
 
 #[apply(test)]
-fn a_dead_letter_has_the_event_and_says_why_and_its_key_goes_on() {
+fn a_dead_letter_has_the_event_and_the_reason_and_its_key_continues() {
     becomes_a_dead_letter("");
 }
 
 #[apply(test)]
-fn what_only_the_broker_refuses_becomes_a_dead_letter_likewise() {
+fn an_event_that_only_the_broker_rejects_becomes_a_dead_letter() {
     becomes_a_dead_letter("\"compression.type\" = \"lz4\"");
 }
 
@@ -180,12 +182,12 @@ fn a_dead_letter_that_is_too_large_itself_says_where_its_value_is() {
     eventually("it is kept", || listed(&bed).iter().any(|event| event["kept"] == true).then_some(()));
     bed.log_in_as("postgres");
     let given_up = bed.run(&["parked", "--give-up", &id]);
-    assert!(given_up.code == Some(0) && given_up.stdout == "nothing is set aside\n", "{given_up:#?}");
+    assert!(given_up.code == Some(0) && given_up.stdout == "no events are parked or dead-lettered\n", "{given_up:#?}");
     worker.stop();
 }
 
 #[apply(test)]
-fn more_than_the_limit_stops_the_stream() {
+fn exceeding_the_quarantine_limit_halts_the_worker() {
     let (mut bed, mut worker) = bed("park_key", "");
     worker.stop();
     bed.settings.worker = "set_aside_max_events = 1".to_owned();
@@ -195,14 +197,14 @@ fn more_than_the_limit_stops_the_stream() {
     bed.insert(2, 1);
     let said = worker.refuses("poison");
     let limit = "worker.set_aside_max_events is 1,";
-    assert!(said.contains("an earlier event of its key waits") && said.contains(limit), "{said}");
+    assert!(said.contains("with the same key is parked") && said.contains(limit), "{said}");
     bed.topic.set("max.message.bytes", "1000000");
-    eventually("there is room again", || (bed.run(&["parked", "--retry"]).code == Some(0)).then_some(()));
+    eventually("the quarantine has space again", || (bed.run(&["parked", "--retry"]).code == Some(0)).then_some(()));
     bed.arrived();
     worker.stop();
 }
 
-/// Two events of key 2 are parked, and the worker is gone.
+/// Parks two events of key 2 and stops the worker.
 fn with_parked() -> Bed {
     let (mut bed, mut worker) = bed("park_key", "");
     insert_large(&mut bed);
@@ -215,7 +217,7 @@ fn with_parked() -> Bed {
 }
 
 #[apply(test)]
-fn recover_leaves_alone_what_is_parked_and_parks_what_comes_behind_it() {
+fn recover_keeps_parked_events_and_parks_later_events_of_their_keys() {
     let mut bed = with_parked();
     bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");
     bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot));
@@ -223,13 +225,13 @@ fn recover_leaves_alone_what_is_parked_and_parks_what_comes_behind_it() {
     bed.insert(2, 2);
     let said = bed.run(&["recover"]);
     assert!(said.code == Some(0) && said.stdout.contains("published 2 events"), "{said:#?}");
-    assert!(said.stdout.contains("parked 2 events behind earlier ones of their keys"), "{said:#?}");
+    assert!(said.stdout.contains("parked 2 events behind"), "{said:#?}");
     assert_eq!((listed(&bed).len(), of_key(&bed, "2")), (4, 0));
 
     bed.topic.set("max.message.bytes", "1000000");
     let mut worker = bed.streaming();
     eventually("they are delivered", || {
-        bed.run(&["parked", "--retry"]).stdout.contains("nothing is set aside").then_some(())
+        bed.run(&["parked", "--retry"]).stdout.contains("no events are parked").then_some(())
     });
     bed.insert(2, 1);
     let rows = "SELECT event_id::text FROM outbox_event ORDER BY order_id, revision";
@@ -253,22 +255,22 @@ fn recover_parks_a_new_event_that_cannot_be_published() {
     bed.insert(2, 2);
     let said = bed.run(&["recover"]);
     assert!(said.code == Some(0) && said.stdout.contains("published 2 events"), "{said:#?}");
-    assert!(said.stdout.contains("parked 1 events that cannot be published"), "{said:#?}");
-    assert!(said.stdout.contains("parked 2 events behind earlier ones of their keys"), "{said:#?}");
+    assert!(said.stdout.contains("parked 1 event that cannot be published"), "{said:#?}");
+    assert!(said.stdout.contains("parked 2 events behind"), "{said:#?}");
     let waiting = listed(&bed);
     assert!(waiting.len() == 3 && waiting[0]["event_id"] == id, "{waiting:?}");
     assert!(waiting[0]["why"].as_str().unwrap().contains("100000"), "{waiting:?}");
     bed.topic.set("max.message.bytes", "1000000");
     let mut worker = bed.streaming();
     eventually("they are delivered", || {
-        bed.run(&["parked", "--retry"]).stdout.contains("nothing is set aside").then_some(())
+        bed.run(&["parked", "--retry"]).stdout.contains("no events are parked").then_some(())
     });
     assert_eq!(of_key(&bed, "2"), 3);
     worker.stop();
 }
 
 #[apply(test)]
-fn who_would_take_the_outbox_away_is_told_what_is_parked() {
+fn drop_check_and_status_report_parked_events() {
     let mut bed = with_parked();
     let told = bed.run(&["drop"]);
     assert!(told.code == Some(3) && told.stderr.contains("2 events are parked"), "{told:#?}");
@@ -285,7 +287,7 @@ fn who_would_take_the_outbox_away_is_told_what_is_parked() {
 }
 
 #[apply(test)]
-fn a_worker_that_is_to_set_aside_says_which_table_is_missing() {
+fn on_poison_without_the_quarantine_table_is_a_configuration_error() {
     let mut bed = small_limit("");
     bed.init();
     let topic = &bed.topic.name;

@@ -1,4 +1,5 @@
-//! Changes of the publication that change nothing.
+//! After a publication change, the worker checks the WAL and halts only if rows were excluded from
+//! the stream.
 
 use std::sync::Arc;
 
@@ -6,13 +7,13 @@ use crate::support::bed::{Bed, EVENTS, POSITIONS};
 use crate::support::eventually;
 use crate::support::servers::{Postgres, shared_kafka, shared_postgres};
 
-/// Makes the worker look at the publication: its position moves.
+/// Writes WAL, so that the worker moves its position and therefore checks the publication.
 fn noise(bed: &mut Bed) {
     bed.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))");
 }
 
 #[apply(test)]
-fn a_publication_that_is_set_to_what_it_is_stops_nobody() {
+fn a_change_that_excludes_no_row_does_not_halt_the_worker() {
     let mut bed = Bed::new();
     bed.init();
     let mut worker = bed.streaming();
@@ -22,13 +23,13 @@ fn a_publication_that_is_set_to_what_it_is_stops_nobody() {
     let changes = [
         format!("ALTER PUBLICATION {publication} SET (publish = 'insert')"),
         format!("ALTER PUBLICATION {publication} OWNER TO {role}"),
-        // One after the other, with nothing written between.
+        // The loop adds the table again at once, with no row written in between.
         format!("ALTER PUBLICATION {publication} DROP TABLE outbox_event"),
     ];
     for (change, n) in changes.iter().zip(1i64..) {
         bed.insert(n, 3);
         bed.insert_many(n, 500);
-        worker.signal("STOP"); // or it may look in between
+        worker.signal("STOP"); // keeps it from checking in between
         bed.sql(change);
         if change.contains("DROP") {
             bed.sql(&format!("ALTER PUBLICATION {publication} ADD TABLE outbox_event"));
@@ -36,8 +37,8 @@ fn a_publication_that_is_set_to_what_it_is_stops_nobody() {
         worker.signal("CONT");
         bed.insert(n, 3);
         noise(&mut bed);
-        eventually("it has looked into the log", || {
-            (worker.logged("no row was left out").len() == n as usize).then_some(())
+        eventually("the worker has checked the WAL", || {
+            (worker.logged("no row was excluded").len() == n as usize).then_some(())
         });
     }
     bed.insert(9, 1);
@@ -49,15 +50,15 @@ fn a_publication_that_is_set_to_what_it_is_stops_nobody() {
 }
 
 #[apply(test)]
-fn a_row_that_was_missed_while_the_publication_was_changed_and_changed_back_is_told() {
+fn a_row_excluded_by_a_reverted_change_is_reported() {
     let mut bed = Bed::new();
-    bed.exempt(POSITIONS, "recover makes a slot, and then writes the position");
+    bed.exempt(POSITIONS, "recover creates a slot, and then writes the position");
     bed.observe_from_here();
     bed.does(&["init", "--wait", "100"]);
     let mut worker = bed.streaming();
     bed.insert(1, 3);
     let publication = bed.publication.clone();
-    worker.signal("STOP"); // or it may look in between
+    worker.signal("STOP"); // keeps it from checking in between
     bed.sql(&format!("ALTER PUBLICATION {publication} DROP TABLE outbox_event"));
     bed.insert(2, 1);
     bed.sql(&format!("ALTER PUBLICATION {publication} ADD TABLE outbox_event"));
@@ -65,22 +66,22 @@ fn a_row_that_was_missed_while_the_publication_was_changed_and_changed_back_is_t
     bed.insert(1, 3);
     noise(&mut bed);
     worker.refuses("publication");
-    assert_eq!(worker.says("has left rows out")["rows"], 1);
+    assert_eq!(worker.says("excluded outbox rows")["rows"], 1);
     bed.does(&["recover", "--wait", "100"]);
     bed.arrived();
     worker.stop();
 }
 
 #[apply(test)]
-fn what_a_transaction_wrote_meanwhile_and_commits_later_is_missed_too() {
+fn a_row_written_during_a_change_and_committed_later_is_detected() {
     let mut bed = Bed::new();
-    bed.exempt(POSITIONS, "recover makes a slot, and then writes the position");
+    bed.exempt(POSITIONS, "recover creates a slot, and then writes the position");
     bed.observe_from_here();
     bed.does(&["init", "--wait", "100"]);
     let mut worker = bed.streaming();
     let publication = bed.publication.clone();
     let mut late = bed.connect();
-    worker.signal("STOP"); // or it may look in between
+    worker.signal("STOP"); // keeps it from checking in between
     bed.sql(&format!("ALTER PUBLICATION {publication} SET (publish = 'update')"));
     late.batch_execute(
         "BEGIN; INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (7, 1, 'Late', '{}')",
@@ -88,9 +89,10 @@ fn what_a_transaction_wrote_meanwhile_and_commits_later_is_missed_too() {
     .unwrap();
     bed.sql(&format!("ALTER PUBLICATION {publication} SET (publish = 'insert')"));
     worker.signal("CONT");
-    // Without another row before it: the server remembers for that one how the table is published.
+    // No other row may come first, because the server would cache from it how the table is
+    // published.
     noise(&mut bed);
-    worker.says("a transaction that has written to the outbox before that is still open");
+    worker.says("before the change is still open");
     late.batch_execute("COMMIT").unwrap();
     worker.refuses("publication");
     bed.does(&["recover", "--wait", "100"]);
@@ -99,7 +101,7 @@ fn what_a_transaction_wrote_meanwhile_and_commits_later_is_missed_too() {
 }
 
 #[apply(test)]
-fn a_change_that_is_undone_before_the_next_start_stays_refused() {
+fn a_change_that_is_undone_before_the_next_start_still_halts_the_worker() {
     let mut bed = Bed::with(
         shared_postgres(),
         shared_kafka(),
@@ -108,22 +110,22 @@ fn a_change_that_is_undone_before_the_next_start_stays_refused() {
          CREATE TABLE first PARTITION OF outbox_event FOR VALUES FROM (0) TO (100)",
         &[],
     );
-    bed.exempt(EVENTS, "a row that is in no log is not seen by the test's own slot, either");
+    bed.exempt(EVENTS, "the test's own slot does not see unlogged rows either");
     bed.init();
     let mut worker = bed.streaming();
     bed.insert(1, 1);
     bed.topic.wait_for_count(1);
-    // While the worker cannot look any more, everything is put back.
+    // The change is reverted before the worker can check it again.
     bed.sql("ALTER TABLE first SET UNLOGGED");
     bed.insert(1, 1);
-    worker.says("looking into the log");
+    worker.says("checking the WAL");
     bed.sql("ALTER TABLE first SET LOGGED");
     worker.refuses("publication");
     worker.stop();
 }
 
 #[apply(test)]
-fn without_a_free_slot_for_a_look_into_the_log_a_change_is_refused() {
+fn without_a_free_slot_to_check_the_wal_a_change_halts_the_worker() {
     let server = Arc::new(Postgres::start(&["wal_level=logical", "max_replication_slots=2"]));
     let mut bed = Bed::on(server, shared_kafka());
     bed.does(&["init", "--wait", "100"]);

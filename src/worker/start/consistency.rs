@@ -30,7 +30,7 @@ pub(crate) async fn verify(
     let mut log = Throttle::default();
     let warn = |text: &str| {
         if log.allows("") {
-            let text = format!("PostgreSQL says: {text}");
+            let text = format!("PostgreSQL sent a notice: {text}");
             tracing::warn!(ready = false, "{text}");
             board.enter(State::Blocked, &text);
         }

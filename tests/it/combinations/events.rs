@@ -15,12 +15,12 @@ const KEYS: usize = 4;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Ordinary,
-    /// So close to the size limit that it may be on either side.
+    /// The record is so close to the size limit that it might be accepted or rejected.
     NearLimit,
-    /// Above the limit until that is raised, also when compressed.
+    /// The record exceeds the size limit, even when compressed, until the limit is raised.
     TooLarge,
     NullKey,
-    /// Its payload has a byte for which WIN1252 has no character.
+    /// The payload has a byte for which WIN1252 has no character.
     NotUtf8,
 }
 

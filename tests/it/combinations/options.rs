@@ -20,7 +20,7 @@ const VALUES: [&[&str]; 8] = [
 pub struct Options {
     pub delivery: &'static str,
     pub on_poison: &'static str,
-    /// Follows the test's name in `topic`.
+    /// The suffix that follows the test's name in `topic`.
     pub topic_suffix: &'static str,
     pub payload_format: &'static str,
     pub encoding: &'static str,

@@ -1,4 +1,5 @@
-//! One configuration: an application that writes, an operator who follows the manual, and the final comparison.
+//! Runs one configuration: an application writes, an operator follows the manual, and the topics
+//! are checked at the end.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::{Duration, Instant};
@@ -13,7 +14,7 @@ use crate::support::oracle::{self, Committed, Message, Reader, Topic};
 use crate::support::worker::{self, Ended, Worker};
 use crate::support::{eventually, poll, servers};
 
-/// An event that is not accounted for after this time is lost, or the worker hangs.
+/// If an event is not accounted for after this time, it is lost or the worker hangs.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 const PARTITIONS: i32 = 3;
 
@@ -33,7 +34,7 @@ const STEPS: [Step; 5] = [Step::Kill, Step::Restart, Step::RaiseLimit, Step::Bac
 const PARKING_STEPS: [Step; 3] = [Step::Retry, Step::KillDuringRetry, Step::GiveUp];
 
 pub struct Scenario {
-    /// Declared before `bed`, which drops its slot.
+    /// This field comes first so that the worker is dropped before the environment drops its slot.
     worker: Worker,
     bed: Bed,
     options: Options,
@@ -41,14 +42,14 @@ pub struct Scenario {
     /// The event topics, and then the dead letter topic.
     topics: Vec<Topic>,
     readers: Vec<Reader>,
-    /// In commit order.
+    /// All written events, in commit order.
     events: Vec<Event>,
     /// The ids that the operator has skipped or given up.
     skipped: HashSet<String>,
     /// The ids that a backfill had to publish again.
     backfilled: HashSet<String>,
     is_limit_raised: bool,
-    /// Printed after a failure.
+    /// The steps so far, which are printed after a failure.
     history: Vec<String>,
 }
 
@@ -116,7 +117,7 @@ impl Scenario {
         }
     }
 
-    /// Commits some transactions with ordinary events and one that is not.
+    /// Commits some transactions with ordinary events and one unusual event.
     fn write(&mut self) {
         let mut unusual =
             vec![Kind::NearLimit, Kind::NearLimit, Kind::TooLarge, Kind::TooLarge, Kind::NullKey];
@@ -145,7 +146,7 @@ impl Scenario {
                 self.start_worker();
             }
             Step::Restart => {
-                self.worker.address(); // it handles signals by then
+                self.worker.address(); // its signal handlers are installed by then
                 self.worker.stop();
                 self.start_worker();
             }
@@ -161,7 +162,7 @@ impl Scenario {
                     let has_begun = self.worker.logged("session ended").len() > sessions;
                     (has_begun || retry.try_wait().unwrap().is_some()).then_some(())
                 });
-                // Not a wait: it draws the moment of the kill.
+                // This sleep randomizes the moment of the kill.
                 std::thread::sleep(Duration::from_millis(self.rng.u64(..1000)));
                 self.take(Step::Kill);
                 self.settle();
@@ -306,7 +307,8 @@ impl Scenario {
         self.worker.streams();
     }
 
-    /// Leaves nothing parked. The limit is raised by now, so only what can never be published has to be given up.
+    /// Retries all parked events, and skips those that can never be published. The size limit has
+    /// been raised by now.
     fn finish(&mut self) {
         self.settle();
         if self.options.on_poison == "park_key" {

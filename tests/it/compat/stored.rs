@@ -1,7 +1,7 @@
-//! A database and a witness as the release has left them, kept as text.
+//! Saves and restores a database and a witness record as text files.
 //!
-//! What names the servers is written as `{...}`: the test's own servers have other identifiers, OIDs and
-//! transactions. Places in the log are moved as a whole, to where the slot begins on the test's server.
+//! Server-specific values (identifiers, OIDs, transaction ids) are saved as `{...}` placeholders.
+//! On restore, all LSNs are shifted so that the position is where the new slot starts.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -28,12 +28,12 @@ pub fn remove_witness(bed: &Bed) {
     witness(bed).delete();
 }
 
-/// The last record, as it is in the topic.
+/// Returns the raw value of the last witness record.
 pub fn record(bed: &Bed) -> String {
     witness(bed).read().last().expect("the witness has a record").value()
 }
 
-/// What names the servers, and how it is written in the files.
+/// Returns the name of each placeholder, with its value on the test's servers.
 fn names(bed: &mut Bed) -> Vec<(String, String)> {
     let oids = "SELECT 'OID of ' || oid::regclass, oid::text FROM pg_class
                 WHERE relkind IN ('r', 'p') AND relnamespace = 'public'::regnamespace
@@ -52,7 +52,7 @@ fn names(bed: &mut Bed) -> Vec<(String, String)> {
     all
 }
 
-/// Changes what stands between quotes, where `change` gives something.
+/// Replaces each piece of text between quotes for which `change` returns a value.
 fn in_quotes(text: &str, change: impl Fn(&str) -> Option<String>) -> String {
     let part = |part: &str| {
         let (token, quote) = part.split_at(part.trim_end_matches(['\'', '"']).len());
@@ -61,7 +61,7 @@ fn in_quotes(text: &str, change: impl Fn(&str) -> Option<String>) -> String {
     text.split_inclusive(['\'', '"']).map(part).collect()
 }
 
-/// Transactions of the server: of the catalogs' rows, and snapshots.
+/// Replaces the `xmin` values of catalog rows, and snapshots, with placeholders.
 fn without_transactions(text: &str) -> String {
     const XMIN: &str = "\"xmin\": \"";
     let mut parts = text.split(XMIN);
@@ -90,7 +90,7 @@ fn dump(bed: &Bed, options: &[&str]) -> String {
     text.lines().filter(is_statement).flat_map(|line| [line, "\n"]).collect()
 }
 
-/// The worker's own schema without its rows.
+/// Dumps schema `outbox_tailer` without its rows.
 pub fn schema(bed: &Bed) -> Vec<String> {
     dump(bed, &["--schema-only", "--schema=outbox_tailer"]).lines().map(str::to_owned).collect()
 }
@@ -99,7 +99,7 @@ const DATABASE: &str = "database.sql";
 const ROWS: &str = "rows.sql";
 const WITNESS: &str = "witness.json";
 pub const FILES: [&str; 3] = [DATABASE, ROWS, WITNESS];
-/// Begins the line that says where the stream is.
+/// The prefix of the line that records the position.
 const PLACE: &str = "-- position ";
 
 /// Returns the path of one of a fixture's [`FILES`].
@@ -111,13 +111,13 @@ fn save(bed: &mut Bed, file: Fixture, name: &str, text: String) {
     std::fs::write(file(name), names(bed).into_iter().fold(text, replace)).unwrap();
 }
 
-/// Everything but the worker's own rows, while each event is delivered.
+/// Saves the database without the worker's own rows. Call it when all events are delivered.
 pub fn save_database(bed: &mut Bed, file: Fixture) {
     let text = dump(bed, &["--inserts", "--exclude-table-data=outbox_tailer.*"]);
     save(bed, file, DATABASE, text);
 }
 
-/// The worker's own rows and its witness.
+/// Saves the worker's own rows and the witness record.
 pub fn save_rows(bed: &mut Bed, file: Fixture) {
     let rows = without_transactions(&dump(bed, &["--inserts", "--data-only", "--schema=outbox_tailer"]));
     let (_, position) = bed.positions();
@@ -126,10 +126,11 @@ pub fn save_rows(bed: &mut Bed, file: Fixture) {
     save(bed, file, WITNESS, record);
 }
 
-/// Makes both on the test's servers, with a slot for them. `since`: writes what the stream had not delivered.
+/// Restores the database and the witness record, and creates a slot. `since` writes the events that
+/// were not yet published.
 pub fn restore(bed: &mut Bed, file: Fixture, since: impl Fn(&mut Bed)) {
     let read = |name: &str| std::fs::read_to_string(file(name)).unwrap();
-    // In one message, and so in one transaction: the catalogs' rows have one `xmin`.
+    // One query string is one transaction, so all catalog rows get the same `xmin`.
     let database = read(DATABASE).replace("{name}", &bed.database);
     bed.connect().batch_execute(&database).unwrap_or_else(|e| panic!("{DATABASE}: {e:?}"));
     let slot = format!(

@@ -1,4 +1,5 @@
-//! What the users of a build see of it, as lines: recorded by the released program, compared with today's.
+//! Describes a build's user-visible interfaces as lines of text, to compare the current build with
+//! a recording of the release.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -9,18 +10,19 @@ use crate::support::bed::Bed;
 use crate::support::servers::ROOT;
 use crate::support::worker::Worker;
 
-/// Then the released program is at work, and what is expected is written.
+/// Returns whether the released program is running and the expected files are being written.
 pub fn is_recording() -> bool {
     std::env::var_os("OUTBOX_COMPAT_RECORD").is_some()
 }
 
-/// Below `tests/compat/released`, unless the test has started itself for another folder.
+/// Returns the path of a recorded file, which is in `tests/compat/released` unless
+/// `OUTBOX_COMPAT_FOLDER` is set.
 pub fn file(name: &str) -> PathBuf {
     let folder = std::env::var_os("OUTBOX_COMPAT_FOLDER").map(PathBuf::from);
     folder.unwrap_or_else(|| PathBuf::from(ROOT).join("tests/compat/released/recorded")).join(name)
 }
 
-/// What was recorded; when recording, what is there now.
+/// Returns the recorded text. When recording, it first writes `now`.
 fn recorded(name: &str, now: &str) -> String {
     if is_recording() {
         std::fs::write(file(name), now).unwrap();
@@ -32,7 +34,7 @@ fn text<'a>(lines: impl IntoIterator<Item = &'a String>) -> String {
     lines.into_iter().flat_map(|line| [line, "\n"]).collect()
 }
 
-/// Exactly these lines were recorded.
+/// Asserts that exactly these lines were recorded.
 pub fn expect(name: &str, lines: &[String]) {
     let now = text(lines);
     let before = recorded(name, &now);
@@ -46,7 +48,7 @@ pub fn expect(name: &str, lines: &[String]) {
     );
 }
 
-/// Whatever was recorded is still there; there may be more.
+/// Asserts that every recorded line is still present. New lines are allowed.
 pub fn expect_at_least(name: &str, lines: &BTreeSet<String>) {
     let before = recorded(name, &text(lines));
     let gone: Vec<&str> = before.lines().filter(|line| !lines.contains(*line)).collect();
@@ -72,7 +74,7 @@ impl Seen {
         let documents = serde_json::Deserializer::from_str(&ended.stdout).into_iter::<Value>();
         for document in documents.map_while(Result::ok) {
             keys(arguments[0], &document, &mut found);
-            // Each has a name that stays.
+            // The names of findings are stable.
             let findings = document["findings"].as_array().into_iter().flatten();
             found.extend(findings.map(|finding| format!("{} finds {}", arguments[0], finding["name"])));
         }
@@ -92,7 +94,7 @@ impl Seen {
     }
 }
 
-/// `path.to.key: type` for each key; what is null may be anything.
+/// Collects each key's path and JSON type. A null value matches any type.
 pub fn keys(at: &str, value: &Value, all: &mut BTreeSet<String>) {
     let type_name = match value {
         Value::Object(members) => {
@@ -112,7 +114,8 @@ pub fn keys(at: &str, value: &Value, all: &mut BTreeSet<String>) {
     all.extend([at.to_owned(), format!("{at}{type_name}")]);
 }
 
-/// Type, or name with labels; values of labels that differ from one installation to the next are left out.
+/// Returns a metric's TYPE line, or its name and labels without the label values that vary between
+/// installations.
 fn metric(line: &str) -> Option<String> {
     if let Some(rest) = line.strip_prefix("# ") {
         return rest.starts_with("TYPE ").then(|| rest.to_owned());
@@ -127,7 +130,7 @@ fn metric(line: &str) -> Option<String> {
     Some(shown)
 }
 
-/// What was published since, each event once, by key and in the order of its first message.
+/// Returns the records after the offsets `since`, without duplicates, ordered by key and offset.
 pub fn messages(bed: &Bed, since: &[i64]) -> Vec<String> {
     let mut all = bed.topic.read();
     all.retain(|message| message.offset >= since[message.partition as usize]);
@@ -147,7 +150,7 @@ pub fn messages(bed: &Bed, since: &[i64]) -> Vec<String> {
     all.iter().map(line).collect()
 }
 
-/// `command --option <>`, with defaults, of every command.
+/// Returns `command --option <>` for each option of every command, and its default.
 pub fn flags(help: impl Fn(&[&str]) -> String) -> BTreeSet<String> {
     let overview = help(&["--help"]);
     let commands = overview.lines().skip_while(|line| *line != "Commands:").skip(1);
@@ -157,7 +160,8 @@ pub fn flags(help: impl Fn(&[&str]) -> String) -> BTreeSet<String> {
     let mut all = BTreeSet::new();
     for command in names.filter(|name| *name != "help") {
         let text = help(&[command, "--help"]);
-        // What an option means stands behind two blanks or below it, and may go on for lines.
+        // An option's description follows after two spaces or on the next line, and can span
+        // several lines.
         let mut options: Vec<(String, String)> = Vec::new();
         for line in text.lines().map(str::trim) {
             if line.starts_with("-") && !line.starts_with("- ") || line.starts_with('<') {

@@ -15,13 +15,14 @@ const LIST_OFFSETS: i16 = 2;
 #[derive(Debug)]
 struct Work {
     statements: usize,
-    /// ListOffsets requests.
+    /// The number of ListOffsets requests.
     reads: usize,
     time: Duration,
 }
 
-/// Recovers one published and one missing event for each table and topic. Any table can lead to any topic, and the server is
-/// restarted, so that `recover` also searches for rows with the same key and id, and for reused ids.
+/// Recovers one published and one missing event for each table and topic. Any table can route to
+/// any topic, and the server is restarted, so that `recover` also searches for rows with the same
+/// key and id, and for reused ids.
 fn recover(kafka: Arc<Kafka>, tables: usize, topics: usize) -> Work {
     let create = |n| {
         format!(

@@ -117,7 +117,7 @@ fn the_limit_on_parked_events_holds() {
 }
 
 #[apply(test)]
-fn one_run_names_all_events_that_stop_it() {
+fn one_run_reports_all_unpublishable_events() {
     let (mut bed, large) = environment("stop", "", "");
     let ended = bed.is_answered(&["recover", "--wait", "100"]);
     assert!(ended.code == Some(3) && ended.stderr.contains("3 events cannot be published"), "{ended:#?}");
@@ -131,7 +131,7 @@ fn one_run_names_all_events_that_stop_it() {
     assert_eq!(check_topic(&mut bed, &large), 0);
 }
 
-/// The proxy rejects every batch of more than `records` as a whole.
+/// Recovers through a proxy that rejects every batch of more than `records` records as a whole.
 fn check_rejected_batches(code: i16, records: i32, events: i64) {
     let mut bed = Bed::new();
     bed.exempt(POSITIONS, "recover creates a slot, and then writes the position");
