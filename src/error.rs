@@ -1,4 +1,4 @@
-//! What can go wrong, by what the operator can do about it.
+//! The crate's error type, classified by what the operator can do about it.
 
 use std::fmt;
 
@@ -13,45 +13,46 @@ pub struct Error {
     pub kind: Kind,
     diagnostic: Box<Diagnostic>,
     source: Option<Box<dyn std::error::Error + Send + Sync>>,
-    /// What a command needs to clear it, for the position row.
+    /// Data that is stored with a refusal in the position row, for the command that clears it.
     pub detail: serde_json::Value,
     sqlstate: Option<Box<str>>,
 }
 
-/// What follows from an error.
+/// The class of an error, which determines the exit code and whether the worker retries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// The operator gave something wrong: a command ends with exit code 2 and has changed nothing.
+    /// A usage or configuration error. A command exits with code 2 and has changed nothing.
     Mistake,
-    /// Not there yet, or gone for the moment: the worker tries again by itself.
+    /// A condition that might pass, such as an unreachable server. The worker retries.
     Wait,
-    /// Another worker has the slot, or pollers deliver: the same, and nothing is wrong.
+    /// Another worker has the slot, or the pollers own the outbox. The worker retries quietly.
     Standby,
-    /// History may be lost or an event cannot be published: the worker publishes nothing until an
-    /// operator's command clears it.
+    /// Events might be lost, or one cannot be published. The worker halts until an operator's
+    /// command clears the refusal.
     Refusal(Refusal),
-    /// A bug of ours.
+    /// An internal error.
     Bug,
 }
 
 /// The reasons for a refusal, as logs and the position row name them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refusal {
-    /// The slot confirms more than was persisted, or is lost, or one of slot and position is gone.
+    /// The slot is ahead of the position or invalidated, or the slot or the position row is
+    /// missing.
     Gap,
-    /// Another server, a copy, or a history that does not hold what was published.
+    /// The server is not the recorded one, or its WAL lacks events that were published.
     Identity,
-    /// The publication or an outbox table is not what it was.
+    /// The publication or an outbox table has changed.
     Publication,
     /// A configured column is missing, or is of a type that cannot be published.
     Columns,
-    /// One event can never be published as it is.
+    /// An event cannot be published in its present form.
     Poison,
-    /// Another Kafka cluster than the recorded one.
+    /// The Kafka cluster is not the recorded one.
     Kafka,
-    /// An event does not say who delivers it, although since the cutover every one must.
+    /// A row that was inserted after the cutover is not marked as owned by the stream.
     Fence,
-    /// The worker's tables were made by a newer version.
+    /// A newer version of this program created the state tables.
     Schema,
     /// `handover` has ended the stream on this server.
     Sealed,
@@ -130,7 +131,8 @@ impl Error {
         Self::new(Kind::Refusal(refusal), why)
     }
 
-    /// A refusal that no later look would find again: it outlives the process.
+    /// Creates a refusal that is stored across restarts, because no later check could detect its
+    /// cause.
     pub fn lasting(refusal: Refusal, why: impl Into<Diagnostic>) -> Self {
         Self::refusal(refusal, why).lasts()
     }
@@ -153,7 +155,7 @@ impl Error {
         self
     }
 
-    /// What PostgreSQL has called it (manual, appendix A).
+    /// Attaches PostgreSQL's error code (manual, appendix A).
     pub fn with_sqlstate(mut self, code: &str) -> Self {
         self.sqlstate = Some(code.into());
         self
@@ -186,7 +188,7 @@ impl Error {
         self.diagnostic().cause()
     }
 
-    /// Process exit codes, as `docs/commands.md` has them.
+    /// Returns the process exit code, as listed in `docs/commands.md`.
     pub fn exit_code(&self) -> u8 {
         match self.kind {
             Kind::Bug => 1,
@@ -209,13 +211,13 @@ impl std::error::Error for Error {
     }
 }
 
-/// In the detail of a refusal: the commit of a transaction that has written under another name.
+/// A key in a refusal's detail: the commit LSN of a transaction that wrote to a renamed table.
 pub(crate) const RENAMED_AT: &str = "renamed_at";
 
-/// The same: the stream has not shown what was published last.
+/// A key in a refusal's detail: the last published event did not reappear in the stream.
 pub(crate) const UNMET: &str = "unmet";
 
-/// An error of the core, by what the operator can do about it.
+/// Converts an error of the relay, adding its class and the hint for the operator.
 pub(crate) fn stopped(error: RelayError) -> Error {
     let problem = Diagnostic::new(error.to_string());
     let recover = Command::tailer("recover");

@@ -1,5 +1,5 @@
-//! Results, notes and progress for people. They go to the [`Sink`] that a command supplies; in the worker, which supplies
-//! none, they go to the log.
+//! Results, notes and progress for the user. They go to the [`Sink`] that a command supplies. The
+//! worker supplies none, so there they go to the log.
 
 mod throttle;
 mod waiting;
@@ -18,7 +18,7 @@ pub(crate) use waiting::Waiting;
 
 /// Receives text in which hidden characters are already escaped.
 pub(crate) trait Sink: Sync {
-    /// Returns `false` if nobody reads any more, as after `| head`.
+    /// Returns `false` if the reader has closed the pipe, as `| head` does.
     fn print(&self, text: &str) -> Result<bool>;
     fn note(&self, line: &str);
     /// Replaces the previous line of progress if the sink is interactive.
@@ -67,13 +67,13 @@ pub(crate) fn print_verbatim(text: &str) -> Result<bool> {
     sink().print(text)
 }
 
-/// A line of what a command has done. It goes on where nobody reads that any more (`println!` would panic).
+/// Prints one line of a command's result. Unlike `println!`, it does not panic on a closed pipe.
 macro_rules! tell {
     ($($text:tt)*) => { $crate::output::tell_line(format_args!($($text)*)) };
 }
 pub(crate) use tell;
 
-/// Prints the SQL of a dry run, which may have several lines. `tell!` would escape the newlines.
+/// Prints the SQL of a dry run, which may have several lines. `outln!` would escape the newlines.
 macro_rules! tell_sql {
     ($($text:tt)*) => { $crate::output::tell_lines(&$crate::core::quote::sql_script(&format!($($text)*))) };
 }
@@ -89,7 +89,7 @@ pub(crate) fn tell_lines(text: &str) {
     }
 }
 
-/// `1.5 GiB`
+/// Formats a size in binary units, such as `1.5 GiB`.
 pub(crate) fn bytes(count: u64) -> String {
     let units = ["KiB", "MiB", "GiB", "TiB"];
     let Some(power) = (1..=units.len()).rev().find(|power| count >> (10 * power) > 0) else {
@@ -98,7 +98,7 @@ pub(crate) fn bytes(count: u64) -> String {
     format!("{:.1} {}", count as f64 / 1024_f64.powi(power as i32), units[power - 1])
 }
 
-/// `3.2 s`, `45 min`
+/// Formats a duration in a suitable unit, such as `3.2 s` or `45 min`.
 pub(crate) fn seconds(seconds: f64) -> String {
     match seconds {
         s if s < 10.0 => format!("{s:.1} s"),
@@ -109,15 +109,18 @@ pub(crate) fn seconds(seconds: f64) -> String {
     }
 }
 
-/// How often progress is told: on a terminal, and elsewhere.
+/// How often progress is printed: on a terminal, and elsewhere.
 const TELL: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(10)];
 
-/// What somebody may want to know while it goes on; said beside the output.
+/// The remaining time is estimated only after this long, and once 1% of the work is done.
+const ESTIMATE_AFTER: Duration = Duration::from_secs(5);
+
+/// Prints a remark about the work in progress to standard error.
 pub(crate) fn note(text: &str) {
     sink().note(&visible(text));
 }
 
-/// Tells now and then how far it is.
+/// Prints the progress of a long operation periodically.
 pub(crate) struct Progress {
     what: String,
     total: Option<u64>,
@@ -144,7 +147,8 @@ impl Progress {
         let per_second = done as f64 / took.as_secs_f64().max(0.001);
         let what = visible(&self.what);
         match self.total {
-            Some(total) if done > 0 => {
+            // An estimate from the first few seconds, or from the first few items, would be noise.
+            Some(total) if took >= ESTIMATE_AFTER && done.saturating_mul(100) >= total.max(1) => {
                 let left = seconds(total.saturating_sub(done) as f64 / per_second);
                 format!("{what}: {done} of {total}, {per_second:.0}/s, {left} left")
             }
@@ -179,5 +183,8 @@ mod tests {
         let progress = |total| Progress::new("published", total).line(500, Duration::from_secs(5));
         assert_eq!(progress(Some(1500)), "published: 500 of 1500, 100/s, 10 s left");
         assert_eq!(progress(None), "published: 500, 100/s");
+        assert_eq!(progress(Some(60_000)), "published: 500 of 60000");
+        let early = Progress::new("published", Some(1500)).line(500, Duration::from_secs(1));
+        assert_eq!(early, "published: 500 of 1500");
     }
 }

@@ -1,4 +1,5 @@
-//! Ctrl-C and SIGTERM for commands. Whoever waits for them ends in order; where nobody does, the process ends at once.
+//! Handles Ctrl-C and SIGTERM in commands. A task that awaits the signal cleans up first; otherwise
+//! the process exits at once.
 
 use std::sync::LazyLock;
 
@@ -12,10 +13,8 @@ const RUN_AGAIN: &str = "interrupted; run the command again to resume";
 
 static SENT: LazyLock<watch::Sender<()>> = LazyLock::new(|| watch::channel(()).0);
 
-/// From now on this process ends by itself, as a shell expects it: with 128 and the signal's number.
-///
-/// # Errors
-/// A bug when the system does not let us listen.
+/// Installs the signal handlers. An unhandled signal exits with 128 plus its number, as shells
+/// expect.
 pub(crate) fn end_when_interrupted() -> Result<()> {
     let failed = |e| Error::bug("could not install signal handlers").because(e);
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
@@ -35,21 +34,18 @@ pub(crate) fn end_when_interrupted() -> Result<()> {
     Ok(())
 }
 
-/// Gives whether anybody did.
+/// Wakes the tasks that await [`interrupted`]. Returns whether there were any.
 pub(crate) fn interrupt_who_waits() -> bool {
     SENT.send(()).is_ok()
 }
 
-/// For what has to be cleaned up before the end. Comes once [`end_when_interrupted`] listens.
+/// Waits for a signal, so that the caller can clean up. Requires [`install_handlers`].
 pub(crate) async fn interrupted() {
     // The sender is never dropped.
     let _ = SENT.subscribe().changed().await;
 }
 
-/// For work that the next run goes on with.
-///
-/// # Errors
-/// Those of the work, and a wait when it was interrupted.
+/// Runs resumable work, and returns a transient error if a signal interrupts it.
 pub(crate) async fn interruptible<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::select! {
         done = work => done,

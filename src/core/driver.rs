@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! WAL (relay) ─┐                 ┌─ Router: a pure Decision
-//! table scan ──┼─ Event ─▶ Driver┼─ Asides: parked events and dead letters
+//! table scan ──┼─ Event ─▶ Driver┼─ Quarantine: parked events and dead letters
 //! parked copy ─┘             │ ▲ └─ Window: records in flight, Kafka transaction
 //!                    Outcome ▼ │ Report
 //!                          producer
@@ -24,7 +24,7 @@ use crate::core::routing::{Decision, Partition, Poison, Router, Scratch};
 use crate::core::row::Event;
 use crate::core::window::{Window, WindowLimits};
 
-/// What became of an event.
+/// The result of submitting an event to the [`Driver`].
 #[derive(Debug)]
 #[must_use]
 pub enum Outcome<'a> {
@@ -55,7 +55,7 @@ pub enum Outcome<'a> {
 /// Why a row needs no record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IgnoreReason {
-    /// An operator has skipped the event at this place.
+    /// An operator has skipped the event at this position.
     Skipped(Place),
     /// An earlier session has published the event or its dead letter.
     AlreadyPublished,
@@ -106,7 +106,7 @@ pub enum Fault {
     Unknown(Seq),
 }
 
-/// What a caller of [`Driver::next_step`] waits for.
+/// The condition that a caller of [`Driver::next_step`] waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Goal {
     /// Another event may be submitted.
@@ -117,7 +117,7 @@ pub enum Goal {
     Drained,
 }
 
-/// What the caller has to do to reach a [`Goal`].
+/// The step that the caller must take to reach a [`Goal`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NextStep {
     Done,
@@ -136,6 +136,37 @@ pub enum NextStep {
 /// [`Fault`] it drops the driver and the producer, and starts again from the oldest unacknowledged event.
 ///
 /// The producer must keep at most one batch unresolved in each partition: see [`super::batches`].
+///
+/// ```
+/// # use std::time::Duration;
+/// # use outbox_tailer::core::driver::{Driver, Goal, NextStep, Outcome, Report};
+/// # use outbox_tailer::core::pgoutput::{Column, Relation};
+/// # use outbox_tailer::core::router::{Limits, TopicMetadata};
+/// # use outbox_tailer::core::routing::{Options, Router};
+/// # use outbox_tailer::core::row::{Event, Origin, Row};
+/// # use outbox_tailer::core::{Outbox, Source, Sources, outbox::ColumnName, topics::TopicPattern};
+/// # let mut outbox = Outbox::new("public", "outbox", TopicPattern::parse("orders").unwrap());
+/// # outbox.key = ColumnName::new("key");
+/// # let limits = Limits { topic: None, client: 1000, compressed: false };
+/// # let topic = TopicMetadata { name: "orders".into(), partitions: 1, limits };
+/// # let sources = Sources::new(vec![Source::new(outbox, 7)], vec![topic]);
+/// # let columns = ["id", "key", "payload"].map(|name| Column { name: name.into(), type_oid: 25 });
+/// # let relation =
+/// #     Relation { oid: 7, schema: "public".into(), name: "outbox".into(), columns: columns.into() };
+/// let mut driver = Driver::new(Router::new(sources, Options::default()), None);
+/// let format = driver.router.bind(relation).unwrap().unwrap();
+/// let values = [Some(&b"1"[..]), Some(b"order-7"), Some(b"{}")];
+/// let event = Event::new(&format, Row::Values(&values), Origin::stored(1, 0)).unwrap();
+/// let now = Duration::ZERO;
+///
+/// assert!(driver.has_room());
+/// let Outcome::Publish { seq, record } = driver.submit(&event, now) else { panic!() };
+/// assert_eq!((record.topic, record.key), ("orders", &b"order-7"[..])); // send it here
+///
+/// assert_eq!(driver.next_step(Goal::Drained, now), NextStep::AwaitReport);
+/// driver.report(Report::Acked(seq)).unwrap();
+/// assert_eq!(driver.next_step(Goal::Drained, now), NextStep::Done);
+/// ```
 pub struct Driver {
     pub router: Router,
     pub window: Window,
@@ -253,10 +284,10 @@ impl Driver {
         }
     }
 
-    /// Takes a delivery report.
+    /// Applies a delivery report.
     ///
-    /// # Errors
-    /// The first failure; later ones only follow from it. The caller must purge the producer.
+    /// The first failed delivery is returned as an error, and the caller must then purge the
+    /// producer. Later failures only follow from the first.
     #[inline]
     pub fn report(&mut self, report: Report) -> Result<(), Fault> {
         match report {
@@ -311,7 +342,7 @@ impl Driver {
         let event_id = plan.id_of(id_header);
         let why = match self.asides.refused(event.place, &event_id) {
             Some(first) => {
-                Unpublishable::Refused(format!("{}; and its dead letter is refused, too: {why}", first.why))
+                Unpublishable::Refused(format!("{}; its dead letter was also rejected: {why}", first.why))
             }
             None => why,
         };

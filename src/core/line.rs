@@ -1,8 +1,5 @@
-//! The decisions of one session: whether to read on, what a report means, when the position is
-//! written, what the slot is told, and when the session is over.
-//!
-//! Time is what has passed since the session began. The session does the I/O and asks here what to
-//! do; so does the simulator (`tests/sim`), with time and I/O of its own.
+//! The state machine of a streaming session: when to read, when to write the position, what to
+//! confirm to the slot, and when to end.
 
 use std::time::Duration;
 
@@ -15,26 +12,27 @@ use crate::core::relay::{Relay, RelayError};
 use crate::core::start_check::Held;
 use crate::core::window::{Window, WindowLimits};
 
-/// Foreign WAL below this is not worth a position write, unless somebody waits for that.
+/// WAL without events advances the position only past this size, unless a commit waits for it.
 const IDLE_ADVANCE_BYTES: u64 = 64 << 10;
-/// Whether somebody waits for the same WAL is asked again after this.
+/// How often to check again whether a synchronous commit waits for the same WAL.
 const OFFER_AGAIN: Duration = Duration::from_secs(1);
-/// The same status is not sent more often: a server that shuts down asks in a tight loop.
+/// The minimum interval between identical status updates. A server that is shutting down requests
+/// them in a tight loop.
 const REPEAT_STATUS: Duration = Duration::from_millis(50);
-/// Between two attempts to persist before the session ends.
+/// The interval between attempts to write the position while the session is ending.
 const LAST_WRITES: Duration = Duration::from_millis(20);
-/// At a stop, a transaction that is half published gets so much time to come to its end.
+/// At shutdown, the time allowed for finishing a partly published PostgreSQL transaction.
 const LAST_TRANSACTION: Duration = Duration::from_secs(2);
 /// A producer that has had no acknowledgement for this long is replaced.
 const STUCK_LIMIT: Duration = Duration::from_secs(3600);
 
-/// What a session keeps within.
+/// The window limits, intervals and timeouts of a streaming session.
 #[derive(Debug, Clone, Copy)]
 pub struct Bounds {
     pub window_events: usize,
     pub window_bytes: usize,
-    /// A larger record may be refused by the broker, which only it can tell when batches are
-    /// compressed: it must be acknowledged before anything else is sent. Bytes of a batch of one.
+    /// A record above this size is sent alone, because the broker might reject it. With compression
+    /// only the broker knows. Measured as the bytes of a batch with this one record.
     pub alone_over_bytes: usize,
     /// Whether the topics' size limits are known.
     pub knows_limits: bool,
@@ -45,26 +43,26 @@ pub struct Bounds {
     pub shutdown_timeout: Duration,
 }
 
-/// What the next session of this worker has to know.
+/// What an ended session passes on to the next session of the same worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Ended {
-    /// The last position that was committed.
+    /// The last position that was committed to the position row.
     pub persisted: Lsn,
-    /// The last position that was asked for.
+    /// The last position whose write was started. It might have been committed.
     pub requested: Lsn,
-    /// The last event that the database has kept, set aside.
+    /// The commit LSN of the last quarantined event whose copy is stored in the database.
     pub set_aside: Option<Lsn>,
-    /// The broker has refused a batch of several events: which of them is not known.
+    /// The broker rejected a batch of several events without saying which one was at fault.
     pub batch_refused: bool,
 }
 
-/// Why the session ends although nothing has failed.
+/// A timeout that ends a session although no operation has failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lost {
-    /// The server has said nothing for so long, although asked.
+    /// PostgreSQL has sent nothing for this long, although a reply was requested.
     Silent(Duration),
-    /// The oldest event was not acknowledged for so long.
+    /// Kafka has not acknowledged the oldest event for this long.
     Stuck(Duration),
 }
 
@@ -76,77 +74,118 @@ pub struct Status {
     pub ask_reply: bool,
 }
 
-/// What is to be done about the position row.
+/// Whether, and when, to update the position row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Write {
     Nothing,
-    /// Look again then.
+    /// Call [`SessionState::write`] again at this time.
     At(Duration),
     Now(Advance),
 }
 
-/// What the row is to be moved to.
+/// A request to advance the position row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Advance {
     pub position: Position,
-    /// Only WAL of others lies before it, and little: the row stays where it is, unless somebody's commit
-    /// waits for our confirmation. Our own writes make WAL, too, and must not lead to the next one.
+    /// The advance covers only a little WAL without events, so skip it unless a synchronous commit
+    /// is waiting for this slot. Each position write creates WAL, and must not trigger the next
+    /// one.
     pub if_awaited: bool,
 }
 
-/// What is to be done next.
+/// The I/O that the caller of [`SessionState::next_action`] must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Act {
-    /// Move the position row.
+    /// Update the position row, then call [`SessionState::persisted`].
     Persist(Advance),
-    /// Write this down in the witness: the row has it.
+    /// Write this checkpoint to the witness, then call [`SessionState::witnessed`].
     Witness(Box<Held>),
-    /// Commit the Kafka transaction, with this record for the witness in it; [`Line::committed`] says that it is done.
+    /// Commit the Kafka transaction with this witness record in it, then call
+    /// [`SessionState::committed`].
     Commit(Box<Held>),
-    /// Tell the slot what both have.
+    /// Send this standby status update to PostgreSQL.
     Tell(Status),
-    /// Nothing until something happens, or it is time to look again. `reads`: whether more of the stream is wanted.
+    /// Wait for any input, or until `until`. Read the replication stream only if `reads` is set.
     Wait { reads: bool, until: Option<Duration> },
     /// End the session.
     End,
 }
 
+/// Decides what a streaming session does next. It performs no I/O and reads no clock.
+///
+/// The caller passes in replication messages, delivery reports and the results of writes, each with
+/// the time since the session began. It then calls [`SessionState::next_action`] and performs the
+/// actions until it gets `Wait` or `End`. The actions come in the order of durability: position
+/// row, witness, slot.
+///
+/// ```
+/// # use std::time::Duration;
+/// use outbox_tailer::core::session_state::{SessionAction, SessionLimits, SessionState};
+/// use outbox_tailer::core::{Lsn, Relay, flush::Flush};
+///
+/// # let limits = SessionLimits {
+/// #     window_events: 100,
+/// #     window_bytes: 1 << 20,
+/// #     alone_over_bytes: 1 << 20,
+/// #     knows_limits: true,
+/// #     position_interval: Duration::ZERO,
+/// #     idle_interval: Duration::ZERO,
+/// #     status_interval: Duration::from_secs(10),
+/// #     silence_timeout: Duration::from_secs(60),
+/// #     shutdown_timeout: Duration::from_secs(10),
+/// # };
+/// # let relay = Relay::new(Vec::new(), [].into());
+/// let mut session = SessionState::new(relay, Flush::new(Lsn::from(1), None), limits);
+/// let now = Duration::from_secs(1);
+///
+/// // The server reports a megabyte of WAL without events.
+/// let wal_end = Lsn::from(1 << 20);
+/// session.keepalive(wal_end, false).unwrap();
+///
+/// // The position row is written first, and the slot hears of it only afterwards.
+/// let SessionAction::Persist(advance) = session.next_action(now) else { panic!() };
+/// session.persisted(advance.position.lsn, now);
+/// let SessionAction::Tell(status) = session.next_action(now) else { panic!() };
+/// assert_eq!(status.flushed, wal_end);
+/// assert!(matches!(session.next_action(now), SessionAction::Wait { reads: true, .. }));
+/// ```
 pub struct Line {
     pub relay: Relay,
     pub flush: Flush,
-    /// The broker takes no event like this one, which is not at fault.
+    /// The broker rejected a record for a reason outside the event, such as a missing ACL.
     pub untaken: bool,
-    /// What the witness was last to hold.
+    /// The checkpoint that was last requested for the witness.
     record: Held,
     bounds: Bounds,
     received: Lsn,
     last_write: Duration,
-    /// The last position that was to be written only if somebody waits for it, and when.
+    /// The time and LSN of the last advance that was requested with `if_awaited`.
     last_offer: (Duration, Lsn),
     last_status: (Duration, Lsn),
     status_due: bool,
     last_heard: Duration,
-    /// When a silent server was first asked whether it is there.
+    /// When a reply was first requested from a silent server.
     asked: Option<Duration>,
-    /// The oldest unacknowledged event, and since when it is that.
+    /// The oldest unacknowledged event, and the time at which it became the oldest.
     oldest: (Seq, Duration),
-    /// The position that follows from the Kafka transaction that is being committed.
+    /// The position that the Kafka transaction being committed will reach.
     committing: Option<Lsn>,
-    /// Set once the session is to end after what is in flight.
+    /// Set when the session must end after its events in flight are settled.
     ending: Option<Ending>,
-    /// Nothing is left but to end.
+    /// The final status update was returned, so the next action is `End`.
     over: bool,
 }
 
 struct Ending {
     deadline: Duration,
-    /// Whether to wait for acknowledgements; after a failed delivery none is to be expected.
+    /// Whether to wait for acknowledgements. None are expected after a failed delivery.
     in_flight: bool,
-    /// Until then a transaction that is half published goes on: all of it would be repeated.
+    /// Until this time, a partly published PostgreSQL transaction continues. Otherwise the next
+    /// session would duplicate that part.
     amid_events: Duration,
-    /// Whether the position can still move.
+    /// Whether the position row may still be updated.
     position: bool,
 }
 
@@ -178,7 +217,7 @@ impl Line {
         }
     }
 
-    /// With which record the witness begins.
+    /// Sets the checkpoint from which this session's witness records are derived.
     pub fn bear_witness(&mut self, record: Held) {
         self.record = record;
     }
@@ -204,19 +243,19 @@ impl Line {
         self.relay.driver.window.send_one_by_one();
     }
 
-    /// Publishes in Kafka transactions. While more events follow, each lasts for `longest`.
+    /// Enables Kafka transactions. Under continuous load each stays open for `longest`.
     pub fn publish_in_transactions(&mut self, longest: Duration) {
         self.relay.driver.window.use_transactions(longest);
         self.caught_up(true);
     }
 
-    /// Notes whether the stream has nothing more for now.
+    /// Records whether the replication stream has no more data at the moment.
     pub fn caught_up(&mut self, caught_up: bool) {
         self.relay.driver.window.set_caught_up(caught_up);
     }
 
-    /// Gives one act after another, in the order of truth, until there is nothing to do but to wait. Each is taken for
-    /// done, or begun: a row and a witness that are written say so by [`Line::persisted`] and [`Line::witnessed`].
+    /// Returns the next action, and assumes that the caller starts it. Call this repeatedly until
+    /// it returns `Wait` or `End`.
     pub fn next_act(&mut self, now: Duration) -> Act {
         if self.over {
             return Act::End;
@@ -257,7 +296,8 @@ impl Line {
         Box::new(self.record.clone())
     }
 
-    /// It becomes visible together with the events, before the row has them: so it also says what they are.
+    /// Builds the witness record for a Kafka commit. It becomes visible before the position row is
+    /// updated, so it also names the last published event.
     fn record_of_commit(&mut self) -> Box<Held> {
         let (relay, record) = (&self.relay, &mut self.record);
         record.lsn = self.flush.position();
@@ -266,7 +306,7 @@ impl Line {
         Box::new(record.clone())
     }
 
-    /// Whether the Kafka transaction is to end now.
+    /// Returns whether the open Kafka transaction should be committed now.
     fn commits(&self, now: Duration) -> bool {
         if self.relay.driver.has_failed() || self.is_committing() || !self.moves_position() {
             return false;
@@ -277,7 +317,7 @@ impl Line {
         self.window().is_commit_due(now) || (self.is_ending() && !self.is_finishing(now))
     }
 
-    /// Closes the Kafka transaction: nothing more is sent until [`Line::committed`].
+    /// Closes the Kafka transaction. Nothing more is sent until [`SessionState::committed`].
     pub fn commit(&mut self) {
         self.committing =
             self.window().is_transactional().then(|| self.relay.last_reached().max(self.flush.position()));
@@ -310,26 +350,27 @@ impl Line {
         self.received
     }
 
-    /// Whether more of the stream may be decoded.
+    /// Returns whether another message of the replication stream may be decoded.
     pub fn has_room(&self, now: Duration) -> bool {
         (!self.is_ending() || self.is_finishing(now)) && self.relay.driver.has_room()
     }
 
-    /// Whether to wait for more of the stream.
+    /// Returns whether to read the replication stream. If not, it resets the silence timer.
     pub fn reads(&mut self, now: Duration) -> bool {
         let reading = self.has_room(now);
         if !reading {
-            self.heard(now); // silence of our own making
+            self.heard(now); // the server is not silent; the worker has stopped reading
         }
         reading
     }
 
+    /// Resets the timer that detects a silent server.
     pub fn heard(&mut self, now: Duration) {
         self.last_heard = now;
         self.asked = None;
     }
 
-    /// Takes one XLogData message, as [`Relay::read`] does.
+    /// Handles one XLogData message, as [`Relay::read`] does.
     #[doc(hidden)]
     pub fn read<'a>(
         &'a mut self,
@@ -345,7 +386,7 @@ impl Line {
         self.received = self.received.max(lsn);
     }
 
-    /// Takes a primary keepalive.
+    /// Handles a primary keepalive message.
     pub fn keepalive(&mut self, wal_end: Lsn, reply_requested: bool) -> Result<(), RelayError> {
         self.note_received(wal_end);
         self.relay.keepalive(wal_end)?;
@@ -353,18 +394,16 @@ impl Line {
         Ok(())
     }
 
-    /// Takes a delivery report.
-    ///
-    /// # Errors
-    /// The first failed delivery. The session then ends, and the caller must purge the producer.
+    /// Handles a delivery report. The first failed delivery is returned as an error; the session
+    /// then ends, and the caller must purge the producer.
     pub fn report(&mut self, report: Report, now: Duration) -> Result<(), Fault> {
         self.untaken |=
             matches!(&report, Report::Failed { why, .. } if matches!(**why, DeliveryError::Untaken(_)));
         self.relay.driver.report(report).inspect_err(|_| self.end(now, false))
     }
 
-    /// Stops reading; what is in flight, if that is to be waited for, and the position of what is
-    /// acknowledged get until the deadline.
+    /// Stops reading and starts the shutdown timeout. Until then the position may advance, and, if
+    /// `in_flight` is set, outstanding acknowledgements are awaited.
     pub fn end(&mut self, now: Duration, in_flight: bool) {
         let deadline = now + self.bounds.shutdown_timeout;
         let in_flight = in_flight && !self.relay.driver.has_failed();
@@ -375,8 +414,8 @@ impl Line {
         });
     }
 
-    /// The position was taken away, or may not move any more. What is in flight is waited for: once the worker has
-    /// refused, nothing more may come into the topic.
+    /// Ends the session without updating the position row again. Records in flight are awaited, so
+    /// that none reaches the topic after the worker has reported its refusal.
     pub fn end_without_position(&mut self, now: Duration) {
         // An open Kafka transaction is aborted instead.
         self.end(now, !self.window().is_transactional());
@@ -385,7 +424,8 @@ impl Line {
         }
     }
 
-    /// Ends likewise, but at the next end of a transaction, if that comes soon.
+    /// Ends the session gracefully, after briefly trying to finish the current PostgreSQL
+    /// transaction.
     pub fn stop(&mut self, now: Duration) {
         self.end(now, true);
         if let Some(ending) = &mut self.ending {
@@ -397,7 +437,7 @@ impl Line {
         self.ending.as_ref().is_some_and(|ending| now < ending.amid_events) && self.relay.is_amid_events()
     }
 
-    /// Whether somebody is there to ask for a position.
+    /// Returns whether the session may still update the position row.
     pub fn moves_position(&self) -> bool {
         self.ending.as_ref().is_none_or(|ending| ending.position)
     }
@@ -406,7 +446,7 @@ impl Line {
         self.ending.is_some()
     }
 
-    /// Whether there is nothing left to wait for, or no time to.
+    /// Returns whether an ending session has finished its work or reached its shutdown timeout.
     pub fn is_over(&self, now: Duration) -> bool {
         self.ending.as_ref().is_some_and(|ending| {
             let waits =
@@ -420,7 +460,7 @@ impl Line {
         })
     }
 
-    /// Whether there is something to move the position to, and it is time.
+    /// Returns whether the position row is due for an update, and to which position.
     pub fn write(&mut self, now: Duration) -> Write {
         let Some(position) = self.progress().confirmable() else { return Write::Nothing };
         if !self.moves_position() || !self.flush.may_persist(position) {
@@ -453,7 +493,8 @@ impl Line {
         at + pause.max(self.bounds.position_interval)
     }
 
-    /// The row with this position is committed; the one of before, if it was left alone.
+    /// Records that the position row now holds `lsn`, which is the old value if the write was
+    /// skipped.
     pub fn persisted(&mut self, lsn: Lsn, now: Duration) {
         if lsn > self.flush.position() {
             self.last_write = now;
@@ -463,24 +504,24 @@ impl Line {
         self.status_due |= self.flush.tellable() > self.last_status.1;
     }
 
-    /// The row did not move.
+    /// Records that the requested update of the position row did not happen.
     pub fn not_persisted(&mut self, now: Duration) {
         self.last_write = now;
         self.flush.not_persisted();
     }
 
-    /// The witness has it, safe from a crash.
+    /// Records that the witness has durably stored `lsn`.
     pub fn witnessed(&mut self, lsn: Lsn) {
         self.flush.witnessed(lsn);
         self.status_due = true;
     }
 
-    /// The status to send if one is due.
+    /// Returns the standby status update to send, if one is due.
     pub fn due_status(&mut self, now: Duration) -> Option<Status> {
         if self.status_due { self.status(now, false) } else { None }
     }
 
-    /// The status to send, unless the same was sent a moment ago: then it stays due.
+    /// Returns a standby status update, unless an identical one was just sent; it then stays due.
     pub fn status(&mut self, now: Duration, ask_reply: bool) -> Option<Status> {
         let (at, told) = self.last_status;
         let flushed = self.flush.tellable();
@@ -492,14 +533,12 @@ impl Line {
         Some(Status { received: self.received, flushed, ask_reply })
     }
 
-    /// The status to send now and then, and when the server is silent.
-    ///
-    /// # Errors
-    /// See [`Lost`].
+    /// Checks the timeouts, and returns a status update if the interval has passed or the server is
+    /// silent. Call this about once a second.
     pub fn tick(&mut self, now: Duration) -> Result<Option<Status>, Lost> {
         let silent = now - self.last_heard;
         let ask = silent >= self.bounds.silence_timeout / 2;
-        // Where we stood still ourselves, an answer may wait to be read.
+        // Time the reply from the request: if this process was suspended, a reply might be unread.
         if ask && now - *self.asked.get_or_insert(now) >= self.bounds.silence_timeout / 2 {
             return Err(Lost::Silent(silent));
         }
@@ -514,7 +553,7 @@ impl Line {
         Ok(if due { self.status(now, ask) } else { None })
     }
 
-    /// Since when the oldest event was not acknowledged, as of the last tick.
+    /// Returns how long the oldest event has been unacknowledged, as of the last tick.
     pub fn stuck(&self, now: Duration) -> Duration {
         now - self.oldest.1
     }

@@ -1,4 +1,4 @@
-//! Waiting for what others do: looked at again and again, said after a while, given up when it takes too long.
+//! Polls for an external condition, with a note to the user and a timeout.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::output::note;
 
 pub(crate) struct Waiting {
     began: Instant,
-    /// `None`: for ever.
+    /// The deadline. `None` means no timeout.
     until: Option<Instant>,
     said: Option<String>,
 }
@@ -28,12 +28,12 @@ impl Waiting {
         self.until.is_some_and(|until| Instant::now() >= until)
     }
 
-    /// Whether it has taken so long that somebody may wonder, who was told nothing yet.
+    /// Returns whether the wait has lasted for `after` without any note being printed.
     pub(crate) fn is_long(&self, after: Duration) -> bool {
         self.said.is_none() && self.began.elapsed() >= after
     }
 
-    /// Says `text` when it is about something else than the last one was.
+    /// Prints `text` as a note, unless the previous note had the same subject.
     pub(crate) fn say(&mut self, about: &str, text: impl FnOnce() -> String) {
         if self.said.as_deref() != Some(about) {
             note(&text());
@@ -41,10 +41,8 @@ impl Waiting {
         }
     }
 
-    /// Until the next look.
-    ///
-    /// # Errors
-    /// A wait with the text of `given_up`, when it has taken too long.
+    /// Sleeps until the next poll, or returns a transient error with the given text after the
+    /// timeout.
     pub(crate) async fn pause(&self, pause: Duration, given_up: impl FnOnce() -> String) -> Result<()> {
         if self.is_over() {
             return Err(Error::wait(given_up()));
@@ -59,9 +57,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn it_is_given_up_at_its_limit_and_not_before() {
-        let given_up = Waiting::new(Duration::ZERO).pause(Duration::MAX, || "nobody came".to_owned()).await;
-        assert_eq!(given_up.unwrap_err().line(), "nobody came");
+    async fn waiting_fails_at_the_timeout_and_not_before() {
+        let given_up = Waiting::new(Duration::ZERO).pause(Duration::MAX, || "timed out".to_owned()).await;
+        assert_eq!(given_up.unwrap_err().line(), "timed out");
         let waiting = Waiting::for_ever();
         waiting.pause(Duration::from_millis(1), || "for ever is over".to_owned()).await.unwrap();
         assert!(waiting.is_long(Duration::from_millis(1)) && !waiting.is_long(Duration::from_secs(3600)));

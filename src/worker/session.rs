@@ -1,15 +1,14 @@
-//! One `START_REPLICATION` lifetime, in one loop.
+//! Runs one streaming session, from `START_REPLICATION` until the stream ends.
 //!
 //! ```text
-//! stream ─▶ relay ─▶ producer            order of truth:
-//!   ▲                   │ reports             broker acknowledged
-//!   │ status            ▼                     → position row committed (keeper)
-//!   └─ flush ◀─ notary ◀─ keeper ◀─ relay     → witness written (notary) → slot told (status)
+//! stream ─▶ relay ─▶ producer ─▶ delivery reports ─▶ position writer ─▶ witness writer
+//!   ▲                                                                        │
+//!   └───────────────────────── standby status update ◀───────────────────────┘
 //! ```
 //!
-//! The session owns line (with the relay), producer, keeper and stream: when it ends, everything in
-//! flight ends with it, and the next one starts from the persisted position. What is decided is
-//! decided in [`crate::core::line`]; here is the I/O.
+//! The session owns the stream, the producer and both writers. Whatever is in flight ends with it,
+//! and the next session starts from the persisted position. [`SessionState`] decides; this module
+//! does the I/O.
 
 mod blocked;
 mod health;
@@ -38,75 +37,75 @@ use crate::worker::observe::{Board, Counts, State};
 use blocked::Unacknowledged;
 use transactions::Transactions;
 
-/// With more WAL than this to come, the stream is read in large steps.
+/// When the server is this many WAL bytes ahead, the stream is read in large chunks.
 const BEHIND_BYTES: u64 = 1 << 20;
-/// How often a session that is behind, but has no room for more, looks for acknowledgements.
+/// How often a lagging session with a full window polls for delivery reports.
 const LOOK_INTERVAL: Duration = Duration::from_millis(2);
 
 pub(crate) struct Session {
     pub line: Line,
     pub producer: Producer,
-    /// What Kafka last said when it was asked.
+    /// The result of the latest periodic Kafka health check.
     pub kafka: watch::Receiver<Answer>,
     pub board: Arc<Board>,
-    /// The last event that an earlier session of this process has published.
+    /// The last event that an earlier session of this process published.
     pub published_before: Option<Place>,
-    /// Why the broker took nothing from the last session, until it does.
+    /// Why the broker rejected the previous session's records. Cleared when it accepts one.
     pub untaken: Option<Diagnostic>,
-    /// The last event that the broker may have rejected then. Events after it need not go one by one.
+    /// The last event that might have caused that rejection. Later events are batched again.
     pub suspects_until: Option<Place>,
     pub keeper: Keeper,
     pub notes: SessionNotes,
     pub meeting: Meeting,
-    /// `None` without a witness, or where it is written in the transactions of the events.
+    /// `None` if there is no witness, or if Kafka transactions write its record.
     pub notary: Option<Notary>,
     pub transactions: Option<Transactions>,
     pub stream: Stream,
-    /// Where the server sends texts as they are stored.
+    /// Converts text to UTF-8 if the server sends it in the database's own encoding.
     pub encoding: Option<Encoding>,
-    /// How far the server's log was when it was last looked at.
+    /// The server's WAL end when it was last queried.
     pub server_end: Lsn,
     pub tick_interval: Duration,
 }
 
-/// What a session leaves behind.
+/// The result of a streaming session, and what the next session needs to know.
 #[derive(Debug)]
 pub(crate) struct Outcome {
     pub line: Ended,
     /// `Ok` after a graceful stop.
     pub result: Result<()>,
-    /// Whether the position moved.
+    /// Whether the position advanced during the session.
     pub advanced: bool,
-    /// Events published and not acknowledged.
+    /// The number of events that were sent to Kafka but not acknowledged.
     pub undelivered: usize,
-    /// The broker takes nothing from us, where the oldest event has to go.
+    /// The broker rejects the oldest event for a reason outside the event, such as a missing ACL.
     pub untaken: bool,
     /// The last event that was published.
     pub published: Option<Place>,
     /// The last event that this session gave to the producer.
     pub last_sent: Option<Place>,
-    /// The oldest event that the broker has not taken, if `untaken` is set.
+    /// The oldest event that the broker has not accepted, if `is_rejected` is set.
     pub blocked: Option<BlockedEvent>,
     /// A topic that has rejected a batch of several events for its size, and the batch size to try next.
     pub batch_limit: Option<(String, usize)>,
-    /// It ended because the server said nothing.
+    /// The session ended because PostgreSQL stopped responding.
     pub server_silent: bool,
-    /// It ended because the witness could not be written.
+    /// The session ended because the witness record could not be written.
     pub unwitnessed: bool,
-    /// The broker has refused this event, and the next stream is to set it aside.
+    /// An event that the broker rejected, and that the next session must quarantine.
     pub refused: Option<Box<Poison>>,
-    /// It has ended so that the next one begins with what is parked.
+    /// The session ended on purpose, so that the next one applies an operator's skip or retry.
     pub begins_anew: bool,
 }
 
-/// Until something happens.
+/// What the session waits for when it has no action to perform.
 struct Rest {
-    /// Whether more of the stream is wanted.
+    /// Whether to read more from the replication stream.
     reads: bool,
     until: Option<Instant>,
 }
 
-/// How the session has gone so far.
+/// The counters and health observations of a running session.
 struct Course {
     began: Instant,
     counts: Counts,
@@ -117,32 +116,32 @@ struct Course {
     /// The last event in a committed Kafka transaction.
     committed: Option<Place>,
     last_dispatch: Duration,
-    /// Events that the status page may still show before the next tick.
+    /// The number of events added to the status page since the last tick.
     shown: usize,
     stuck: bool,
-    /// Whether that was told.
+    /// Whether the missing acknowledgements were logged.
     stuck_told: bool,
-    /// Since when Kafka answers.
+    /// The session time at which Kafka last became reachable.
     answers_since: Duration,
-    /// Why the position does not move.
+    /// Why the position row cannot be updated at the moment.
     busy: Option<String>,
     busy_log: Throttle,
     /// The server may send the same notice thousands of times.
     notice_log: Throttle,
-    /// Since when the position does not move, or the witness does not take it.
+    /// The confirmed LSN and the time since which it has not advanced although events wait.
     held_up: Option<(Lsn, Instant)>,
-    /// Whether that was told.
+    /// Whether that stall was logged.
     held_up_told: bool,
     server_silent: bool,
     unwitnessed: bool,
     refused: Option<Box<Poison>>,
     begins_anew: bool,
-    /// Why the session ends once it is over.
+    /// The result that the session returns once its events in flight are settled.
     why: Result<()>,
 }
 
 impl Course {
-    /// The line's time.
+    /// Returns the time since the session began, which is the clock of [`SessionState`].
     fn now(&self) -> Duration {
         self.began.elapsed()
     }
@@ -158,8 +157,9 @@ impl Course {
     }
 }
 
-/// Records an error that ends the session. A pending refusal prevails, because the next session might not find its cause
-/// again. That of an unpublishable event does not: the events before it have to be delivered first.
+/// Records an error that ends the session. A pending refusal takes precedence, because the next
+/// session might not detect its cause again. The refusal of an unpublishable event is the
+/// exception: the events before it must be delivered first.
 fn record_failure(result: &mut Result<()>, error: Error) {
     if !matches!(result, Err(Error { kind: Kind::Refusal(refusal), .. }) if *refusal != Refusal::Poison) {
         *result = Err(error);
@@ -270,18 +270,20 @@ impl Session {
                 return Ok(());
             };
             let is_full = self.keeper.is_full(self.line.relay.asides());
-            // While Kafka has not acknowledged, the session may fail, and the next one would stage the same rows again.
+            // Wait for Kafka first: if the session failed, the next one would stage the same rows
+            // again.
             if is_full && self.line.progress().in_flight_events() == 0 {
                 self.keeper.stage(self.line.relay.asides());
             }
             if self.is_paused() {
                 reads = false;
-                self.heard(course); // silence of our own making
+                self.heard(course); // the server is not silent; the worker has stopped reading
             }
             if self.transactions.is_some() {
                 self.producer.dispatch(reads && (more || behind));
             }
-            // A reader that is behind is awake anyway: to be woken for each report costs more than to look.
+            // A lagging session is awake anyway, and polling for reports costs less than a wakeup
+            // for each.
             let looks = behind && !course.stuck && !self.line.is_committing();
             self.producer.look_often(looks);
             self.tell(course, behind);
@@ -312,11 +314,13 @@ impl Session {
         }
     }
 
-    /// Does what the line says, one act after the other; `None` once the session is over.
+    /// Performs the actions that the session state asks for. Returns `None` when the session is
+    /// over.
     async fn act(&mut self, course: &Course) -> Result<Option<Rest>> {
         loop {
             match self.line.next_act(course.now()) {
-                // Keeper and notary are idle then, so this does not wait; if one has ended, its result says why.
+                // The writer is idle, so sending does not block. If it has ended, its result
+                // reports why.
                 Act::Persist(advance) => {
                     let asides = self.line.relay.asides().passed(advance.position.lsn);
                     let _ = self.keeper.requests.send(Request { advance, asides }).await;
@@ -348,7 +352,7 @@ impl Session {
         self.board.enter(State::Stopping, "");
     }
 
-    /// Takes what the keeper says; `None`: it is gone.
+    /// Handles a result of the position writer. `None` means that its task has ended.
     fn moved(&mut self, course: &mut Course, moved: Option<Result<Moved>>) -> Result<()> {
         match moved.unwrap_or_else(|| Err(Error::bug("the position writer task ended unexpectedly"))) {
             Ok(Moved::To { lsn, wal_end }) => {
@@ -410,7 +414,7 @@ impl Session {
         let is_first = !matches!(course.why, Err(Error { kind: Kind::Refusal(_), .. }));
         if course.why.is_ok() || (is_first && error.kind != Kind::Refusal(Refusal::Poison)) {
             match error.kind {
-                // Only the next start can tell whether the change has left a row out.
+                // Only the next startup check can determine whether the change has omitted a row.
                 Kind::Refusal(Refusal::Publication) => {
                     self.board.enter(State::Starting, error.diagnostic().message())
                 }
@@ -425,7 +429,7 @@ impl Session {
     }
 }
 
-/// The next result of the notary; never without one.
+/// Waits for the witness writer's next result. Never completes if there is no writer.
 async fn written(notary: &mut Option<Notary>) -> Result<Lsn> {
     match notary {
         None => std::future::pending().await,

@@ -3,22 +3,22 @@
 //! `OUTBOX_TESTS_MUST_RUN=1` turns that into a failure. `#[apply(test)]` above a function makes it a
 //! test; `#[unless(missing)]` below that names the function that says why it cannot run here.
 //!
-//! `make test` has each promise once, so that it is over soon. What holds one in another form, at a large amount, or on
-//! another version of a server is marked `#[before_release]`: `make test ALL=1` has it, too, and whoever names it.
+//! `make test` checks each guarantee once. Variants, large volumes and other server versions are
+//! marked `#[before_release]`; they run with `make test ALL=1`, or when a filter names them.
 
 #![allow(unexpected_cfgs)] // `inventory` asks for systems that this compiler does not know
 
 #[macro_use(apply)]
 extern crate macro_rules_attribute;
 
-/// A test as `#[apply(test)]` lists it; the name is a sentence.
+/// A test that `#[apply(test)]` has registered.
 struct Test {
-    /// `it::group`.
+    /// The module path, such as `it::group`.
     module: &'static str,
     name: &'static str,
     run: fn(),
     before_release: bool,
-    /// Why it cannot run here, beside the servers: the function's name, and the function.
+    /// A function, with its name, that returns why the test cannot run on this machine.
     unless: Option<(&'static str, Missing)>,
 }
 
@@ -134,14 +134,14 @@ fn main() {
     effects::consume_if_asked();
     support::panics::remember();
     let mut arguments = Arguments::from_args();
-    // Two cores; a test waits for a good part of its time.
+    // More threads than cores, because a test spends much of its time waiting.
     arguments.test_threads.get_or_insert(9);
     let missing = support::servers::missing();
     if let Some(reason) = &missing {
         eprintln!("the tests on real servers are not run: {reason}");
         assert!(std::env::var_os("OUTBOX_TESTS_MUST_RUN").is_none(), "they must run here");
     }
-    // Some need more than the servers: asked once for all that name the same.
+    // Tests that share a precondition function evaluate it once.
     let mut asked = HashMap::new();
     let mut cannot_run = |test: &Test| {
         let Some((name, missing)) = test.unless else { return false };
@@ -162,7 +162,7 @@ fn main() {
         .into_iter()
         .map(|test| trial(test, true).with_ignored_flag(missing.is_some() || cannot_run(test)))
         .collect();
-    // In no order, always the same: a group needs much of the machine at once, or little. But for the longest one.
+    // A fixed shuffle spreads out the CPU-heavy groups. The longest test starts first.
     trials.sort_by_cached_key(|trial| {
         let mut hasher = DefaultHasher::new();
         trial.name().hash(&mut hasher);
@@ -171,7 +171,7 @@ fn main() {
     let beside_others = libtest_mimic::run(&arguments, trials);
     let late = std::mem::take(&mut *LATE.lock().unwrap());
     let alone = (!late.is_empty()).then(|| {
-        eprintln!("{} tests ran out of time beside the others. Alone:", late.len());
+        eprintln!("{} tests timed out in the parallel run and are retried alone:", late.len());
         arguments.test_threads = Some(1);
         libtest_mimic::run(&arguments, late.into_iter().map(|test| trial(test, false)).collect())
     });
@@ -184,7 +184,8 @@ fn main() {
     alone.unwrap_or(beside_others).exit();
 }
 
-/// Tests that ran out of time, which on a busy machine is no fault. More of them than a few are one.
+/// Tests that timed out, and are retried alone. A few are normal on a busy machine; more fail the
+/// run.
 static LATE: Mutex<Vec<&Test>> = Mutex::new(Vec::new());
 const LATE_AT_MOST: usize = 8;
 
@@ -203,7 +204,7 @@ fn trial(test: &'static Test, beside_others: bool) -> Trial {
     let of = name.clone();
     Trial::ignorable_test(name, move || {
         let began = Instant::now();
-        support::patience::was_late(); // of the test before
+        support::patience::was_late(); // clears the flag of the previous test
         let ended = catch_unwind(test.run);
         TOOK.lock().unwrap().push((began.elapsed(), of));
         if let Err(why) = ended {
@@ -211,14 +212,14 @@ fn trial(test: &'static Test, beside_others: bool) -> Trial {
                 resume_unwind(why);
             }
             return Ok(Completion::ignored_with(
-                "it ran out of time, and is tried once more when the others are done",
+                "timed out; it is retried alone at the end",
             ));
         }
         Ok(Completion::Completed)
     })
 }
 
-/// Where the time of a run goes.
+/// The duration of each finished test.
 static TOOK: Mutex<Vec<(Duration, String)>> = Mutex::new(Vec::new());
 
 fn tell_the_slowest() {

@@ -1,4 +1,4 @@
-//! What is told of a session: figures on the board, and in the log what does not move.
+//! Reports a session's health: figures in the shared status, and stalls in the log.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::kafka::Answer;
 use crate::kafka::heard::quota;
 use crate::worker::observe::{Counts, Flow, State};
 
-/// Without an acknowledgement, a position or a witness for so long the worker is not ready.
+/// The worker is not ready if an acknowledgement, position write or witness write takes this long.
 const STUCK_AFTER: Duration = Duration::from_secs(8);
 /// A broker may report a topic as missing for a while, before it has caught up with the cluster's metadata.
 const MISSING_TOPIC_AFTER: Duration = Duration::from_secs(20);
@@ -19,7 +19,7 @@ const MISSING_TOPIC_AFTER: Duration = Duration::from_secs(20);
 const UNWITNESSED: &str = "the position has not been written to the witness, so it is not confirmed to the slot; run `outbox-tailer check` to find the cause";
 
 impl Session {
-    /// Leaves the figures on the board.
+    /// Copies the session's figures and state into the shared status.
     pub(super) fn tell(&self, course: &Course, behind: bool) {
         let relay = &self.line.relay;
         let progress = self.line.progress();
@@ -60,10 +60,8 @@ impl Session {
         }
     }
 
-    /// Once a second or so.
-    ///
-    /// # Errors
-    /// When the server or Kafka has been silent for too long.
+    /// Runs the periodic checks, about once a second. Fails if PostgreSQL or Kafka has not
+    /// responded for too long.
     pub(super) async fn tick(&mut self, course: &mut Course) -> Result<()> {
         self.producer.check()?;
         if self.line.stuck(course.now()) >= MISSING_TOPIC_AFTER {
@@ -111,7 +109,7 @@ impl Session {
         }
     }
 
-    /// Tells when the witness does not take the position. Why the row does not move is told where it does not.
+    /// Logs when witness writes stall or resume. A stalled position row is logged elsewhere.
     fn watch_position(&self, course: &mut Course) {
         let (flush, acknowledged) = (&self.line.flush, self.line.progress().confirmable());
         let (told, persisted) = (flush.tellable(), flush.position());
@@ -138,7 +136,8 @@ impl Session {
         course.held_up_told = is_held_up;
     }
 
-    /// Tells when the broker takes events again, which it did not in the last session; or nothing is left to be taken.
+    /// Clears the previous session's rejection once the broker accepts an event, or none is
+    /// waiting.
     fn watch_rights(&mut self, course: &Course) {
         let is_idle = self.line.progress().in_flight_events() == 0 && course.now() >= STUCK_AFTER;
         if self.untaken.is_some() && (course.counts.acknowledged > 0 || is_idle) {
@@ -147,7 +146,8 @@ impl Session {
         }
     }
 
-    /// Tells when events are not acknowledged, unless Kafka does not answer at all, which was told, or only just does.
+    /// Logs missing acknowledgements, unless a Kafka outage, which was already logged, explains
+    /// them.
     fn watch_kafka(&self, course: &mut Course) {
         let now = course.now();
         let is_stuck = self.line.stuck(now) >= STUCK_AFTER;
@@ -170,7 +170,8 @@ impl Session {
     }
 }
 
-/// The most likely cause, half a minute before librdkafka gives up what is in flight to such a topic.
+/// Returns the likely cause of missing acknowledgements, as a suffix for a message. librdkafka
+/// would report a deleted topic only half a minute later.
 fn why(kafka: &Answer) -> String {
     match (&kafka.gone[..], kafka.held_back) {
         ([], None) => String::new(),

@@ -1,4 +1,4 @@
-//! From the stream to the producer, and what that reports.
+//! Passes events from the replication stream to the producer, and handles its delivery reports.
 
 use std::time::{Duration, SystemTime};
 
@@ -18,19 +18,19 @@ use crate::state::refusal::publication_refusal;
 use crate::worker::new_topic::Resolved;
 use crate::worker::observe::{LastEvent, Partitions};
 
-/// So many events at most are shown on the status page between two ticks.
+/// The maximum number of events added to the status page between two ticks.
 const SHOWN_EVENTS: usize = 20;
-/// Of an id or a key there.
+/// The maximum length of an id or a key on the status page.
 const SHOWN_CHARACTERS: usize = 100;
-/// So many messages are decoded at most before everything else has its turn: a status that is late by
-/// half of `wal_sender_timeout` ends the connection.
+/// The number of messages decoded before other work gets a turn. The server ends the connection if
+/// a status update is late by half of `wal_sender_timeout`.
 const MESSAGES_AT_ONCE: usize = 1000;
 /// Queued records are dispatched after this time even if there is more to decode. A backlog of rows that need no record
 /// never fills the window, and would otherwise delay them until its end.
 const DISPATCH_DELAY_MAX: Duration = Duration::from_millis(100);
 
 impl Session {
-    /// Publishes what is there; gives whether more of it is left for the next turn.
+    /// Publishes the buffered events. Returns whether more are left for the next turn.
     pub(super) async fn publish(&mut self, course: &mut Course, reports: &mut Vec<Report>) -> Result<bool> {
         let published = self.publish_buffered(course).await;
         // Each dispatch costs a round trip to librdkafka's main thread, so it waits until no more can be decoded.
@@ -43,23 +43,23 @@ impl Session {
         match published {
             Ok(more) => {
                 if more {
-                    self.heard(course); // a Unix socket is read while we publish, too
+                    self.heard(course); // a Unix socket is also read while publishing
                 }
                 return Ok(more);
             }
-            // What is in flight before a refused event may still be delivered and confirmed.
+            // The events in flight before the refusal can still be delivered and confirmed.
             Err(error) if matches!(error.kind, Kind::Refusal(_)) || is_untranslatable(&error) => {
                 self.line.end(course.now(), true);
                 self.refuse(course, error);
             }
-            // What is in flight may still be acknowledged, and the position follow.
+            // The events in flight can still be acknowledged, and the position can advance.
             Err(_) if self.line.is_ending() => self.line.end(course.now(), true),
             Err(error) => return Err(error),
         }
         Ok(false)
     }
 
-    /// Takes the topic that an event waits for, and others that may come.
+    /// Passes the topic resolver's result to the router, so that the waiting event can continue.
     pub(super) fn met(&mut self, course: &mut Course, met: Result<Resolved>) -> Result<()> {
         match met {
             Ok(Resolved::Rejected { topic, why }) => self.line.relay.driver.router.reject_topic(topic, why),
@@ -79,8 +79,8 @@ impl Session {
         Ok(())
     }
 
-    /// Decodes what is in the buffer and hands it to the producer, as far as the window allows; gives
-    /// whether it stopped only to let others have their turn.
+    /// Decodes buffered messages and passes their records to the producer while the window has
+    /// room. Returns whether it stopped only to give other work a turn.
     async fn publish_buffered(&mut self, course: &mut Course) -> Result<bool> {
         let now = course.now();
         for _ in 0..MESSAGES_AT_ONCE {
@@ -136,7 +136,7 @@ impl Session {
         Ok(None)
     }
 
-    /// Counts an event that was handed over.
+    /// Counts an event that was passed to the producer, and shows it on the status page.
     fn published(&mut self, course: &mut Course, seq: Seq, shown: Option<(String, String)>) {
         course.counts.published += 1;
         let Some(event) = self.line.progress().in_flight(seq) else { return };
@@ -160,7 +160,7 @@ impl Session {
         self.producer.take_reports(reports);
         let now = course.now();
         if !reports.is_empty() && self.transactions.is_none() {
-            // Before the relay forgets them.
+            // Measure latency first: applying a report removes the event from the window.
             let clock = postgres_micros(SystemTime::now());
             let acked = reports.iter().filter_map(|report| match report {
                 Report::Acked(seq) => self.line.progress().in_flight(*seq),
@@ -176,7 +176,7 @@ impl Session {
         }
     }
 
-    /// After a failed delivery nothing else is sent.
+    /// Applies a delivery report. After a failed delivery the producer is purged.
     fn report(&mut self, course: &mut Course, report: Report, now: Duration) {
         if let Report::Acked(seq) = report {
             course.unacknowledged.acknowledged(seq);
@@ -202,7 +202,7 @@ fn id_and_key(record: &Record<'_>) -> (String, String) {
     (text(id.unwrap_or_default()), text(record.key))
 }
 
-/// For the status page.
+/// Truncates an id or a key for the status page.
 fn shortened(mut text: String) -> String {
     if let Some((end, _)) = text.char_indices().nth(SHOWN_CHARACTERS) {
         text.truncate(end);

@@ -1,4 +1,4 @@
-//! With `delivery = "exactly_once"`: the events go in Kafka transactions, and the witness's record with them.
+//! Commits the Kafka transactions of `delivery = "exactly_once"`, each with a witness record.
 
 use super::{Course, Session};
 use crate::core::start_check::Held;
@@ -9,7 +9,7 @@ use crate::kafka::witness::Record;
 use crate::postgres::time::postgres_micros;
 
 pub(crate) struct Transactions {
-    /// The witness's topic.
+    /// The witness topic.
     pub topic: String,
     pub slot: String,
     pub commit: Option<Commit>,
@@ -27,13 +27,13 @@ impl Session {
         Ok(())
     }
 
-    /// Takes the events of the transaction for acknowledged.
+    /// Handles the result of a Kafka commit. On success its events count as acknowledged.
     pub(super) fn committed(&mut self, course: &mut Course, done: Result<Committed>) -> Result<()> {
         if let Some(transactions) = &mut self.transactions {
             transactions.commit = None;
         }
         if done.is_err() {
-            // A refused event is told before the transaction that it was in.
+            // A rejected event is a more useful error than the failure of its transaction.
             self.take_reports(course, &mut Vec::new());
             return if course.why.is_err() { Ok(()) } else { done.map(drop) };
         }
@@ -54,14 +54,14 @@ impl Session {
     }
 }
 
-/// Leaves no transaction open: whoever reads committed records would wait for it.
+/// Aborts the open Kafka transaction, which would otherwise block `read_committed` consumers.
 pub(super) async fn abort(transactions: Option<Transactions>, producer: &Producer) {
     if transactions.is_some_and(|transactions| transactions.commit.is_none()) {
         producer.abort().await;
     }
 }
 
-/// The end of the commit that is under way; never without one.
+/// Waits for the result of the commit in progress. Never completes if there is none.
 pub(super) async fn done(transactions: &mut Option<Transactions>) -> Result<Committed> {
     match transactions.as_mut().and_then(|transactions| transactions.commit.as_mut()) {
         None => std::future::pending().await,

@@ -1,4 +1,4 @@
-//! The program as its users run it: a process, its exit code, its log.
+//! Runs the program as a child process, and collects its exit code, output and log.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -14,7 +14,7 @@ use super::poll;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_outbox-tailer");
 
-/// What a command printed and how it ended.
+/// The exit code and output of a finished command.
 #[derive(Debug)]
 pub struct Ended {
     pub code: Option<i32>,
@@ -23,13 +23,13 @@ pub struct Ended {
 }
 
 impl Ended {
-    /// The one line that a mistake prints.
+    /// Returns the error line that the command printed.
     pub fn line(&self) -> &str {
         self.stderr.trim()
     }
 }
 
-/// The benchmark brings a release build of its own.
+/// Returns the program to test. The benchmark substitutes a release build.
 fn command() -> Command {
     Command::new(std::env::var_os("OUTBOX_TAILER_PROGRAM").unwrap_or_else(|| PROGRAM.into()))
 }
@@ -71,7 +71,7 @@ pub fn run_in(environment: &[(&str, &str)], arguments: &[&str]) -> Ended {
     end(command.env_clear().envs(environment.iter().copied()).args(arguments).stdin(Stdio::null()))
 }
 
-/// A command that should end and does not, fails the test instead of holding it up.
+/// Runs a command, and kills it after five minutes so that a hang fails the test.
 fn end(command: &mut Command) -> Ended {
     let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let pid = child.id().to_string();
@@ -108,7 +108,7 @@ impl Worker {
         Self::start_in(&[], config, arguments)
     }
 
-    /// With these variables beside its usual environment.
+    /// Starts a worker with additional environment variables.
     pub fn start_in(environment: &[(&str, &str)], config: &Path, arguments: &[&str]) -> Self {
         let mut arguments = arguments.to_vec();
         arguments.splice(0..0, ["--log-format", "json", "run"]);
@@ -120,7 +120,7 @@ impl Worker {
         let sink = Arc::clone(&log);
         let reader = std::thread::spawn(move || {
             for line in lines.map_while(Result::ok) {
-                // The last line of a mistake is for people.
+                // A fatal error is printed as plain text.
                 let value =
                     serde_json::from_str(&line).unwrap_or_else(|_| serde_json::json!({ "message": line }));
                 sink.lock().unwrap().push(value);
@@ -137,7 +137,7 @@ impl Worker {
         self.log.lock().unwrap().clone()
     }
 
-    /// Messages of the log that contain the text.
+    /// Returns the log lines whose message contains `text`.
     pub fn logged(&self, text: &str) -> Vec<Value> {
         let says = |line: &&Value| line["message"].as_str().is_some_and(|message| message.contains(text));
         self.log.lock().unwrap().iter().filter(says).cloned().collect()
@@ -148,7 +148,7 @@ impl Worker {
         self.waits(text, |worker| worker.logged(text).into_iter().next())
     }
 
-    /// Waits until it streams, for the `n`th time.
+    /// Waits until the worker has started streaming for the `n`th time.
     pub fn streams_again(&mut self, n: usize) {
         let has_started = |line: &&Value| {
             line["message"].as_str().is_some_and(|text| text == "streaming" || text.starts_with("streaming: "))
@@ -178,7 +178,7 @@ impl Worker {
         self.streams_again(1);
     }
 
-    /// Waits until it refuses for the given reason; it stays up then.
+    /// Waits until the worker halts with this refusal and stays running. Returns the message.
     pub fn refuses(&mut self, reason: &str) -> String {
         let line = self.says("refused: ");
         assert_eq!(line["refusal"], reason, "{line:#}");
@@ -186,7 +186,7 @@ impl Worker {
         line["message"].as_str().unwrap().to_owned()
     }
 
-    /// Once it has, its log is whole.
+    /// Returns the exit status if the worker has exited. Its log is then complete.
     pub fn has_ended(&mut self) -> Option<ExitStatus> {
         let status = self.child.try_wait().unwrap()?;
         if let Some(reader) = self.reader.take() {
@@ -208,17 +208,18 @@ impl Worker {
         super::within(limit, "the worker ends", &mut || self.has_ended())
     }
 
-    /// `host:port` of its metrics, health and status page.
+    /// Returns the `host:port` of the worker's HTTP server.
     pub fn address(&mut self) -> String {
         let line = self.says("metrics, health and status page");
         let url = line["address"].as_str().unwrap();
         url.trim_start_matches("http://").trim_end_matches('/').to_owned()
     }
 
-    /// Status code and body of what it answers over HTTP.
+    /// Sends a GET request to the worker, and returns the status code and body.
     pub fn get(&mut self, path: &str) -> (u16, String) {
         let address = self.address();
-        // It ends a request that takes more than two seconds, on whatever machine.
+        // The worker drops a request that takes over two seconds, which can happen on a busy
+        // machine.
         super::eventually("an answer over HTTP", || {
             let mut stream = TcpStream::connect(&address).ok()?;
             stream.set_read_timeout(Some(Duration::from_secs(10))).ok()?;
@@ -230,7 +231,7 @@ impl Worker {
         })
     }
 
-    /// Asks it to stop; it must end well.
+    /// Sends SIGTERM and asserts a clean exit.
     pub fn stop(&mut self) {
         self.signal("TERM");
         let status = self.wait();
