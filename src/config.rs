@@ -1,7 +1,8 @@
-//! Raw file + environment + flags → validated settings.
+//! Builds the validated configuration from the file, the environment and the flags.
 //!
-//! Precedence: a flag wins over `OUTBOX_TAILER_...`, which wins over the file, which wins over the
-//! default. `PG*` variables are not read. Unknown keys are refused with the nearest known name.
+//! A flag overrides an `OUTBOX_TAILER_...` variable, which overrides the file, which overrides the
+//! default. `PG*` variables are not read. An unknown key is an error that suggests the closest
+//! known name.
 
 mod certificates;
 mod connection;
@@ -58,7 +59,8 @@ pub struct Config {
 }
 
 impl Config {
-    /// The topics that the configuration names. Others are met as the rows lead to them.
+    /// Returns the topics that the configuration names. Other topics are discovered from row values
+    /// at run time.
     pub fn topics(&self) -> Vec<String> {
         let named =
             self.tables.iter().flat_map(|table| table.topic.fixed().into_iter().chain(table.topic.allowed()));
@@ -66,7 +68,7 @@ impl Config {
         named.into_iter().map(str::to_owned).collect()
     }
 
-    /// The topics of dead letters.
+    /// Returns the dead-letter topics.
     pub fn dead_letters(&self) -> impl Iterator<Item = &str> {
         self.tables.iter().filter_map(|table| match &table.on_poison {
             OnPoison::DeadLetter(topic) => Some(topic.as_str()),
@@ -74,7 +76,7 @@ impl Config {
         })
     }
 
-    /// Whether events that cannot be published are set aside.
+    /// Returns whether any table parks or dead-letters its unpublishable events.
     pub fn sets_aside(&self) -> bool {
         self.tables.iter().any(|table| table.on_poison != OnPoison::Stop)
     }
@@ -92,10 +94,8 @@ struct Raw {
     prune: worker::RawPrune,
 }
 
-/// Reads the file (if any), lays environment and flags over it, and validates.
-///
-/// # Errors
-/// A mistake that names the key, what it is, and what is allowed.
+/// Reads the file, if there is one, applies the environment and the flags on top of it, and
+/// validates the result.
 pub fn load(
     file: Option<&Path>,
     env: impl Iterator<Item = (String, String)>,
@@ -109,10 +109,8 @@ pub fn load(
     Ok(config)
 }
 
-/// As [`load`]; `place` is what the file is called in messages.
-///
-/// # Errors
-/// The same.
+/// Works like [`load`], but takes the file's content and does not check the certificate files.
+/// Errors refer to the file as `source_name`.
 pub fn parse(
     file: Option<&str>,
     place: String,
@@ -130,7 +128,7 @@ pub fn parse(
     layers::lay_flags(&mut table, flags);
     layers::join_property_names(&mut table)?;
     let raw = Raw::deserialize(table).map_err(|e: toml::de::Error| {
-        // The last line of its text names the key.
+        // The last line of the error's text names the key.
         let text = e.to_string();
         let key = text.lines().find_map(|line| line.strip_prefix("in `")).unwrap_or_default();
         let key = key.trim_end_matches('`');
@@ -145,7 +143,7 @@ pub fn parse(
     validate(raw, file.is_some())
 }
 
-/// The outbox that `init --sample` makes.
+/// Returns the configuration of the outbox table that `init --sample` creates.
 pub(crate) fn sample_table() -> Result<TableConfig> {
     outbox::table(outbox::RawTable::order("public.outbox_event"))
 }
@@ -213,11 +211,11 @@ pub(crate) mod tests {
         "[postgres]\nurl = 'postgres://u:p@localhost/db'\n[kafka]\nbrokers = 'b:9092'\n";
 
     pub(crate) fn refused(file: &str, env: &[(&str, &str)]) -> String {
-        with(file, env).expect_err("should be refused").line()
+        with(file, env).expect_err("the configuration should be invalid").line()
     }
 
     #[test]
-    fn an_unknown_key_is_refused_with_the_nearest_name() {
+    fn an_unknown_key_is_rejected_with_a_suggestion() {
         let file = BASE.replace("url =", "publicaton = 'x'\nurl =");
         assert!(refused(&file, &[]).contains("did you mean `publication`?"), "{}", refused(&file, &[]));
         let text = refused(BASE, &[("OUTBOX_TAILER_POSTGRES_SLOTT", "x")]);
@@ -225,7 +223,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn slot_names_that_the_server_would_refuse_or_cut_are_refused_here() {
+    fn slot_names_that_the_server_would_reject_or_truncate_are_invalid() {
         for slot in ["MySlot", "orders-cdc", "", &"a".repeat(64)] {
             let text = refused(BASE, &[("OUTBOX_TAILER_POSTGRES_SLOT", slot)]);
             assert!(text.contains("1 to 63 characters" ), "{text}");
@@ -234,7 +232,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_slip_is_answered_with_the_right_form() {
+    fn errors_for_common_typos_show_the_correct_syntax() {
         for (file, says) in [
             ("[postgres]\ntls_mode = 'VERIFY-FULL'", "did you mean `verify-full`?"),
             ("[postgres]\ntls_mode = 'verify_ca'", "did you mean `verify-ca`?"),
@@ -262,7 +260,7 @@ pub(crate) mod tests {
     fn a_password_file_may_be_empty_but_not_missing() {
         let file = std::env::temp_dir().join(format!("outbox-tailer-empty-{}", std::process::id()));
         let config = format!("{BASE}sasl_password_file = {file:?}\n");
-        let said = || with(&config, &[]).unwrap().kafka.sasl_password().expect_err("is no password").line();
+        let said = || with(&config, &[]).unwrap().kafka.sasl_password().expect_err("the file does not exist").line();
         assert!(said().starts_with(&format!("could not read kafka.sasl_password_file {}", file.display())));
         std::fs::write(&file, "\n").unwrap();
         let kafka = with(&config, &[]).unwrap().kafka;

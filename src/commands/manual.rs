@@ -1,4 +1,4 @@
-//! `manual`: the command line as man pages and as completions, where `man` and shells look for them.
+//! The `manual` command: writes man pages and shell completions.
 
 use std::io;
 use std::path::Path;
@@ -12,17 +12,15 @@ use crate::output::tell;
 
 const NAME: &str = "outbox-tailer";
 
-/// Below a directory that is laid out as `/usr/share`.
+/// The completion directory of each shell, relative to a directory that is laid out like
+/// `/usr/share`.
 const PLACES: [(Shell, &str); 3] = [
     (Shell::Bash, "bash-completion/completions"),
     (Shell::Zsh, "zsh/site-functions"),
     (Shell::Fish, "fish/vendor_completions.d"),
 ];
 
-/// Writes them, over those of an older version.
-///
-/// # Errors
-/// A mistake when the directory cannot be written.
+/// Writes the man pages and completions, overwriting those of an older version.
 pub(crate) fn manual(args: &ManualArgs) -> Result<()> {
     let directory = &args.directory;
     write(directory)

@@ -1,4 +1,4 @@
-//! The files that TLS needs, looked at before anything is connected to.
+//! Validates the TLS certificate and key files before any connection is opened.
 
 use std::path::{Path, PathBuf};
 
@@ -10,8 +10,8 @@ use super::tls_mode::TlsMode;
 use crate::core::quote;
 use crate::error::{Error, Result};
 
-/// # Errors
-/// A mistake that names the key, and how the file has to be.
+/// Checks that the TLS files that the PostgreSQL connection will use are readable, unencrypted PEM
+/// files.
 pub(super) fn check(settings: &Postgres) -> Result<()> {
     let tls = &settings.tls;
     let by_tcp = |host: &tokio_postgres::config::Host| matches!(host, tokio_postgres::config::Host::Tcp(_));
@@ -67,7 +67,7 @@ mod tests {
     use super::super::tests::{BASE, refused, with};
 
     #[test]
-    fn a_certificate_file_that_cannot_be_used_is_named_with_the_form_that_can() {
+    fn an_unusable_certificate_file_is_reported_with_a_fix() {
         let folder = std::env::temp_dir().join(format!("outbox-tailer-certificates-{}", std::process::id()));
         std::fs::create_dir_all(&folder).unwrap();
         let of = |name: &str, bytes: &[u8]| {
@@ -80,7 +80,7 @@ mod tests {
         let encrypted = of("key.pem", pem("ENCRYPTED PRIVATE KEY").as_bytes());
         let config = |settings: &str| BASE.replace("[kafka]", &format!("{settings}\n[kafka]"));
         assert!(with(&config(&format!("tls_ca_file = '{good}'")), &[]).is_ok());
-        // Nobody reads it then.
+        // The file is not read when TLS is disabled.
         assert!(with(&config("tls_ca_file = '/no/ca'\ntls_mode = 'disable'"), &[]).is_ok());
         for (settings, says) in [
             ("tls_ca_file = '/no/ca.pem'".to_owned(), "postgres.tls_ca_file: could not read /no/ca.pem: "),

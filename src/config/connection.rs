@@ -1,7 +1,7 @@
-//! A connection string, cut into its parameters: libpq's two forms (PostgreSQL manual, "Connection
-//! Strings"), and what drivers make of them.
+//! Splits a connection string into parameters. It accepts libpq's two formats (PostgreSQL manual,
+//! "Connection Strings") and the variants that drivers use.
 //!
-//! No message quotes what it is about: a piece of a password may stand anywhere.
+//! Errors never quote the input, because part of a password could be anywhere in it.
 
 use percent_encoding::percent_decode_str;
 
@@ -15,31 +15,32 @@ pub(super) fn url_problem(problem: impl std::fmt::Display) -> Diagnostic {
     Diagnostic::new(format!("postgres.url: {problem}"))
 }
 
-/// A connection string's parameters in their order, under libpq's names where it has one.
+/// The parameters of a connection string in their original order, under libpq's names where those
+/// exist.
 #[derive(Default)]
 pub(super) struct Given {
     pub parameters: Vec<Parameter>,
-    /// JDBC drivers pass over what they do not know.
+    /// Whether the string is a JDBC URL. JDBC drivers ignore unknown parameters.
     pub jdbc: bool,
 }
 
 pub(super) struct Parameter {
     pub name: String,
-    /// A password may be any bytes.
+    /// The value as bytes, because a password need not be UTF-8.
     pub value: Vec<u8>,
-    /// A piece of a password may stand where the name is.
+    /// Whether a message may show the name. This is false if the name might be part of a password.
     pub nameable: bool,
 }
 
 impl Given {
-    /// The last one counts, as for libpq.
+    /// Returns the last value of a parameter, which is the one that libpq uses.
     pub(crate) fn last(&self, name: &str) -> Option<&[u8]> {
         let found = self.parameters.iter().rev().find(|parameter| parameter.name == name)?;
         Some(&found.value)
     }
 
     fn push(&mut self, name: &str, value: impl Into<Vec<u8>>) {
-        // Behind a password, the next "name" may be its end.
+        // The name that follows a password might really be the rest of that password.
         let follows_password = self.parameters.last().is_some_and(|last| last.name == "password");
         let word = |c: char| c.is_ascii_alphabetic() || matches!(c, '-' | '_' | '.');
         let nameable = !follows_password && name.len() <= 40 && name.chars().all(word);
@@ -47,8 +48,7 @@ impl Given {
     }
 }
 
-/// # Errors
-/// What is wrong with its form.
+/// Parses a connection string in URL or `key=value` format.
 pub(super) fn read(text: &str) -> Result<Given, Diagnostic> {
     // Secrets in files and variables often end with a line break.
     let text = text.trim();
@@ -61,7 +61,8 @@ pub(super) fn read(text: &str) -> Result<Given, Diagnostic> {
     }
 }
 
-/// What follows `postgres://`, also where a driver's name is added to it, and whether it is JDBC's.
+/// Returns the text after `postgres://` or a driver's variant of that scheme, and whether the URL
+/// is a JDBC URL. Returns `None` if the text is not a URL.
 fn url(text: &str) -> Result<Option<(&str, bool)>, Diagnostic> {
     let plain = text.get(..5).filter(|start| start.eq_ignore_ascii_case("jdbc:")).map(|_| &text[5..]);
     let jdbc = plain.is_some();
@@ -93,7 +94,7 @@ fn read_url(rest: &str, jdbc: bool) -> Result<Given, Diagnostic> {
     let (place, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (hosts, database) = place.split_once('/').unwrap_or((place, ""));
     if password.is_some() && database.contains('@') {
-        // What looks like the host is a piece of the password.
+        // The apparent host is really part of the password.
         return Err(url_problem("the URL has an @ after the host").with_hint(ENCODE));
     }
     let mut names = Vec::new();
@@ -123,12 +124,12 @@ fn read_url(rest: &str, jdbc: bool) -> Result<Given, Diagnostic> {
                                 return Err(if password.is_some() { problem.with_hint(ENCODE) } else { problem });
             }
         };
-        // `URLDecoder`, which pgjdbc uses, takes + for a blank; libpq does not.
+        // pgjdbc uses `URLDecoder`, which decodes + as a space; libpq does not.
         let value = if jdbc { value.replace('+', " ") } else { value.to_owned() };
         given.push(&String::from_utf8_lossy(&decoded(name)), decoded(&value));
     }
     if query.contains('@') {
-        // That may be the host's, and what is before it a password.
+        // This @ might precede the real host, in which case the text before it is a password.
         given.parameters.iter_mut().for_each(|parameter| parameter.nameable = false);
     }
     if let Some(password) = password.filter(|_| given.last("password").is_none()) {
@@ -137,8 +138,9 @@ fn read_url(rest: &str, jdbc: bool) -> Result<Given, Diagnostic> {
     Ok(given)
 }
 
-/// `user:password@`. Where the password holds an @ itself, the last one before the host's end counts, as in
-/// most URL libraries; a / or ? of it may come before the only one.
+/// Splits `user:password@` off the rest of a URL. If the password contains an @, the last @ before
+/// the end of the host is the separator, as in most URL libraries. A password without an @ may
+/// contain / or ?.
 fn split_login(rest: &str) -> (Option<&str>, &str) {
     let end = rest.find(['/', '?']).unwrap_or(rest.len());
     if let Some(at) = rest[..end].rfind('@') {
@@ -156,7 +158,8 @@ fn split_login(rest: &str) -> (Option<&str>, &str) {
     }
 }
 
-/// `key=value`, a value with blanks in ' and with \ before a ' or \.
+/// Parses `key=value` pairs. A value with spaces is in single quotes, and a backslash escapes ' and
+/// \.
 fn read_pairs(text: &str) -> Result<Given, Diagnostic> {
     let mut given = Given::default();
     let mut chars = text.chars().peekable();

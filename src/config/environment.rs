@@ -1,9 +1,9 @@
-//! How variables are read.
+//! The value types of environment variables.
 
-/// How the text of an environment variable is read.
+/// How the value of an environment variable is parsed.
 #[derive(Clone, Copy)]
 pub(super) enum EnvType {
     Text,
-    /// A TOML value: a number, `true`, `{ "linger.ms" = 5 }`.
+    /// A TOML value, such as a number, `true` or `{ "linger.ms" = 5 }`.
     Literal,
 }

@@ -1,4 +1,4 @@
-//! The configuration file that is read where none is named.
+//! Finds the configuration file when `--config` is not given.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -9,13 +9,11 @@ use crate::core::quote;
 use crate::error::Result;
 
 pub(crate) const DEFAULT_FILE: &str = "outbox-tailer.toml";
-/// Where it is looked for. Packages put it into the second.
+/// The directories to search, in order. Packages install the file in the second one.
 pub(crate) const FOLDERS: [&str; 2] = [".", "/etc/outbox-tailer"];
 
-/// The file of the first folder that has one.
-///
-/// # Errors
-/// A mistake when somebody else may have put it there.
+/// Returns the configuration file in the first directory that has one. Fails if another user could
+/// have written that file.
 pub(crate) fn file_in(
     folders: &[&str],
     env: &[(String, String)],
@@ -30,18 +28,18 @@ pub(crate) fn file_in(
     Ok(None)
 }
 
-/// The file that is in the folder, if there is need of one: who names both servers by the environment or by
-/// flags has a whole configuration, and a file that happens to lie there does not change it.
+/// Returns the configuration file in `folder`, unless flags or environment variables specify both
+/// PostgreSQL and Kafka. Such a configuration is complete, and a file that happens to be present
+/// must not change it.
 ///
-/// # Errors
-/// A mistake when somebody else may have put it there.
+/// Fails if another user could have written the file.
 pub(crate) fn file_beside(
     folder: &Path,
     env: impl Iterator<Item = (String, String)>,
     flags: &Overrides,
 ) -> Result<Option<PathBuf>> {
     let path = folder.join(DEFAULT_FILE);
-    // Of the name itself, which may be a link.
+    // The owner of the directory entry matters, even if it is a symbolic link.
     let Ok(entry) = std::fs::symlink_metadata(&path) else { return Ok(None) };
     if entry.is_dir() {
         return Ok(None);
@@ -52,7 +50,7 @@ pub(crate) fn file_beside(
         tracing::info!("ignoring {name} because flags or environment variables specify both PostgreSQL and Kafka; pass {option} to read it");
         return Ok(None);
     }
-    // It names programs that are run.
+    // The file must be trusted, because it can name programs to run.
     let ours = [0, rustix::process::geteuid().as_raw()].contains(&entry.uid());
     let everybody_writes = std::fs::metadata(&path).is_ok_and(|file| file.mode() & 0o002 != 0);
     if everybody_writes || !ours {
@@ -71,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_beside_us_is_read_where_one_is_needed() {
+    fn the_default_file_is_used_only_if_needed_and_trusted() {
         let folder = std::env::temp_dir().join(format!("outbox-tailer-beside-{}", std::process::id()));
         std::fs::create_dir_all(&folder).unwrap();
         let look = |env: &[(&str, &str)], flags: &Overrides| {
@@ -92,7 +90,7 @@ mod tests {
         assert_eq!(look(&[url, ("OUTBOX_TAILER_BROKERS", "k")], &none).unwrap(), None);
         let flags = Overrides { brokers: Some("k".to_owned()), ..Overrides::default() };
         assert_eq!(look(&[url], &flags).unwrap(), None);
-        // Ours, also in a folder where everybody may write; not where everybody may write the file.
+        // A world-writable directory is accepted, but a world-writable file is not.
         std::fs::set_permissions(&folder, std::fs::Permissions::from_mode(0o777)).unwrap();
         assert_eq!(look(&[], &none).unwrap(), Some(file.clone()));
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o666)).unwrap();

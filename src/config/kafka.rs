@@ -1,4 +1,4 @@
-//! `[kafka]`: where the brokers are, and librdkafka's properties.
+//! The `[kafka]` section: broker addresses, authentication and librdkafka properties.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,31 +15,34 @@ use crate::error::{Error, Result};
 #[derive(Debug, Clone)]
 pub struct Kafka {
     pub brokers: String,
-    /// librdkafka properties given by the operator, without those the promise rests on.
+    /// The librdkafka properties that the operator set. They never include those that the delivery
+    /// guarantees depend on.
     pub properties: BTreeMap<String, String>,
-    /// Whether the brokers can tell their limits; librdkafka's mock broker cannot.
+    /// Whether the brokers can report their limits. librdkafka's mock broker cannot.
     pub knows_limits: bool,
-    /// For OAUTHBEARER, from a file or a command.
+    /// The provider of OAUTHBEARER tokens, if they come from a file or a command.
     pub tokens: Option<Arc<Tokens>>,
-    /// Events go in Kafka transactions: whoever reads committed records sees none twice.
+    /// Whether events are published in Kafka transactions, so that `read_committed` consumers see
+    /// no duplicates.
     pub exactly_once: bool,
-    /// Whether topics are met as the rows lead to them.
+    /// Whether any topic name depends on row values, so that topics are discovered at run time.
     pub meets_topics: bool,
-    /// Whether the time of records comes out of a column.
+    /// Whether any table takes the record timestamp from a column.
     pub times_from_rows: bool,
-    /// How many topics may be met besides those that the configuration names.
+    /// The maximum number of discovered topics, in addition to those that the configuration names.
     pub topics_max: usize,
-    /// How a topic is made that is missing; `None`: it is waited for.
+    /// The settings for creating a missing topic. With `None`, the worker waits until the topic
+    /// exists.
     pub new_topics: Option<NewTopics>,
     sasl_password: Option<Secret>,
     sasl_password_file: Option<PathBuf>,
 }
 
-/// `[kafka.new_topics]`
+/// The `[kafka.new_topics]` section: settings for the topics that the worker creates.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NewTopics {
-    /// The brokers' default, unless it is given, like the next.
+    /// The partition count. Here and in `replication_factor`, -1 selects the broker default.
     #[serde(default = "brokers_default")]
     pub partitions: i32,
     #[serde(default = "brokers_default")]
@@ -52,14 +55,13 @@ fn brokers_default() -> i32 {
     -1
 }
 
-/// Far more than an application has, and far fewer than a column of ids would make.
+/// The default of `kafka.topics_max`. It is far more than an application needs, and far fewer than
+/// routing by an ID column would create.
 const TOPICS_MAX: usize = 1000;
 
 impl Kafka {
-    /// Read anew whenever a producer is built.
-    ///
-    /// # Errors
-    /// When the password file cannot be read.
+    /// Returns the SASL password. The password file is reread on each call, so that a new producer
+    /// picks up a rotated password.
     pub fn sasl_password(&self) -> Result<Option<Secret>> {
         read_secret(
             self.sasl_password.as_ref(),
@@ -78,7 +80,8 @@ impl Kafka {
     }
 }
 
-/// librdkafka's second names; which of two wins is left to chance there.
+/// librdkafka's aliases and their canonical names. If both are set, librdkafka does not define
+/// which one applies.
 const ALIASES: &[(&str, &str)] = &[
     ("compression.codec", "compression.type"),
     ("max.in.flight", "max.in.flight.requests.per.connection"),
@@ -86,7 +89,8 @@ const ALIASES: &[(&str, &str)] = &[
     ("sasl.mechanisms", "sasl.mechanism"),
 ];
 
-/// librdkafka properties that the promise rests on; design: idempotence, stop-the-line, bounds.
+/// The librdkafka properties that the user cannot set, because idempotence, stopping after a failed
+/// delivery and the worker's limits depend on them.
 const FIXED_PROPERTIES: &[&str] = &[
     "acks",
     "allow.auto.create.topics",
@@ -131,7 +135,7 @@ pub(super) struct Raw {
     new_topics: Option<NewTopics>,
 }
 
-/// What the environment may set of this section.
+/// The keys of this section that environment variables can set.
 pub(super) const ENVIRONMENT: &[(&str, &str, EnvType)] = &[
     ("kafka", "brokers", EnvType::Text),
     ("kafka", "delivery", EnvType::Text),
@@ -216,7 +220,8 @@ pub(super) fn validate(raw: Raw) -> Result<Kafka> {
     })
 }
 
-/// librdkafka waits for what is no address. Gives the protocols that stand before some.
+/// Validates the broker addresses, because librdkafka would keep waiting for an invalid one.
+/// Returns their protocol prefixes, such as `SSL`.
 fn check_brokers(brokers: &str) -> Result<Vec<String>> {
     let mut schemes = Vec::new();
     for broker in brokers.split(',').map(str::trim).filter(|broker| !broker.is_empty()) {
@@ -230,7 +235,7 @@ fn check_brokers(brokers: &str) -> Result<Vec<String>> {
         };
         let legal = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '[' | ']' | '%');
         if host.is_empty() || !host.chars().all(legal) || port.parse::<u16>().is_err() {
-            // It may hold a password.
+            // Do not print the value, which might contain a password.
             return Err(usage_error(
                             "kafka.brokers is not a valid list of addresses",
                             "write host:port,host:port, and put credentials in [kafka.properties] and kafka.sasl_password_file",
@@ -240,7 +245,8 @@ fn check_brokers(brokers: &str) -> Result<Vec<String>> {
     Ok(schemes)
 }
 
-/// Without `security.protocol` nothing is encrypted and nobody logs in, whatever else is set.
+/// Checks `security.protocol` against the other settings. Without that property, librdkafka neither
+/// encrypts nor authenticates, whatever else is set.
 fn check_protocol(properties: &BTreeMap<String, String>, schemes: &[String], has_login: bool) -> Result<()> {
     const PROTOCOL: &str = "security.protocol";
     let protocol =
@@ -260,7 +266,8 @@ fn check_protocol(properties: &BTreeMap<String, String>, schemes: &[String], has
     Ok(())
 }
 
-/// The source of tokens that was given, if OAUTHBEARER has none of its own.
+/// Validates the OAUTHBEARER settings, and returns a token provider if a token file or command is
+/// configured.
 fn tokens(
     file: Option<PathBuf>,
     command: Option<Vec<String>>,
@@ -322,7 +329,7 @@ mod tests {
     use super::super::tests::{BASE, refused, with};
 
     #[test]
-    fn properties_that_the_promise_rests_on_cannot_be_set() {
+    fn properties_that_delivery_guarantees_depend_on_cannot_be_set() {
         let file = format!("{BASE}[kafka.properties]\n\"enable.idempotence\" = false\n");
         assert!(refused(&file, &[]).contains("enable.idempotence cannot be set"));
         let file = format!("{BASE}[kafka.properties]\n\"max.in.flight\" = 6\n");
@@ -332,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn brokers_are_addresses_and_what_is_none_is_not_shown() {
+    fn invalid_broker_addresses_are_rejected_without_being_printed() {
         let said =
             |brokers: &str| with(BASE, &[("OUTBOX_TAILER_KAFKA_BROKERS", brokers)]).map_err(|e| e.line());
         for brokers in ["b", "b:9092, c:9093", "[::1]:9092", "PLAINTEXT://b:9092", "kafka_1.x-y:1,"] {
@@ -348,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_property_in_the_environment_leaves_the_others() {
+    fn properties_from_the_environment_are_merged_with_those_of_the_file() {
         let file = format!("{BASE}[kafka.properties]\n\"security.protocol\" = \"SASL_SSL\"\n");
         let kafka = with(&file, &[("OUTBOX_TAILER_KAFKA_PROPERTIES", "{ 'linger.ms' = 5 }")]).unwrap().kafka;
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Environment and flags, laid over the file.
+//! Applies environment variables and flags on top of the configuration file.
 
 use toml::{Table, Value};
 
@@ -7,7 +7,8 @@ use super::{kafka, parameters};
 use crate::config::environment::EnvType;
 use crate::error::{Error, Result};
 
-/// What the environment may set: `OUTBOX_TAILER_` + section + key in capitals.
+/// The keys that environment variables can set. A variable's name is `OUTBOX_TAILER_`, the section
+/// and the key, in upper case.
 const ENVIRONMENT: &[(&str, &str, EnvType)] = {
     use EnvType::{Literal, Text};
     &[
@@ -46,7 +47,8 @@ const ENVIRONMENT: &[(&str, &str, EnvType)] = {
     ]
 };
 
-/// Variables with the name of a flag, and the key that each stands for. The key's own variable wins.
+/// The variables that are named after a flag, each with the key that it sets. The key's own
+/// variable takes precedence.
 pub(super) const FLAGS: &[(&str, &str, &str)] = &[
     ("DATABASE_URL", "postgres", "url"),
     ("BROKERS", "kafka", "brokers"),
@@ -54,10 +56,11 @@ pub(super) const FLAGS: &[(&str, &str, &str)] = &[
     ("PUBLICATION", "postgres", "publication"),
     ("EXIT_ON_REFUSAL", "worker", "exit_on_refusal"),
 ];
-/// Variables that the command line reads.
+/// The variables that the argument parser reads, which are not configuration keys.
 pub(super) const COMMAND_LINE: &[&str] = &["CONFIG", "LOG", "LOG_FORMAT"];
 
-/// Ways to give the same secret. One that a layer uses counts instead of all that lower layers use.
+/// Groups of keys that provide the same secret. If a layer sets one key of a group, all keys of
+/// that group in lower layers are ignored.
 const SECRETS: &[(&str, &[&str])] = &[
     ("postgres", &["password", "password_file"]),
     ("kafka", &["sasl_password", "sasl_password_file"]),
@@ -67,7 +70,7 @@ const SECRETS: &[(&str, &[&str])] = &[
 const SECTIONS: [&str; 7] = ["POSTGRES_", "KAFKA_", "WITNESS_", "WORKER_", "OBSERVE_", "PRUNE_", "OUTBOX"];
 pub(super) const ENV_PREFIX: &str = "OUTBOX_TAILER_";
 
-/// Values from the command line, which win over everything else.
+/// Values from the command line, which override the environment and the file.
 #[derive(Debug, Default, Clone)]
 pub struct Overrides {
     pub url: Option<String>,
@@ -77,7 +80,8 @@ pub struct Overrides {
     pub exit_on_refusal: bool,
 }
 
-/// The environment; what is no text has U+FFFD in it, and is refused where it matters.
+/// Returns the process environment. Invalid UTF-8 becomes U+FFFD, which is rejected later in the
+/// variables that are used.
 pub(crate) fn environment() -> impl Iterator<Item = (String, String)> {
     let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
     std::env::vars_os().map(move |(name, value)| (text(name), text(value)))
@@ -94,10 +98,10 @@ pub(super) fn env_name(section: &str, key: &str) -> String {
     parts.map(str::to_uppercase).collect::<Vec<_>>().join("_")
 }
 
-/// One setting of a layer.
+/// The section, key and value of one setting from the environment or the flags.
 type Setting = (&'static str, &'static str, Value);
 
-/// Lays the environment over the table; gives the keys that it says something about.
+/// Applies the environment variables to `table`, and returns the keys that they set.
 pub(super) fn lay_environment(
     table: &mut Table,
     env: impl Iterator<Item = (String, String)>,
@@ -118,7 +122,7 @@ pub(super) fn lay_environment(
         if value.contains(char::REPLACEMENT_CHARACTER) {
             return Err(Error::mistake(format!("environment variable {name} is not valid UTF-8")));
         }
-        // What a template leaves empty (`${CA:-}`) names no file.
+        // Treat an empty value, as from `${CA:-}` in a template, as unset.
         if value.is_empty() && (key.ends_with("_file") || *key == "tls_mode") {
             continue;
         }
@@ -147,7 +151,8 @@ pub(super) fn lay_flags(table: &mut Table, flags: &Overrides) {
     lay(table, given.collect());
 }
 
-/// Whether environment and flags name both servers, so that no file is needed.
+/// Returns whether the environment and the flags specify both PostgreSQL and Kafka, so that no file
+/// is needed.
 pub(super) fn names_servers(env: impl Iterator<Item = (String, String)>, flags: &Overrides) -> bool {
     let (mut url, mut brokers) = (flags.url.is_some(), flags.brokers.is_some());
     for (name, value) in env.filter(|(_, value)| !value.is_empty()) {
@@ -173,8 +178,8 @@ fn read(name: &str, value: String, kind: EnvType) -> Result<Value> {
     })
 }
 
-/// # Errors
-/// Where the name is that of a section's key, but for a slip.
+/// Handles an unknown variable. It is an error if its name starts with a section name, because that
+/// is probably a typo. Otherwise it is ignored.
 fn pass_over(name: &str, rest: &str, value: &str) -> Result<()> {
     if of_a_service(rest, value) || COMMAND_LINE.contains(&rest) {
         return Ok(());
@@ -190,9 +195,10 @@ fn pass_over(name: &str, rest: &str, value: &str) -> Result<()> {
     Ok(())
 }
 
-/// Kubernetes gives a pod such variables for each Service of its namespace, named after that (its manual,
-/// "Service", "Environment variables"): `..._SERVICE_HOST`, `..._SERVICE_PORT`, `..._SERVICE_PORT_<NAME>`,
-/// `..._PORT`, `..._PORT_<NUMBER>_TCP`, and that with `_PROTO`, `_PORT` and `_ADDR`.
+/// Returns whether Kubernetes generated this variable. A pod gets variables for each Service in its
+/// namespace (Kubernetes documentation, "Service", "Environment variables"): `..._SERVICE_HOST`,
+/// `..._SERVICE_PORT`, `..._SERVICE_PORT_<NAME>`, `..._PORT`, and `..._PORT_<NUMBER>_TCP` with an
+/// optional `_PROTO`, `_PORT` or `_ADDR`.
 fn of_a_service(rest: &str, value: &str) -> bool {
     let protocol = |text: &str| ["TCP", "UDP", "SCTP"].contains(&text);
     let of_a_port = |behind: &str| {
@@ -206,7 +212,7 @@ fn of_a_service(rest: &str, value: &str) -> bool {
     rest == "SERVICE_HOST"
         || rest.ends_with("_SERVICE_HOST")
         || format!("_{rest}_").contains("_SERVICE_PORT_")
-        // Somebody may write such a name by hand, with a number.
+        // Kubernetes sets `..._PORT` to a URL. A plain number means that a user set it.
         || (format!("_{rest}").ends_with("_PORT") && value.contains("://"))
         || format!("_{rest}").match_indices("_PORT_").any(|(at, found)| of_a_port(&rest[at + found.len() - 1..]))
 }
@@ -238,16 +244,18 @@ fn set(table: &mut Table, section: &str, key: &str, value: Value) {
         "" => Some(table),
         _ => table.entry(section).or_insert_with(|| Value::Table(Table::new())).as_table_mut(),
     };
-    // A section that is no table is refused when the whole is read.
+    // Deserialization reports a section that is not a table.
     let Some(target) = target else { return };
     match (target.get_mut(key), value) {
-        // Each property for itself: one that is laid over the others must not take a login or TLS away.
+        // Merge the tables, so that overriding one property does not remove authentication or TLS
+        // settings.
         (Some(Value::Table(lower)), Value::Table(value)) => lower.extend(value),
         (_, value) => drop(target.insert(key.to_owned(), value)),
     }
 }
 
-/// TOML makes tables of a name with dots that is not in quotes: `linger.ms = 5` is what `"linger.ms" = 5` is.
+/// Flattens `[kafka.properties]`. TOML parses an unquoted `linger.ms = 5` as a nested table, but it
+/// must mean the same as `"linger.ms" = 5`.
 pub(super) fn join_property_names(table: &mut Table) -> Result<()> {
     let kafka = table.get_mut("kafka").and_then(Value::as_table_mut);
     let Some(properties) = kafka.and_then(|kafka| kafka.get_mut("properties")).and_then(Value::as_table_mut)
@@ -285,9 +293,9 @@ mod tests {
         assert_eq!(config.postgres.password().unwrap().unwrap(), b"a$HOME$b");
     }
 
-    /// The file names password files that do not exist: reading one is an error.
+    /// The configured password files do not exist, so reading one would fail.
     #[test]
-    fn a_secret_of_a_higher_layer_wins_in_whatever_way_it_is_given() {
+    fn a_secret_in_a_higher_layer_overrides_every_source_in_lower_layers() {
         let file = "[postgres]\nurl = 'postgres://u@localhost/db'\npassword_file = '/no/file'\n[kafka]\nbrokers = 'b:9092'\nsasl_password_file = '/no/file'\n";
         let postgres = |env: &[(&str, &str)], flags: &Overrides| {
             let env = env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
@@ -308,7 +316,7 @@ mod tests {
         assert_eq!(postgres(&[], &url("postgres://u:new@h/db")).as_deref(), Some("new"));
         let env = [("OUTBOX_TAILER_POSTGRES_PASSWORD", "old")];
         assert_eq!(postgres(&env, &url("postgres://u:new@h/db")).as_deref(), Some("new"));
-        // What says nothing about the password leaves the file's.
+        // A layer without a password keeps the password setting of the lower layers.
         assert_eq!(postgres(&env, &url("postgres://u@h/db")).as_deref(), Some("old"));
         for (name, value) in
             [("OUTBOX_TAILER_POSTGRES_URL", "postgres://u@h/db"), ("OUTBOX_TAILER_POSTGRES_PASSWORD", "")]
@@ -321,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_that_kubernetes_makes_of_services_are_passed_over() {
+    fn kubernetes_service_variables_are_ignored() {
         for service in
             ["", "KAFKA_", "KAFKA_HEADLESS_", "POSTGRES_", "POSTGRESQL_", "WORKER_", "OUTBOX_", "CONFIG_"]
         {
@@ -341,7 +349,7 @@ mod tests {
                 assert!(with(BASE, &[(&name, value)]).is_ok(), "{name}");
             }
         }
-        // Written by hand, because there is such a thing elsewhere.
+        // A user might set these by analogy with other programs, so they are errors.
         for name in ["KAFKA_PORT", "POSTGRES_PORT", "POSTGRES_HOST", "KAFKA_PORT_9092", "KAFKA_PORT_X_TCP"] {
             let said = refused(BASE, &[(&format!("OUTBOX_TAILER_{name}"), "9092")]);
             assert!(said.contains("unknown environment variable"), "{said}");
@@ -369,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_variable_is_refused_at_once_however_long_it_is() {
+    fn a_very_long_unknown_name_is_rejected_quickly() {
         let began = std::time::Instant::now();
         let said = refused(BASE, &[(&format!("OUTBOX_TAILER_KAFKA_{}", "A".repeat(100_000)), "x")]);
         assert!(said.contains("unknown environment variable OUTBOX_TAILER_KAFKA_AAA") && said.len() < 3000, "{said}");
@@ -379,14 +387,14 @@ mod tests {
     }
 
     #[test]
-    fn a_variable_that_is_no_text_is_named() {
+    fn a_variable_with_invalid_utf8_is_reported() {
         let said = refused(BASE, &[("OUTBOX_TAILER_POSTGRES_PASSWORD", "p\u{fffd}")]);
         assert_eq!(said, "environment variable OUTBOX_TAILER_POSTGRES_PASSWORD is not valid UTF-8");
         assert!(with(BASE, &[("OUTBOX_TAILER_THEIRS", "\u{fffd}")]).is_ok());
     }
 
     #[test]
-    fn property_names_may_stand_without_quotes() {
+    fn property_names_may_be_unquoted() {
         let file = format!(
             "{BASE}[kafka.properties]\nsecurity.protocol = 'SSL'\n'linger.ms' = 5\nssl.ca.location = '/ca'\n"
         );

@@ -1,4 +1,4 @@
-//! What a value has to keep to.
+//! Validation of values that several configuration sections share.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ pub(super) fn topic_name(topic: &str, place: &str) -> Result<()> {
 }
 
 pub(super) fn identifier(name: &str, key: &str) -> Result<()> {
-    // NAMEDATALEN - 1; the server would cut a longer one with a mere notice.
+    // The limit is NAMEDATALEN - 1. The server would truncate a longer name with only a notice.
     if name.is_empty() || name.len() > 63 || name.contains('\0') {
         return Err(Error::mistake(format!("{key} = {name:?}: a PostgreSQL identifier must have 1 to 63 bytes, and no NUL character")));
     }

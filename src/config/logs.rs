@@ -1,11 +1,11 @@
-//! `--log`: levels as people call them, and tracing's directives.
+//! Parses `--log`, which takes a log level or `tracing` filter directives.
 
 use tracing_subscriber::EnvFilter;
 
 use super::messages::usage_error;
 use crate::error::Result;
 
-/// Other names of the levels.
+/// Common aliases of the log levels.
 const LEVELS: &[(&str, &str)] = &[
     ("critical", "error"),
     ("disabled", "off"),
@@ -17,7 +17,8 @@ const LEVELS: &[(&str, &str)] = &[
     ("verbose", "debug"),
     ("warning", "warn"),
 ];
-/// Who writes logs: a word alone that is neither a level nor one of them would silence all of them.
+/// The crates that write logs. `tracing` would treat any other bare word as a target, which would
+/// silence all logs.
 const TARGETS: &[&str] = &[
     "axum",
     "hyper",
@@ -33,8 +34,7 @@ const TARGETS: &[&str] = &[
     "tokio_util",
 ];
 
-/// # Errors
-/// A mistake when it would not filter as it reads.
+/// Parses a log filter. Rejects a filter that `tracing` would accept but that is probably a typo.
 pub(crate) fn log_filter(given: &str) -> Result<EnvFilter> {
     let wrong = || {
         usage_error(
@@ -48,7 +48,7 @@ pub(crate) fn log_filter(given: &str) -> Result<EnvFilter> {
         let (target, has_level) = directive.split_once('=').map_or((&**directive, false), |(t, _)| (t, true));
         let level = target.parse::<tracing::level_filters::LevelFilter>().is_ok();
         let crate_name = target.split("::").next().unwrap_or_default();
-        // Spans stand in brackets.
+        // Square brackets introduce a span filter.
         has_level || level || target.contains('[') || TARGETS.contains(&crate_name)
     };
     if directives.is_empty() || !directives.iter().all(is_known) {
@@ -63,7 +63,7 @@ fn directive(given: &str) -> String {
         known.map_or(text.trim(), |(_, level)| level).to_owned()
     };
     match given.rsplit_once('=') {
-        // In the log's own names there is no hyphen.
+        // Log targets use underscores where crate names have hyphens.
         Some((target, text)) if !target.contains('[') => {
             format!("{}={}", target.trim().replace('-', "_"), level(text))
         }
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn levels_have_the_names_that_people_use() {
+    fn common_level_aliases_are_accepted() {
         for (given, means) in [
             ("warning", "warn"),
             ("WARNING", "warn"),
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_filter_is_refused_instead_of_silencing_the_log() {
+    fn an_invalid_filter_is_rejected_instead_of_silencing_the_log() {
         for given in ["inof", "warn info", "info,sesion", "outbox_tailer=loud", "", ","] {
             let said = log_filter(given).expect_err(given).line();
             assert!(said.contains("is not a valid log filter; use error, warn, info"), "{said}");

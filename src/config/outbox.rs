@@ -1,4 +1,4 @@
-//! `[[outbox]]`: the tables, and what becomes of their columns.
+//! The `[[outbox]]` sections: the outbox tables, and how their columns map to Kafka records.
 
 use std::ops::Deref;
 
@@ -15,11 +15,12 @@ use crate::core::router::ID_HEADER;
 use crate::core::topics::TopicPattern;
 use crate::error::{Error, Result, stopped};
 
-/// An outbox table, and how its stored rows are read.
+/// The configuration of one outbox table: its record mapping, and the settings for reading its
+/// stored rows.
 #[derive(Debug, Clone)]
 pub struct TableConfig {
     pub outbox: Outbox,
-    /// Puts the stored events of a key in order; `None`: the primary key does.
+    /// The column that orders the stored events of a key. With `None`, the primary key orders them.
     pub order: Option<ColumnName>,
     pub decimals: Decimals,
         preset: Preset,
@@ -109,11 +110,11 @@ enum Preset {
     #[default]
     Order,
     Debezium,
-    /// What Debezium's outbox event router does where nothing is set.
+    /// The defaults of Debezium's outbox event router.
     DebeziumRouter,
-    /// The table that Quarkus' extension writes.
+    /// The table that Debezium's outbox extension for Quarkus writes.
     Quarkus,
-    /// CloudEvents' Kafka binding, binary mode.
+    /// The CloudEvents Kafka protocol binding, in binary content mode.
     Cloudevents,
 }
 
@@ -144,14 +145,14 @@ enum RawForm {
     Integer,
     Json,
     JsonSchema,
-    /// As Java's `toString()` writes it.
+    /// The output of Java's `toString()`.
     Java,
     Expanded,
     ExpandedSchema,
     ExpandedJava,
 }
 
-/// What an expanded payload has that Debezium leaves out by default.
+/// The fields that an expanded payload keeps, although Debezium omits them by default.
 #[derive(Debug, Deserialize, Clone, Copy, PartialEq, Eq)]
 #[serde(rename_all = "snake_case")]
 enum Kept {
@@ -261,7 +262,7 @@ impl RawForm {
             if kept.contains(&Kept::EmptyArrays) { EmptyArrays::OptionalString } else { EmptyArrays::Ignore };
         let expanded = |schema| Form::Expanded { schema, precision, nulls, empty_arrays };
         match self {
-            // A column of bytes has no other form.
+            // The text format already writes a `bytea` column as raw bytes.
             RawForm::Text | RawForm::Bytes => Form::Text,
             RawForm::Connect => Form::Connect(precision),
             RawForm::Integer => Form::Integer,
@@ -293,7 +294,7 @@ const DEAD_LETTERS: &str = "outbox-tailer.dead-letters";
 /// The column from which the `quarkus` preset takes the record timestamp.
 const QUARKUS_TIMESTAMP: &str = "timestamp";
 
-/// The column of this header counts the events of a key, unless `order` names another one.
+/// The header whose column numbers the events of a key, unless `order` names another column.
 const ORDER_HEADER: &str = "revision";
 
 impl Preset {
@@ -306,7 +307,7 @@ impl Preset {
             Preset::Cloudevents => "cloudevents",
         }
     }
-    /// Columns of id and key, the header of the id, and the other headers.
+    /// Returns the preset's ID column, key column, ID header name and other headers.
     fn columns(self) -> (&'static str, &'static str, &'static str, Vec<Header>) {
         let column = |name: &str, column| Header::Column(name.to_owned(), ColumnName::new(column));
         let constant = |name: &str, value: &str| Header::Constant(name.to_owned(), value.to_owned());
@@ -549,10 +550,8 @@ fn column_name(names: Names, place: &str) -> Result<ColumnName> {
     Ok(ColumnName(names))
 }
 
-/// `schema.table`, either part in double quotes where it holds a dot or a quote; case is kept.
-///
-/// # Errors
-/// A mistake that shows the form.
+/// Splits `schema.table` into its parts; the schema defaults to `public`. A part that contains a
+/// dot or a quote must be in double quotes. Case is preserved.
 pub(crate) fn split_name(text: &str) -> Result<(String, String)> {
     let bad = || {
         usage_error(
@@ -582,7 +581,7 @@ pub(crate) fn split_name(text: &str) -> Result<(String, String)> {
     Ok((schema, table))
 }
 
-/// The table's name for a statement.
+/// Returns the table's schema-qualified name, quoted for SQL.
 pub(crate) fn qualified(table: &TableConfig) -> String {
     format!("{}.{}", escape_identifier(&table.schema), escape_identifier(&table.table))
 }
@@ -641,7 +640,7 @@ mod tests {
     }
 
     #[test]
-    fn what_contradicts_itself_is_refused() {
+    fn conflicting_keys_are_rejected() {
         let said = |table: &str| {
             refused(&format!("{BASE}[[outbox]]\ntable = 'o'\ntopic = 't'\npreset = 'debezium'\n{table}"), &[])
         };
@@ -652,7 +651,7 @@ mod tests {
     }
 
     #[test]
-    fn illegal_topics_and_reserved_headers_are_refused() {
+    fn invalid_topics_and_reserved_headers_are_rejected() {
         let file = format!("{BASE}[[outbox]]\ntable = 'o'\ntopic = 'bad topic'\n");
         assert!(refused(&file, &[]).contains("is not a valid Kafka topic name"));
         let file = format!("{BASE}[[outbox]]\ntable = 'o'\nheaders = [{{ name = 'id', column = 'x' }}]\n");

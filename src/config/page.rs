@@ -1,4 +1,5 @@
-//! `docs/configuration.md` against what is read: keys, defaults and variables, both ways.
+//! Tests that `docs/configuration.md` lists exactly the keys, defaults and variables that the
+//! program reads.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +8,7 @@ use serde::Deserialize as _;
 use super::layers::{COMMAND_LINE, ENV_PREFIX, FLAGS, env_name, variables};
 use super::{Raw, tests::with};
 
-/// A row of the page's tables.
+/// A row of a table in `docs/configuration.md`.
 struct Entry {
     section: &'static str,
     keys: Vec<String>,
@@ -41,7 +42,7 @@ fn rows() -> Vec<Entry> {
     rows
 }
 
-/// Serde names them when it meets one that it does not know.
+/// Returns the keys of a section, which serde lists in its error for an unknown key.
 fn known(section: &str) -> BTreeSet<String> {
     let table = if section == "outbox" { "[[outbox]]".to_owned() } else { format!("[{section}]") };
     let file: toml::Table = format!("{table}\nno_such_key = 1").parse().unwrap();

@@ -1,4 +1,4 @@
-//! What each parameter of a connection string means here (PostgreSQL manual, "Parameter Key Words").
+//! Interprets the parameters of a connection string (PostgreSQL manual, "Parameter Key Words").
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,10 +10,10 @@ use super::messages::did_you_mean;
 use super::tls_mode::TlsMode;
 use crate::error::{Error, Result};
 
-/// What a connection string says.
+/// The settings that a connection string specifies.
 #[derive(Default)]
 pub(super) struct Connection {
-    /// Hosts, ports, user, database, password.
+    /// The hosts, ports, user, database and password.
     pub url: tokio_postgres::Config,
     pub passfile: Option<PathBuf>,
     pub connect_timeout: Option<Duration>,
@@ -21,13 +21,13 @@ pub(super) struct Connection {
     pub ca_file: Option<PathBuf>,
     pub certificate_file: Option<PathBuf>,
     pub key_file: Option<PathBuf>,
-    /// The names are not looked up: their addresses were given beside them.
+    /// Whether `hostaddr` is given together with `host`, so that the host names are not resolved.
     pub by_address: bool,
-    /// What has no meaning here, and why.
+    /// The ignored parameters and the reason for each group, for the log.
     pub notes: Vec<String>,
 }
 
-/// Harmless, in small letters; with the reason why they are passed over.
+/// The parameters that are safe to ignore, in lower case and grouped by the reason.
 const IGNORED: &[(&str, &[&str])] = &[
     (
         "the worker uses its own settings",
@@ -123,7 +123,8 @@ const IGNORED: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// Demands that cannot be met: passing over them would promise too much.
+/// The unsupported parameters, each with a hint. Ignoring them would silently drop a requirement of
+/// the user.
 const REFUSED: &[(&str, &str)] = &[
     ("oauth_client_id", "use password or certificate authentication"),
     ("oauth_issuer", "use password or certificate authentication"),
@@ -141,7 +142,7 @@ const REFUSED: &[(&str, &str)] = &[
     ("sslcrldir", "remove it, because certificate revocation lists are not checked"),
 ];
 
-/// What is worth a suggestion when a name is not known.
+/// The parameter names to suggest for an unknown name.
 const TAKEN: &[&str] = &[
     "host",
     "hostaddr",
@@ -168,14 +169,14 @@ fn invalid_with_hint(problem: impl std::fmt::Display, hint: impl std::fmt::Displ
     Error::mistake(url_problem(problem).with_hint(hint))
 }
 
-/// Whether the string brings a password along.
+/// Returns whether the connection string has a password or a password file.
 pub(super) fn gives_password(text: &str) -> bool {
     let given = connection::read(text).unwrap_or_default();
     ["password", "passfile"].iter().any(|name| given.last(name).is_some_and(|value| !value.is_empty()))
 }
 
-/// # Errors
-/// A mistake that names a parameter, never a value.
+/// Parses and validates a connection string. Errors name the parameter but omit its value, which
+/// might be secret.
 pub(super) fn read(text: &str) -> Result<Connection> {
     let given = connection::read(text).map_err(Error::mistake)?;
     let mut connection = Connection::default();
@@ -184,7 +185,7 @@ pub(super) fn read(text: &str) -> Result<Connection> {
         let name = parameter.name.as_str();
         let repeated = given.parameters[i + 1..].iter().any(|later| later.name == name);
         if repeated || (parameter.value.is_empty() && name != "sslmode") {
-            continue; // the last one counts; an empty one is none
+            continue; // the last value applies, and an empty value means unset
         }
         if name == "password" {
             connection.url.password(&parameter.value);
@@ -232,11 +233,11 @@ fn unknown(name: &str, nameable: bool) -> Error {
 }
 
 impl Connection {
-    /// Gives whether it has a meaning here.
+    /// Applies one parameter, and returns whether it is supported.
     fn take(&mut self, name: &str, value: &str, jdbc: bool) -> Result<bool> {
         let file = || Some(PathBuf::from(value));
         match name {
-            "host" | "hostaddr" | "port" => {} // together, see below
+            "host" | "hostaddr" | "port" => {} // handled together in `apply_hosts`
             "user" | "username" => drop(self.url.user(value)),
             "dbname" | "database" => drop(self.url.dbname(value)),
             "options" => drop(self.url.options(value)),
@@ -257,8 +258,8 @@ impl Connection {
             "sslrootcert" => self.ca_file = file(),
             "sslcert" => self.certificate_file = file(),
             "sslkey" => self.key_file = file(),
-            "sslcertmode" if matches!(value, "disable" | "allow") => {} // see below
-            "ssl_min_protocol_version" if value != "TLSv1.3" => {} // nothing older than TLS 1.2 is spoken
+            "sslcertmode" if matches!(value, "disable" | "allow") => {} // applied after all other parameters
+            "ssl_min_protocol_version" if value != "TLSv1.3" => {} // the client never uses a version older than TLS 1.2
             "ssl_min_protocol_version" => {
                 return Err(invalid_with_hint(
                                     "ssl_min_protocol_version=TLSv1.3 is not supported, because the client cannot disable TLS 1.2",
@@ -290,7 +291,7 @@ impl Connection {
         }
         let odd = |c: char| !(c.is_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '%' | '[' | ']'));
         if hosts.iter().any(|host| host.is_empty() || (!host.starts_with('/') && host.contains(odd))) {
-            // What looks like the host may be the end of the password.
+            // Do not print the host, which might be the end of the password.
             return Err(invalid_with_hint("invalid host name", "if the password contains @ : /, write them as %40 %3A %2F"));
         }
         if ports.len() > 1 && ports.len() != hosts.len() {
@@ -299,7 +300,7 @@ impl Connection {
         for port in &ports {
             let number =
                 if port.is_empty() { Some(5432) } else { port.parse().ok().filter(|port| *port != 0) };
-            // It may be a password that stands where no host is.
+            // Do not print the port: in a URL without a host, it is the password.
             self.url.port(number.ok_or_else(|| {
                 invalid_with_hint(
                                     "the port must be a number from 1 to 65535",
@@ -314,13 +315,14 @@ impl Connection {
     }
 }
 
-/// 0, or less, is no limit for libpq: ours holds then.
+/// Parses a timeout in seconds. Zero or less means no limit in libpq; here it returns `None`, so
+/// that the configured timeout applies.
 fn seconds(name: &str, value: &str) -> Result<Option<Duration>> {
     let seconds: i64 = value.trim().parse().map_err(|_| wrong(format!("{name} must be a whole number of seconds")))?;
     Ok(u64::try_from(seconds).ok().filter(|seconds| *seconds > 0).map(Duration::from_secs))
 }
 
-/// Also `allow`, and `no-verify` as node-postgres has it.
+/// Parses `sslmode`. It also accepts `allow`, and node-postgres's `no-verify`.
 fn tls_mode(text: &str) -> Result<TlsMode> {
     Ok(match text.to_ascii_lowercase().as_str() {
         "disable" => TlsMode::Disable,
@@ -329,7 +331,7 @@ fn tls_mode(text: &str) -> Result<TlsMode> {
         "verify-ca" => TlsMode::VerifyCa,
         "verify-full" => TlsMode::VerifyFull,
         _ => {
-            // Behind a value that is missing, or a quote, the next thing may be the password.
+            // After a missing value or an unbalanced quote, the text might include the password.
             let word = |c: char| c.is_ascii_alphabetic() || matches!(c, '-' | '_');
             let shown = if text.chars().all(word) { text } else { "..." };
             return Err(wrong(format!(
@@ -339,8 +341,8 @@ fn tls_mode(text: &str) -> Result<TlsMode> {
     })
 }
 
-/// `ssl=true` is `sslmode=require` in libpq's URLs and `verify-full` for pgjdbc; other drivers take the
-/// name of a mode.
+/// Parses the `ssl` parameter. `ssl=true` means `sslmode=require` in libpq URLs and `verify-full`
+/// in pgjdbc. Other drivers accept a mode name.
 fn ssl(value: &str, jdbc: bool) -> Result<TlsMode> {
     match value.to_ascii_lowercase().as_str() {
         "true" | "1" | "on" => Ok(if jdbc { TlsMode::VerifyFull } else { TlsMode::Require }),

@@ -1,4 +1,5 @@
-//! libpq's password file (PostgreSQL manual, "The Password File"): `host:port:database:user:password`.
+//! Reads libpq's password file (PostgreSQL manual, "The Password File"), whose lines are
+//! `host:port:database:user:password`.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -8,10 +9,8 @@ use tokio_postgres::config::Host;
 use super::text;
 use crate::error::{Error, Result};
 
-/// The password for the URL's hosts; it is one for all of them.
-///
-/// # Errors
-/// A mistake when the file cannot be read, or has none.
+/// Returns the password for the URL's hosts. Fails if the file is unreadable, has no matching
+/// entry, or has different passwords for the hosts.
 pub(super) fn password(path: &Path, url: &tokio_postgres::Config) -> Result<Vec<u8>> {
     let text = text::read(path, "postgres.url passfile")?;
     let user = url.get_user().unwrap_or_default();
@@ -35,14 +34,15 @@ pub(super) fn password(path: &Path, url: &tokio_postgres::Config) -> Result<Vec<
     }
 }
 
-/// Of `~/.pgpass`, which libpq takes unasked unless others may read it.
+/// Returns the password from `~/.pgpass`. Like libpq, it ignores that file if other users have
+/// access to it.
 pub(super) fn password_at_home(home: &Path, url: &tokio_postgres::Config) -> Option<Vec<u8>> {
     let path = home.join(".pgpass");
     let is_private = std::fs::metadata(&path).is_ok_and(|file| file.permissions().mode() & 0o077 == 0);
     if is_private { password(&path, url).ok() } else { None }
 }
 
-/// The password of a line, if it is for these.
+/// Returns the password in a line, if the line matches the wanted host, port, database and user.
 fn entry(line: &str, wanted: [&str; 4]) -> Option<String> {
     if line.starts_with('#') {
         return None;
@@ -50,7 +50,7 @@ fn entry(line: &str, wanted: [&str; 4]) -> Option<String> {
     let mut rest = line.trim_end_matches('\r');
     for wanted in wanted {
         let (field, behind) = field(rest)?;
-        // The file says localhost for Unix sockets.
+        // In a password file, `localhost` also matches Unix sockets.
         let same = field == wanted || (wanted.starts_with('/') && field == "localhost");
         if !same && !rest.starts_with("*:") {
             return None;
@@ -60,7 +60,7 @@ fn entry(line: &str, wanted: [&str; 4]) -> Option<String> {
     Some(unescaped(rest)).filter(|password| !password.is_empty())
 }
 
-/// What stands before the next colon that has no backslash, and what behind it.
+/// Splits `text` at the first unescaped colon, and returns the unescaped field and the remainder.
 fn field(text: &str) -> Option<(String, &str)> {
     let mut escaped = false;
     let end = text.find(|c| {
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_at_home_counts_where_only_its_owner_may_read_it() {
+    fn pgpass_is_used_only_if_it_is_private() {
         let home = std::env::temp_dir().join(format!("outbox-tailer-home-{}", std::process::id()));
         std::fs::create_dir_all(&home).unwrap();
         let (file, url) = (home.join(".pgpass"), "postgres://u@h/d".parse().unwrap());
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_counts_when_its_four_fields_fit() {
+    fn a_line_applies_if_its_four_fields_match() {
         let of = |line: &str| entry(line, ["::1", "5432", "shop", "tailer"]);
         assert_eq!(of(r"\:\:1:5432:shop:tailer:a\:b\\c:d").as_deref(), Some(r"a:b\c:d"));
         assert_eq!(of("*:*:*:tailer:x\r").as_deref(), Some("x"));

@@ -1,4 +1,4 @@
-//! `[postgres]`: the servers, how to log in there, and the slot.
+//! The `[postgres]` section: servers, authentication, replication slot and publication.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,7 +14,8 @@ use crate::error::{Error, Result};
 
 #[derive(Debug, Clone)]
 pub struct Postgres {
-    /// Hosts, ports, user, database; the password only when it stands in the URL.
+    /// The hosts, ports, user and database. It has a password only if the connection string
+    /// contains one.
     pub url: tokio_postgres::Config,
     pub tls: Tls,
     password: Option<Secret>,
@@ -22,21 +23,19 @@ pub struct Postgres {
     passfile: Option<PathBuf>,
     pub slot: String,
     pub publication: String,
-    /// The publication has a row filter: other slots carry the other events.
+    /// Whether the publication has a row filter, so that other slots stream the remaining events.
     pub row_filter: bool,
     pub failover: Option<bool>,
     pub connect_timeout: Duration,
-    /// A connection that says nothing for so long, although asked, is given up.
+    /// The time after which a connection that does not respond is closed.
     pub silence_timeout: Duration,
-    /// `SO_RCVBUF` of the replication connection; 0 leaves it to the kernel.
+    /// `SO_RCVBUF` of the replication connection. 0 keeps the kernel's default.
     pub receive_buffer_bytes: Option<usize>,
 }
 
 impl Postgres {
-    /// Read anew at each connect, so that a rotated password is picked up.
-    ///
-    /// # Errors
-    /// When the password file cannot be read.
+    /// Returns the password. Password files are reread on each call, so that a new connection picks
+    /// up a rotated password.
     pub fn password(&self) -> Result<Option<Vec<u8>>> {
         let given =
             read_secret(self.password.as_ref(), self.password_file.as_deref(), "postgres.password_file")?;
@@ -56,7 +55,7 @@ impl Postgres {
         if_empty(self.password_file.as_deref())
     }
 
-    /// The file that it comes from, for messages.
+    /// Returns the configured file that the password comes from, for use in messages.
     pub fn password_file(&self) -> Option<&Path> {
         let is_given = self.password.is_some() || self.url.get_password().is_some();
         self.password_file.as_deref().or(self.passfile.as_deref().filter(|_| !is_given))
@@ -65,9 +64,11 @@ impl Postgres {
 
 #[derive(Debug, Clone, Default)]
 pub struct Tls {
-    /// `None`: verify-full, but prefer on loopback and Unix sockets.
+    /// The TLS mode. `None` means `prefer` for loopback addresses and Unix sockets, and
+    /// `verify-full` otherwise.
     pub mode: Option<TlsMode>,
-    /// `system`, as libpq's `sslrootcert=system`: the system's authorities, whatever else is configured.
+    /// The CA bundle. The value `system` selects the system's CAs regardless of other settings,
+    /// like libpq's `sslrootcert=system`.
     pub ca_file: Option<PathBuf>,
     pub certificate_file: Option<PathBuf>,
     pub key_file: Option<PathBuf>,
@@ -92,7 +93,8 @@ pub(super) struct Raw {
     receive_buffer_bytes: Option<usize>,
 }
 
-/// `has_file`: there is a configuration file.
+/// Validates the section. `has_file` says whether a configuration file was read, which affects the
+/// error for a missing URL.
 pub(super) fn validate(raw: Raw, has_file: bool) -> Result<Postgres> {
     let url = raw.url.ok_or_else(|| {
         let problem = match has_file {
@@ -121,7 +123,8 @@ pub(super) fn validate(raw: Raw, has_file: bool) -> Result<Postgres> {
         tracing::warn!("postgres.tls_mode overrides the stricter sslmode in postgres.url");
     }
     let tls = Tls {
-        // A string copied from an application does not weaken what the configuration demands.
+        // The keys take precedence, so that a URL copied from an application cannot weaken the
+        // configured TLS mode.
         mode: raw.tls_mode.or(given.tls_mode),
         ca_file: raw.tls_ca_file.or(given.ca_file),
         certificate_file: raw.tls_certificate_file.or(given.certificate_file),
@@ -181,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_malformed_url_is_refused_without_its_password() {
+    fn the_error_for_a_malformed_url_omits_the_password() {
         for url in [
             "postgres://u:S3cr3t%zz@h:port/db",
             "host=h user=u sslmode= password=S3cr3t",
@@ -202,7 +205,7 @@ mod tests {
             "postgres://u@h/db?application_name=x&sslmode=verify-full&sslrootcert=%2Fca%20x.pem",
             "host=h user=u  dbname=db sslmode = verify-full sslrootcert='/ca x.pem' password='it\\'s'",
         ] {
-            // The file is not there, and not looked for.
+            // `parse` does not read the CA file, so the file need not exist.
             let flags = Overrides { url: Some(url.to_owned()), ..Overrides::default() };
             let config = parse(Some(BASE), "c.toml".to_owned(), std::iter::empty(), &flags).unwrap();
             assert_eq!(config.postgres.tls.mode, Some(TlsMode::VerifyFull), "{url}");
@@ -239,7 +242,7 @@ mod tests {
         Ok(with(BASE, &[("OUTBOX_TAILER_POSTGRES_URL", url)])?.postgres)
     }
 
-    /// Hosts, ports, user, password, database.
+    /// Returns the hosts, ports, user, password and database of a URL on one line.
     fn parts(url: &str) -> String {
         let config = of(url).unwrap_or_else(|e| panic!("{url}: {}", e.line())).url;
         let hosts: Vec<String> = config.get_hosts().iter().map(|host| format!("{host:?}")).collect();
@@ -304,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_parameter_is_named_and_its_value_is_not() {
+    fn errors_name_the_parameter_but_not_its_value() {
         for (url, says) in [
             (
                 "postgres://u:S3cr3t@h/d?sslrotcert=V4lue",
@@ -331,7 +334,8 @@ mod tests {
         }
     }
 
-    /// Wherever its special characters stand, it logs in or is refused, and no piece of it is a host or a name.
+    /// A password with unescaped special characters is either parsed correctly or rejected. No part
+    /// of it becomes a host or a parameter name.
     #[test]
     fn no_piece_of_a_password_becomes_a_host() {
         for password in [

@@ -8,12 +8,13 @@ use serde::Deserialize;
 use super::text;
 use crate::error::Result;
 
-/// Text that is never printed.
+/// A string whose `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(pub(super) String);
 
 impl<'de> Deserialize<'de> for Secret {
-    /// Serde's own message would quote a number that stands where a text is wanted.
+    /// Deserializes a string. serde's default error would print a password that was written as a
+    /// number.
     fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         match toml::Value::deserialize(from)? {
             toml::Value::String(text) => Ok(Secret(text)),
@@ -41,7 +42,8 @@ pub(super) fn if_empty(file: Option<&Path>) -> Option<&Path> {
     })
 }
 
-/// The secret itself, or what stands in the file; `key` is what names the file.
+/// Returns the content of `file` if there is one, and `value` otherwise. `key` names the file in
+/// errors.
 pub(super) fn read_secret(value: Option<&Secret>, file: Option<&Path>, key: &str) -> Result<Option<Secret>> {
     let Some(path) = file else { return Ok(value.cloned()) };
     let text = text::read(path, key)?;

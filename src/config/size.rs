@@ -9,10 +9,8 @@ use std::path::Path;
 const MAX_MIB: u64 = 4;
 const MAX_BYTES: u64 = MAX_MIB << 20;
 
-/// Reads a whole file.
-///
-/// # Errors
-/// Returns [`io::ErrorKind::FileTooLarge`] as soon as the limit is exceeded, also for a device or a pipe without an end.
+/// Reads a whole file. Returns [`io::ErrorKind::FileTooLarge`] as soon as the size limit is
+/// exceeded, even for an endless device or pipe.
 pub(crate) fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
     read_to_limit(File::open(path)?)
 }
@@ -29,10 +27,8 @@ pub(super) fn read_to_limit(stream: impl Read) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Applies the limit to a file that a library is going to read. Other errors are left to that library.
-///
-/// # Errors
-/// Returns [`io::ErrorKind::FileTooLarge`]. A pipe is not checked, because that would consume its content.
+/// Applies the size limit to a file that a library will read, and leaves other errors to that
+/// library. A pipe is not checked, because that would consume its content.
 pub(crate) fn check_size(path: &Path) -> io::Result<()> {
     if path.metadata().is_ok_and(|file| file.file_type().is_fifo()) {
         return Ok(());

@@ -1,14 +1,12 @@
-//! Files as people save them: with a byte order mark, in UTF-16, in an old code page.
+//! Decodes text files, which editors might save with a byte order mark, in UTF-16 or in a legacy
+//! code page.
 
 use std::path::Path;
 
 use super::size::read_limited;
 use crate::error::{Error, Result};
 
-/// Reads a file of text; `what` stands for it in messages.
-///
-/// # Errors
-/// A mistake when it cannot be read, or is no text.
+/// Reads and decodes a text file. `what` describes the file in errors.
 pub(crate) fn read(path: &Path, what: &str) -> Result<String> {
     let place = format!("{what} {}", path.display());
     let bytes =
@@ -16,10 +14,7 @@ pub(crate) fn read(path: &Path, what: &str) -> Result<String> {
     decode(&bytes).map_err(|e| Error::mistake(format!("{}{e}", place.trim())))
 }
 
-/// Goes by the byte order mark, if there is one.
-///
-/// # Errors
-/// What it is instead, to be put behind the file's name.
+/// Decodes UTF-8, or UTF-16 with a byte order mark. The error is text to append to the file's name.
 pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
     let as_utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
@@ -35,7 +30,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
 }
 
 fn as_utf8(bytes: &[u8]) -> Result<String, String> {
-    // What a code page is cannot be seen: guessing would change names and passwords.
+    // A code page cannot be detected reliably, and a wrong guess would change names and passwords.
     let line = |end: usize| 1 + bytes[..end].iter().filter(|b| **b == b'\n').count();
     if let Some(at) = bytes.iter().position(|b| *b == 0) {
         let line = line(at);
@@ -52,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_read_by_its_mark_and_never_guessed() {
+    fn the_encoding_follows_the_byte_order_mark_and_is_never_guessed() {
         let text = "slot = 'ä'\n";
         let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();

@@ -1,4 +1,4 @@
-//! How far the server's certificate is judged.
+//! The TLS modes of PostgreSQL connections.
 
 use serde::Deserialize;
 
@@ -7,9 +7,10 @@ use serde::Deserialize;
 #[serde(rename_all = "kebab-case")]
 pub enum TlsMode {
     Disable,
-    /// TLS if the server has it, unverified.
+    /// Uses TLS if the server supports it, without verifying the certificate.
     Prefer,
-    /// TLS, unverified; with a CA file the same as verify-ca, as in libpq.
+    /// Requires TLS, without verifying the certificate. With a CA file it behaves like `verify-ca`,
+    /// as in libpq.
     Require,
     VerifyCa,
     VerifyFull,

@@ -1,4 +1,4 @@
-//! Tokens for OAUTHBEARER from a file or a command, read anew before they expire.
+//! Provides OAUTHBEARER tokens from a file or a command, and refreshes them before they expire.
 
 use std::io::Read;
 use std::path::PathBuf;
@@ -14,13 +14,15 @@ use super::size::{read_limited, read_to_limit};
 use crate::core::plural::counted;
 use crate::error::{Error, Result};
 
-/// How long a token counts that does not say it: some are no JWT, such as those of MSK's IAM, which live for 15 min.
+/// The lifetime assumed for a token without an expiry claim. Some tokens are not JWTs, such as MSK
+/// IAM tokens, which last 15 minutes.
 const UNSAID: Duration = Duration::from_secs(300);
-/// While so much of a token's time is left, the command for the next one runs beside what there is to do.
+/// The remaining lifetime above which the cached token is returned, and any refresh runs in the
+/// background.
 const SPARE: Duration = Duration::from_secs(10);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Where tokens come from; one for all clients of a configuration.
+/// Provides OAUTHBEARER tokens. All Kafka clients of a configuration share one provider.
 #[derive(Debug)]
 pub struct Tokens {
     source: Source,
@@ -30,20 +32,20 @@ pub struct Tokens {
 #[derive(Debug)]
 pub enum Source {
     File(PathBuf),
-    /// The program and its arguments; it prints the token.
+    /// A program that prints the token, and its arguments.
     Command(Vec<String>),
 }
 
 #[derive(Default)]
 struct Last {
     token: Option<Token>,
-    /// A command is at work.
+    /// Whether the token command is running in the background.
     renewing: bool,
 }
 
 impl std::fmt::Debug for Last {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Last") // never a token
+        f.write_str("TokenCache") // never print the token
     }
 }
 
@@ -55,7 +57,7 @@ struct Token {
     expires_ms: i64,
 }
 
-/// The claims of a JWT (RFC 7519) that matter here.
+/// The JWT claims (RFC 7519) that give a token's expiry and principal.
 #[derive(Deserialize)]
 struct Claims {
     exp: Option<f64>,
@@ -71,11 +73,8 @@ impl Tokens {
         self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A token that has not expired. librdkafka asks again when four fifths of its remaining time are over, so an
-    /// old one may be given once more while the next is on its way.
-    ///
-    /// # Errors
-    /// Why there is none.
+    /// Returns an unexpired token. librdkafka asks again after 80% of the remaining lifetime, so
+    /// the cached token may be returned once more while its replacement is being fetched.
     pub fn token(self: &Arc<Self>) -> Result<OAuthToken> {
         let command = match &self.source {
             Source::File(path) => {
@@ -90,7 +89,8 @@ impl Tokens {
         if let Some(token) = last.token.clone()
             && token.left() > SPARE
         {
-            // Also asked for by another client, which has none yet: it may be as good as new.
+            // A new client also calls this, so the cached token might be too recent to need a
+            // refresh.
             if !last.renewing && token.is_half_used() {
                 last.renewing = true;
                 let tokens = Arc::clone(self);
@@ -98,7 +98,8 @@ impl Tokens {
             }
             return Ok(token.into());
         }
-        // Others wait for this one.
+        // Hold the lock, so that other clients wait for this token instead of running the command
+        // too.
         let token = run(command)?;
         last.token = Some(token.clone());
         Ok(token.into())
@@ -119,7 +120,8 @@ impl Tokens {
 impl Token {
     fn parse(text: &str, key: &str) -> Result<Self> {
         let text = text.trim().to_owned();
-        // librdkafka would take it, and the broker close the connection without a word (RFC 6750, b64token).
+        // librdkafka would accept an invalid token (RFC 6750, b64token), and the broker would
+        // disconnect without an error.
         if text.is_empty() || !text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._~+/=".contains(&b)) {
             return Err(Error::wait(format!(
                 "{key} did not provide a valid bearer token (got {})",
@@ -163,7 +165,7 @@ fn claims(token: &str) -> Option<Claims> {
     serde_json::from_slice(&base64url(payload)?).ok()
 }
 
-/// RFC 4648, section 5, without padding.
+/// Decodes base64url (RFC 4648, section 5), with or without padding.
 fn base64url(text: &str) -> Option<Vec<u8>> {
     const ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     let (mut bytes, mut bits, mut held) = (Vec::with_capacity(text.len()), 0u32, 0);
@@ -180,7 +182,7 @@ fn base64url(text: &str) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// Runs the command, without a shell; what it prints is the token.
+/// Runs the token command without a shell, and parses its standard output as the token.
 fn run(command: &[String]) -> Result<Token> {
     const KEY: &str = "kafka.oauth_token_command";
     let (program, arguments) = command.split_first().ok_or_else(|| Error::bug("the token command is empty"))?;
@@ -206,7 +208,7 @@ fn run(command: &[String]) -> Result<Token> {
         }
         std::thread::sleep(Duration::from_millis(10));
     };
-    // A process that it has left behind may hold them open.
+    // Use a timeout, because a background process of the command might keep the pipes open.
     let text = |output: Option<Receiver<String>>| {
         output.and_then(|output| output.recv_timeout(Duration::from_secs(1)).ok()).unwrap_or_default()
     };
@@ -236,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_tells_its_time_and_its_owner() {
+    fn expiry_and_principal_come_from_the_jwt_claims() {
         // {"alg":"none"} . {"sub":"tailer","exp":4102444800}
         let jwt = "eyJhbGciOiJub25lIn0.eyJzdWIiOiJ0YWlsZXIiLCJleHAiOjQxMDI0NDQ4MDB9.";
         let token = command(&["echo", jwt]).token().unwrap();
@@ -244,14 +246,14 @@ mod tests {
             (&*token.token, &*token.principal_name, token.lifetime_ms),
             (jwt, "tailer", 4_102_444_800_000)
         );
-        // One that is no JWT is got anew after some minutes.
+        // A token that is not a JWT gets the default lifetime.
         let token = command(&["echo", "aHR0cHM6Ly9rYWZrYQ=="]).token().unwrap();
         let left = token.lifetime_ms - now_ms();
         assert!(token.principal_name == "outbox-tailer" && (290_000..=300_000).contains(&left), "{left}");
     }
 
     #[test]
-    fn what_is_no_token_is_named() {
+    fn failures_to_get_a_token_are_explained() {
         let says = |tokens: Arc<Tokens>| tokens.token().map(|_| ()).unwrap_err().line();
         assert!(says(command(&["/nowhere/signer"])).contains("could not run /nowhere/signer"));
         assert!(says(command(&["ls", "/nowhere"])).contains("ls failed with exit status: 2: ls: "));

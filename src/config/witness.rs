@@ -1,4 +1,4 @@
-//! `[witness]`: where it is kept, outside the database, how far has been published.
+//! The `[witness]` section.
 
 use std::path::PathBuf;
 
@@ -7,15 +7,17 @@ use serde::Deserialize;
 use super::limits::topic_name;
 use crate::error::{Error, Result};
 
-/// Where it is kept, outside the database, how far has been published.
+/// Where the witness record is stored. That record keeps a copy of the published position outside
+/// the database, to detect events lost in a failover or a restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Witness {
-    /// A compacted topic beside the events.
+    /// A compacted topic in the same Kafka cluster as the events.
     Kafka {
         topic: String,
     },
     File(PathBuf),
-    /// What a failover or a restore has lost then shows only to a worker that was running meanwhile.
+    /// No witness record. Only a worker that keeps running through a failover or a restore can then
+    /// detect lost events.
     None,
 }
 

@@ -1,4 +1,4 @@
-//! `[worker]`, `[observe]` and `[prune]`.
+//! The `[worker]`, `[observe]` and `[prune]` sections.
 
 use std::time::Duration;
 
@@ -10,37 +10,41 @@ use crate::error::{Error, Result};
 
 #[derive(Debug, Clone)]
 pub struct Worker {
-    /// Names this process in logs, in the position row and to PostgreSQL.
+    /// The name of this process in logs, in the position row and in its PostgreSQL sessions.
     pub instance: String,
-    /// Down to a quarter of the default the stream is as fast, and takes less memory.
+    /// The maximum number of events in the in-flight window. A quarter of the default gives the
+    /// same throughput with less memory.
     pub window_events: usize,
     pub window_bytes: usize,
-    /// Least time between two writes of the position.
+    /// The minimum time between two writes of the position row.
     pub position_interval: Duration,
-    /// Least time between two position writes that only follow foreign WAL.
+    /// The minimum time between two position writes that only advance past WAL without outbox
+    /// events.
     pub idle_interval: Duration,
-    /// At shutdown, how long to wait for acknowledgements.
+    /// How long to wait for broker acknowledgements at shutdown.
     pub shutdown_timeout: Duration,
     pub reconnect_max: Duration,
     pub exit_on_refusal: bool,
-    /// Least time between two watermarks, which `prune` goes by.
+    /// The minimum time between two watermarks, from which `prune` determines the age of rows.
     pub watermark_interval: Duration,
-    /// How much may be set aside before the stream stops.
+    /// The limit on parked and dead-lettered events, above which the worker halts.
     pub set_aside: Limit,
 }
 
-/// What `run` deletes from the outbox by itself.
+/// The settings for the worker's automatic deletion of published outbox rows.
 #[derive(Debug, Clone)]
 pub struct Prune {
-    /// Delivered events that are older; `None`: nothing.
+    /// The age after which published events are deleted. With `None`, the worker deletes nothing.
     pub retention: Option<Duration>,
 }
 
 #[derive(Debug, Clone)]
 pub struct Observe {
-    /// `host:port` of metrics, health and status page; `None`: none.
+    /// The `host:port` that serves metrics, health checks and the status page. `None` disables the
+    /// HTTP server.
     pub listen: Option<String>,
-    /// WAL that the slot may retain where the server has no limit.
+    /// The amount of WAL that the slot is allowed to retain, for monitoring when the server sets no
+    /// limit.
     pub wal_budget_bytes: Option<u64>,
 }
 
@@ -119,10 +123,8 @@ pub(super) fn prune(raw: RawPrune) -> Result<Prune> {
     Ok(Prune { retention: retention.transpose()? })
 }
 
-/// `90s`, `45min`, `12h`, `7d`.
-///
-/// # Errors
-/// What is allowed.
+/// Parses a duration such as `90s`, `45min`, `12h` or `7d`. The error describes the expected
+/// syntax.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let seconds = match &text[digits..] {
@@ -132,7 +134,7 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
         "d" => Some(24 * 3600),
         _ => None,
     };
-    // A thousand years are more than PostgreSQL's clock needs.
+    // The cap of about a thousand years keeps the result within PostgreSQL's timestamp range.
     let number = text[..digits].parse::<u64>().ok().filter(|number| *number <= 365_000);
     let whole = seconds.zip(number).map(|(seconds, number)| Duration::from_secs(seconds * number));
     whole.ok_or_else(|| "expected a number and a unit, such as 90s, 45min, 12h or 7d".to_owned())
@@ -149,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_have_a_number_and_a_unit() {
+    fn durations_have_a_number_and_a_unit() {
         let seconds = |text| duration(text).map(|d| d.as_secs());
         assert_eq!(["0s", "90s", "45min", "12h", "7d"].map(seconds), [0, 90, 2700, 43200, 604_800].map(Ok));
         for text in ["", "7", "d", "-7d", "7 d", "1.5h", "7w", "99999999999999999999d", "7\u{fc}"] {

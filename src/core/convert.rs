@@ -1,13 +1,15 @@
-//! One value of a row to the bytes of a record, as Kafka Connect's converters write what Debezium's PostgreSQL
-//! connector and outbox event router made of it. Pure; nothing is copied for a value that goes out as it came.
+//! Converts column values to record bytes, identical to the output of Debezium's PostgreSQL
+//! connector and outbox event router with Kafka Connect's converters. The code does no I/O, and
+//! does not copy a value that is published unchanged.
 //!
-//! - `form`: what can be asked for. `write`: one value, or several in an envelope.
-//! - `headers`: headers out of a JSON object or of Java properties. `time`: the record's time out of a column.
-//! - `column`, `value`, `schema`, `default`: what Debezium makes of a column by its type.
-//! - `document`, `expand`: JSON as Jackson reads it, and what becomes of it with `table.expand.json.payload`.
-//! - `text`, `digits`, `array`: how Java writes strings and numbers, and PostgreSQL arrays.
+//! - `format` defines the output formats. `write` writes one value, or several in an envelope.
+//! - `headers` reads headers from a JSON object or Java properties. `time` parses and formats dates
+//!   and times.
+//! - `column`, `value`, `schema` and `default` implement Debezium's mapping of each column type.
+//! - `document` parses JSON as Jackson does, and `expand` implements `table.expand.json.payload`.
+//! - `text` and `digits` format strings and numbers as Java does. `array` parses PostgreSQL arrays.
 //!
-//! `tests/golden/connect*` holds what the real Debezium published for every type and form.
+//! `tests/golden/connect*` contains Debezium's actual output for every type and format.
 
 mod array;
 mod column;

@@ -1,14 +1,14 @@
-//! The elements of an array as PostgreSQL prints it: `{a,"b c",NULL}`.
+//! Parses PostgreSQL's text output of an array, such as `{a,"b c",NULL}`.
 
 use super::form::{ConvertError, shown};
 
-/// Calls `each` for every element.
+/// Calls `each` for every element of an array literal, with `None` for NULL.
 pub(super) fn elements(
     text: &[u8],
     mut each: impl FnMut(Option<&[u8]>) -> Result<(), ConvertError>,
 ) -> Result<(), ConvertError> {
     let broken = || ConvertError::new(format!("does not contain a valid array: {}", shown(text)));
-    // `[0:1]={a,b}` where it does not begin at 1.
+    // An array whose lower bound is not 1 is printed as `[0:1]={a,b}`.
     let begin = if text.first() == Some(&b'[') { text.iter().position(|&byte| byte == b'=') } else { None };
     let text = &text[begin.map_or(0, |at| at + 1)..];
     let mut rest = text.strip_prefix(b"{").and_then(|text| text.strip_suffix(b"}")).ok_or_else(broken)?;
@@ -37,7 +37,8 @@ pub(super) fn elements(
     Ok(())
 }
 
-/// Up to the quote that ends it; how long it was, with the quote.
+/// Unescapes a quoted element into `out`. Returns the number of bytes consumed, including the
+/// closing quote.
 fn unquote(text: &[u8], out: &mut Vec<u8>) -> Option<usize> {
     let mut bytes = text.iter().enumerate();
     loop {

@@ -1,31 +1,33 @@
-//! What a column is to Debezium, by its type.
+//! Maps PostgreSQL column types to Debezium's types.
 
 use super::form::{Decimals, Precision};
 use postgres_types::{Kind as TypeKind, Type};
 
-/// A column, as the Relation message and the catalogs describe it.
+/// A column, as described by the pgoutput Relation message and the system catalogs.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Column {
     pub name: String,
-    /// Of a domain: its base type, like the modifier.
+    /// The type's OID. For a domain, this and `type_modifier` describe the base type.
     pub type_oid: u32,
     pub type_modifier: i32,
-    /// It may be NULL.
+    /// Whether the column is nullable.
     pub optional: bool,
-    /// Its DEFAULT, as `pg_get_expr` prints it: Debezium publishes that for a NULL, and names it in schemas.
-    /// `None`: a NULL stays one. [`Form::Text`](super::Form::Text) does not look at it.
+    /// The column's DEFAULT, as `pg_get_expr` prints it. Debezium publishes the default in place of
+    /// NULL, and includes it in schemas. With `None`, NULL stays NULL.
+    /// [`Format::Text`](super::Format::Text) ignores this field.
     pub default: Option<String>,
-    /// Of an enum: its labels, in their order.
+    /// The labels of an enum type, in sort order.
     pub labels: Vec<String>,
-    /// What a `numeric` is to Debezium.
+    /// How `numeric` values are represented (Debezium's `decimal.handling.mode`).
     pub decimals: Decimals,
 }
 
-/// What a value is, one element of an array too.
+/// The Debezium type of a scalar value or an array element.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind<'a> {
-    /// Text as PostgreSQL prints it, with the name of its schema.
+    /// A string in PostgreSQL's text output format, with the name of its Kafka Connect schema if it
+    /// has one.
     Text(Option<&'static str>),
     Enum(&'a [String]),
     Bytes,
@@ -35,17 +37,17 @@ pub(super) enum Kind<'a> {
     Float32,
     Float64,
     Boolean,
-    /// `numeric` without a scale: each value brings its own.
+    /// A `numeric` without a declared scale, so each value carries its own scale.
     Numeric,
-    /// The same, or one with this scale, as a string.
+    /// A `numeric` that is written as a string, with its declared scale if it has one.
     Digits(Option<u32>),
     Decimal {
-        /// `money` has none.
+        /// The declared precision, or `None` for `money`.
         precision: Option<u32>,
         scale: u32,
     },
     Date,
-    /// With its digits after the second, and so on.
+    /// A `time`. As for the timestamp types, the number is the count of fractional second digits.
     Time(u32),
     TimeTz,
     Timestamp(u32),
@@ -55,7 +57,7 @@ pub(super) enum Kind<'a> {
     Bits(u32),
 }
 
-/// What a column is: one value, or an array of them.
+/// The Debezium type of a column: a scalar, or an array of scalars.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Shape<'a> {
     pub kind: Kind<'a>,
@@ -73,8 +75,8 @@ impl Column {
         Shape { kind, array: element.is_some() }
     }
 
-    /// The OIDs are those of `pg_type.dat`. Types that Debezium does not know (`name`, `pg_lsn`, `box`), or that only an
-    /// extension brings, are text.
+    /// Maps a type OID from `pg_type.dat` to its Debezium type. Extension types, and types that
+    /// Debezium does not know (`name`, `pg_lsn`, `box`), map to text.
     fn kind(&self, oid: u32) -> Kind<'_> {
         match oid {
             16 => Kind::Boolean,
@@ -116,21 +118,24 @@ impl Column {
         u32::try_from(self.type_modifier).unwrap_or(6)
     }
 
-    /// `numeric_typmod_precision()` and `_scale()` of PostgreSQL's `numeric.c`.
+    /// Decodes the type modifier of a `numeric`, like `numeric_typmod_precision()` and `_scale()`
+    /// in PostgreSQL's `numeric.c`.
     fn numeric(&self) -> Kind<'_> {
         let Ok(modifier) = u32::try_from(self.type_modifier - 4) else { return Kind::Numeric };
-        // Eleven bits with a sign; a negative scale has no digits after the point.
+        // The scale is a signed 11-bit field. A negative scale means no digits after the decimal
+        // point.
         let scale = (modifier & 0x7ff) as i32;
         let scale = (scale ^ 1024) - 1024;
         Kind::Decimal { precision: Some(modifier >> 16), scale: u32::try_from(scale).unwrap_or(0) }
     }
 
-    /// Is it JSON by its type, in which PostgreSQL leaves no name twice?
+    /// Returns whether the type is `jsonb`, whose objects never have duplicate keys.
     pub(super) fn is_jsonb(&self) -> bool {
         self.type_oid == 3802
     }
 
-    /// Can it hold JSON for `table.expand.json.payload`? Debezium asks for a Java string.
+    /// Returns whether Debezium represents the column as a Java string, which
+    /// `table.expand.json.payload` requires.
     pub(super) fn is_string(&self) -> bool {
         let Shape { kind, array } = self.shape();
         !array
@@ -141,15 +146,15 @@ impl Column {
     }
 }
 
-/// How a date or time without a zone is told.
+/// The representation of a date, time or timestamp without time zone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Measure {
-    /// Days for a date.
+    /// Milliseconds, or days for a `date`.
     Milliseconds,
     Microseconds,
     Nanoseconds,
     Iso,
-    /// Milliseconds in a `java.util.Date`, which some converters print.
+    /// Milliseconds in a `java.util.Date`, which some converters format as text.
     Java,
 }
 

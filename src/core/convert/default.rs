@@ -1,9 +1,11 @@
-//! What Debezium takes for the value of a column's DEFAULT, without evaluating it.
+//! Derives a value from a column's DEFAULT expression as Debezium does, without evaluating the
+//! expression.
 
 use super::column::{Column, Kind, Shape};
 use std::borrow::Cow;
 
-/// As PostgreSQL would print the value; `None`: Debezium knows none.
+/// Returns the column's default in PostgreSQL's text format, or `None` if Debezium would find no
+/// default.
 pub(super) fn value<'a>(column: &'a Column, shape: Shape<'_>) -> Option<Cow<'a, [u8]>> {
     let expression = column.default.as_deref().filter(|_| !shape.array)?;
     if expression.starts_with("NULL::") {
@@ -31,7 +33,8 @@ pub(super) fn value<'a>(column: &'a Column, shape: Shape<'_>) -> Option<Cow<'a, 
     fit(shape.kind, literal)
 }
 
-/// Function calls, and `CURRENT_TIMESTAMP` and the like: Debezium puts something else in their place.
+/// Returns whether the expression is a function call or a keyword such as `CURRENT_TIMESTAMP`.
+/// Debezium substitutes a placeholder for those.
 fn is_computed(expression: &str) -> bool {
     const TIMES: [&str; 5] =
         ["current_timestamp", "current_time", "current_date", "localtime", "localtimestamp"];
@@ -42,8 +45,9 @@ fn is_computed(expression: &str) -> bool {
     called || TIMES.iter().any(|time| expression.eq_ignore_ascii_case(time))
 }
 
-/// What stands in quotes, or all of it. Debezium looks for `'(.*?)'`, which no line break can be in: then it is
-/// what stands between two later quotes.
+/// Returns the quoted part of the expression, or all of it if it has no quotes. Debezium searches
+/// for `'(.*?)'`, which cannot match a line break, so a multi-line literal yields the text between
+/// two later quotes.
 fn literal(expression: &str) -> Option<&str> {
     const BREAKS: [char; 5] = ['\n', '\r', '\u{85}', '\u{2028}', '\u{2029}'];
     match expression.split_once('\'') {
@@ -56,7 +60,8 @@ fn label(expression: &str) -> Option<&str> {
     expression.rsplit_once("::")?.0.strip_prefix('\'')?.strip_suffix('\'')
 }
 
-/// The literal as a value of the column prints, if it is one: Debezium has no value for `1 + 1`.
+/// Normalizes the literal to the column's text format. Returns `None` if it is not a value of that
+/// type, such as `1 + 1`.
 fn fit<'a>(kind: Kind<'_>, literal: &'a str) -> Option<Cow<'a, [u8]>> {
     let trimmed = literal.trim();
     match kind {

@@ -1,20 +1,20 @@
-//! Numbers as Java prints them.
+//! Formats numbers as Java does.
 
 use super::text;
 use std::io::Write;
 
-/// `Integer.toString()`, and what `write!` gives for numbers.
+/// Appends an integer in decimal, like `Integer.toString()`.
 pub(super) fn integer(value: i64, out: &mut Vec<u8>) {
-    let _ = write!(out, "{value}"); // a Vec takes it
+    let _ = write!(out, "{value}"); // writing to a Vec cannot fail
 }
 
-/// `Double.toString()` of Java 19 and later, which writes as few digits as tell the value from its neighbours. Older ones write one more now and then:
-/// `2.0E-3` for `0.002`.
+/// Appends a number like `Double.toString()` in Java 19 and later, which writes the shortest digits
+/// that identify the value. Older versions sometimes write one more digit: `2.0E-3` for `0.002`.
 pub(super) fn double(value: f64, out: &mut Vec<u8>) {
     floating(value, |value, digits| if digits { format!("{value:.1e}") } else { format!("{value:e}") }, out);
 }
 
-/// `Float.toString()`.
+/// Appends a number like `Float.toString()`.
 pub(super) fn float(value: f32, out: &mut Vec<u8>) {
     let text = |_, digits| if digits { format!("{value:.1e}") } else { format!("{value:e}") };
     floating(f64::from(value), text, out);
@@ -32,7 +32,8 @@ fn floating(value: f64, text: impl Fn(f64, bool) -> String, out: &mut Vec<u8>) {
         return out.extend_from_slice(text.as_bytes());
     }
     let mut shortest = text(value, false);
-    // One digit is too few for Java: it takes the nearest of two digits, as in 4.9E-324.
+    // Java writes at least two significant digits, and picks the closest such value, as in
+    // 4.9E-324.
     if !shortest.contains('.') {
         shortest = text(value, true);
     }
@@ -54,7 +55,7 @@ fn floating(value: f64, text: impl Fn(f64, bool) -> String, out: &mut Vec<u8>) {
     let _ = write!(out, "{whole:0<point$}.{}", if fraction.is_empty() { "0" } else { fraction });
 }
 
-/// A decimal number in plain digits, without its point.
+/// A decimal number, split into its sign and the digits before and after the decimal point.
 pub(super) struct Decimal<'a> {
     negative: bool,
     whole: &'a [u8],
@@ -62,7 +63,7 @@ pub(super) struct Decimal<'a> {
 }
 
 impl<'a> Decimal<'a> {
-    /// `None`: `NaN`, `Infinity`, or no such number.
+    /// Parses a number in plain notation. Returns `None` for `NaN`, `Infinity` and invalid input.
     pub(super) fn parse(text: &'a [u8]) -> Option<Self> {
         let (negative, digits) = match text {
             [b'-', digits @ ..] => (true, digits),
@@ -82,13 +83,14 @@ impl<'a> Decimal<'a> {
         self.fraction.len()
     }
 
-    /// Without the zeros at the end of the fraction.
+    /// Returns the number without trailing zeros in its fraction.
     pub(super) fn stripped(self) -> Self {
         let zeros = self.fraction.iter().rev().take_while(|&&digit| digit == b'0').count();
         Decimal { fraction: &self.fraction[..self.fraction.len() - zeros], ..self }
     }
 
-    /// `BigDecimal.toString()`: plain, unless more than five zeros would follow the point.
+    /// Appends the number like `BigDecimal.toString()`: in plain notation, unless more than five
+    /// zeros would follow the decimal point.
     pub(super) fn print(&self, out: &mut Vec<u8>) {
         let mut digits =
             self.whole.iter().chain(self.fraction).skip_while(|&&digit| digit == b'0').peekable();
@@ -113,12 +115,13 @@ impl<'a> Decimal<'a> {
         let _ = write!(out, "E{exponent}");
     }
 
-    /// The number without its point as `BigInteger.toByteArray()` gives it, in Base64.
+    /// Appends the Base64 encoding of the unscaled value's `BigInteger.toByteArray()`.
     pub(super) fn base64(&self, out: &mut Vec<u8>) {
         text::base64(&self.bytes(), out);
     }
 
-    /// Two's complement, the highest byte first, as few bytes as hold the sign.
+    /// Returns the unscaled value in big-endian two's complement, in the fewest bytes that preserve
+    /// the sign.
     fn bytes(&self) -> Vec<u8> {
         let mut bytes = self.magnitude();
         if self.negative {
@@ -128,7 +131,7 @@ impl<'a> Decimal<'a> {
                 (*byte, carry) = (value, over);
             }
         }
-        // What only repeats the sign goes.
+        // Remove redundant sign-extension bytes.
         while let [.., before, last] = bytes[..] {
             let sign = if before & 0x80 == 0 { 0 } else { 0xff };
             if last != sign {
@@ -140,7 +143,8 @@ impl<'a> Decimal<'a> {
         bytes
     }
 
-    /// The lowest byte first, with a zero at the end.
+    /// Returns the absolute unscaled value in little-endian order, padded with zero bytes to leave
+    /// space for the sign.
     fn magnitude(&self) -> Vec<u8> {
         const DIGITS: usize = 9;
         let digits: Vec<u8> = self.whole.iter().chain(self.fraction).copied().collect();

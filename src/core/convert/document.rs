@@ -1,11 +1,13 @@
-//! JSON as Jackson's `ObjectMapper.readTree` takes it, on one flat list of nodes: no recursion, and no copies but of what it is asked for.
+//! Parses JSON as Jackson's `ObjectMapper.readTree` does. The result is a flat list of nodes that
+//! borrow the source, so parsing needs neither recursion nor copies.
 
 use super::text;
 use crate::core::convert::unexpanded::Reason;
 use std::borrow::Cow;
 use std::collections::HashMap;
 
-/// The limits of Jackson 2.21, `StreamReadConstraints`: what is beyond them is no JSON. It writes nothing deeper, either.
+/// The maximum nesting depth, for reading and writing. This and the next two limits are those of
+/// `StreamReadConstraints` in Jackson 2.21, which treats input beyond them as invalid.
 pub(super) const DEPTH: usize = 1000;
 const NUMBER: usize = 1000;
 const NAME: usize = 50_000;
@@ -15,7 +17,8 @@ pub(super) enum Kind {
     Null,
     True,
     False,
-    /// Whole numbers by what Jackson holds them in.
+    /// An integer that fits in 32 bits. Jackson uses the smallest of `Int`, `Long` and
+    /// `BigInteger`.
     Int,
     Long,
     BigInteger,
@@ -25,7 +28,7 @@ pub(super) enum Kind {
     Object,
 }
 
-/// A place in the source.
+/// A range of bytes in the source, or a range of node indexes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Span {
     start: u32,
@@ -41,15 +44,16 @@ impl Span {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Node {
     pub kind: Kind,
-    /// A later member has the same name, and its value went there.
+    /// Whether this member duplicates an earlier key. Its value has been moved to the earlier
+    /// member.
     replaced: bool,
-    /// Of a member: its name, without quotes.
+    /// The key of an object member, without quotes.
     pub name: Span,
-    /// All of it; a string without its quotes.
+    /// The source text of the value. For a string, it excludes the quotes.
     pub text: Span,
-    /// The nodes inside.
+    /// The indexes of this node's descendants.
     inside: Span,
-    /// The node behind it and all that is inside.
+    /// The index of the first node after this node and its descendants.
     next: u32,
 }
 
@@ -59,7 +63,8 @@ pub(super) struct Document<'a> {
 }
 
 impl<'a> Document<'a> {
-    /// What stands behind the first value does not matter. `unique`: no object has a name twice.
+    /// Parses the first JSON value in `source`, and ignores any text after it. `unique` promises
+    /// that no object has duplicate keys.
     pub(super) fn parse(source: &'a [u8], unique: bool) -> Result<Self, Reason> {
         // All offsets fit: PostgreSQL's values are smaller than 1 GB.
         u32::try_from(source.len()).map_err(|_| Reason::TooLong)?;
@@ -84,18 +89,19 @@ impl<'a> Document<'a> {
         &self.source[span.start as usize..span.end as usize]
     }
 
-    /// The elements or members of a node. Of members with one name there is the first, with the value of the last.
+    /// Returns the elements of an array or the members of an object. A duplicate key appears once,
+    /// at its first position and with its last value.
     pub(super) fn children(&self, at: u32) -> Children<'_, 'a> {
         let Span { start, end } = self.node(at).inside;
         Children { document: self, next: start, end }
     }
 
-    /// Those behind a child.
+    /// Returns the children of node `at` that follow `child`.
     pub(super) fn children_after(&self, at: u32, child: u32) -> Children<'_, 'a> {
         Children { next: self.node(child).next, ..self.children(at) }
     }
 
-    /// A null or an empty array.
+    /// Returns whether the node is null or an empty array.
     pub(super) fn is_empty(&self, at: u32) -> bool {
         let Node { kind, inside, .. } = self.node(at);
         *kind == Kind::Null || (*kind == Kind::Array && inside.start == inside.end)
@@ -105,13 +111,13 @@ impl<'a> Document<'a> {
         one == other || self.name(one) == self.name(other)
     }
 
-    /// A name as it is meant.
+    /// Returns an object key with its escapes decoded.
     pub(super) fn name(&self, span: Span) -> Cow<'a, [u8]> {
         decoded(self.text(span))
     }
 }
 
-/// The text of a JSON string.
+/// Decodes the escapes in the content of a JSON string.
 pub(super) fn decoded(raw: &[u8]) -> Cow<'_, [u8]> {
     if !raw.contains(&b'\\') {
         return raw.into();
@@ -148,10 +154,10 @@ struct Parser<'a> {
     source: &'a [u8],
     at: usize,
     document: Document<'a>,
-    /// The arrays and objects that we are in.
+    /// The arrays and objects that enclose the current position.
     open: Vec<u32>,
     unique: bool,
-    /// Why parsing has failed, if it has.
+    /// The reason to report if parsing fails.
     failure: Reason,
 }
 
@@ -161,7 +167,7 @@ impl Parser<'_> {
     fn parse(&mut self) -> Option<()> {
         let mut name = NOWHERE;
         loop {
-            // Right behind a bracket there may be a value at once; elsewhere a comma has to be before it.
+            // A value may directly follow an opening bracket. Any other value must follow a comma.
             let mut fresh = self.value(name)?;
             loop {
                 let Some(&open) = self.open.last() else { return Some(()) };
@@ -203,7 +209,7 @@ impl Parser<'_> {
         self.expect(b'"')?;
         let name = self.string()?;
         let raw = self.document.text(name);
-        // Jackson counts Java's characters.
+        // Jackson counts UTF-16 code units.
         let count = |text: &[u8]| String::from_utf8_lossy(text).encode_utf16().count();
         if raw.len() > NAME && count(&decoded(raw)) > NAME {
             return self.fail(Reason::TooLong);
@@ -212,7 +218,8 @@ impl Parser<'_> {
         Some(name)
     }
 
-    /// Takes a value, or the bracket with which it begins; then it says so.
+    /// Parses a scalar, or the opening bracket of an array or object. Returns `true` for an opening
+    /// bracket.
     fn value(&mut self, name: Span) -> Option<bool> {
         let byte = self.peek()?;
         let start = self.at;
@@ -253,7 +260,7 @@ impl Parser<'_> {
         }
     }
 
-    /// Gives the first member of a name the value of the last.
+    /// Resolves duplicate keys: the first member with a key gets the value of the last one.
     fn replace(&mut self, object: u32) {
         const FEW: usize = 8;
         let members: Vec<u32> = self.document.children(object).collect();
@@ -283,7 +290,7 @@ impl Parser<'_> {
         Some(kind)
     }
 
-    /// Behind the first quote; up to the last.
+    /// Parses a string whose opening quote has been consumed, and returns the span of its content.
     fn string(&mut self) -> Option<Span> {
         let start = self.at;
         loop {

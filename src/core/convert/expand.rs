@@ -1,4 +1,5 @@
-//! `table.expand.json.payload`: the schema that Debezium infers from a JSON payload, and the struct that it makes by it.
+//! Implements `table.expand.json.payload`: infers a Kafka Connect schema from a JSON payload as
+//! Debezium does, and writes the resulting struct.
 
 use super::document::{Children, DEPTH, Document, Kind, Span};
 use super::form::{ConvertError, EmptyArrays, Nulls};
@@ -7,16 +8,18 @@ use crate::core::convert::unexpanded::Reason;
 use std::borrow::Cow;
 use std::collections::HashMap;
 
-/// A payload that Debezium expands.
+/// A parsed JSON payload with its inferred schema.
 pub(super) struct Expanded<'a> {
     document: Document<'a>,
     shapes: Shapes,
     root: Shape,
 }
 
-/// The payload as Debezium expands it; `None`: it leaves the string alone.
+/// Parses a payload and infers its schema. Returns `None` if Debezium would publish the payload as
+/// a plain string.
 ///
-/// In that case `unexpanded` is set, unless the text does not even begin like an object or an array.
+/// In that case `unexpanded` is set, unless the text does not even begin like an object or an
+/// array.
 pub(super) fn read<'a>(
     text: &'a [u8],
     unique: bool,
@@ -40,23 +43,24 @@ pub(super) fn read<'a>(
 
 pub(super) enum Root<'a> {
     Value(Expanded<'a>),
-    /// It has no schema, and stays the string that it was.
+    /// An empty top-level array, which has no schema and is published as the original string.
     EmptyArray(&'a [u8]),
 }
 
-/// Connect's schema of a JSON value. All are optional, but for objects in an array that differ.
+/// The Kafka Connect schema of a JSON value. Every schema is optional, except the merged schema of
+/// differing objects in an array.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Shape {
-    /// Of a null, if it is not left out.
+    /// The schema of a null, if nulls are kept.
     Bytes,
     Boolean,
     Int32,
     Int64,
     Double,
     String,
-    /// By its place among the arrays' elements.
+    /// An array, identified by the index of its element schema in the arena.
     Array(u32),
-    /// By its place among the structs.
+    /// A struct, identified by its index in the arena.
     Struct(u32),
 }
 
@@ -93,7 +97,8 @@ impl Shapes {
         self.structs.len() as u32 - 1
     }
 
-    /// How much of an object a field takes.
+    /// Returns the number of fields in a struct schema, or in the structs of an array. Other
+    /// schemas have none.
     fn width(&self, shape: Shape) -> usize {
         match shape {
             Shape::Struct(of) => self.fields(of).len(),
@@ -122,7 +127,8 @@ impl Shapes {
     }
 }
 
-/// An array whose elements have no common schema, or a member without a name: Debezium leaves the whole payload alone.
+/// Schema inference failed, because an array's elements have no common schema or an object has an
+/// empty key. Debezium then leaves the whole payload unexpanded.
 struct Mixed;
 
 struct Infer<'d, 'a> {
@@ -130,12 +136,12 @@ struct Infer<'d, 'a> {
     nulls: Nulls,
     empty_arrays: EmptyArrays,
     shapes: Shapes,
-    /// The fields of the structs that we are in.
+    /// The fields collected so far for the enclosing structs.
     open: Vec<Field>,
 }
 
 impl Infer<'_, '_> {
-    /// `None`: the member is left out.
+    /// Infers the schema of a node. Returns `None` if the node is omitted from the output.
     fn node(&mut self, at: u32) -> Result<Option<Shape>, Mixed> {
         Ok(Some(match self.document.node(at).kind {
             Kind::Null if self.nulls == Nulls::OptionalBytes => Shape::Bytes,
@@ -178,12 +184,13 @@ impl Infer<'_, '_> {
         Ok(Some(Shape::Array(self.shapes.elements.len() as u32 - 1)))
     }
 
-    /// The common schema of elements. The first that is not null stands for all but objects.
+    /// Infers the common schema of an array's elements. Except for objects, the first non-null
+    /// element determines it.
     fn elements(&mut self, at: u32) -> Result<Shape, Mixed> {
         let kind = |at: u32| class(self.document.node(at).kind);
         let mut known = self.document.children(at).filter(|&element| kind(element) != Kind::Null);
         let Some(sample) = known.next() else {
-            // All are null.
+            // Every element is null.
             return if self.nulls == Nulls::OptionalBytes { Ok(Shape::Bytes) } else { Err(Mixed) };
         };
         if !known.all(|element| kind(element) == kind(sample)) {
@@ -195,7 +202,7 @@ impl Infer<'_, '_> {
         self.node(sample)?.ok_or(Mixed)
     }
 
-    /// The members of all objects in an array.
+    /// Infers a struct schema with the union of the fields of all objects in an array.
     fn objects(&mut self, at: u32, sample: u32) -> Result<u32, Mixed> {
         let first = self.object(sample)?;
         let mut all: Option<Union<'_>> = None;
@@ -225,7 +232,7 @@ impl Infer<'_, '_> {
     }
 }
 
-/// Booleans are one type, and numbers by their schema.
+/// Maps JSON kinds that share a schema to one kind: both booleans, and big integers and doubles.
 fn class(kind: Kind) -> Kind {
     match kind {
         Kind::False => Kind::True,
@@ -241,7 +248,8 @@ struct Union<'a> {
 }
 
 impl<'a> Union<'a> {
-    /// Debezium takes any of the schemas that a field has, but not that of a null; this takes the one that loses least.
+    /// Merges the fields of one object. If a field has several schemas, Debezium picks an arbitrary
+    /// non-null one; this picks the one that keeps the most fields.
     fn add(&mut self, document: &Document<'a>, shapes: &Shapes, object: u32) {
         for field in shapes.fields(object) {
             let place = *self.places.entry(document.name(field.name)).or_insert(self.fields.len());
@@ -259,7 +267,7 @@ impl<'a> Union<'a> {
     }
 }
 
-/// Why Debezium's task fails at a payload.
+/// The reason why a payload cannot be expanded. A Debezium task fails on the same payloads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Failure {
     Array,
@@ -284,22 +292,24 @@ impl From<Failure> for ConvertError {
     }
 }
 
-/// What a payload may grow by, beyond four times its size.
+/// The number of bytes by which the output may exceed four times the payload's size.
 const GROWTH: usize = 32 << 20;
-/// The least that a member takes, `"":1,`: so many there may be, even if they are left out.
+/// The size of the smallest member, `"":1,`. It converts the byte limit into a limit on members,
+/// which also counts omitted members.
 const MEMBER: usize = 5;
 
-/// What is written, and how much of it there may be.
+/// An output buffer with limits on its size and on the number of members.
 struct Writer<'w> {
     out: &'w mut Vec<u8>,
-    /// How long it may become, and how many members may still come.
+    /// The maximum length of `out`.
     most: usize,
     members: usize,
     json: bool,
 }
 
 impl Expanded<'_> {
-    /// The struct in JSON, or as Java prints it, inside of `depth` other objects.
+    /// Writes the struct as JSON, or like Java's `toString()` if `json` is false. `depth` is the
+    /// number of enclosing objects.
     pub(super) fn write(&self, json: bool, depth: usize, out: &mut Vec<u8>) -> Result<(), Failure> {
         if let Shape::Array(_) = self.root {
             return Err(Failure::Array);
@@ -375,7 +385,8 @@ impl Expanded<'_> {
         Ok(())
     }
 
-    /// The schema, for a payload from a column of this name.
+    /// Writes the Kafka Connect schema of the payload. The names of its structs start with
+    /// `column`.
     pub(super) fn schema(
         &self,
         column: &str,
@@ -390,7 +401,8 @@ impl Expanded<'_> {
         Ok(())
     }
 
-    /// All but its end. Structs are named by the way to them, which begins there in `path`; those in arrays of arrays have no name.
+    /// Writes a schema without its closing brace. A struct is named by its field path,
+    /// `path[begin..]`. Structs in nested arrays have no name.
     fn schema_of(
         &self,
         shape: Shape,
@@ -434,7 +446,7 @@ impl Expanded<'_> {
         to.enter(depth + 2)?;
         to.out.extend_from_slice(b"{\"type\":\"struct\",\"fields\":[");
         let length = path.len();
-        // A blank name is left out of the way.
+        // A blank name is omitted from the path.
         let begin_inside =
             begin.filter(|begin| !path[*begin..].iter().all(|byte| *byte <= b' ')).unwrap_or(length);
         for (place, field) in self.shapes.fields(of).iter().enumerate() {
@@ -497,12 +509,13 @@ impl Writer<'_> {
     }
 }
 
-/// The members of an object by their names, which are mostly asked for in their order.
+/// Looks up the members of an object by key. It is fastest when keys are requested in source order,
+/// which is the usual case.
 struct Members<'d, 'a> {
     document: &'d Document<'a>,
     object: u32,
     next: std::iter::Peekable<Children<'d, 'a>>,
-    /// Made when one of many is out of order.
+    /// An index by key, which is built when a key of a large object is requested out of order.
     places: Option<HashMap<Cow<'a, [u8]>, u32>>,
 }
 
@@ -518,7 +531,7 @@ impl<'d, 'a> Members<'d, 'a> {
             if is_it(member) {
                 return self.next.next();
             }
-            // What is left out of schemas may stand in between.
+            // Skip nulls and empty arrays, which the schema might omit.
             if !document.is_empty(*member) {
                 break;
             }

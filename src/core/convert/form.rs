@@ -1,4 +1,4 @@
-//! What a value can be written as.
+//! The output formats of column values, and their options.
 
 use crate::core::quote;
 
@@ -6,12 +6,13 @@ use crate::core::quote;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Precision {
-    /// Milliseconds for columns of up to three digits, else microseconds; dates are days.
+    /// Milliseconds for columns with up to three fractional digits, and microseconds otherwise.
+    /// Dates are days since 1970.
     #[default]
     Adaptive,
-    /// The same, but a `time` is always microseconds.
+    /// Like `Adaptive`, except that a `time` is always in microseconds.
     AdaptiveTimeMicroseconds,
-    /// Connect's own types: milliseconds.
+    /// Kafka Connect's built-in logical types, which have millisecond precision.
     Connect,
     Isostring,
     Microseconds,
@@ -32,7 +33,7 @@ pub enum Decimals {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Nulls {
-    /// A member that is null is left out.
+    /// Omits object members whose value is null.
     #[default]
     Ignore,
     OptionalBytes,
@@ -42,56 +43,63 @@ pub enum Nulls {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum EmptyArrays {
-    /// A member that is an empty array is left out.
+    /// Omits object members whose value is an empty array.
     #[default]
     Ignore,
     OptionalString,
 }
 
-/// How a value is written.
+/// The format in which a column value is written to a record's key, value or header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Form {
-    /// As PostgreSQL prints it; `bytea`: its raw bytes, whatever `bytea_output` says.
+    /// PostgreSQL's text output. A `bytea` is written as raw bytes, regardless of `bytea_output`.
     #[default]
     Text,
-    /// `SimpleHeaderConverter`, the default for headers.
+    /// The output of `SimpleHeaderConverter`, Kafka Connect's default for headers.
     Connect(Precision),
-    /// `StringConverter`: Java's `toString()`. Of a `bytea` it writes only the length.
+    /// The output of `StringConverter`, which calls Java's `toString()`. For a `bytea`, that
+    /// contains only the length.
     Java(Precision),
-    /// The converters for whole numbers: the bytes of a `smallint`, `integer` or `bigint`, the highest first.
+    /// The output of Kafka Connect's integer converters: a `smallint`, `integer` or `bigint` in
+    /// big-endian bytes.
     Integer,
-    /// `JsonConverter`, with `schemas.enable` or without.
+    /// The output of `JsonConverter`. `schema` corresponds to `schemas.enable`.
     Json { schema: bool, precision: Precision },
-    /// `table.expand.json.payload`, then `JsonConverter`. A column that holds no JSON object stays as with
-    /// [`Form::Json`], and so does an object with an array of mixed types (`[1, 2.5]`, `[null]`, `[[], [1]]`).
+    /// The output of `JsonConverter` with `table.expand.json.payload`. A value that is not a JSON
+    /// object is written as with [`Format::Json`], and so is an object with an array of mixed types
+    /// (`[1, 2.5]`, `[null]`, `[[], [1]]`).
     ///
-    /// What is lost or changed, as with Debezium: members that are null or empty arrays, unless asked for; the text
-    /// of numbers with a fraction or an exponent (`5.00` becomes `5.0`, and digits beyond a double's are lost); all but the last
-    /// of members with one name; what follows the object. Objects in an array all get the members of all, with
-    /// nulls; of an object inside of them only the members that the largest one has remain. (Debezium chooses any one,
-    /// and the order of the members, anew in each process.)
+    /// As with Debezium, expansion drops null and empty-array members (unless configured
+    /// otherwise), all but the last value of a duplicate key, and any text after the object.
+    /// Numbers with a fraction or an exponent become doubles, so `5.00` becomes `5.0` and excess
+    /// digits are lost. Objects in an array are padded with nulls to have the same members, and an
+    /// object nested in them keeps only the members of its largest instance. (Debezium picks the
+    /// instance and the member order arbitrarily in each process.)
     ///
-    /// Debezium's task fails at arrays, at whole numbers beyond 64 bits, and at objects in an array of which one member has two
-    /// types (`[{"price": 5}, {"price": 5.5}]`): those are errors.
+    /// These payloads are errors, because a Debezium task fails on them: a top-level array, an
+    /// integer beyond 64 bits, and an array of objects in which one member has two types
+    /// (`[{"price": 5}, {"price": 5.5}]`).
     Expanded { schema: bool, precision: Precision, nulls: Nulls, empty_arrays: EmptyArrays },
-    /// The same with `StringConverter`: `Struct{id=1,lines=[Struct{qty=2}]}`. What would fail stays as it is.
+    /// The output of `StringConverter` with `table.expand.json.payload`, such as
+    /// `Struct{id=1,lines=[Struct{qty=2}]}`. A payload that cannot be expanded is written
+    /// unchanged.
     ExpandedJava { precision: Precision, nulls: Nulls, empty_arrays: EmptyArrays },
 }
 
-/// What came of it.
+/// The result of writing a value, which says where the caller finds the output bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Written {
-    /// There is no value at all.
+    /// The output is null.
     Null,
-    /// The given bytes are the value.
+    /// The output equals the input, so nothing was appended.
     AsIs,
-    /// It was appended.
+    /// The output was appended to the buffer.
     Appended,
 }
 
-/// What a column with a number counts from 1970 on.
+/// The unit of a numeric timestamp column, which counts from the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Unit {
@@ -100,7 +108,7 @@ pub enum Unit {
     Microseconds,
 }
 
-/// Why a value has no such form.
+/// The reason why a value cannot be written in the requested format.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ConvertError(pub(super) String);
@@ -110,13 +118,13 @@ impl ConvertError {
         ConvertError(quote::text(&reason.into()).into_owned())
     }
 
-    /// With the name of the column.
+    /// Prefixes the message with the column's name.
     pub(super) fn of(self, column: &str) -> Self {
         ConvertError(format!("column {column:?} {}", self.0))
     }
 }
 
-/// A value in a message about it: its beginning.
+/// Returns the beginning of a value, quoted for use in an error message.
 pub(super) fn shown(value: &[u8]) -> String {
     const MOST: usize = 60;
     let text = String::from_utf8_lossy(&value[..value.len().min(MOST)]);

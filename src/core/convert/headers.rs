@@ -1,13 +1,13 @@
-//! Headers that one column holds together.
+//! Reads several record headers from a single column.
 
 use super::document::{Document, Kind, decoded};
 use super::form::{ConvertError, shown};
 
-/// Calls `each` for every member of a JSON object: a string with its text, a null with nothing, all else as it is written.
-/// A JSON `null` in place of the object has no members, like an SQL NULL.
+/// Calls `each` with the key and value of every member of a JSON object. A string is decoded, a
+/// null becomes `None`, and any other value is passed as JSON text.
 ///
-/// # Errors
-/// The value is neither a JSON object nor `null`.
+/// A top-level JSON `null` has no members, like SQL NULL. Any other value that is not an object is
+/// an error.
 pub fn spread(object: &[u8], mut each: impl FnMut(&str, Option<&[u8]>)) -> Result<(), ConvertError> {
     if object.trim_ascii() == b"null" {
         return Ok(());
@@ -30,11 +30,9 @@ pub fn spread(object: &[u8], mut each: impl FnMut(&str, Option<&[u8]>)) -> Resul
     Ok(())
 }
 
-/// Calls `each` for every entry of a serialized `java.util.Properties`, in which Debezium's outbox extension for Quarkus keeps
-/// `traceparent` and the like.
-///
-/// # Errors
-/// It holds an escape of a character that is none.
+/// Calls `each` for every entry of a serialized `java.util.Properties`, the format in which
+/// Debezium's outbox extension for Quarkus stores `traceparent` and similar headers. Invalid UTF-8
+/// or a malformed escape is an error.
 pub fn span_context(
     properties: &[u8],
     mut each: impl FnMut(&str, Option<&[u8]>),
@@ -53,7 +51,8 @@ pub fn span_context(
     Ok(())
 }
 
-/// Lines without comments; one that ends in a backslash goes on in the next.
+/// Returns the logical lines, without comments. A line that ends in a backslash continues on the
+/// next line.
 fn lines(text: &str) -> Vec<String> {
     const BLANK: [char; 3] = [' ', '\t', '\u{c}'];
     let mut all: Vec<String> = Vec::new();
@@ -74,7 +73,7 @@ fn lines(text: &str) -> Vec<String> {
     all
 }
 
-/// `name=value`, `name: value` or `name value`.
+/// Parses a line of the form `name=value`, `name: value` or `name value`.
 fn entry(line: &str) -> Option<(String, String)> {
     let mut escaped = false;
     let end = line.find(|c| {

@@ -1,4 +1,4 @@
-//! Connect's schema of a column, as `JsonConverter` writes it.
+//! Writes the Kafka Connect schema of a column, as `JsonConverter` does.
 
 use super::column::{Column, Kind, Measure};
 use super::form::{ConvertError, Precision};
@@ -8,7 +8,8 @@ use std::io::Write;
 
 const VARIABLE_DECIMAL: &str = r#""struct","fields":[{"type":"int32","optional":false,"field":"scale"},{"type":"bytes","optional":false,"field":"value"}]"#;
 
-/// `{"type":"string","optional":true}`, with a `field` where it is one of a struct.
+/// Writes a column's schema, such as `{"type":"string","optional":true}`. `field` is the field name
+/// if the column is part of a struct.
 pub(super) fn write(
     column: &Column,
     precision: Precision,
@@ -19,7 +20,7 @@ pub(super) fn write(
     out.extend_from_slice(b"{\"type\":");
     if shape.array {
         out.extend_from_slice(b"\"array\",\"items\":{\"type\":");
-        // Debezium takes enums in an array for required.
+        // Debezium marks the enum elements of an array as required.
         one(shape.kind, precision, !matches!(shape.kind, Kind::Enum(_)), out);
         let _ = write!(out, r#"}},"optional":{}"#, column.optional);
     } else {
@@ -33,7 +34,7 @@ pub(super) fn write(
     Ok(())
 }
 
-/// The end of a schema.
+/// Writes the field name, if there is one, and the closing brace of a schema.
 pub(super) fn end(field: Option<&str>, out: &mut Vec<u8>) {
     if let Some(field) = field {
         out.extend_from_slice(b",\"field\":");
@@ -66,7 +67,7 @@ fn one(kind: Kind<'_>, precision: Precision, optional: bool, out: &mut Vec<u8>) 
     };
 }
 
-/// Type and name of a schema.
+/// Returns the Kafka Connect type and the logical name of a schema.
 fn names(kind: Kind<'_>, precision: Precision) -> (&'static str, Option<&'static str>) {
     match kind {
         Kind::Text(name) => ("string", name),

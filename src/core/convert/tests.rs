@@ -20,7 +20,7 @@ fn unescaped(text: &str) -> Option<String> {
     Some(out)
 }
 
-/// The value as text; `None`: there is none.
+/// Writes a value and returns the output as text, or `None` if the output is null.
 fn written(form: Form, column: &Column, value: Option<&str>) -> Result<Option<String>, ConvertError> {
     let mut out = b"before".to_vec();
     let value = value.map(str::as_bytes);
@@ -121,7 +121,7 @@ fn payloads_are_expanded_as_debezium_expands_them() {
         }
         let (name, published) = line.split_once('\t').unwrap();
         let text = text.as_deref().unwrap();
-        // Names are unique in jsonb only.
+        // Only jsonb guarantees unique keys, so use a text column.
         let column = Column { type_oid: 25, ..payload_column() };
         let of_json = published.replace(r#","name":"io.debezium.data.Json","version":1"#, "");
         let published = (published != "!").then(|| unescaped(&of_json).unwrap());
@@ -173,7 +173,7 @@ fn a_time_beyond_64_bits_of_nanoseconds_is_null() {
 }
 
 #[test]
-fn a_numeric_is_a_string_or_a_double_where_debezium_was_told_so() {
+fn a_numeric_follows_the_decimal_handling_mode() {
     let of = |decimals, scale: i32, form, value| {
         let type_modifier = if scale < 0 { -1 } else { (12 << 16) + scale + 4 };
         let default = Some("7".to_owned());
@@ -204,7 +204,7 @@ fn a_numeric_is_a_string_or_a_double_where_debezium_was_told_so() {
 }
 
 #[test]
-fn a_default_with_a_line_break_is_what_stands_between_later_quotes() {
+fn a_multi_line_default_yields_the_text_between_later_quotes() {
     for (default, expected) in [
         ("'a b'::text", Some("a b")),
         ("'a\nb'::text", None),
@@ -218,7 +218,7 @@ fn a_default_with_a_line_break_is_what_stands_between_later_quotes() {
 }
 
 #[test]
-fn only_a_text_can_be_blank() {
+fn only_a_string_column_can_be_blank() {
     let of = |type_oid, form, value: &str| {
         is_blank(form, &Column { type_oid, ..Column::default() }, Some(value.as_bytes()))
     };
@@ -249,7 +249,7 @@ fn a_text_envelope_keeps_json_as_it_was_written() {
 }
 
 #[test]
-fn a_records_time_comes_out_of_a_column() {
+fn the_record_timestamp_is_read_from_a_column() {
     let of = |type_oid, unit, value: &str| {
         let column = Column { name: "at".to_owned(), type_oid, type_modifier: -1, ..Column::default() };
         time_ms(&column, unit, value.as_bytes()).map_err(|error| error.to_string())
@@ -279,7 +279,7 @@ fn a_records_time_comes_out_of_a_column() {
 }
 
 #[test]
-fn whole_numbers_are_written_as_kafkas_serializers_write_them() {
+fn integers_are_written_as_kafkas_serializers_write_them() {
     let of = |type_oid, value: &str| {
         let column = Column { name: "key".to_owned(), type_oid, type_modifier: -1, ..Column::default() };
         let mut out = Vec::new();
@@ -294,7 +294,7 @@ fn whole_numbers_are_written_as_kafkas_serializers_write_them() {
 }
 
 #[test]
-fn dates_far_away_are_written_as_java_prints_them() {
+fn extreme_dates_are_written_as_java_prints_them() {
     let of = |write: fn(i64, &mut Vec<u8>), milliseconds| {
         let mut out = Vec::new();
         write(milliseconds, &mut out);
@@ -354,9 +354,10 @@ fn a_span_context_is_read_as_java_properties() {
     assert!(span_context(b"a=\\u12", |_, _| {}).is_err());
 }
 
-/// What would take too long, or too much stack, if it grew faster than the payload.
+/// These payloads would take too long or overflow the stack if expansion were superlinear or
+/// recursed without a limit.
 #[test]
-fn large_and_deep_payloads_are_expanded_in_a_moment() {
+fn large_and_deep_payloads_are_expanded_quickly() {
     let many =
         |count: usize, each: &dyn Fn(usize) -> String| (0..count).map(each).collect::<Vec<_>>().join(",");
     let names = |count| many(count, &|at| format!("\"name{at}\":{at}"));
@@ -417,7 +418,7 @@ fn string() -> impl Strategy<Value = String> {
         .prop_map(|text| format!("\"{text}\""))
 }
 
-/// What reads back as the only member of an object.
+/// Parses `json` as the only member of an object, and returns its value.
 fn read(json: &str) -> Option<String> {
     let mut values = Vec::new();
     let object = format!("{{\"v\":{json}}}");
@@ -438,7 +439,7 @@ proptest! {
     }
 
     #[test]
-    fn any_json_is_expanded_to_json_or_named(payload in json_value()) {
+    fn expanding_any_json_yields_valid_json_or_an_error(payload in json_value()) {
         for name in ["json", "schema", "json+nulls", "schema+nulls"] {
             if let Ok(json) = written(form(name), &Column { type_oid: 114, ..payload_column() }, Some(&payload)) {
                 read(&json.unwrap());
@@ -446,7 +447,7 @@ proptest! {
         }
     }
 
-    /// Java's text has the same value, and as many digits as it takes.
+    /// The Java representation has enough digits to parse back to the same value.
     #[test]
     fn java_prints_doubles_that_read_back(value in any::<f64>(), short in -100_000..100_000i32) {
         for value in [value, f64::from(short) / 100.0] {

@@ -1,12 +1,12 @@
-//! Strings as Java's libraries write them.
+//! Encodes and decodes strings as Java's libraries do.
 
-/// Does Jackson write this byte otherwise? Quotes, backslashes, control characters, and the first byte of characters that Java
-/// holds as surrogates.
+/// Returns whether Jackson escapes this byte: a quote, a backslash, a control character, or the
+/// first byte of a character that needs a surrogate pair.
 const fn is_special(byte: u8) -> bool {
     byte < 0x20 || byte == b'"' || byte == b'\\' || byte >= 0xf0
 }
 
-/// A JSON string of it, as Jackson's `UTF8JsonGenerator` writes one.
+/// Appends `text` as a JSON string, escaped as by Jackson's `UTF8JsonGenerator`.
 pub(super) fn json_string(text: &[u8], out: &mut Vec<u8>) {
     out.reserve(text.len() + 2);
     out.push(b'"');
@@ -46,14 +46,15 @@ fn control(byte: u8, out: &mut Vec<u8>) {
     out.extend_from_slice(&[b'\\', short]);
 }
 
-/// `\uD83D`: one of Java's characters.
+/// Appends one UTF-16 code unit as an escape, such as `\uD83D`.
 fn unit(unit: u16, out: &mut Vec<u8>) {
     const HEX: &[u8; 16] = b"0123456789ABCDEF";
     out.extend_from_slice(b"\\u");
     out.extend([12, 8, 4, 0].map(|shift| HEX[usize::from(unit >> shift & 15)]));
 }
 
-/// The character of four bytes that begins here, as two; how long it was. What is no UTF-8 stays as it is.
+/// Escapes the four-byte character at the start of `text` as a surrogate pair, and returns the
+/// number of bytes consumed. An invalid UTF-8 byte is copied unchanged.
 fn surrogates(text: &[u8], out: &mut Vec<u8>) -> usize {
     let four = text.get(..4).and_then(|four| std::str::from_utf8(four).ok());
     let Some(character) = four.and_then(|four| four.chars().next()) else {
@@ -66,7 +67,8 @@ fn surrogates(text: &[u8], out: &mut Vec<u8>) -> usize {
     4
 }
 
-/// What stands between the quotes of a JSON string, as Jackson writes it after it has read it.
+/// Appends the content of a JSON string with its escapes normalized, as if Jackson had parsed and
+/// rewritten it.
 pub(super) fn rewrite_json(raw: &[u8], out: &mut Vec<u8>) {
     let mut from = 0;
     while let Some(at) = raw[from..].iter().position(|&byte| byte == b'\\' || byte >= 0xf0) {
@@ -95,7 +97,7 @@ pub(super) fn rewrite_json(raw: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&raw[from..]);
 }
 
-/// The four digits after `\u`; the parser has seen that they are there.
+/// Parses the four hex digits after `\u`, which the JSON parser has already validated.
 fn hex(digits: &[u8]) -> u16 {
     digits
         .iter()
@@ -103,7 +105,8 @@ fn hex(digits: &[u8]) -> u16 {
         .fold(0, |code, &digit| code << 4 | char::from(digit).to_digit(16).map_or(0, |digit| digit as u16))
 }
 
-/// The text of a JSON string, by what stands between its quotes. Half of a surrogate pair is `lone`, which Java makes of it.
+/// Decodes the content of a JSON string. An unpaired surrogate becomes `lone`, the character that
+/// Java substitutes.
 pub(super) fn decode_json(raw: &[u8], lone: char, out: &mut Vec<u8>) {
     let mut from = 0;
     while let Some(at) = raw[from..].iter().position(|&byte| byte == b'\\') {
@@ -128,7 +131,8 @@ pub(super) fn decode_json(raw: &[u8], lone: char, out: &mut Vec<u8>) {
     out.extend_from_slice(raw.get(from..).unwrap_or_default());
 }
 
-/// The code point whose digits begin here, and how long it is: two escapes can make one.
+/// Decodes the digits of a `\u` escape, or of two escapes that form a surrogate pair. Returns the
+/// code point and the number of bytes consumed.
 fn code_point(digits: &[u8]) -> (u32, usize) {
     let high = u32::from(hex(digits));
     let low = digits.get(4..6).filter(|mark| *mark == b"\\u").map(|_| u32::from(hex(&digits[6..])));
@@ -140,7 +144,7 @@ fn code_point(digits: &[u8]) -> (u32, usize) {
     }
 }
 
-/// A string inside a list, as Connect's `Values` writes it.
+/// Appends a string as Kafka Connect's `Values` writes it inside a list.
 pub(super) fn quoted(text: &[u8], out: &mut Vec<u8>) {
     out.push(b'"');
     for &byte in text {
@@ -164,7 +168,7 @@ pub(super) fn base64(bytes: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// The bytes of a `bytea`, in either `bytea_output`.
+/// Decodes the text output of a `bytea`, in either `bytea_output` format.
 pub(super) fn bytea(text: &[u8], out: &mut Vec<u8>) {
     if let Some(hex) = text.strip_prefix(b"\\x") {
         let digit = |byte: u8| char::from(byte).to_digit(16).unwrap_or(0) as u8;

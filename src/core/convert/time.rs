@@ -1,22 +1,23 @@
-//! Dates and times as PostgreSQL prints them in the ISO style, to what Debezium and Java make of them.
+//! Parses PostgreSQL's ISO-style dates and times, and formats them as Debezium and Java do.
 
 use super::column::{Column, Kind};
 use super::form::{ConvertError, Unit, shown};
 use std::io::Write;
 
 const DAY: i64 = 86_400_000_000;
-/// What Debezium makes of `infinity`: Java's last and first moments as the driver has them, in microseconds and days.
+/// Debezium's values for `infinity` and `-infinity`, which come from the JDBC driver, in
+/// microseconds and in days.
 const INFINITY: [i64; 2] = [9_223_372_036_825_200_000, -9_223_372_036_832_400_000];
 const INFINITE_DAYS: [i64; 2] = [-2_147_472_692, -2_147_472_691];
 
-/// `pg_type.dat`: whatever becomes of it elsewhere.
+/// The OID of `numeric` (`pg_type.dat`). Its Debezium type depends on `decimal.handling.mode`, so
+/// the OID is compared instead.
 const NUMERIC: u32 = 1700;
 
-/// Milliseconds since 1970, for the time of a record, out of a `timestamptz`, a `timestamp` (taken for UTC, as Debezium does) or
-/// a number.
+/// Converts a `timestamptz`, a `timestamp` or a number to a record timestamp in milliseconds since
+/// 1970. Like Debezium, it reads a `timestamp` as UTC.
 ///
-/// # Errors
-/// There is no such time (`infinity`), it is before 1970, which Kafka does not take, or the column is of another type.
+/// Fails for other column types, for `infinity`, and for times before 1970, which Kafka rejects.
 pub fn time_ms(column: &Column, unit: Unit, value: &[u8]) -> Result<i64, ConvertError> {
     let shape = column.shape();
     let none = || ConvertError::new(format!("does not contain a valid Kafka record timestamp: {}", shown(value)));
@@ -39,7 +40,7 @@ pub fn time_ms(column: &Column, unit: Unit, value: &[u8]) -> Result<i64, Convert
         .map_err(|error| error.of(&column.name))
 }
 
-/// Microseconds since 1970; a time zone is taken off.
+/// Parses a timestamp into microseconds since 1970 in UTC.
 pub(super) fn timestamp(text: &[u8]) -> Result<i64, ConvertError> {
     match text {
         b"infinity" => return Ok(INFINITY[0]),
@@ -55,7 +56,7 @@ pub(super) fn timestamp(text: &[u8]) -> Result<i64, ConvertError> {
     parse().ok_or_else(|| ConvertError::new(format!("does not contain a timestamp in DateStyle ISO: {}", shown(text))))
 }
 
-/// Nanoseconds since 1970, where 64 bits hold them.
+/// Converts microseconds to nanoseconds. Returns `None` if the result does not fit in 64 bits.
 pub(super) fn nanoseconds(micros: i64) -> Option<i64> {
     match INFINITY.iter().position(|infinity| *infinity == micros) {
         Some(0) => Some(i64::MAX),
@@ -64,7 +65,7 @@ pub(super) fn nanoseconds(micros: i64) -> Option<i64> {
     }
 }
 
-/// Days since 1970.
+/// Parses a date into days since 1970.
 pub(super) fn date(text: &[u8]) -> Result<i64, ConvertError> {
     match text {
         b"infinity" => return Ok(INFINITE_DAYS[0]),
@@ -76,7 +77,8 @@ pub(super) fn date(text: &[u8]) -> Result<i64, ConvertError> {
         .ok_or_else(|| ConvertError::new(format!("does not contain a date in DateStyle ISO: {}", shown(text))))
 }
 
-/// Microseconds since midnight, without the time zone if there is one; up to 24 hours.
+/// Parses a time of day into microseconds since midnight, up to 24 hours. A time with a zone is
+/// converted to UTC.
 pub(super) fn time(text: &[u8]) -> Result<i64, ConvertError> {
     let parsed = clock(text)
         .map(|(time, zone)| if zone == 0 { time } else { (time - zone * 1_000_000).rem_euclid(DAY) });
@@ -93,7 +95,8 @@ fn number(digits: &[u8]) -> Option<i64> {
     Some(digits.iter().fold(0, |sum, digit| sum * 10 + i64::from(digit - b'0')))
 }
 
-/// `2025-03-01` to days since 1970, by Howard Hinnant's `days_from_civil`.
+/// Converts a date such as `2025-03-01` to days since 1970, with Howard Hinnant's
+/// `days_from_civil`.
 fn day(text: &[u8], bc: bool) -> Option<i64> {
     let mut parts = text.split(|&byte| byte == b'-');
     let [year, month, day] = [parts.next()?, parts.next()?, parts.next()?].map(number);
@@ -106,7 +109,7 @@ fn day(text: &[u8], bc: bool) -> Option<i64> {
     Some(year * 365 + year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400) + of_year - 719_468)
 }
 
-/// The way back: year, month, day.
+/// Converts days since 1970 to year, month and day.
 fn civil(days: i64) -> (i64, i64, i64) {
     let days = days + 719_468;
     let era = days.div_euclid(146_097);
@@ -116,7 +119,8 @@ fn civil(days: i64) -> (i64, i64, i64) {
     (year_of_era + era * 400 + i64::from(month <= 2), month, day)
 }
 
-/// The same in the calendar of `java.util.Date`: Julian before 15 October 1582, and years BC without a sign.
+/// Converts days since 1970 to a date in the calendar of `java.util.Date`: Julian before 15 October
+/// 1582, with unsigned years BC.
 fn java_civil(days: i64) -> (i64, i64, i64) {
     const GREGORIAN: i64 = -141_427;
     if days >= GREGORIAN {
@@ -130,14 +134,15 @@ fn java_civil(days: i64) -> (i64, i64, i64) {
     (if year < 1 { 1 - year } else { year }, month, day)
 }
 
-/// Of the days since the first of March.
+/// Converts days since 1 March to month and day.
 fn month_and_day(days: i64) -> (i64, i64) {
     let month = (5 * days + 2) / 153;
     let day = days - (153 * month + 2) / 5 + 1;
     (if month < 10 { month + 3 } else { month - 9 }, day)
 }
 
-/// `08:00:00.123456+01:30`: microseconds since midnight, and the seconds of the zone.
+/// Parses a time such as `08:00:00.123456+01:30` into microseconds since midnight and the zone
+/// offset in seconds.
 fn clock(text: &[u8]) -> Option<(i64, i64)> {
     let zone = text.iter().position(|byte| matches!(byte, b'+' | b'-')).unwrap_or(text.len());
     let (time, zone) = text.split_at(zone);
@@ -149,7 +154,7 @@ fn clock(text: &[u8]) -> Option<(i64, i64)> {
     Some((seconds * 1_000_000 + micros, offset))
 }
 
-/// `08:00:00.5`, `08:00` or `08`: seconds and microseconds.
+/// Parses `08:00:00.5`, `08:00` or `08` into seconds and microseconds.
 fn sexagesimal(text: &[u8]) -> Option<(i64, i64)> {
     let at = text.iter().position(|&byte| byte == b'.').unwrap_or(text.len());
     let fraction = text.get(at + 1..).unwrap_or_default();
@@ -167,8 +172,8 @@ fn sexagesimal(text: &[u8]) -> Option<(i64, i64)> {
     Some((seconds, micros))
 }
 
-/// Microseconds of an interval in the `postgres` style, a month being 30.4375 days, as Debezium reckons (with the
-/// same roundings).
+/// Parses an interval in the `postgres` style into microseconds. Like Debezium, it counts a month
+/// as 30.4375 days, and it rounds in the same way.
 pub(super) fn interval(text: &[u8]) -> Result<i64, ConvertError> {
     let broken = || ConvertError::new(format!("does not contain an interval in IntervalStyle postgres: {}", shown(text)));
     let parse = |number: &str| number.parse::<i32>().map(f64::from).map_err(|_| broken());
@@ -197,7 +202,7 @@ pub(super) fn interval(text: &[u8]) -> Result<i64, ConvertError> {
     Ok(((((days * 24.0 + hours) * 60.0 + minutes) * 60.0 + seconds) * 1e6) as i64)
 }
 
-/// `2025-03-01`, as `ISO_LOCAL_DATE` writes it.
+/// Appends a date such as `2025-03-01`, as Java's `ISO_LOCAL_DATE` does.
 pub(super) fn iso_date(days: i64, out: &mut Vec<u8>) {
     if civil(days).0 > 9999 {
         out.push(b'+');
@@ -205,14 +210,15 @@ pub(super) fn iso_date(days: i64, out: &mut Vec<u8>) {
     date_text(days, out);
 }
 
-/// The same without a sign before the years from 10000 on.
+/// Appends an ISO date, without the plus sign that Java puts before years from 10000 on.
 fn date_text(days: i64, out: &mut Vec<u8>) {
     let (year, month, day) = civil(days);
     let sign = if year < 0 { "-" } else { "" };
     let _ = write!(out, "{sign}{:04}-{month:02}-{day:02}", year.abs());
 }
 
-/// `08:00:00.5`, with as many digits as are asked for, or as there are.
+/// Appends a time such as `08:00:00.5`, with `digits` fractional digits, or with as many as needed
+/// for `None`.
 fn clock_text(micros: i64, digits: Option<u32>, out: &mut Vec<u8>) {
     let seconds = micros / 1_000_000 % 86_400;
     let fraction = micros % 1_000_000;
@@ -224,20 +230,21 @@ fn clock_text(micros: i64, digits: Option<u32>, out: &mut Vec<u8>) {
     }
 }
 
-/// `08:00:00.5Z`.
+/// Appends a UTC time such as `08:00:00.5Z`.
 pub(super) fn iso_time(micros: i64, digits: Option<u32>, out: &mut Vec<u8>) {
     clock_text(micros, digits, out);
     out.push(b'Z');
 }
 
-/// `2025-03-01T08:00:00.5Z`.
+/// Appends a UTC timestamp such as `2025-03-01T08:00:00.5Z`.
 pub(super) fn iso_timestamp(micros: i64, digits: Option<u32>, out: &mut Vec<u8>) {
     iso_date(micros.div_euclid(DAY), out);
     out.push(b'T');
     iso_time(micros.rem_euclid(DAY), digits, out);
 }
 
-/// A `java.util.Date` as Connect's `Values` writes it, in a process whose time zone is UTC: before 1970-01-02 only the time, at midnight only the day.
+/// Appends a `java.util.Date` as Kafka Connect's `Values` does in a UTC process: only the time
+/// before 1970-01-02, and only the date at midnight.
 pub(super) fn connect_date(milliseconds: i64, out: &mut Vec<u8>) {
     const MILLISECONDS: i64 = DAY / 1000;
     let clock = milliseconds.rem_euclid(MILLISECONDS) * 1000;
@@ -251,7 +258,7 @@ pub(super) fn connect_date(milliseconds: i64, out: &mut Vec<u8>) {
     iso_time(clock, Some(3), out);
 }
 
-/// `Date.toString()`, in a process whose time zone is UTC: `Sat Mar 01 08:00:00 UTC 2025`.
+/// Appends a date as `Date.toString()` does in a UTC process: `Sat Mar 01 08:00:00 UTC 2025`.
 pub(super) fn java_date(milliseconds: i64, out: &mut Vec<u8>) {
     const DAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
     const MONTHS: [&str; 12] =

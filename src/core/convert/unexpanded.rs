@@ -1,4 +1,5 @@
-//! Payloads that `payload_format` should have expanded, but that were published as a string, as Debezium publishes them.
+//! Tracks payloads that `payload_format` should have expanded, but that were published as a plain
+//! string, as Debezium does.
 
 use std::fmt;
 use std::ops::Add;
@@ -61,11 +62,11 @@ impl Add for ByReason {
     }
 }
 
-/// Counts unexpanded payloads, and keeps what has not been logged yet.
+/// Counts unexpanded payloads, and keeps the reports that have not been logged yet.
 #[derive(Debug, Default)]
 pub struct Unexpanded {
     pub counts: ByReason,
-    /// At most one for each reason.
+    /// The reports that have not been logged yet, at most one for each reason.
     reports: Vec<Report>,
 }
 

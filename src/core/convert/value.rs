@@ -1,4 +1,4 @@
-//! A column's value as Java has it, in the text of a converter.
+//! Writes a column value as a Kafka Connect converter writes the corresponding Java value.
 
 use super::column::{Kind, Measure, Shape};
 use super::digits::{self, Decimal};
@@ -7,18 +7,19 @@ use super::{array, text, time};
 use std::borrow::Cow;
 use std::io::Write;
 
-/// Whose text.
+/// The converter whose output is reproduced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Style {
     /// `JsonConverter`.
     Json,
-    /// `SimpleHeaderConverter`: the whole header, or a part of it.
+    /// `SimpleHeaderConverter`. `part` is true for an element of a list, and false for a whole
+    /// header value.
     Header { part: bool },
     /// Java's `toString()`.
     Java,
 }
 
-/// Is the value written as PostgreSQL prints it?
+/// Returns whether the converter's output equals PostgreSQL's text output.
 pub(super) fn is_unchanged(shape: Shape<'_>, style: Style) -> bool {
     match shape.kind {
         _ if shape.array => false,
@@ -28,8 +29,9 @@ pub(super) fn is_unchanged(shape: Shape<'_>, style: Style) -> bool {
     }
 }
 
-/// The value, where Debezium has one: it makes null of a `numeric` that is no number, and of what it cannot convert
-/// (`TableSchemaBuilder`), such as a time that 64 bits of nanoseconds cannot tell.
+/// Returns the value, or `None` if Debezium replaces it with null. That applies to a non-finite
+/// `numeric`, and to values that `TableSchemaBuilder` cannot convert, such as a timestamp beyond
+/// 64-bit nanoseconds.
 pub(super) fn known<'a>(shape: Shape<'_>, precision: Precision, value: Option<&'a [u8]>) -> Option<&'a [u8]> {
     let nanoseconds = shape.kind.measure(precision) == Measure::Nanoseconds;
     value.filter(|value| match shape.kind {
@@ -136,7 +138,8 @@ fn one(
     Ok(())
 }
 
-/// A JSON value as near to what PostgreSQL prints as can be: JSON and numbers as they are, all else in strings.
+/// Appends a value as JSON that is as close as possible to PostgreSQL's text output. JSON and
+/// numbers are unchanged, booleans become `true` or `false`, and other types become strings.
 pub(super) fn as_json(shape: Shape<'_>, value: Option<&[u8]>, out: &mut Vec<u8>) {
     const JSON: Kind<'_> = Kind::Text(Some("io.debezium.data.Json"));
     let Some(value) = value else { return out.extend_from_slice(b"null") };
@@ -165,13 +168,14 @@ pub(super) fn as_json(shape: Shape<'_>, value: Option<&[u8]>, out: &mut Vec<u8>)
 }
 
 impl Style {
-    /// Does a text stand in quotes?
+    /// Returns whether strings are quoted in this style.
     fn quotes(self) -> bool {
         matches!(self, Style::Json | Style::Header { part: true })
     }
 }
 
-/// For what needs no escapes.
+/// Calls `write`, and surrounds its output with quotes if `quotes` is true. The output must not
+/// need escaping.
 fn in_quotes(quotes: bool, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     let quote: &[u8] = if quotes { b"\"" } else { b"" };
     out.extend_from_slice(quote);
@@ -205,7 +209,8 @@ fn lost(what: &str) -> ConvertError {
     ConvertError::new(format!("is {what}, for which Kafka Connect's StringConverter writes only a memory address"))
 }
 
-/// What is no number has the names that Debezium's `SpecialValueDecimal` gives it.
+/// Returns a `numeric` as a string. Non-finite values get the names from Debezium's
+/// `SpecialValueDecimal`.
 fn digits(value: &[u8]) -> &[u8] {
     match value {
         b"NaN" => b"NAN",
@@ -215,7 +220,7 @@ fn digits(value: &[u8]) -> &[u8] {
     }
 }
 
-/// `numeric` without a scale: Debezium's `VariableScaleDecimal`.
+/// Appends a `numeric` without a declared scale as Debezium's `VariableScaleDecimal`.
 fn variable(style: Style, value: &[u8], out: &mut Vec<u8>) -> Result<(), ConvertError> {
     if style == Style::Java {
         return Err(lost("a numeric without a scale"));
@@ -238,7 +243,7 @@ fn decimal(
     out: &mut Vec<u8>,
 ) -> Result<(), ConvertError> {
     let text: Cow<'_, [u8]> = if money {
-        // `-$1,234.50`, by the server's lc_monetary.
+        // The server formats money according to lc_monetary, as in `-$1,234.50`.
         value.iter().copied().filter(|byte| byte.is_ascii_digit() || matches!(byte, b'-' | b'.')).collect()
     } else {
         value.into()
@@ -294,7 +299,8 @@ fn time_or_timestamp(
     Ok(())
 }
 
-/// Debezium's bytes of a bit string: the last bit is the lowest of the first byte, and zeros at the end are left out.
+/// Converts a bit string to bytes as Debezium does: the last bit is the lowest bit of the first
+/// byte, and trailing zero bytes are dropped.
 fn bits(value: &[u8]) -> Vec<u8> {
     let byte = |bits: &[u8]| bits.iter().fold(0, |byte, bit| byte << 1 | u8::from(*bit == b'1'));
     let mut bytes: Vec<u8> = value.rchunks(8).map(byte).collect();

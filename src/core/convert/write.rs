@@ -1,4 +1,4 @@
-//! A value, or several in an envelope, in the form that is asked for.
+//! Writes one value, or several values in an envelope, in the requested format.
 
 use super::column::{Column, Kind, Shape};
 use super::expand::{self, Expanded, Root};
@@ -8,10 +8,11 @@ use super::{default, schema, text};
 use crate::core::convert::unexpanded::Reason;
 use std::borrow::Cow;
 
-/// Appends to `out` only what differs from `value`.
+/// Writes a column value in the given format. The output is appended to `out` only if it differs
+/// from `value`; see [`Written`].
 ///
-/// # Errors
-/// Debezium's converter fails at it, or it is no value of the column; `out` is as before then.
+/// Fails, and leaves `out` unchanged, if the value is invalid for the column's type or Debezium's
+/// converter would fail on it.
 pub fn write(
     form: Form,
     column: &Column,
@@ -66,8 +67,8 @@ pub(in crate::core) fn write_payload(
     })
 }
 
-/// Whether there is nothing in a payload, or only what Java's `trim()` takes away (Debezium's `EventRouterDelegate`): bytes
-/// and numbers are always something.
+/// Returns whether a payload is null, or a string that Java's `trim()` would make empty, as in
+/// Debezium's `EventRouterDelegate`. Binary and numeric values are never blank.
 pub fn is_blank(form: Form, column: &Column, value: Option<&[u8]>) -> bool {
     let value = match form {
         Form::Text => value.map(Cow::Borrowed),
@@ -76,7 +77,7 @@ pub fn is_blank(form: Form, column: &Column, value: Option<&[u8]>) -> bool {
     value.is_none_or(|value| column.is_string() && value.iter().all(|byte| *byte <= b' '))
 }
 
-/// As PostgreSQL prints it.
+/// Writes a value in PostgreSQL's text format, or as raw bytes for a `bytea`.
 fn plain(column: &Column, value: Option<&[u8]>, out: &mut Vec<u8>) -> Written {
     const BYTEA: u32 = 17;
     match value {
@@ -89,7 +90,7 @@ fn plain(column: &Column, value: Option<&[u8]>, out: &mut Vec<u8>) -> Written {
     }
 }
 
-/// The value without quotes or a schema.
+/// Writes a value without JSON quoting or a schema.
 fn bare(
     precision: Precision,
     style: Style,
@@ -120,7 +121,7 @@ fn integer(column: &Column, given: Option<&[u8]>, out: &mut Vec<u8>) -> Result<W
     Ok(Written::Appended)
 }
 
-/// What Debezium's struct gives for the column: its DEFAULT for a NULL.
+/// Returns the value as Debezium's struct would, with the column's DEFAULT in place of a null.
 fn known<'a>(
     column: &'a Column,
     shape: Shape<'_>,
@@ -166,7 +167,7 @@ fn has_schema(form: Form) -> bool {
     matches!(form, Form::Json { schema: true, .. } | Form::Expanded { schema: true, .. })
 }
 
-/// What a converter is given.
+/// The input of a converter: a column value, or an expanded JSON payload.
 enum Content<'a> {
     Column {
         column: &'a Column,
@@ -177,7 +178,7 @@ enum Content<'a> {
         column: &'a Column,
         expanded: Expanded<'a>,
     },
-    /// `[]` after an expansion: a string without a schema.
+    /// An empty JSON array in an expanded format, which is written as a string without a schema.
     EmptyArray(&'a [u8]),
 }
 
@@ -201,7 +202,7 @@ impl<'a> Content<'a> {
         }
     }
 
-    /// Inside of `depth` brackets.
+    /// Writes the schema. `depth` is the number of enclosing JSON objects and arrays.
     fn schema(
         &self,
         precision: Precision,
@@ -232,14 +233,17 @@ impl<'a> Content<'a> {
     }
 }
 
-/// `{"payload":...,"eventType":...}`: what Debezium makes of columns that are placed in the envelope. With a schema it is named by `name`:
-/// `<topic.prefix>.<schema>.<table>.<value of the column that the topic comes from>.Value`. (Debezium keeps the name that the first event with such a payload gave it.)
+/// Writes the payload and other columns as an envelope like Debezium's:
+/// `{"payload":...,"eventType":...}`.
 ///
-/// With [`Form::Text`] JSON and numbers stand in it as PostgreSQL prints them, all else in strings; with the forms
-/// that are no JSON it is Java's `Struct{payload=...,eventType=...}`.
+/// `name` names the schema, in formats that have one: `<topic.prefix>.<schema>.<table>.<value of
+/// the topic column>.Value`. (Debezium keeps the name from the first event with the same payload
+/// schema.)
 ///
-/// # Errors
-/// As with [`write()`]; and at the empty array as an expanded payload.
+/// With [`Format::Text`], JSON and numbers appear as PostgreSQL prints them, and other values as
+/// strings. The non-JSON formats write Java's `Struct{payload=...,eventType=...}`.
+///
+/// Fails in the same cases as [`write()`], and if an expanded payload is an empty array.
 pub fn write_envelope(
     form: Form,
     name: &str,
@@ -314,7 +318,7 @@ fn envelope(
     Ok(Written::Appended)
 }
 
-/// Only the payload is expanded.
+/// Returns the format for the envelope's other fields, because only the payload is expanded.
 fn without_expansion(form: Form) -> Form {
     match form {
         Form::Expanded { schema, precision, .. } => Form::Json { schema, precision },
@@ -329,7 +333,7 @@ fn empty_array() -> ConvertError {
     )
 }
 
-/// The fields between brackets, with commas.
+/// Writes the fields, separated by commas, between the bracket `open` and its counterpart.
 fn list<'a>(
     open: u8,
     fields: &[(&str, &Column, Content<'a>)],
@@ -343,7 +347,7 @@ fn list<'a>(
         }
         write(field, out).map_err(|error| error.of(&field.1.name))?;
     }
-    out.push(open + 2); // ] and } are two behind [ and {
+    out.push(open + 2); // in ASCII, ] and } come two after [ and {
     Ok(())
 }
 
@@ -364,7 +368,7 @@ fn text_envelope<'a>(
     Ok(Written::Appended)
 }
 
-/// `Struct.toString()` leaves out what is null.
+/// Writes an envelope like Java's `Struct.toString()`, which omits null fields.
 fn struct_envelope<'a>(
     precision: Precision,
     fields: impl Iterator<Item = Field<'a>>,
