@@ -1,4 +1,5 @@
-//! What PostgreSQL's system catalogs say about the publication, its tables, the slot and the server.
+//! Reads the publication, its tables, the replication slot and server state from PostgreSQL's
+//! system catalogs.
 
 pub(crate) mod columns;
 pub(crate) mod descriptor;

@@ -1,4 +1,5 @@
-//! Translates the configuration of a Debezium connector into ours, and compares the records that each produces.
+//! Translates a Debezium connector's configuration into the worker's, and compares the records that
+//! each produces.
 
 pub(crate) mod alike;
 pub(crate) mod columns;

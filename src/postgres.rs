@@ -1,4 +1,4 @@
-//! Everything that talks to PostgreSQL goes through here.
+//! All connections to PostgreSQL: SQL sessions and replication sessions.
 
 pub(crate) mod encoding;
 pub(crate) mod endpoint;

@@ -1,4 +1,4 @@
-//! The columns of the outbox tables.
+//! Reads and validates the columns of the outbox tables.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,8 @@ use crate::core::event::Time;
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 
-/// Every configured column must be there, and that of the record's time hold one.
-///
-/// # Errors
-/// A mistake that names table and column.
+/// Checks that every configured column exists and that the timestamp column has a usable type.
+/// Returns a configuration error otherwise.
 pub(crate) async fn check_columns(client: &Client, tables: &[TableConfig]) -> Result<()> {
     let sql = "WITH RECURSIVE base AS (
                  SELECT a.attname::text AS name, a.atttypid AS type FROM pg_attribute a
@@ -40,7 +38,11 @@ pub(crate) async fn check_columns(client: &Client, tables: &[TableConfig]) -> Re
                 let fact = format!("table {} has no column {column} that can be replicated", table.name());
                 let problem = Diagnostic::new(fact)
                     .with_detail(format!("the available columns are {}", known.join(", ")));
-                return Err(Error::mistake(problem.with_hint("correct the column name in [[outbox]]")));
+                let mut problem = table.with_preset_hint(&column, problem);
+                if problem.hint().is_none() {
+                    problem = problem.with_hint("correct the column name in [[outbox]]");
+                }
+                return Err(Error::mistake(problem));
             }
         }
         check_time(table, &types)?;
@@ -48,7 +50,8 @@ pub(crate) async fn check_columns(client: &Client, tables: &[TableConfig]) -> Re
     Ok(())
 }
 
-/// Without this each record would silently have the time of its commit.
+/// Checks the type of `timestamp_column`. With an unsuitable type, every record would silently get
+/// its commit time instead.
 fn check_time(table: &TableConfig, types: &BTreeMap<String, String>) -> Result<()> {
     const TIMES: [&str; 6] = [
         "timestamp with time zone",
@@ -61,16 +64,17 @@ fn check_time(table: &TableConfig, types: &BTreeMap<String, String>) -> Result<(
     let Time::Column(column, _) = &table.timestamp else { return Ok(()) };
     let found = column.0.iter().find_map(|name| types.get_key_value(name));
     match found.filter(|(_, kind)| !TIMES.contains(&kind.as_str())) {
-        Some((name, kind)) => Err(Error::mistake(
-            Diagnostic::new(format!("column {name} of table {} cannot be used as the record timestamp", table.name()))
-                .with_detail(format!("its type is {kind}"))
-                .with_hint("set timestamp_column to a column of type timestamptz, timestamp or a number"),
-        )),
+        Some((name, kind)) => {
+            let fact = format!("column {name} of table {} cannot be used as the record timestamp", table.name());
+            let problem = Diagnostic::new(fact).with_detail(format!("its type is {kind}"));
+            let hint = "use a timestamp_column of type timestamptz, timestamp or a numeric type";
+            Err(Error::mistake(table.with_preset_hint(column, problem).with_hint(hint)))
+        }
         None => Ok(()),
     }
 }
 
-/// What the catalogs say of a table's columns, with the base type of a domain.
+/// Reads a table's column definitions from the catalogs, resolving each domain to its base type.
 pub(crate) async fn described(client: &impl GenericClient, table: &TableConfig) -> Result<Vec<Column>> {
     let sql = "WITH RECURSIVE base AS (
                  SELECT a.attname::text AS name, a.atttypid AS type, a.atttypmod AS modifier, a.attnotnull AS required,

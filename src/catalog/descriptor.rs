@@ -1,10 +1,10 @@
-//! What the publication and its tables are, in enough detail to notice that they were changed, or
-//! changed and changed back, between two looks.
+//! Captures the definition of the publication and its tables, in enough detail to detect a change
+//! between two reads even if it was reverted.
 //!
-//! pgoutput reads the catalogs as they were when a row was written. A publication that did not
-//! hold the table for a moment leaves rows out of the stream for good, on PostgreSQL 18 with a mere
-//! warning. OIDs alone miss a change that is undone before the next look; the `xmin` of the catalog
-//! rows does not.
+//! pgoutput uses the catalogs as they were when a row was written. If a table is briefly missing
+//! from the publication, the rows written meanwhile are never streamed, and PostgreSQL 18 only logs
+//! a warning. OIDs do not reveal a change that was reverted before the next read, but the `xmin` of
+//! the catalog rows does.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,14 +23,18 @@ pub use difference::Difference;
 pub(crate) use difference::is_made_anew;
 pub(crate) use suitable::{Problem, check_table_kinds};
 
+/// A snapshot of the catalog entries of the publication and the outbox tables. The position row
+/// stores the accepted one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Descriptor {
     pub publication: Option<Publication>,
-    /// By configured name.
+    /// The outbox tables by configured name. The value is `None` if the table does not exist.
     pub tables: BTreeMap<String, Option<Table>>,
-    /// Partitions at every level, by "table/OID". Kept when one is detached: its return is noticed.
+    /// The partitions at every level, keyed by "table/OID". A detached partition keeps its entry,
+    /// so that re-attaching it is detected.
     pub leaves: BTreeMap<String, Leaf>,
-    /// Whether each table is meant to have a row filter, because other slots carry its other rows.
+    /// Whether each table is expected to have a row filter, because other slots publish its
+    /// remaining rows.
     #[serde(skip)]
     pub filtered: bool,
 }
@@ -50,14 +54,15 @@ pub struct Publication {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Table {
     pub oid: u32,
-    /// `relkind`: r, or p for a partitioned table.
+    /// `pg_class.relkind`: `r` for an ordinary table, `p` for a partitioned table.
     pub kind: String,
-    /// `relpersistence`: only p (permanent) is in the WAL.
+    /// `pg_class.relpersistence`. Only `p` (permanent) tables are WAL-logged.
     pub persistence: String,
     pub member: Option<Member>,
-    /// Has children by INHERITS, which are published under their own names.
+    /// Whether the table has INHERITS children, whose rows are published under their own names.
     pub children: bool,
-    /// Is a partition or a child itself: its rows may come under the name of the root.
+    /// Whether the table is itself a partition or child, so that its rows might be published under
+    /// the root table's name.
     pub child: bool,
 }
 
@@ -66,34 +71,38 @@ pub struct Table {
 pub struct Member {
     pub oid: u32,
     pub xmin: String,
-    /// Has a row filter (PostgreSQL 15).
+    /// The table's row filter in the publication, if any (PostgreSQL 15 and later).
     pub filter: Option<String>,
-    /// Has a column list (PostgreSQL 15).
+    /// The table's column list in the publication, if any (PostgreSQL 15 and later).
     pub columns: Option<String>,
-    /// The row excludes the table: `FOR ALL TABLES EXCEPT` (`prexcept` in the manual of PostgreSQL 19, "pg_publication_rel").
-    /// The key is absent unless it is true, so that stored descriptors still compare equal.
+    /// Whether the row excludes the table with `FOR ALL TABLES EXCEPT` (`prexcept` in the manual of
+    /// PostgreSQL 19, "pg_publication_rel"). The key is serialized only if true, so that stored
+    /// descriptors still compare equal.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub excluded: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leaf {
-    /// `relkind`: r, or p for one that is partitioned itself. A foreign table is not in the WAL.
+    /// `pg_class.relkind`: `r`, or `p` if the partition is itself partitioned. A foreign table is
+    /// not WAL-logged.
     pub kind: String,
     pub persistence: String,
-    /// Of its row in `pg_inherits`: another one after a re-attach.
+    /// The `xmin` of the partition's row in `pg_inherits`, which changes when the partition is
+    /// re-attached.
     pub xmin: String,
-    /// Every row in it was streamed or is on record as not streamed: it was empty when it was first
-    /// seen, or its rows were recorded then. Only in what is accepted.
+    /// Whether every row in the partition is accounted for: the partition was empty when first
+    /// seen, or its existing rows were recorded as not streamed. Only the accepted descriptor has
+    /// this flag set.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub traced: bool,
 }
 
-/// An expression that gives the descriptor as jsonb. Parameters: `$1` publication (text), `$2`
-/// schemas and `$3` tables (text arrays of one length).
+/// An SQL expression that returns the [`Descriptor`] as jsonb. `$1` is the publication (text); `$2`
+/// and `$3` are the schema and table names (text arrays of equal length).
 ///
-/// Only catalogs are read, so any role may run it. `to_jsonb(row)` reads the columns that
-/// PostgreSQL 14 does not have yet.
+/// It reads only catalogs, so any role can run it. `to_jsonb(row)` accesses the columns that
+/// PostgreSQL 14 lacks.
 pub(crate) const DESCRIPTOR_SQL: &str = "
 jsonb_build_object(
   'publication', (
@@ -129,12 +138,14 @@ jsonb_build_object(
              jsonb_build_object('kind', c.relkind, 'persistence', c.relpersistence, 'xmin', tree.xmin)), '{}')
     FROM tree JOIN pg_class c ON c.oid = tree.inhrelid))";
 
-/// Whether a change of the publication, of its tables' membership or of their partitions is still
-/// under way: its commit may wait for synchronous replication, decoded already and not visible yet.
+/// A query that returns whether a change to the publication, its table list or the partitions is
+/// still in progress. A commit that waits for synchronous replication can be decoded before it is
+/// visible.
 ///
-/// Such a change has put its transaction into the `xmax` of the rows it replaces; a lock on the
-/// publication is not enough to go by, because `ALTER PUBLICATION ... SET (...)` takes none.
-/// Parameters as for [`DESCRIPTOR_SQL`]. Must be a statement of its own, before the comparison.
+/// The query checks the `xmax` of the catalog rows that such a change replaces. Checking locks is
+/// not enough, because `ALTER PUBLICATION ... SET (...)` takes none on the publication. The
+/// parameters are those of [`DESCRIPTOR_SQL`]. Run it as a separate statement, before comparing
+/// descriptors.
 pub(crate) const IN_FLIGHT_SQL: &str = "
 WITH RECURSIVE horizon AS (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint AS next),
 wanted AS (
@@ -153,14 +164,15 @@ touched AS (
   UNION ALL
   SELECT tree.xmax::text::bigint FROM tree),
 widened AS (
-  -- 32 bits to 64: the nearest to the next one. A running transaction may be newer than that, which
-  -- is one after the newest that has ended.
+  -- Widen the 32-bit xid to the 64-bit value nearest to the snapshot's xmax. A running transaction can be
+  -- newer than xmax, which is one past the newest completed transaction.
   SELECT next + (xid - (next & 4294967295) + 6442450944) % 4294967296 - 2147483648 AS xid
   FROM touched, horizon WHERE xid <> 0)
 SELECT EXISTS (SELECT FROM widened WHERE xid > 0 AND pg_xact_status(xid::text::xid8) = 'in progress')";
 
 impl Descriptor {
-    /// Whether the slot of a position with this description carries all of a table, as it is now.
+    /// Returns whether this descriptor includes `table` with the same row filter, so that its slot
+    /// has streamed all rows that `table` now publishes.
     pub fn carries(&self, table: &Table) -> bool {
         let filter = |table: &Table| table.member.as_ref().and_then(|member| member.filter.clone());
         self.tables.values().flatten().any(|was| was.oid == table.oid && filter(was) == filter(table))
@@ -170,7 +182,7 @@ impl Descriptor {
         self.tables.get(name)?.as_ref()
     }
 
-    /// The partitions of a table at every level: OID, key and leaf.
+    /// Returns the partitions of `table` at every level, as (OID, map key, definition).
     pub fn leaves_of(&self, table: &str) -> impl Iterator<Item = (u32, &str, &Leaf)> {
         self.leaves.iter().filter_map(move |(key, leaf)| {
             let oid = key.strip_prefix(table)?.strip_prefix('/')?.parse().ok()?;
@@ -178,13 +190,14 @@ impl Descriptor {
         })
     }
 
-    /// Every row that is in the partitions now is delivered, still to come in the stream, or on record.
+    /// Marks all partitions as accounted for: each row in them is published, still to be streamed,
+    /// or recorded as not streamed.
     pub fn trace(mut self) -> Self {
         self.leaves.values_mut().for_each(|leaf| leaf.traced = true);
         self
     }
 
-    /// Whether one table is in both.
+    /// Returns whether the two descriptors have a table in common.
     pub fn shares_table(&self, other: &Descriptor) -> bool {
         let oids = |descriptor: &Descriptor| {
             descriptor.tables.values().flatten().map(|table| table.oid).collect::<BTreeSet<_>>()
@@ -207,7 +220,7 @@ impl Publication {
 }
 
 impl Leaf {
-    /// Whether it is the same partition, never detached since.
+    /// Returns whether `now` is the same partition and has not been detached in between.
     pub fn is_same(&self, now: &Leaf) -> bool {
         (&self.kind, &self.persistence, &self.xmin) == (&now.kind, &now.persistence, &now.xmin)
     }
@@ -217,12 +230,12 @@ impl Leaf {
     }
 }
 
-/// The parameters of [`DESCRIPTOR_SQL`] after the publication.
+/// Returns parameters `$2` and `$3` of [`DESCRIPTOR_SQL`]: the schema names and the table names.
 pub(crate) fn table_parameters(tables: &[TableConfig]) -> (Vec<String>, Vec<String>) {
     tables.iter().map(|t| (t.schema.clone(), t.table.clone())).unzip()
 }
 
-/// Reads what the publication and the configured tables are now.
+/// Reads the current definition of the publication and the configured tables.
 pub(crate) async fn describe(client: &impl GenericClient, config: &Config) -> Result<Descriptor> {
     let (schemas, tables) = table_parameters(&config.tables);
     let sql = format!("SELECT {DESCRIPTOR_SQL}");
@@ -268,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_with_another_filter_was_not_carried_whole() {
+    fn a_table_with_another_filter_or_oid_is_not_covered() {
         let accepted = descriptor();
         let mut table = accepted.table("public.o").unwrap().clone();
         assert!(accepted.carries(&table));

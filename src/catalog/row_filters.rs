@@ -1,7 +1,8 @@
-//! Which rows of the outbox publications carry: all, or those that a row filter lets through.
+//! Reads the row filters of publications.
 //!
-//! Several slots share the work when the publication of each has a filter by the key. Of any one of them
-//! no more than its own rows may be expected: the others are neither missing there nor delivered by it.
+//! Several slots can share an outbox if the publication of each filters by key. A slot is
+//! responsible only for the rows that match its filter: other rows count neither as missing from it
+//! nor as published by it.
 
 use std::collections::BTreeMap;
 
@@ -12,15 +13,15 @@ use crate::core::{Diagnostic, quote};
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 
-/// The condition for the rows that are carried, by the OID of the table; one that is not here is carried
-/// whole.
+/// The row filter conditions by table OID. A table without an entry is published in full.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RowFilters(BTreeMap<u32, String>);
 
 impl RowFilters {
-    /// Of all these publications together.
+    /// Reads the filters of `publications`, combined with OR for each table.
     pub(crate) async fn read(client: &impl GenericClient, publications: &[&str]) -> Result<Self> {
-        // Before PostgreSQL 15 there is no such column. A row for which the filter gives NULL is left out.
+        // The `rowfilter` column exists from PostgreSQL 15 on. A row for which the filter is NULL
+        // is not published.
         let sql = "SELECT c.oid, string_agg('(' || f.filter || ') IS TRUE', ' OR ')
                    FROM pg_publication_tables t
                    CROSS JOIN LATERAL (SELECT to_jsonb(t)->>'rowfilter') f(filter)
@@ -33,17 +34,15 @@ impl RowFilters {
         Ok(RowFilters(rows.iter().map(|row| (row.get(0), row.get(1))).collect()))
     }
 
-    /// For a statement in which no other table has columns of these names.
+    /// Returns the SQL condition for the published rows of `table`. Its column names are
+    /// unqualified, so they must be unambiguous in the statement.
     pub(crate) fn condition(&self, table: u32) -> String {
         self.0.get(&table).map_or_else(|| "true".to_owned(), |filter| format!("({filter})"))
     }
 }
 
-/// With row filters every event needs a key: where that is NULL no filter is true, and nobody would ever
-/// publish it.
-///
-/// # Errors
-/// A mistake that names the column.
+/// Returns a configuration error if row filters are in use and a key column allows NULL. A NULL key
+/// matches no filter, so no slot would publish the event.
 pub(crate) async fn check_keys(client: &Client, config: &Config) -> Result<()> {
     if !config.postgres.row_filter {
         return Ok(());

@@ -1,4 +1,4 @@
-//! The slot's row in `pg_replication_slots`.
+//! Reads the replication slot's row in `pg_replication_slots`.
 
 use tokio_postgres::Client;
 
@@ -11,7 +11,8 @@ pub(crate) async fn database(client: &Client) -> Result<String> {
     Ok(row.map_err(|e| sql_error("could not read the database name", e))?.get(0))
 }
 
-/// How much of the log the slot has not confirmed; `None` without a slot.
+/// Returns the bytes of WAL after the slot's `confirmed_flush_lsn`, or `None` if the slot does not
+/// exist.
 pub(crate) async fn unconfirmed_bytes(client: &Client, slot: &str) -> Result<Option<u64>> {
     let sql =
         "SELECT greatest(pg_current_wal_lsn() - confirmed_flush_lsn, 0)::bigint FROM pg_replication_slots
@@ -20,7 +21,8 @@ pub(crate) async fn unconfirmed_bytes(client: &Client, slot: &str) -> Result<Opt
     Ok(row.and_then(|row| u64::try_from(row.get::<_, Option<i64>>(0)?).ok()))
 }
 
-/// The slot's row; reads columns by name, so that it works on all versions.
+/// Reads the slot's row in `pg_replication_slots`. Newer columns are read through jsonb, so that
+/// the query works on all supported versions.
 pub(crate) async fn read_slot(client: &Client, slot: &str) -> Result<Option<Slot>> {
     let sql = "SELECT plugin::text, slot_type, database::text, temporary, two_phase, active_pid, wal_status,
                       to_jsonb(s)->>'invalidation_reason', confirmed_flush_lsn,

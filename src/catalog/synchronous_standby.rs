@@ -1,25 +1,28 @@
-//! Commits that wait for what the slot confirms, while `synchronous_standby_names` counts this worker as a
-//! standby.
+//! Detects commits that wait for the slot's confirmation because `synchronous_standby_names`
+//! matches this worker.
 //!
-//! A commit waits after it has written its record, and its transaction counts as running until it is let go
-//! (PostgreSQL, `RecordTransactionCommit`). That number of a session is shown to every role, and what the
-//! session waits for to few, so some are taken for waiting who only have a transaction open. They must not keep
-//! us writing: each write makes WAL of our own, behind which somebody might wait again.
+//! A commit waits after writing its WAL record, and its transaction counts as running until it is
+//! released (PostgreSQL, `RecordTransactionCommit`). Every role can see a session's xid, but few
+//! can see its wait event, so a session that only has an open transaction can appear to be waiting.
+//! Such sessions must not cause endless position writes: each write generates WAL, which another
+//! commit might then wait for.
 
 use std::time::Duration;
 
 use crate::core::Lsn;
 use crate::postgres::APPLICATION_NAME;
 
-/// What is logged, once each time that it begins.
+/// The warning that is logged each time `synchronous_standby_names` starts to match this worker.
 pub(crate) const COUNTED: &str = "synchronous_standby_names matches this worker, so PostgreSQL treats it as a synchronous standby: every commit on the \
     server waits until Kafka has acknowledged all earlier events, and blocks while neither a worker nor another standby is \
     connected; list the intended standby servers by name instead of '*'";
 
-/// The end of the WAL, and who may wait for somebody to confirm what was written before it; in this order, for
-/// who comes between the two is no matter, and who goes must not be missed.
+/// A query for the end of the WAL and then for the sessions that might be waiting for synchronous
+/// replication. In this order, no session that waits for WAL before that LSN is missed; one that
+/// starts waiting between the two reads does no harm.
 ///
-/// `COMMIT PREPARED` waits in a session without a number; its transaction still shows as prepared.
+/// `COMMIT PREPARED` waits in a session without an xid, but its transaction is still listed as
+/// prepared.
 pub(crate) const WAITING_SQL: &str = "
 SELECT wal.lsn, ARRAY(
   SELECT concat(pid, ' ', backend_xid) FROM pg_stat_activity
@@ -29,11 +32,13 @@ SELECT wal.lsn, ARRAY(
   SELECT concat('prepared ', transaction) FROM pg_prepared_xacts WHERE wal.lsn IS NOT NULL)
 FROM (SELECT pg_current_wal_insert_lsn() AS lsn OFFSET 0) wal";
 
-/// Between two writes that may follow nothing but our own WAL: none, then this, and twice as much each time.
+/// The backoff unit for position writes that might be triggered only by the worker's own WAL. The
+/// delay starts at zero, then is one unit, and then roughly doubles each time.
 const DOUBT: Duration = Duration::from_millis(100);
 const DOUBTS_MAX: u32 = 7;
 
-/// Whether the value of `synchronous_standby_names` holds the name of our sessions, or stands for all.
+/// Returns whether a value of `synchronous_standby_names` contains the worker's application name or
+/// `*`.
 pub(crate) fn counts_us(names: &str) -> bool {
     names.split([',', '(', ')', ' ']).any(|name| {
         let name = name.trim_matches('"');
@@ -41,21 +46,23 @@ pub(crate) fn counts_us(names: &str) -> bool {
     })
 }
 
-/// An answer to [`WAITING_SQL`].
+/// The result of [`WAITING_SQL`]: the end of the WAL and the sessions that might be waiting to
+/// commit.
 #[derive(Debug, Clone)]
 pub(crate) struct Waiting {
     pub wal_end: Lsn,
     pub who: Vec<String>,
 }
 
-/// What is known of those who wait.
+/// Decides when to write the position in order to release commits that wait for synchronous
+/// replication.
 #[derive(Debug)]
 pub(crate) struct Waits {
-    /// Nobody waits for what lies before it.
+    /// No commit is waiting for WAL up to this LSN.
     clear: Lsn,
-    /// How it was right after our last write.
+    /// The waiting commits as of just after the worker's last position write.
     after: Waiting,
-    /// Writes since anybody else is known to have written.
+    /// The number of position writes since another session was last known to write WAL.
     doubts: u32,
 }
 
@@ -70,7 +77,8 @@ impl Waits {
         lsn <= self.clear
     }
 
-    /// Whether the position is to follow, `since` our last write.
+    /// Returns whether the position should be written now to release waiting commits. `since` is
+    /// the time since the last write.
     pub(crate) fn call(&mut self, now: &Waiting, since: Duration) -> bool {
         if now.who.is_empty() {
             (self.clear, self.doubts) = (now.wal_end, 0);
@@ -81,7 +89,8 @@ impl Waits {
             self.doubts = 0;
             return true;
         }
-        // A commit beside our own write cannot be told from that.
+        // A commit that ran concurrently with the worker's own write cannot be distinguished from
+        // that write, so retry with backoff.
         let due = since >= DOUBT * (2u32.pow(self.doubts) - 1);
         if due {
             self.doubts = (self.doubts + 1).min(DOUBTS_MAX);
@@ -89,7 +98,7 @@ impl Waits {
         due
     }
 
-    /// Takes note of how it is after a write of ours.
+    /// Records the waiting commits as of just after a position write.
     pub(crate) fn wrote(&mut self, after: Waiting) {
         if after.who.is_empty() {
             self.clear = after.wal_end;
@@ -122,7 +131,7 @@ mod tests {
     fn the_workers_own_wal_triggers_no_write() {
         let mut waits = Waits::default();
         assert!(waits.call(&waiting(100, &["1 7"]), LATER));
-        waits.wrote(waiting(150, &["1 7"])); // it is let go a moment later
+        waits.wrote(waiting(150, &["1 7"])); // the commit is released a moment later
         assert!(!waits.call(&waiting(150, &[]), LATER));
         assert!(waits.is_clear(Lsn::from(150)) && !waits.is_clear(Lsn::from(151)));
     }

@@ -1,4 +1,4 @@
-//! The configured tables as the relay wants them.
+//! Builds the table and topic descriptions that the relay needs.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +12,8 @@ use crate::core::{Source, Sources};
 use crate::error::{Error, Result};
 use crate::kafka::{Preflight, TopicFacts};
 
-/// Binds the configured tables to what the publication holds and to the topics that are known.
-///
-/// # Errors
-/// By SQLSTATE, and a bug when one of them was not described.
+/// Combines each configured table with its accepted OID and current columns, and adds the metadata
+/// of the known topics. `accepted` must include every configured table.
 pub(crate) async fn tables(
     client: &impl GenericClient,
     config: &Config,
@@ -38,7 +36,7 @@ pub(crate) async fn tables(
     Ok(Sources { tables, topics: kafka.topics.iter().map(topic).collect() })
 }
 
-/// A topic as the relay wants it.
+/// Builds the metadata of one topic: its partition count and record size limits.
 pub(crate) fn topic(
     config: &Config,
     name: &str,

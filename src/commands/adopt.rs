@@ -1,13 +1,14 @@
-//! `adopt`: takes the stream of an outbox over from Debezium, without a gap.
+//! The `adopt` command takes over an outbox from a Debezium connector without losing events.
 //!
-//! 1. Our publication is made while Debezium streams on with its own.
-//! 2. The fence is the end of the log when, after that, no older transaction was left: the server would
-//!    decode such a one without our publication. Debezium delivers what lies before the fence. Only when
-//!    its slot is confirmed past that, which a snapshot does not do, is it known to have delivered.
-//! 3. Debezium is stopped. Its slot becomes ours at the position that it has confirmed; what it has
-//!    published and not confirmed is repeated, with the same ids.
+//! 1. It creates the worker's publication while Debezium keeps streaming with its own.
+//! 2. It waits until all older transactions have ended, because the server would decode them
+//!    without the new publication. The end of the WAL at that moment is the barrier LSN. It then
+//!    waits until Debezium's slot is confirmed past the barrier, which proves that Debezium has
+//!    published everything before it. A snapshot does not advance the slot.
+//! 3. The operator stops Debezium, and the worker takes over the slot at its `confirmed_flush_lsn`.
+//!    Events that Debezium published but did not confirm are published again with the same ids.
 //!
-//! Before the last step nothing has changed for Debezium, and every step can be run again.
+//! Nothing changes for Debezium before the last step, and every step can be rerun.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -42,11 +43,11 @@ use crate::state::problem::Problem;
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Says what a connector becomes; with a configuration file, takes its slot over.
+/// Prints how a connector's settings translate. With a configuration file, it also takes over the
+/// connector's slot.
 ///
-/// # Errors
-/// A mistake in the connector's or in our configuration, when nothing has changed; a wait when Debezium
-/// does not come to the fence, or is not stopped, in time.
+/// A configuration error is returned before anything changes. A transient error means that Debezium
+/// did not reach the barrier LSN, or was not stopped, in time.
 pub(crate) async fn adopt(common: &Common, args: &AdoptArgs) -> Result<()> {
     let config = common.config.as_deref().map(|path| {
         if args.write.is_some() {
@@ -81,12 +82,12 @@ pub(crate) async fn adopt(common: &Common, args: &AdoptArgs) -> Result<()> {
     interruptible(async { take_over(&config, args, &plan).await.map_err(run_again) }).await
 }
 
-/// A line for each thing that consumers would notice.
+/// Formats one line, marked with `!`, for each difference that consumers would notice.
 fn marked(noticed: &[Noticed]) -> String {
     noticed.iter().map(|(place, what)| format!("! {}: {}\n", visible(place), visible(what))).collect()
 }
 
-/// No step is lost, whoever did not come or has gone away.
+/// Adds the hint to rerun the command to a transient error. Completed steps are kept.
 fn run_again(e: Error) -> Error {
     if e.kind == Kind::Wait { Error::wait(e.diagnostic().with_hint("run this command again to resume")) } else { e }
 }
@@ -110,7 +111,8 @@ fn give_configuration(plan: &Plan, to: Option<&Path>) -> Result<()> {
     .map(drop)
 }
 
-/// The way to a slot of our own, where Debezium's cannot be taken over.
+/// Returns instructions for creating a second slot if Debezium's slot uses an output plugin other
+/// than pgoutput.
 fn beside(plan: &Plan) -> Option<String> {
     let plugin = plan.other_plugin.as_ref()?;
     Some(format!(
@@ -129,7 +131,7 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &Plan) -> Result<()>
     }
     let (unsure, sure): (Vec<String>, Vec<String>) =
         plan.differences.iter().cloned().partition(|name| plan.unsure.contains(name));
-    // A dry run comes to the comparison all the same.
+    // A dry run defers this error, so that it still compares records.
     let mut named = refuse_differences(args, &sure, &noticed);
     if !args.dry_run {
         std::mem::replace(&mut named, Ok(()))?;
@@ -156,7 +158,7 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &Plan) -> Result<()>
     let compared = adoption.compare().await;
     noticed.extend(compared.differences.iter().cloned());
     print(&format!("{compared}\n"))?;
-    // What the connector's file leaves open the records tell.
+    // Records that match settle the differences that the connector's file could not rule out.
     refuse_differences(args, if compared.proves() { &[] } else { &unsure }, &noticed)?;
     named?;
     adoption.init.prepare_witness().await?;
@@ -174,7 +176,8 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &Plan) -> Result<()>
     adoption.init.adopt(&slot).await?;
     adoption.refuse_other_hands().await?;
     let last = adoption.compare().await;
-    // Under load the newest rows have come after Debezium has stopped.
+    // Under load, the newest rows were inserted after Debezium stopped, so the last comparison
+    // might find no records.
     let compared = if last.records > 0 { last } else { compared };
     print(&format!("start the worker with `outbox-tailer run`\n{compared}\n")).map(drop)
 }
@@ -198,7 +201,8 @@ fn refuse_mistakes(config: &Config, plan: &Plan) -> Result<()> {
     Ok(())
 }
 
-/// What consumers would notice has to be accepted; `told` was printed already.
+/// Prints `noticed`, and fails if there are differences and `--accept-differences` is not given.
+/// The differences in `already_printed` count too.
 fn refuse_differences(args: &AdoptArgs, told: &[String], noticed: &[Noticed]) -> Result<()> {
     print(&marked(noticed))?;
     let places: Vec<&str> =
@@ -212,7 +216,7 @@ fn refuse_differences(args: &AdoptArgs, told: &[String], noticed: &[Noticed]) ->
     ))
 }
 
-/// Says what is waited for, and gives up when that takes too long.
+/// Paces a polling loop: it prints the reason for waiting once, and fails at the deadline.
 struct Waiting {
     deadline: Instant,
     looks: u32,
@@ -223,13 +227,13 @@ impl Waiting {
         Waiting { deadline: Instant::now() + Duration::from_secs(args.wait), looks: 0 }
     }
 
-    /// Until the next look.
+    /// Sleeps until the next poll, or fails if the deadline has passed. `what` describes the wait.
     async fn for_what(&mut self, what: &str) -> Result<()> {
         if Instant::now() >= self.deadline {
             return Err(Error::wait(format!("timed out {what}; nothing has changed for Debezium")));
         }
         self.looks += 1;
-        // Most things come in a moment.
+        // Most waits are short, so the first poll prints nothing.
         if self.looks == 2 {
             print(&format!("{what}\n"))?;
         }
@@ -244,7 +248,7 @@ struct Adoption<'a> {
 }
 
 impl Adoption<'_> {
-    /// Debezium's slot, if it can become ours.
+    /// Reads Debezium's replication slot, and fails if it cannot be taken over.
     async fn slot(&self) -> Result<Slot> {
         let (client, name) = (&self.init.sql.client, &self.plan.slot);
         let Some(slot) = read_slot(client, name).await? else {
@@ -272,7 +276,8 @@ impl Adoption<'_> {
         check_columns(client, tables).await?;
         let now = self.init.describe().await?;
         check_table_kinds(&now)?;
-        // What it does not have, Debezium has not delivered: the connector's file may be another one's.
+        // Debezium has not published a table that its publication lacks, so the file might describe
+        // a different connector.
         if let Some((table, _)) = publication::missing(client, &self.plan.publication, &now).await? {
             let publication = visible(&self.plan.publication);
             return Err(Error::mistake(
@@ -289,7 +294,7 @@ impl Adoption<'_> {
         for table in &self.init.config.tables {
             let oid = now.table(&table.name()).map_or(0, |table| table.oid);
             noticed.extend(alike::stored(client, table, oid, self.plan).await?);
-            // Ours may have a row filter, too, where one was made by hand.
+            // With `postgres.row_filter`, the worker's user-created publication is filtered too.
             if !self.init.config.postgres.row_filter {
                 noticed.extend(alike::published(client, table, oid, &self.plan.publication).await?);
             }
@@ -297,15 +302,19 @@ impl Adoption<'_> {
         Ok(noticed)
     }
 
-    /// Where topics or rows cannot be read, that is said instead.
+    /// Compares Debezium's records with the worker's. A failure to read topics or rows is reported
+    /// in the result.
     async fn compare(&mut self) -> Compared {
         let theirs = |table: &TableConfig| alike::theirs(self.plan, table).map(|theirs| theirs.outbox.topic);
         let compared = compare::compare(self.init.config, &mut self.init.sql.client, theirs).await;
         compared.unwrap_or_else(|e| Compared::failed(&e))
     }
 
-    /// Every transaction that is older than our publication has ended before this. What an earlier run has found
-    /// holds as long as the publications do: Debezium may be stopped by now.
+    /// Returns the barrier LSN, before which every transaction older than the worker's publication
+    /// has ended.
+    ///
+    /// The barrier of an earlier run is reused if neither publication has changed, because Debezium
+    /// might be stopped by now.
     async fn fence(&self) -> Result<Lsn> {
         let (client, init) = (&self.init.sql.client, &self.init);
         let last = audit::newest(client, &self.plan.slot, Action::Adopt).await?;
@@ -320,13 +329,13 @@ impl Adoption<'_> {
             return Ok(fence);
         }
         let fence = self.older_transactions_end().await?;
-        // Also brings the log up to there to disk.
+        // Committing the audit row also flushes the WAL up to the barrier.
         let detail = json!({ "fence": fence.to_string(), "accepted": now, "publication": theirs });
         Action::Adopt.record(client, &self.plan.slot, &detail).await?;
         Ok(fence)
     }
 
-    /// Gives the end of the log after that.
+    /// Waits until all transactions that are open now have ended, and returns the end of the WAL.
     async fn older_transactions_end(&self) -> Result<Lsn> {
         let client = &self.init.sql.client;
         let failed = |e| sql_error("could not check for open transactions", e);
@@ -351,8 +360,9 @@ impl Adoption<'_> {
         }
     }
 
-    /// That nothing is left in the slot would not do: of the rows that a snapshot still has to deliver, the slot
-    /// knows nothing.
+    /// Waits until Debezium has confirmed the slot past `barrier`. A slot without pending changes
+    /// would prove nothing, because the slot does not cover rows that a snapshot has yet to
+    /// publish.
     async fn wait_until_delivered(&self, fence: Lsn) -> Result<()> {
         let mut waiting = Waiting::new(self.init.args);
         loop {
@@ -375,7 +385,8 @@ impl Adoption<'_> {
         }
     }
 
-    /// A slot that was made anew is confirmed up to its own beginning, and Debezium at a snapshot again.
+    /// Returns whether the slot has decoded any transaction. A recreated slot is confirmed up to
+    /// its creation LSN while Debezium is still taking a new snapshot.
     async fn has_streamed(&self) -> Result<bool> {
         let sql =
             "SELECT coalesce(sum(total_txns), 0) > 0 FROM pg_stat_replication_slots WHERE slot_name = $1";
@@ -392,7 +403,8 @@ impl Adoption<'_> {
         Ok(())
     }
 
-    /// Whoever still has the connector running has taken the slot from under us.
+    /// Fails if another client, probably a restarted connector, uses or has advanced the slot since
+    /// the takeover.
     async fn refuse_other_hands(&self) -> Result<()> {
         let slot = self.slot().await?;
         let position = self.init.row().await?.map(|row| row.confirmed);
@@ -412,7 +424,7 @@ impl Adoption<'_> {
         ))
     }
 
-    /// Who has the slot.
+    /// Describes the session that is using the slot, if any.
     async fn holder(&self, slot: &Slot) -> Result<Option<String>> {
         let Some(pid) = slot.active_pid else { return Ok(None) };
         let sql = "SELECT concat_ws(', ', 'PID ' || pid, nullif(application_name, ''), usename || coalesce(' from ' || host(client_addr), ''))

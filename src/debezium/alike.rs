@@ -1,5 +1,5 @@
-//! Whether our messages will be Debezium's: where the configuration says something else than the connector's,
-//! and where Debezium writes values in a way of its own.
+//! Predicts where the worker's records would differ from Debezium's, because of the configuration
+//! or because Debezium encodes a column type differently.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -16,17 +16,17 @@ use crate::core::outbox::ColumnName;
 use crate::error::Result;
 use crate::postgres::sql_error;
 
-/// What consumers would notice: where that comes from, and what it is.
+/// A difference that consumers would notice, as (setting or column that causes it, description).
 pub(crate) type Noticed = (String, String);
 
-/// What the connector makes of a table, as the configuration would have it. `None`: with an expression for the topic that
-/// only Debezium can apply.
+/// Returns the table configuration that is equivalent to the connector. Returns `None` if only
+/// Debezium can apply the connector's topic expression.
 pub(crate) fn theirs(plan: &Plan, table: &TableConfig) -> Option<TableConfig> {
     let part = plan.part(&table.name())?;
     configuration(part, part.tables.first().map(std::slice::from_ref).unwrap_or_default()).pop()
 }
 
-/// What a router's tables become.
+/// Returns the table configurations generated for one event router's tables.
 pub(crate) fn made(part: &Part) -> Vec<TableConfig> {
     configuration(part, &part.tables)
 }
@@ -39,13 +39,14 @@ fn configuration(part: &Part, tables: &[String]) -> Vec<TableConfig> {
     read.map(|config| config.tables).unwrap_or_default()
 }
 
-/// Where the configuration is not what the connector becomes.
+/// Returns the differences between the configured tables and the configuration generated from the
+/// connector.
 pub(crate) fn configured(tables: &[TableConfig], plan: &Plan) -> Vec<Noticed> {
     let mut noticed = Vec::new();
     for table in tables {
         let Some((theirs, part)) = theirs(plan, table).zip(plan.part(&table.name())) else { continue };
         let keys: BTreeMap<&str, String> = part.outbox.keys().into_iter().collect();
-        // What the connector's file leaves open the records tell.
+        // If the connector's file does not name a converter, the record comparison decides.
         let is_open = |key: &&str| {
             converter(key).is_some_and(|converter| plan.unsure.iter().any(|name| name == converter))
         };
@@ -66,7 +67,7 @@ pub(crate) fn configured(tables: &[TableConfig], plan: &Plan) -> Vec<Noticed> {
     noticed
 }
 
-/// Debezium's setting for a form.
+/// Returns the Kafka Connect converter setting that corresponds to a `*_format` configuration key.
 fn converter(key: &str) -> Option<&'static str> {
     match key {
         "key_format" => Some("key.converter"),
@@ -76,9 +77,10 @@ fn converter(key: &str) -> Option<&'static str> {
     }
 }
 
-/// The keys that make a difference. What depends on the stored rows or on the columns' types is looked at there.
+/// Returns the configuration keys whose values differ. Differences that depend on stored rows or
+/// column types are checked elsewhere.
 fn others(ours: &TableConfig, theirs: &TableConfig) -> Vec<&'static str> {
-    // A column may have several names here.
+    // The worker's configuration can give a column several alternative names.
     let column = |ours: &ColumnName, theirs: &ColumnName| theirs.0.iter().all(|name| ours.0.contains(name));
     let header = |(ours, theirs): (&Header, &Header)| match (ours, theirs) {
         (Header::Column(name, ours), Header::Column(theirs_name, theirs)) => {
@@ -88,11 +90,11 @@ fn others(ours: &TableConfig, theirs: &TableConfig) -> Vec<&'static str> {
     };
     let same_headers =
         ours.headers.len() == theirs.headers.len() && ours.headers.iter().zip(&theirs.headers).all(header);
-    // With the columns' types it is seen where they differ.
+    // The text formats differ only for some column types, which `in_column_types` checks.
     let is_text = |form: Form| matches!(form, Form::Text | Form::Connect(_) | Form::Java(_));
     let same_form = |ours: Form, theirs: Form| ours == theirs || (is_text(ours) && is_text(theirs));
     let same_topic = same(&ours.topic.clone().only([]), &theirs.topic.clone().only([]))
-        || ours.topic.fixed().is_some_and(|topic| theirs.topic.may_be(topic)); // the rows tell
+        || ours.topic.fixed().is_some_and(|topic| theirs.topic.may_be(topic)); // the record comparison verifies this
     let keys = [
         ("topic", same_topic),
         ("id", column(&ours.id, &theirs.id)),
@@ -120,18 +122,18 @@ fn same(ours: &impl Debug, theirs: &impl Debug) -> bool {
     format!("{ours:?}") == format!("{theirs:?}")
 }
 
-/// A column's part in the messages.
+/// One use of a column in a record: as the key, in the value or in a header.
 struct Use<'a> {
     column: &'a ColumnName,
     form: Form,
-    /// Whose converter writes it: `key`, `value` or `header`.
+    /// The part of the record, which selects the converter: `key`, `value` or `header`.
     part: &'static str,
-    /// Debezium has a converter for bytes there.
+    /// Whether the connector uses a byte converter for this part of the record.
     bytes: bool,
 }
 
 fn uses<'a>(table: &'a TableConfig, theirs: Option<&Outbox>) -> Vec<Use<'a>> {
-    let key_bytes = theirs.is_some_and(|theirs| theirs.key_format == "text"); // which a column of bytes has then
+    let key_bytes = theirs.is_some_and(|theirs| theirs.key_format == "text"); // a byte converter for keys is translated to "text"
     let value_bytes = theirs.is_some_and(|theirs| theirs.payload_format == "bytes");
     let header = |column| Use { column, form: table.header_form, part: "header", bytes: false };
     let member = |(_, column)| Use { column, form: table.payload_form, part: "value", bytes: false };
@@ -144,7 +146,7 @@ fn uses<'a>(table: &'a TableConfig, theirs: Option<&Outbox>) -> Vec<Use<'a>> {
     uses
 }
 
-/// What the types of the columns make different.
+/// Returns the differences that the table's column types cause.
 pub(crate) async fn stored(
     client: &Client,
     table: &TableConfig,
@@ -168,7 +170,7 @@ pub(crate) async fn stored(
         let (name, kind, never_null): (String, String, bool) = (column.get(0), column.get(1), column.get(2));
         let (type_name, same, default): (String, bool, Option<bool>) =
             (column.get(3), column.get(4), column.get(5));
-        let unlike: bool = column.get(6); // whatever the format
+        let unlike: bool = column.get(6); // differs in every format
         let place = format!("{}.{name}", table.name());
         let mut notice = |why: String| noticed.push((place.clone(), why));
         let used: Vec<&Use<'_>> = uses.iter().filter(|used| used.column.0.contains(&name)).collect();
@@ -213,8 +215,8 @@ pub(crate) async fn stored(
     Ok(noticed)
 }
 
-/// Settings of the database or of this role by which PostgreSQL prints values for Debezium in a way that it does not
-/// read. The worker's sessions have their own.
+/// Returns the database or role settings that make PostgreSQL output values in a format that
+/// Debezium misreads. The worker's sessions override these settings.
 async fn printed(client: &Client) -> Result<Vec<ByType>> {
     let sql = "SELECT bool_or(lower(name) = 'bytea_output' AND lower(value) = 'escape'),
                       bool_or(lower(name) = 'intervalstyle' AND lower(value) <> 'postgres')
@@ -229,14 +231,15 @@ async fn printed(client: &Client) -> Result<Vec<ByType>> {
     Ok(set.map(|(_, (setting, kind))| ByType { setting: setting.to_owned(), kind, why }).collect())
 }
 
-/// What Debezium's publication leaves out.
+/// Returns the differences caused by row filters and column lists in Debezium's publication.
 pub(crate) async fn published(
     client: &Client,
     table: &TableConfig,
     oid: u32,
     publication: &str,
 ) -> Result<Vec<Noticed>> {
-    // Before PostgreSQL 15 there are no such columns. With partitions, it may hold those.
+    // `rowfilter` and `attnames` exist from PostgreSQL 15 on. The publication might list the
+    // partitions instead of the table.
     let sql = "SELECT to_jsonb(t)->>'rowfilter', ARRAY(
                  SELECT a.attname::text FROM pg_attribute a
                  WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = ''
@@ -261,6 +264,6 @@ pub(crate) async fn published(
             noticed.push(("publication.name".to_owned(), why));
         }
     }
-    noticed.dedup(); // partitions are alike
+    noticed.dedup(); // each partition yields the same differences
     Ok(noticed)
 }

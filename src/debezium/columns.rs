@@ -1,32 +1,34 @@
-//! Settings that hide columns, or write their values in another way.
+//! Translates the connector settings that exclude columns or change how their values are encoded.
 
 use regex::Regex;
 
 use super::ledger::{Ledger, listed};
 use super::outbox::{From, Outbox};
 
-/// A setting that consumers notice only where a column has one of these types.
+/// A connector setting that affects records only if a published column has a particular type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ByType {
     pub setting: String,
-    /// `pg_type.typname`.
+    /// The affected type, as in `pg_type.typname`.
     pub kind: &'static str,
     pub why: &'static str,
 }
 
 impl ByType {
-    /// `key`, `value` or `header`, where it is a converter's.
+    /// Returns `key`, `value` or `header` if this is an option of that converter.
     pub(crate) fn part(&self) -> Option<&str> {
         Some(self.setting.split_once(".converter.")?.0)
     }
 
-    /// Whether only numbers with a scale of their own are written by it (Connect's `Decimal`).
+    /// Returns whether the setting affects only numerics with a declared scale (Connect's
+    /// `Decimal`).
     pub(crate) fn needs_scale(&self) -> bool {
         self.setting.ends_with("decimal.format")
     }
 }
 
-/// With their defaults, which are what is written here.
+/// Type-dependent settings as (name, default, type, effect of another value). The worker's output
+/// matches the defaults.
 const BY_TYPE: &[(&str, &str, &str, &str)] = &[
     ("binary.handling.mode", "bytes", "bytea", "Debezium writes bytea as text"),
     ("interval.handling.mode", "numeric", "interval", "Debezium writes interval as text"),
@@ -41,7 +43,8 @@ pub(crate) fn read(ledger: &mut Ledger, tables: &[String], outbox: &mut Outbox) 
     changed(ledger, tables, outbox);
 }
 
-/// Before the converters take their own.
+/// Consumes the type-dependent settings and returns those with a non-default value. Call it before
+/// the converters consume their options.
 pub(crate) fn options(ledger: &mut Ledger) -> Vec<ByType> {
     let mut by_type = Vec::new();
     for (name, default, kind, why) in BY_TYPE {
@@ -58,7 +61,8 @@ pub(crate) fn options(ledger: &mut Ledger) -> Vec<ByType> {
     by_type
 }
 
-/// How `numeric` is written, and `money`, for which there is no such choice here.
+/// Translates `decimal.handling.mode` to `outbox.decimals`. The mode also affects `money`, for
+/// which the worker has no equivalent.
 pub(crate) fn decimals(ledger: &mut Ledger, by_type: &mut Vec<ByType>) -> Option<String> {
     const MODE: &str = "decimal.handling.mode";
     if ledger.is(MODE, "precise") {
@@ -71,12 +75,12 @@ pub(crate) fn decimals(ledger: &mut Ledger, by_type: &mut Vec<ByType>) -> Option
     Some(mode.trim().to_lowercase())
 }
 
-/// Whether an expression of a list matches the column in some table. Debezium takes whole names, in any case
-/// (`Strings.setOfRegex`).
+/// Returns whether a pattern in `list` matches the column in any of the tables. Debezium matches
+/// whole names, ignoring case (`Strings.setOfRegex`).
 fn matches(list: &str, tables: &[String], column: &str) -> bool {
     listed(list).any(|pattern| {
         let whole = Regex::new(&format!("(?i)^(?:{pattern})$"));
-        // One that nobody here can read may match.
+        // Assume that a pattern matches if the regex crate cannot parse it.
         whole.map_or(true, |whole| tables.iter().any(|table| whole.is_match(&format!("{table}.{column}"))))
     })
 }
@@ -97,7 +101,7 @@ fn hidden(ledger: &mut Ledger, tables: &[String], outbox: &mut Outbox) {
     }
 }
 
-/// `column.mask.with.12.chars` and its kind.
+/// Reports masking and truncation settings, such as `column.mask.with.12.chars`.
 fn changed(ledger: &mut Ledger, tables: &[String], outbox: &Outbox) {
     let kinds = ["column.mask.", "column.truncate."];
     let names: Vec<String> =

@@ -1,6 +1,8 @@
-//! The newest records in the topics beside what the worker would write for the same stored rows, byte for byte.
+//! Compares Debezium's newest records, byte for byte, with the records that the worker would write
+//! for the same stored rows.
 //!
-//! Each row goes through the relay as the stream would bring it, so that its record is made as all others are.
+//! Each row goes through the same routing code as a streamed row, so the comparison uses real
+//! records.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -31,19 +33,20 @@ use crate::postgres::sql_error;
 use crate::stored::reading::{self, text};
 use crate::stored::topic::{Since, read_topic};
 
-/// So many of the newest rows of a table are looked for.
+/// The number of newest rows per table to compare.
 const ROWS: i64 = 100;
-/// In so many of the newest messages of each partition.
+/// The number of newest records per partition to search for those rows.
 const MESSAGES: i64 = 1000;
-/// Of the table in the messages that are made here, one table at a time.
+/// A placeholder table OID. Rows are routed one table at a time, so one value is enough.
 const OID: u32 = 1;
-/// So many differences are shown.
+/// The maximum number of differences, and of topic names, to print.
 const SHOWN: usize = 5;
 const ASK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Debezium's own, which tell of the connector (`extended.headers.enabled`).
+/// The prefix of the headers in which Debezium describes the connector
+/// (`extended.headers.enabled`). The comparison ignores them.
 const CONTEXT: &str = "__debezium.context.";
 
-/// A record, as a consumer gets it.
+/// A Kafka record as a consumer sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Message {
     topic: String,
@@ -54,36 +57,38 @@ struct Message {
     timestamp_ms: Option<i64>,
 }
 
-/// What the worker would write for a row.
+/// The record that the worker would write for a row, or the reason why it cannot.
 struct Written {
-    /// Where Debezium publishes it.
+    /// The topic to which Debezium publishes the row.
     topic: String,
-    /// Debezium may have written it in another form.
+    /// The event id as PostgreSQL prints it. Debezium's converter might have encoded it
+    /// differently.
     id: String,
     message: std::result::Result<Message, String>,
-    /// Its payload is expanded, to JSON.
+    /// Whether the payload is expanded to JSON, in which case field order is ignored.
     expanded: bool,
 }
 
-/// A table with its newest rows.
+/// An outbox table with its newest rows.
 struct Read {
     ours: Source,
-    /// Where Debezium publishes its events.
+    /// The topic pattern with which Debezium publishes the table's events.
     theirs: TopicPattern,
     rows: Vec<Row>,
 }
 
-/// What was found.
+/// The result of comparing Debezium's records with the worker's.
 #[derive(Debug, Default)]
 pub(crate) struct Compared {
-    /// How many records.
+    /// The number of records compared.
     pub records: usize,
-    /// Those that differ, and how the first of them do.
+    /// The number of records that differ. `differences` describes the first few.
     pub differ: usize,
-    /// Those whose members have another order, as after each start of Debezium.
+    /// The number of records whose JSON fields are in a different order. Debezium's own order
+    /// changes at each start.
     reordered: usize,
     pub differences: Vec<Noticed>,
-    /// Why there is no comparison.
+    /// The error that prevented the comparison, if any.
     failed: Option<String>,
     rows: usize,
     topics: BTreeSet<String>,
@@ -134,16 +139,17 @@ impl Compared {
         Compared { failed: Some(e.line()), ..Compared::default() }
     }
 
-    /// Nothing that the files leave open makes a difference.
+    /// Returns whether at least one record was compared and none differed.
     pub(crate) fn proves(&self) -> bool {
         self.records > 0 && self.differ == 0
     }
 }
 
-/// Reads tables and topics; changes nothing. `theirs`: where Debezium publishes the events of a table, if that is known.
+/// Compares the newest rows of each table with the records in Kafka, without changing anything.
+/// `theirs` returns Debezium's topic pattern for a table, if it is known.
 ///
-/// # Errors
-/// By SQLSTATE; a mistake when a topic may not be read, a wait when Kafka does not answer.
+/// A missing ACL for a topic is a configuration error, and an unresponsive broker is a transient
+/// error.
 pub(crate) async fn compare(
     config: &Config,
     client: &mut Client,
@@ -165,7 +171,7 @@ pub(crate) async fn compare(
     compared.map_err(|e| Error::bug("the record comparison task failed").because(e))?
 }
 
-/// The newest rows, by the age of their transactions.
+/// Reads the newest rows of a table, ordered by the age of the transaction that wrote them.
 async fn newest(client: &mut Client, table: &TableConfig, columns: &[Column]) -> Result<Vec<Row>> {
     let failed = |e| sql_error("could not read the outbox table", e);
     let transaction = client.transaction().await.map_err(failed)?;
@@ -301,7 +307,7 @@ fn theirs(message: &BorrowedMessage<'_>, has_time: bool) -> Message {
     }
 }
 
-/// An id as PostgreSQL prints it, whatever converter has written it.
+/// Decodes an id header to the text that PostgreSQL prints, whichever converter wrote it.
 fn plain(id: &[u8]) -> String {
     let text = String::from_utf8_lossy(id).into_owned();
     match serde_json::from_slice(id) {
@@ -315,7 +321,8 @@ fn plain(id: &[u8]) -> String {
     }
 }
 
-/// Whether two JSON texts differ only in the order of members, and of their schemas.
+/// Returns whether two JSON documents differ only in the order of object fields and of the schema's
+/// field list.
 fn is_reordered(theirs: Option<&[u8]>, ours: Option<&[u8]>) -> bool {
     let read = |text: Option<&[u8]>| {
         let mut value: Value = serde_json::from_slice(text?).ok()?;
@@ -338,7 +345,7 @@ fn sort_fields(schema: &mut Value) {
     }
 }
 
-/// The first part that is not the same.
+/// Describes the first part in which the two records differ, or returns `None` if they are equal.
 fn difference(theirs: &Message, ours: std::result::Result<&Message, &String>) -> Option<String> {
     let ours = match ours {
         Ok(ours) => ours,
@@ -350,7 +357,7 @@ fn difference(theirs: &Message, ours: std::result::Result<&Message, &String>) ->
     if theirs.key != ours.key {
         return Some(beside("key", theirs.key.as_deref(), ours.key.as_deref()));
     }
-    // Without a key any partition is as good.
+    // A record without a key can go to any partition.
     if theirs.partition != ours.partition && theirs.key.is_some() {
         return Some(format!(
             "Debezium wrote it to partition {}, but outbox-tailer would use partition {}",
@@ -375,7 +382,7 @@ fn difference(theirs: &Message, ours: std::result::Result<&Message, &String>) ->
         .then(|| format!("Debezium wrote the timestamp {:?}, but outbox-tailer would write {:?}", theirs.timestamp_ms, ours.timestamp_ms))
 }
 
-/// Both from a little before the first byte that differs.
+/// Formats both values, starting shortly before the first byte that differs.
 fn beside(part: &str, theirs: Option<&[u8]>, ours: Option<&[u8]>) -> String {
     const BEFORE: usize = 20;
     const LENGTH: usize = 60;

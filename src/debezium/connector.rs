@@ -1,4 +1,4 @@
-//! The configuration of a Debezium connector, and what each of its settings becomes here.
+//! Translates a Debezium connector's configuration, and reports the outcome for each setting.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -20,8 +20,8 @@ use crate::output::visible;
 
 const CONNECTOR: &str = "io.debezium.connector.postgresql.PostgresConnector";
 
-/// Settings, or beginnings of their names, without a meaning here that a consumer of events could notice. Module
-/// [`delivery`] has already taken those whose value makes a difference.
+/// Settings, or prefixes ending in a dot, that have no effect on event consumers. The [`delivery`]
+/// module has already consumed those whose value matters.
 const NOT_NEEDED: &[&str] = &[
     "config.action.reload",
     "config.providers",
@@ -39,7 +39,7 @@ const NOT_NEEDED: &[&str] = &[
     "executor.",
     "flush.lsn.source",
     "guardrail.",
-    "hstore.handling.mode", // every hstore is told by its column
+    "hstore.handling.mode", // hstore columns are reported individually
     "include.schema.changes",
     "include.schema.comments",
     "include.unknown.datatypes",
@@ -98,25 +98,26 @@ const NOT_NEEDED: &[&str] = &[
     "unavailable.value.placeholder",
     "xmin.fetch.interval.ms",
 ];
-/// The same among the router's own.
+/// Event router settings that have no effect on consumers if no earlier step has consumed them.
 const NOT_NEEDED_OF_ROUTER: &[&str] = &[
     "table.op.invalid.behavior",
     "table.json.payload.null.behavior",
     "table.json.payload.empty.array.behavior",
     "table.field.event.schema.version",
 ];
-/// They say how schemas and members are named; `none` is the default.
+/// Settings that adjust schema and field names. The default is `none`.
 const NAMING: &[&str] =
     &["field.name.adjustment.mode", "schema.name.adjustment.mode", "sanitize.field.names"];
-/// Of Connect's producer; librdkafka calls them alike.
+/// Producer settings that have the same name in Kafka Connect and in librdkafka.
 const PRODUCER: &[&str] = &["batch.size", "compression.type", "linger.ms"];
 
-/// Reads a connector's configuration and says what becomes of it. `brokers`: for the configuration file, where neither the
-/// connector nor its worker knows them. `ours`: the server that is asked for what the file leaves open, else it is the
-/// connector's own.
+/// Reads and translates a connector's configuration. Also returns the database connection, or the
+/// reason why there is none.
 ///
-/// # Errors
-/// A mistake when it is none of Debezium's for PostgreSQL with the outbox event router, or when nobody tells its tables.
+/// `brokers` goes into the generated file and overrides the brokers of the connector or Connect
+/// worker. Table names are looked up on the server `ours`, or on the connector's own if that is
+/// `None`. It is a configuration error if the connector is not Debezium for PostgreSQL with the
+/// outbox event router, or if its tables cannot be determined.
 pub(crate) async fn read(
     path: &Path,
     worker: Option<&Path>,
@@ -124,7 +125,7 @@ pub(crate) async fn read(
     ours: Option<&Postgres>,
 ) -> Result<(Plan, Result<Database>)> {
     let mut connector = file::read(path, worker)?;
-    // As Debezium 1 called it.
+    // Debezium 1 called this setting `table.whitelist`.
     if let Some(list) = connector.settings.get("table.whitelist").cloned() {
         connector.settings.entry("table.include.list".to_owned()).or_insert(list);
     }
@@ -146,7 +147,7 @@ pub(crate) async fn read(
     Ok((plan(connector, tables, brokers).map_err(mistake)?, database))
 }
 
-/// Whether its slot can be taken over.
+/// Checks that this is a kind of connector whose slot can be taken over.
 fn check(settings: &Settings) -> Result<(), String> {
     let is = |name: &str, value: &str| {
         settings.get(name).is_some_and(|found| found.trim().eq_ignore_ascii_case(value))
@@ -192,7 +193,7 @@ fn plan(connector: Connector, mut tables: Tables, brokers: Option<&str>) -> Resu
     Ok(plan)
 }
 
-/// Of a connector with one router.
+/// Translates a connector that has exactly one event router.
 fn of_router(
     settings: Settings,
     worker: &Settings,
@@ -202,7 +203,7 @@ fn of_router(
     has_predicates: bool,
 ) -> Result<Plan, String> {
     let mut ledger = Ledger::new(settings);
-    ledger.take(new_topics::BEFORE); // they are the same for all
+    ledger.take(new_topics::BEFORE); // topic creation is translated once, for all routers
     let chain = transforms::find(&mut ledger)?;
     let connector = ledger.left.get("name").cloned().unwrap_or_else(|| "?".to_owned());
     let database = ledger.left.get("database.dbname").cloned();
@@ -220,7 +221,7 @@ fn of_router(
     let mut by_type = columns::options(&mut ledger);
     let decimals = columns::decimals(&mut ledger, &mut by_type);
     let set: Vec<String> = ledger.left.keys().chain(worker.keys()).cloned().collect();
-    // A comparison of records can settle what the file leaves open, but not a delivery guarantee.
+    // Comparing records can settle a setting that the file omits, but not a delivery guarantee.
     let is_set = |name: &String| set.contains(name) || name.starts_with("exactly.once.");
     let forms = converters::read(&mut ledger, worker);
     let unsure = ledger.differences.iter().filter(|name| !is_set(name)).cloned().collect();
@@ -289,7 +290,8 @@ fn kafka(ledger: &mut Ledger, file: &mut String, brokers: Option<&str>, exactly_
     }
 }
 
-/// The topics that Debezium would publish the changes of the tables to (`SchemaTopicNamingStrategy`).
+/// Returns the topics to which Debezium would publish the tables' change events
+/// (`SchemaTopicNamingStrategy`).
 fn sources(settings: &Settings, tables: &[String]) -> Vec<String> {
     let get = |name: &str| settings.get(name).map(|value| value.trim());
     let prefix = get("topic.prefix").or(get("database.server.name")).unwrap_or_default();
@@ -299,14 +301,15 @@ fn sources(settings: &Settings, tables: &[String]) -> Vec<String> {
     tables.iter().map(|table| source(table).chars().map(legal).collect()).collect()
 }
 
-/// What Connect leaves out where it is told to go on.
+/// Reports `errors.tolerance = all`, with which Kafka Connect skips records that it cannot convert.
 fn dropped(ledger: &mut Ledger) {
     if ledger.is("errors.tolerance", "all") {
         ledger.note("errors.tolerance", "Kafka Connect skips a record that it cannot convert; outbox-tailer halts at such an event and reports it, until you run `outbox-tailer skip`");
     }
 }
 
-/// What Debezium publishes besides events.
+/// Reports the settings for Debezium's additional output, such as heartbeats and transaction
+/// metadata.
 fn besides(ledger: &mut Ledger) {
     let prefix = ledger.get("topic.prefix").unwrap_or_default().to_owned();
     if ledger.get("heartbeat.interval.ms").is_some_and(|interval| interval != "0") {
@@ -343,7 +346,7 @@ fn besides(ledger: &mut Ledger) {
     }
 }
 
-/// What is not needed, and what nobody here knows.
+/// Reports every remaining setting as not needed, unsupported or unknown.
 fn rest(ledger: &mut Ledger, router: &str, outbox: &Outbox) {
     let known = |name: &str| {
         let matches = |list: &[&str], name: &str| {
@@ -394,14 +397,14 @@ mod tests {
         transforms.outbox.type=io.debezium.transforms.outbox.EventRouter
         ";
 
-    /// The settings with these; later ones win.
+    /// Translates `SETTINGS` followed by `more`, which overrides them.
     fn planned(more: &str) -> Plan {
         let connector = file::parse(&format!("{SETTINGS}\n{more}")).unwrap();
         let tables = tables::named(&connector.settings).unwrap();
         plan(connector, tables, Some("k:9092")).unwrap()
     }
 
-    /// What a setting of the router becomes.
+    /// Asserts that a router setting translates to the given configuration keys.
     fn becomes(setting: &str, keys: &[(&str, &str)]) {
         let plan = planned(&format!("transforms.outbox.{setting}"));
         let found = plan.parts[0].outbox.keys();

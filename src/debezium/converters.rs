@@ -1,14 +1,15 @@
-//! What the converters of Kafka Connect make of keys, values and headers.
+//! Maps Kafka Connect's key, value and header converters to record formats.
 
 use super::file::Settings;
 use super::ledger::Ledger;
 use crate::output::visible;
 
-/// What a converter writes.
+/// The output format of a Kafka Connect converter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Form {
     Text,
-    /// `SimpleHeaderConverter`, which prints some types in another way than `StringConverter`.
+    /// The output of `SimpleHeaderConverter`, which prints some types differently from
+    /// `StringConverter`.
     Header,
     Json {
         schema: bool,
@@ -25,10 +26,10 @@ pub(crate) struct Forms {
 }
 
 impl Form {
-    /// As our configuration calls it.
+    /// Returns the name of this format in the worker's configuration.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Form::Text => "java", // for a NULL it has the DEFAULT, which "text" has not
+            Form::Text => "java", // replaces NULL with the column's DEFAULT, unlike "text"
             Form::Header => "connect",
             Form::Bytes => "bytes",
             Form::Integer => "integer",
@@ -38,7 +39,8 @@ impl Form {
     }
 }
 
-/// `worker`: the Connect worker's settings, where they are known.
+/// Consumes the converter settings and returns their formats. `worker` holds the Connect worker's
+/// settings, or is empty if they are unknown.
 pub(crate) fn read(ledger: &mut Ledger, worker: &Settings) -> Forms {
     Forms {
         key: converter(ledger, worker, "key.converter"),
@@ -52,7 +54,8 @@ fn converter(ledger: &mut Ledger, worker: &Settings, name: &str) -> Form {
     let (class, place) = match (ledger.left.remove(name), worker.get(name)) {
         (Some(class), _) => (class, ""),
         (None, theirs) => {
-            // Connect reads them only where the converter itself is set (`Plugins.newConverter`).
+            // Connect reads a converter's options only from the configuration that sets the
+            // converter (`Plugins.newConverter`).
             for option in options.keys() {
                 ledger.note(&format!("{name}.{option}"), &format!("has no effect without {name}"));
             }
@@ -97,8 +100,9 @@ fn converter(ledger: &mut Ledger, worker: &Settings, name: &str) -> Form {
     form
 }
 
-/// Kafka's own `connect-distributed.properties`, and Debezium's image, have `JsonConverter` with schemas for both; for
-/// headers Connect has a default (`WorkerConfig`).
+/// Returns the format to assume for a converter that is not set. Kafka's
+/// `connect-distributed.properties` and Debezium's image use `JsonConverter` with schemas for keys
+/// and values. Headers have a default in Connect (`WorkerConfig`).
 fn not_set(ledger: &mut Ledger, name: &str) -> Form {
     if name == "header.converter" {
         ledger.note(name, "not set; assuming Kafka Connect's default, SimpleHeaderConverter");

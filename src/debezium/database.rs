@@ -1,5 +1,5 @@
-//! The database that a connector reads. It knows what the connector's file does not: which tables an expression means,
-//! how their names are spelled, and the types of their columns.
+//! Queries the connector's database for facts that its file lacks: the tables that a pattern
+//! matches, the case of their names, and their column types.
 
 use std::time::Duration;
 
@@ -15,7 +15,8 @@ use crate::config::{self, Overrides, Postgres};
 use crate::error::{Error, Result};
 use crate::postgres::{self, Sql, sql_error};
 
-/// It may be known only where the connector runs.
+/// The connection timeout. It is short because the host might be reachable only from where the
+/// connector runs.
 const LIMIT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Database {
@@ -24,10 +25,8 @@ pub(crate) struct Database {
 }
 
 impl Database {
-    /// With the connector's own login.
-    ///
-    /// # Errors
-    /// Why it cannot be asked.
+    /// Connects with the connector's own credentials. Fails if they contain unresolved
+    /// placeholders.
     pub(crate) async fn of(settings: &Settings) -> Result<Self> {
         let is_open = |name: &&str| settings.get(*name).is_some_and(|value| value.contains("${"));
         if let Some(name) = ["database.hostname", "database.port", "database.user", "database.dbname"]
@@ -43,8 +42,7 @@ impl Database {
         timeout(LIMIT, Self::open(&config.postgres)).await.map_err(late)?
     }
 
-    /// # Errors
-    /// By SQLSTATE, or when no server answers.
+    /// Connects with `settings` and lists the tables that a connector could capture.
     pub(crate) async fn open(settings: &Postgres) -> Result<Self> {
         let sql = postgres::connect(settings).await?;
         let tables = "SELECT n.nspname::text, c.relname::text, coalesce(rn.nspname || '.' || r.relname, n.nspname || '.' || c.relname),
@@ -66,7 +64,7 @@ impl Database {
         Ok(Database { sql, tables })
     }
 
-    /// Debezium takes names in any case, and PostgreSQL only one.
+    /// Corrects the case of the table names. Debezium ignores case, but PostgreSQL does not.
     pub(crate) fn spelled(&self, tables: Tables) -> Tables {
         let spelled = |name: String| {
             let known = || self.tables.iter().flat_map(|table| [table.name(), table.root.clone()]);
@@ -78,7 +76,8 @@ impl Database {
         Tables { names, captured }
     }
 
-    /// Where the worker's messages would not be Debezium's, with the configuration that the connector becomes.
+    /// Returns how the worker's records would differ from Debezium's with the generated
+    /// configuration.
     pub(crate) async fn differences(&self, plan: &Plan) -> Result<Vec<Noticed>> {
         let mut noticed = Vec::new();
         for table in plan.parts.iter().flat_map(alike::made) {

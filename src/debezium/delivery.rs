@@ -1,14 +1,16 @@
-//! Connector settings that decide which records are published, and with which guarantee.
+//! Translates the connector settings that decide which records are published, and with which
+//! guarantee.
 //!
-//! The source is Debezium's manual: "Connector properties" of the PostgreSQL connector, and "Exactly once delivery". Most of
-//! these settings have no effect here with their default, and matter only with another value.
+//! The source is Debezium's manual: "Connector properties" of the PostgreSQL connector, and
+//! "Exactly once delivery". Most of these settings matter only if they have a non-default value.
 
 use super::file::Settings;
 use super::ledger::{Ledger, listed};
 use crate::output::visible;
 
 const EXACTLY_ONCE: &str = "exactly.once.support";
-/// The Connect worker's setting. It applies to every source connector of that worker (KIP-618).
+/// The Connect worker's setting for exactly-once delivery. It applies to every source connector of
+/// that worker (KIP-618).
 const OF_WORKER: &str = "exactly.once.source.support";
 
 /// Returns whether the connector delivers exactly once. `worker` is empty if the Connect worker's settings are unknown.
@@ -33,8 +35,8 @@ pub(crate) fn exactly_once(ledger: &mut Ledger, worker: &Settings) -> bool {
     false
 }
 
-/// Reports the settings whose value changes what is published. `uses_source_topics`: predicates or schema names depend on
-/// the names of Debezium's own topics.
+/// Reports the settings whose value changes which records are published. `uses_source_topics` is
+/// true if predicates or schema names depend on the names of Debezium's change topics.
 pub(crate) fn read(ledger: &mut Ledger, uses_source_topics: bool) {
     logical_messages(ledger);
     let names: Vec<String> = ledger.left.keys().cloned().collect();
@@ -48,7 +50,8 @@ pub(crate) fn read(ledger: &mut Ledger, uses_source_topics: bool) {
     }
 }
 
-/// Debezium publishes every logical decoding message unless a prefix list excludes it, and the event router passes it on.
+/// Reports that logical decoding messages will no longer be published. Debezium publishes each one
+/// unless a prefix list excludes it, and the event router passes it on.
 fn logical_messages(ledger: &mut Ledger) {
     const LISTS: [&str; 2] = ["message.prefix.include.list", "message.prefix.exclude.list"];
     if ledger.get(LISTS[1]).is_some_and(|list| listed(list).any(|pattern| pattern == ".*")) {
@@ -68,7 +71,8 @@ fn logical_messages(ledger: &mut Ledger) {
     }
 }
 
-/// Returns what consumers could notice with this lowercase value.
+/// Describes the difference that consumers could notice for this setting, if any. `value` must be
+/// lowercase.
 fn difference(name: &str, value: &str, uses_source_topics: bool) -> Option<&'static str> {
     let is_harmless = |parameter: &str| {
         let parameter = parameter.replace(' ', "");
@@ -102,7 +106,8 @@ fn difference(name: &str, value: &str, uses_source_topics: bool) -> Option<&'sta
     })
 }
 
-/// Returns what changes for the operator with this lowercase value, though not for the consumers of events.
+/// Describes a change that affects the operator but not the consumers, if this setting causes one.
+/// `value` must be lowercase.
 fn remark(name: &str, value: &str) -> Option<&'static str> {
     Some(match (name, value) {
         ("snapshot.mode", "when_needed") => {

@@ -1,4 +1,5 @@
-//! The settings of the outbox event router (`io.debezium.transforms.outbox.EventRouterConfigDefinition`).
+//! Translates the settings of the outbox event router
+//! (`io.debezium.transforms.outbox.EventRouterConfigDefinition`).
 
 use super::converters::{Form, Forms};
 use super::file::Way;
@@ -6,10 +7,10 @@ use super::ledger::{Ledger, listed};
 use super::outbox::{From, Header, Outbox};
 use crate::core::topics::TopicPattern;
 
-/// Name of the header with the id.
+/// The name of the header that holds the event id.
 const ID: &str = "id";
 
-/// `router`: the beginning of its settings' names.
+/// Translates the event router's settings, whose names start with the prefix `router`.
 pub(crate) fn read(ledger: &mut Ledger, router: &str, forms: Forms, way: Way) -> Outbox {
     let mut outbox = Outbox::default();
     topic(ledger, router, &mut outbox);
@@ -20,7 +21,7 @@ pub(crate) fn read(ledger: &mut Ledger, router: &str, forms: Forms, way: Way) ->
     outbox.id = column("id", "id", "id");
     outbox.key = column("key", "aggregateid", "key");
     outbox.payload = column("payload", "payload", "payload");
-    ledger.left.remove(&format!("{router}table.field.event.type")); // never read
+    ledger.left.remove(&format!("{router}table.field.event.type")); // Debezium never reads it
     placements(ledger, router, way, &mut outbox);
     missing(ledger, router, &mut outbox);
     timestamp(ledger, router, way, &mut outbox);
@@ -29,14 +30,15 @@ pub(crate) fn read(ledger: &mut Ledger, router: &str, forms: Forms, way: Way) ->
     }
     outbox.key_format = forms.key.name();
     if forms.key == Form::Bytes {
-        outbox.key_format = "text"; // a column of bytes has no other form
+        outbox.key_format = "text"; // "text" writes a bytea key as raw bytes
     }
     outbox.header_format = forms.header.name();
     payload(ledger, router, forms.value, &mut outbox);
     outbox
 }
 
-/// Whether it is on; off it changes nothing.
+/// Consumes a boolean setting and returns whether it is true. False is the default and needs no
+/// translation.
 fn switched(ledger: &mut Ledger, name: &str, ours: &str) -> bool {
     if ledger.is(name, "true") {
         return ledger.becomes(name, ours).is_some();
@@ -65,7 +67,8 @@ fn topic(ledger: &mut Ledger, router: &str, outbox: &mut Outbox) {
     }
 }
 
-/// Replaces topics that match. An expression that only Java knows stays in the file, which `init` refuses then.
+/// Applies a regex replacement to the topic. A Java-only expression is still written to the
+/// generated file, where `init` will reject it.
 pub(crate) fn rewrite(
     ledger: &mut Ledger,
     name: &str,
@@ -99,7 +102,8 @@ pub(crate) fn check_topic(ledger: &mut Ledger, router: &str, outbox: &Outbox) {
     }
 }
 
-/// The topic's text, where the expression matches every value as a whole, so that only the replacement counts.
+/// Converts the replacement to a topic pattern if `regex` matches every value as a whole. Returns
+/// `None` if the regex has to be applied at run time.
 fn replaced(column: &str, regex: &str, replacement: &str) -> Option<String> {
     let named = regex.strip_prefix("(?<").and_then(|rest| rest.strip_suffix(">.*)"));
     let groups: &[&str] = match (regex, named) {
@@ -131,7 +135,8 @@ fn replaced(column: &str, regex: &str, replacement: &str) -> Option<String> {
     Some(topic)
 }
 
-/// `column:header:alias`, separated by commas.
+/// Translates `table.fields.additional.placement`, a comma-separated list of
+/// `column:placement:alias`.
 fn placements(ledger: &mut Ledger, router: &str, way: Way, outbox: &mut Outbox) {
     let name = format!("{router}table.fields.additional.placement");
     let placements = ledger.left.get(&name).cloned().unwrap_or_default();
@@ -162,7 +167,8 @@ fn placements(ledger: &mut Ledger, router: &str, way: Way, outbox: &mut Outbox) 
     }
 }
 
-/// Connect adds a header whatever there is; consumers ask for the last one of a name.
+/// Adds a header, replacing an earlier one of the same name. Connect would write both, but
+/// consumers read the last one.
 pub(crate) fn header(ledger: &mut Ledger, setting: &str, header: Header, outbox: &mut Outbox) {
     let name = &header.name;
     if name == ID {

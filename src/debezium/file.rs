@@ -1,5 +1,6 @@
-//! The files in which people keep a connector's configuration: what they send to Kafka Connect, what it reads
-//! at its start, Strimzi's `KafkaConnector`, and Debezium Server's `application.properties`, variables or `DebeziumServer`.
+//! Parses the files that can hold a connector's configuration: Kafka Connect's JSON and properties,
+//! Strimzi's `KafkaConnector`, and Debezium Server's `application.properties`, environment
+//! variables or `DebeziumServer` resource.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,30 +11,31 @@ use serde_json::Value;
 use crate::config;
 use crate::error::{Error, Result};
 
-/// A connector's settings, by Kafka Connect's names.
+/// A connector's settings, keyed by their Kafka Connect names.
 pub(crate) type Settings = BTreeMap<String, String>;
 
-/// How events get to their topics and partitions, beyond the router's own settings.
+/// The runtime that hosts the connector. It affects which router settings reach the producer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Way {
     Connect,
-    /// Its sink passes neither partition nor time on to the producer (`KafkaChangeConsumer`).
+    /// Debezium Server, whose Kafka sink passes neither the partition nor the timestamp to the
+    /// producer (`KafkaChangeConsumer`).
     Server,
 }
 
 pub(crate) struct Connector {
     pub settings: Settings,
-    /// Of the Connect worker, where the file holds them, too. What a connector does not set they decide.
+    /// The Connect worker's settings, or empty if they are unknown. They supply the defaults for
+    /// the connector.
     pub worker: Settings,
-    /// The worker and Debezium Server know them.
+    /// The bootstrap servers of the Connect worker or Debezium Server, if known.
     pub brokers: Option<String>,
     pub way: Way,
 }
 
-/// `worker`: the Connect worker's own file, where there is one.
-///
-/// # Errors
-/// A mistake when one cannot be read, or holds no connector or several, or no worker.
+/// Reads the connector from `path`, and the Connect worker's settings from `worker` if given. It is
+/// a configuration error if a file is unreadable, if `path` does not define exactly one connector,
+/// or if `worker` sets no key converter.
 pub(crate) fn read(path: &Path, worker: Option<&Path>) -> Result<Connector> {
     let connector = read_connector(path)?;
     let Some(path) = worker else { return Ok(connector) };
@@ -71,7 +73,8 @@ fn latin1(bytes: &[u8]) -> String {
     bytes.iter().copied().map(char::from).collect()
 }
 
-/// Properties, a `KafkaConnect`, or the variables of an image (`CONNECT_KEY_CONVERTER`).
+/// Parses a Connect worker's settings from properties, a `KafkaConnect` resource, or container
+/// variables such as `CONNECT_KEY_CONVERTER`.
 fn parse_worker(text: &str) -> Option<Settings> {
     let documents: Vec<Value> = serde_saphyr::from_multiple(text).unwrap_or_default();
     let mut found = Vec::new();
@@ -80,7 +83,7 @@ fn parse_worker(text: &str) -> Option<Settings> {
     found.into_iter().map(connects).find(|settings: &Settings| settings.contains_key("key.converter"))
 }
 
-/// Variables of an image of Kafka Connect under the names of its settings.
+/// Renames the environment variables of a Kafka Connect image to the settings that they stand for.
 fn connects(settings: Settings) -> Settings {
     let name =
         |name: String| match name.strip_prefix("CONNECT_").or(VARIABLES.contains(&&*name).then_some(&name)) {
@@ -90,17 +93,17 @@ fn connects(settings: Settings) -> Settings {
     settings.into_iter().map(|(variable, value)| (name(variable), value)).collect()
 }
 
-/// Debezium's own image takes these without `CONNECT_`.
+/// The variables that Debezium's image accepts without the `CONNECT_` prefix.
 const VARIABLES: [&str; 3] = ["BOOTSTRAP_SERVERS", "KEY_CONVERTER", "VALUE_CONVERTER"];
 
-/// Files that register a connector but that are not read: a pattern that identifies each, and its name.
+/// Unsupported ways to register a connector, as (identifying pattern, description).
 const OTHER_FORMATS: [(&str, &str); 3] = [
     (r"(?i)\bCREATE\s+(SOURCE|SINK)\s+CONNECTOR\b", "a ksqlDB statement"),
     (r"(?m)^[^#\r\n]*\bcurl(\.exe)?\s", "a script with a curl command"),
     (r#"(?m)^\s*resource\s+"\w+"\s"#, "a Terraform configuration"),
 ];
 
-/// Returns what the text is, if it is one of [`OTHER_FORMATS`].
+/// Returns the description of the entry in [`OTHER_FORMATS`] that matches the text, if any.
 fn other_format(text: &str) -> Option<&'static str> {
     let matches = |pattern| Regex::new(pattern).is_ok_and(|pattern| pattern.is_match(text));
     let found = OTHER_FORMATS.iter().find(|(pattern, _)| !is_json(text) && matches(pattern));
@@ -124,12 +127,13 @@ pub(crate) fn parse(text: &str) -> Result<Connector, String> {
 fn parse_connector(text: &str) -> Result<Connector, String> {
     let mut found = Vec::new();
     if is_json(text) {
-        // serde's message names a place, never a value.
+        // serde's message gives a line and column and never a value, so it cannot leak a password.
         let json: Value = serde_json::from_str(text)
             .map_err(|e| format!("invalid JSON (comments and trailing commas are not allowed): {e}"))?;
         collect(&json, &mut found);
     } else {
-        // Properties with colons look much like YAML, where quotes do not belong to a value. With = they are none.
+        // Properties written with colons also parse as YAML, which strips quotes from values. Those
+        // written with = do not.
         let documents: Vec<Value> = serde_saphyr::from_multiple(text).unwrap_or_default();
         documents.iter().for_each(|document| collect(document, &mut found));
         let settings = properties(text);
@@ -158,7 +162,8 @@ fn parse_connector(text: &str) -> Result<Connector, String> {
     }
 }
 
-/// Also among the variables of Debezium Server.
+/// Returns whether `name` is `connector.class`, including its Debezium Server property and variable
+/// forms.
 fn names_class(name: &str) -> bool {
     name.to_lowercase().replace('_', ".").ends_with("connector.class")
 }
@@ -167,8 +172,9 @@ fn is_connector(settings: &Settings) -> bool {
     settings.iter().any(|(name, value)| names_class(name) && value.trim_end().ends_with("PostgresConnector"))
 }
 
-/// The connectors among what a document holds: in an envelope `{"name": ..., "config": {...}}`, without it,
-/// as a `KafkaConnector`, or in a list of any of these; and the Connect worker, as a `KafkaConnect` or by its settings.
+/// Collects the connector and Connect worker settings in a document. A connector can be bare,
+/// wrapped in `{"name": ..., "config": {...}}`, a `KafkaConnector`, or in a list of these. A worker
+/// can be a `KafkaConnect` or bare settings.
 fn collect(value: &Value, found: &mut Vec<Settings>) {
     let Some(object) = value.as_object() else {
         let variables: Settings = value.as_array().into_iter().flatten().filter_map(variable).collect();
@@ -216,7 +222,8 @@ fn collect(value: &Value, found: &mut Vec<Settings>) {
     }
 }
 
-/// Of a container: `NAME=value`, or a name and a value.
+/// Parses a container's environment entry, which is either `NAME=value` or an object with `name`
+/// and `value`.
 fn variable(value: &Value) -> Option<(String, String)> {
     if let Some(text) = value.as_str() {
         return text.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
@@ -225,7 +232,9 @@ fn variable(value: &Value) -> Option<(String, String)> {
     Some((value.get("name")?.as_str()?.to_owned(), text(value.get("value")?)))
 }
 
-/// `debezium.source.connector.class`, also as YAML; a container may be called `debezium`, too.
+/// Returns whether `key` starts a Debezium Server setting such as
+/// `debezium.source.connector.class`, flat or as nested YAML. A container that is merely named
+/// `debezium` does not count.
 fn is_server(key: &str, value: &Value) -> bool {
     let parts = value.as_object().into_iter().flatten();
     key.starts_with("debezium.")
@@ -236,7 +245,8 @@ fn is_variable(name: &str) -> bool {
     ["DEBEZIUM_", "CONNECT_"].iter().any(|before| name.starts_with(before)) || VARIABLES.contains(&name)
 }
 
-/// What Debezium's operator makes of a `DebeziumServer`.
+/// Converts a `DebeziumServer` resource to the properties that Debezium's operator generates from
+/// it.
 fn of_operator(spec: &Value) -> Settings {
     let mut settings = Settings::new();
     let mut put = |name: String, value: &Value| flatten(&format!("debezium.{name}"), value, &mut settings);
@@ -265,10 +275,10 @@ fn of_operator(spec: &Value) -> Settings {
     settings
 }
 
-/// What a connector has, and what a Connect worker has.
+/// Keys that identify an object as the settings of a connector or of a Connect worker.
 const SETTINGS: [&str; 2] = ["connector.class", "bootstrap.servers"];
 
-/// `{"a": {"b": 1}}` is `a.b = 1`.
+/// Flattens nested objects into dotted names, so that `{"a": {"b": 1}}` becomes `a.b = 1`.
 fn flatten(before: &str, value: &Value, settings: &mut Settings) {
     match value {
         Value::Null => {}
@@ -290,18 +300,19 @@ fn text(value: &Value) -> String {
     }
 }
 
-/// Debezium Server's settings under Kafka Connect's names; others are Connect's already.
+/// Builds a connector from raw settings, renaming those of Debezium Server to their Kafka Connect
+/// names.
 fn connector(settings: Settings) -> Result<Connector, String> {
     let mut theirs = Settings::new();
     for (name, value) in &settings {
-        // Also as variables of its environment.
+        // Debezium Server also reads its settings from environment variables.
         let shell = name.starts_with("DEBEZIUM_");
         let name = if shell { name.to_lowercase().replace('_', ".") } else { name.clone() };
         if name.starts_with("debezium.") {
             theirs.entry(name).or_insert_with(|| written_out(value));
         }
     }
-    // A profile's own value wins; in a container the profile is prod.
+    // A profile-specific value takes precedence, and containers run with the `prod` profile.
     for (name, value) in &settings {
         if let Some(name) = name.strip_prefix("%prod.").filter(|name| name.starts_with("debezium.")) {
             theirs.insert(name.to_owned(), written_out(value));
@@ -332,7 +343,8 @@ fn connector(settings: Settings) -> Result<Connector, String> {
     Ok(Connector { settings, worker: Settings::new(), brokers, way: Way::Server })
 }
 
-/// `debezium.format.key = json` is a converter (`ConverterBuilder`); `debezium.format.schemas.enable` is an option of all.
+/// Maps a setting such as `debezium.format.key = json` to a converter (`ConverterBuilder`). An
+/// option such as `debezium.format.schemas.enable` applies to all converters.
 fn format(theirs: &mut Settings, part: &str, settings: &mut Settings) -> Result<(), String> {
     let name = format!("debezium.format.{part}");
     let format = theirs.remove(&name);
@@ -363,7 +375,8 @@ fn format(theirs: &mut Settings, part: &str, settings: &mut Settings) -> Result<
     Ok(())
 }
 
-/// Quarkus fills in `${NAME:default}`: the default, where there is one. What is escaped is Debezium's own.
+/// Replaces each Quarkus placeholder `${NAME:default}` with its default. Escaped placeholders
+/// belong to Debezium and are only unescaped.
 fn written_out(value: &str) -> String {
     let (mut out, mut rest) = (String::new(), value);
     while let Some((before, after)) = rest.split_once("${") {
@@ -382,7 +395,7 @@ fn written_out(value: &str) -> String {
     out + rest
 }
 
-/// Java's format (`java.util.Properties`, "load").
+/// Parses Java's properties format (`java.util.Properties`, "load").
 fn properties(text: &str) -> Settings {
     let mut settings = Settings::new();
     // A line ends with LF, CR LF or CR.
@@ -393,7 +406,7 @@ fn properties(text: &str) -> Settings {
             continue;
         }
         let mut line = part.to_owned();
-        // An odd number of backslashes at its end: it goes on.
+        // A line that ends with an odd number of backslashes continues on the next line.
         while part.bytes().rev().take_while(|b| *b == b'\\').count() % 2 == 1 {
             line.pop();
             part = lines.next().unwrap_or_default();
@@ -416,7 +429,8 @@ fn properties(text: &str) -> Settings {
     settings
 }
 
-/// What follows a backslash; half a surrogate pair is no character.
+/// Decodes the escape sequence after a backslash. A UTF-16 surrogate becomes the replacement
+/// character.
 fn escaped(chars: &mut impl Iterator<Item = char>) -> char {
     match chars.next() {
         Some('n') => '\n',
@@ -521,7 +535,7 @@ mod tests {
         assert_eq!(of("transforms.outbox.route.topic.replacement"), "outbox.${routedByValue}");
         assert_eq!(of("producer.override.linger.ms"), "5");
         assert!(!settings.keys().any(|name| name.starts_with("quarkus") || name.starts_with("debezium")));
-        // The same as variables, and as YAML.
+        // The settings can also be given as variables or as YAML.
         let variables = format!(
             "DEBEZIUM_SINK_TYPE=kafka\nDEBEZIUM_SOURCE_CONNECTOR_CLASS={CLASS}\nDEBEZIUM_SOURCE_SLOT_NAME=s\n"
         );

@@ -1,6 +1,7 @@
-//! Takes settings out of what is left, and notes what became of each.
+//! Tracks which connector settings are still untranslated, and records the outcome for each
+//! translated one.
 //!
-//! Only names of settings are printed, and the values of those that cannot hold a secret.
+//! The report contains setting names, and only those values that cannot be secret.
 
 use super::file::Settings;
 use crate::output::visible;
@@ -8,7 +9,7 @@ use crate::output::visible;
 pub(crate) struct Ledger {
     pub left: Settings,
     pub lines: Vec<String>,
-    /// Settings of which consumers notice something.
+    /// The names of the settings that cause a difference that consumers would notice.
     pub differences: Vec<String>,
 }
 
@@ -33,7 +34,8 @@ impl Ledger {
         Some(value)
     }
 
-    /// A setting of which consumers notice that it is not there, or not the same.
+    /// Removes a setting and reports it, marked with `!`, as a difference that consumers would
+    /// notice.
     pub(crate) fn differs(&mut self, name: &str, why: &str) {
         self.left.remove(name);
         self.lines.push(format!("! {}: {why}", visible(name)));
@@ -55,7 +57,7 @@ impl Ledger {
         self.get(name).is_some_and(|found| found.eq_ignore_ascii_case(value))
     }
 
-    /// Takes all settings whose names begin so; gives them without that.
+    /// Removes all settings whose names start with `prefix`, and returns them without the prefix.
     pub(crate) fn take(&mut self, before: &str) -> Settings {
         let names: Vec<String> = self.left.keys().filter(|name| name.starts_with(before)).cloned().collect();
         let taken = names.into_iter().filter_map(|name| self.left.remove_entry(&name));
@@ -68,7 +70,7 @@ pub(crate) fn trimmed(value: &str) -> &str {
     value.trim_matches(|c| c <= ' ')
 }
 
-/// A list, as Kafka and Debezium write it.
+/// Splits a comma-separated list in Kafka's and Debezium's configuration syntax.
 pub(crate) fn listed(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty())
 }

@@ -1,6 +1,8 @@
-//! How Connect makes topics that are missing (`topic.creation.*`), in words of `kafka.new_topics`.
+//! Translates Kafka Connect's settings for creating missing topics (`topic.creation.*`) to
+//! `kafka.new_topics`.
 //!
-//! Connect may treat groups of topics differently, and the worker makes all alike.
+//! Connect can configure groups of topics differently, but the worker creates all topics with the
+//! same settings.
 
 use std::fmt::Write as _;
 
@@ -13,12 +15,14 @@ pub(crate) const BEFORE: &str = "topic.creation.";
 const DEFAULT: &str = "topic.creation.default.";
 const COMMENTED_OUT: &str = "\n# Uncomment to create missing topics with the brokers' defaults, like auto.create.topics.enable\n# [kafka.new_topics]\n";
 
-/// The section of the configuration file. `topics`: where the events go, with columns in braces.
+/// Returns the `[kafka.new_topics]` section of the generated file. `topics` are the outbox topic
+/// patterns, with columns in braces.
 pub(crate) fn read(ledger: &mut Ledger, topics: &[&str]) -> String {
     let group = group(ledger, topics);
     let mut section = String::from("\n[kafka.new_topics]\n");
     if !ledger.left.keys().any(|name| name.starts_with(DEFAULT)) {
-        // Connect creates no topics then, but its producer lets the brokers create them. Ours never does.
+        // Without these settings Connect creates no topics, but its producer lets the brokers
+        // auto-create them. The worker's producer never does.
         ledger.note(
             "topic.creation.*",
             "not set. If the brokers create your topics (auto.create.topics.enable), add [kafka.new_topics] to the configuration; without it, publishing waits at the first event whose topic does not exist",
@@ -30,7 +34,7 @@ pub(crate) fn read(ledger: &mut Ledger, topics: &[&str]) -> String {
         let name = if ledger.left.contains_key(&own) { own } else { format!("{DEFAULT}{theirs}") };
         let Some(value) = ledger.becomes(&name, &format!("kafka.new_topics.{ours}")) else { continue };
         match value.trim().parse::<i32>() {
-            Ok(-1) => {} // the brokers' default is ours
+            Ok(-1) => {} // -1 means the brokers' default, which the worker also uses
             Ok(count) => drop(writeln!(section, "{ours} = {count}")),
             Err(_) => {
                 ledger.lines.push(format!("  {name} is a placeholder, not a number; write its actual value into the generated configuration"))
@@ -49,7 +53,8 @@ pub(crate) fn read(ledger: &mut Ledger, topics: &[&str]) -> String {
     section
 }
 
-/// The beginning of the settings that all the topics are made with. Connect takes the first group that a topic is in.
+/// Returns the settings prefix of the group that applies to all outbox topics. Connect uses the
+/// first group that matches a topic.
 fn group(ledger: &mut Ledger, topics: &[&str]) -> String {
     let groups = ledger.left.remove(&format!("{BEFORE}groups")).unwrap_or_default();
     let mut chosen = None;
@@ -76,7 +81,8 @@ fn group(ledger: &mut Ledger, topics: &[&str]) -> String {
     chosen.unwrap_or_else(|| DEFAULT.to_owned())
 }
 
-/// Whether a group holds all the topics, or none; `None`: some, or nobody knows.
+/// Returns whether a group matches all topics (`true`) or none (`false`). Returns `None` if it
+/// matches only some, or if that cannot be determined.
 fn meant(include: &str, exclude: &str, topics: &[&str]) -> Option<bool> {
     let one = |topic: &&str| match (matches(include, topic), matches(exclude, topic)) {
         (Some(false), _) | (_, Some(true)) => Some(false),
@@ -87,9 +93,10 @@ fn meant(include: &str, exclude: &str, topics: &[&str]) -> Option<bool> {
     first.filter(|_| topics.iter().all(|topic| one(topic) == first))
 }
 
-/// Whether a list of expressions has the topic, whatever its columns hold.
+/// Returns whether a list of patterns matches the topic for any column values, or `None` if that
+/// depends on the values.
 fn matches(list: &str, topic: &str) -> Option<bool> {
-    /// No expression is made for it.
+    /// A stand-in for column values that only a wildcard is likely to match.
     const ANYTHING: &str = "Zq7";
     let whole = Regex::new(&format!("^(?:{})$", listed(list).collect::<Vec<_>>().join("|"))).ok()?;
     let Some((before, _)) = topic.split_once('{') else { return Some(whole.is_match(topic)) };
@@ -109,7 +116,7 @@ fn matches(list: &str, topic: &str) -> Option<bool> {
     }
 }
 
-/// What every text begins with that matches.
+/// Returns the literal prefix that every match of `pattern` starts with.
 fn literal(pattern: &str) -> String {
     if pattern.contains('|') {
         return String::new();
@@ -122,7 +129,7 @@ fn literal(pattern: &str) -> String {
                 _ => return literal,
             },
             '*' | '?' | '{' => {
-                literal.pop(); // it may be missing
+                literal.pop(); // the quantifier makes the last character optional
                 return literal;
             }
             '.' | '[' | '(' | '+' | '^' | '$' => return literal,
@@ -138,7 +145,7 @@ mod tests {
 
     const TOPICS: &[&str] = &["outbox.event.{aggregatetype}"];
 
-    /// The section, and what is named.
+    /// Returns the generated section and the settings that are reported as differences.
     fn read(settings: &str, topics: &[&str]) -> (String, Vec<String>) {
         let settings = settings.split_whitespace().map(|line| line.split_once('=').unwrap());
         let settings = settings.map(|(name, value)| (format!("{BEFORE}{name}"), value.to_owned()));

@@ -1,14 +1,14 @@
-//! What a connector makes of the rows, in the words of our configuration.
+//! Expresses a connector's row-to-record mapping as `[[outbox]]` sections.
 
 use std::fmt::Write as _;
 
-/// Of every table of the connector's.
+/// The `[[outbox]]` settings that apply to all tables of one event router.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct Outbox {
     pub topic: String,
-    /// The column that Debezium chooses the topic by.
+    /// The column by which Debezium chooses the topic.
     pub routed_by: String,
-    /// An expression, and what replaces a topic that matches it.
+    /// A regular expression, and the replacement for topic names that match it.
     pub rewrite: Option<(String, String)>,
     pub id: String,
     pub key: String,
@@ -16,13 +16,14 @@ pub(crate) struct Outbox {
     pub partition: Option<String>,
     pub payload: String,
     pub payload_format: &'static str,
-    /// What an expanded payload does not lose.
+    /// The values of `expanded_keeps`: the JSON values that an expanded payload keeps instead of
+    /// dropping.
     pub expanded_keeps: Vec<&'static str>,
-    /// Also blank payloads become records without a value.
+    /// Whether empty payloads become tombstones too.
     pub tombstones: bool,
-    /// With the member's name first.
+    /// The envelope's fields, as (field name, column).
     pub envelope: Vec<(String, String)>,
-    /// Before the table's name in the name of the envelope's schema.
+    /// The prefix that precedes the table name in the name of the envelope's schema.
     pub prefix: String,
     pub headers: Vec<Header>,
     pub header_format: &'static str,
@@ -49,7 +50,8 @@ impl Outbox {
         !self.envelope.is_empty() && self.payload_format.ends_with("-schema")
     }
 
-    /// An envelope's schema has the value in its name that the topic is chosen by, also where all go to one topic.
+    /// Rewrites a fixed topic as a pattern with a replacement if there is an envelope schema. The
+    /// schema's name includes the routing value even when all events go to one topic.
     pub(crate) fn name_schema(&mut self) {
         if self.has_envelope_schema() && !self.topic.contains('{') {
             let column = format!("{{{}}}", self.routed_by);
@@ -57,12 +59,13 @@ impl Outbox {
         }
     }
 
-    /// The topic, with columns in braces; what an expression makes of them may be anything.
+    /// Returns the topic pattern, with columns in braces. A regex replacement can produce any name,
+    /// so it yields a bare placeholder.
     pub(crate) fn led_to(&self) -> &str {
         if self.rewrite.is_some() { "{topic}" } else { &self.topic }
     }
 
-    /// The columns that become a part of the messages, besides the key.
+    /// Returns the columns that appear in the records, except for the key.
     pub(crate) fn shown(&self) -> impl Iterator<Item = &str> {
         let envelope = self.envelope.iter().map(|(_, column)| column);
         [&self.id, &self.payload]
@@ -79,7 +82,8 @@ impl Outbox {
         })
     }
 
-    /// Keys of an `[[outbox]]` section, and their values as TOML. What is the default is left out, but for the columns.
+    /// Returns the keys of an `[[outbox]]` section with their TOML values. Defaults are omitted,
+    /// except for column names.
     pub(crate) fn keys(&self) -> Vec<(&'static str, String)> {
         let mut keys = vec![("topic", text(&self.topic))];
         if let Some((regex, replacement)) = &self.rewrite {
@@ -88,7 +92,7 @@ impl Outbox {
         keys.extend([("id", text(&self.id)), ("key", text(&self.key))]);
         let form = |key, form: &str| (form != "text").then(|| (key, text(form)));
         keys.extend(form("key_format", self.key_format));
-        // Debezium publishes events without a key, too.
+        // Debezium also publishes events without a key.
         keys.push(("null_key", text("spread")));
         keys.extend(self.partition.as_ref().map(|column| ("partition", text(column))));
         keys.push(("payload", text(&self.payload)));
@@ -111,7 +115,7 @@ impl Outbox {
             From::Constant(value) => pair(&header.name, "value", value),
         });
         keys.push(("headers", format!("[{}]", headers.collect::<Vec<_>>().join(", "))));
-        // Every id is printed alike.
+        // All text formats print an id identically, so the format matters only for other headers.
         let is_text = matches!(self.header_format, "connect" | "java");
         let converted = !is_text || self.columns_in_headers().next().is_some();
         keys.extend(form("header_format", self.header_format).filter(|_| converted));
@@ -122,7 +126,7 @@ impl Outbox {
         keys
     }
 
-    /// The sections of these tables.
+    /// Renders one `[[outbox]]` section for each table.
     pub(crate) fn sections(&self, tables: &[String]) -> String {
         let mut file = String::new();
         for table in tables {
@@ -142,7 +146,7 @@ impl Outbox {
     }
 }
 
-/// A TOML string.
+/// Quotes `text` as a TOML string.
 pub(crate) fn text(text: &str) -> String {
     toml::Value::String(text.to_owned()).to_string()
 }

@@ -1,34 +1,36 @@
-//! What a connector becomes here.
+//! The result of translating a Debezium connector.
 
 use super::columns::ByType;
 use super::outbox::Outbox;
 
-/// What the connector's configuration says.
+/// A connector's translation: the per-setting report, the generated configuration, and the facts
+/// that the takeover needs.
 pub(crate) struct Plan {
-    /// One for each setting.
+    /// The report, with one line for each connector setting.
     pub lines: Vec<String>,
-    /// What consumers would notice, by the names of the settings.
+    /// The names of the settings that cause a difference that consumers would notice.
     pub differences: Vec<String>,
-    /// Those among them that depend on what the file does not hold.
+    /// The subset of `differences` that is only suspected, because the connector's file omits the
+    /// setting.
     pub unsure: Vec<String>,
-    /// What they would notice with columns of some types.
+    /// The settings that cause a difference only for columns of particular types.
     pub by_type: Vec<ByType>,
     pub connector: String,
     /// Whether the connector delivers exactly once.
     pub exactly_once: bool,
     pub slot: String,
-    /// Of the slot, where that is not pgoutput: then it cannot become ours.
+    /// The slot's output plugin if it is not pgoutput, in which case the slot cannot be taken over.
     pub other_plugin: Option<String>,
-    /// Debezium's own; it stays as it is.
+    /// Debezium's publication, which `adopt` leaves unchanged.
     pub publication: String,
-    /// The database that it reads.
+    /// The database that the connector reads.
     pub database: Option<String>,
-    /// The configuration file that all this becomes.
+    /// The text of the generated configuration file.
     pub file: String,
     pub parts: Vec<Part>,
 }
 
-/// Tables whose events one router gets, and what it makes of them.
+/// The tables of one event router, and the `[[outbox]]` settings that correspond to that router.
 pub(crate) struct Part {
     pub tables: Vec<String>,
     pub outbox: Outbox,
@@ -39,13 +41,14 @@ impl Plan {
         self.parts.iter().flat_map(|part| &part.tables)
     }
 
-    /// For a table that the connector does not name it is any.
+    /// Returns the router that handles `table`, or the first router if the connector does not name
+    /// that table.
     pub(crate) fn part(&self, table: &str) -> Option<&Part> {
         let own = self.parts.iter().find(|part| part.tables.iter().any(|name| name == table));
         own.or(self.parts.first())
     }
 
-    /// With what another router makes of its tables.
+    /// Merges in the plan of another event router of the same connector.
     pub(crate) fn and(mut self, other: Plan) -> Self {
         fn add<T: PartialEq>(all: &mut Vec<T>, more: Vec<T>) {
             let new: Vec<T> = more.into_iter().filter(|one| !all.contains(one)).collect();

@@ -1,17 +1,19 @@
-//! Which outbox event router gets the events of which tables: a connector may have several, or read more than outboxes.
+//! Assigns tables to outbox event routers. A connector can have several routers, and can capture
+//! tables that are not outboxes.
 
 use super::file::Settings;
 use super::ledger::{Ledger, listed};
 use super::tables::{self, Tables};
 use super::transforms::{ROUTER, gets_all};
 
-/// The connector as each of its routers sees it, with the tables whose events that one gets.
+/// For each event router, the connector's settings without the other routers, and the tables that
+/// the router receives.
 pub(crate) type Shares = Vec<(Settings, Tables)>;
 
-/// Gives also the tables whose events no router gets. `source`: the topic that Debezium publishes a table's changes to.
+/// Assigns each table to a router, and also returns the tables that no router receives. Fails if
+/// the predicates are ambiguous.
 ///
-/// # Errors
-/// When nobody can tell which router gets the events of a table.
+/// `source` returns the topic to which Debezium publishes a table's change events.
 pub(crate) fn share(
     settings: Settings,
     tables: Tables,
@@ -25,7 +27,8 @@ pub(crate) fn share(
     if let [router] = &*routers {
         let leaves = |table: &String| gets_all(&settings, router, &source(&settings, table)) == Some(false);
         let (left, kept): (Vec<String>, Vec<String>) = tables.names.iter().cloned().partition(leaves);
-        // Whose partitions are meant, and what none of them leads to, is told with the predicate.
+        // If partitions are captured, or no table reaches the router, keep all tables. The report
+        // on the predicate covers these cases.
         if kept.is_empty() || tables.captured != tables.names {
             return Ok((vec![(settings, tables)], Vec::new()));
         }
@@ -35,7 +38,8 @@ pub(crate) fn share(
     let (mut shares, mut left) = (vec![Vec::new(); routers.len()], Vec::new());
     for table in tables.names {
         let topic = source(&settings, &table);
-        // What one has made an event of the next leaves alone.
+        // The first matching router wins, because later routers ignore a record that is already an
+        // event.
         let gets = |name: &&str| gets_all(&settings, name, &topic);
         match routers.iter().position(|name| gets(name) != Some(false)) {
             None => left.push(table),
@@ -56,13 +60,13 @@ pub(crate) fn share(
     Ok((shares.collect(), left))
 }
 
-/// The connector without the other routers.
+/// Returns the connector's settings without the other routers.
 fn seen(settings: &Settings, transforms: &str, router: &str, is_other: impl Fn(&&str) -> bool) -> Settings {
     let mut ledger = Ledger::new(settings.clone());
     for name in listed(transforms).filter(&is_other) {
         ledger.take(&format!("transforms.{name}."));
     }
-    // It gets all events of its tables.
+    // The router receives all events of its assigned tables, so its predicate is redundant.
     for option in ["predicate", "negate"] {
         ledger.left.remove(&format!("transforms.{router}.{option}"));
     }

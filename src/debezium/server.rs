@@ -1,4 +1,4 @@
-//! The server that a connector reads from, as the section `[postgres]` names it.
+//! Translates the connector's database settings to the `[postgres]` section.
 
 use std::fmt::Write as _;
 
@@ -6,10 +6,10 @@ use super::file::Settings;
 use super::ledger::{Ledger, trimmed};
 use super::outbox::text;
 
-/// The section of a configuration file with which the connector's database can be asked.
+/// Returns a `[postgres]` section, including the password, for querying the connector's database.
 pub(crate) fn login(settings: &Settings) -> String {
     let mut section = String::from("[postgres]\n");
-    // What is filled in elsewhere is known to the connector only.
+    // Only the connector can resolve a `${...}` placeholder.
     if let Some(password) = settings.get("database.password").filter(|password| !password.contains("${")) {
         set(&mut section, "password", password);
     }
@@ -20,7 +20,7 @@ pub(crate) fn login(settings: &Settings) -> String {
     section
 }
 
-/// Settings, and the names of the same in a connection string.
+/// Connector settings and the corresponding connection string keywords.
 const URL: [(&str, &str); 4] = [
     ("database.hostname", "host"),
     ("database.port", "port"),
@@ -34,7 +34,8 @@ fn url(settings: &Settings) -> String {
     URL.iter().filter_map(part).collect::<Vec<_>>().join(" ")
 }
 
-/// Gives the slot's name.
+/// Appends the keys of the `[postgres]` section to `file`, and returns the name of the connector's
+/// slot.
 pub(crate) fn server(ledger: &mut Ledger, file: &mut String, other_plugin: Option<&str>) -> String {
     set(file, "url", &url(&ledger.left));
     for (theirs, _) in URL {
@@ -79,7 +80,7 @@ pub(crate) fn set(file: &mut String, name: &str, value: &str) {
     let _ = writeln!(file, "{name} = {}", text(value));
 }
 
-/// A value of a connection string (PostgreSQL manual, "Connection Strings").
+/// Quotes a value for a connection string (PostgreSQL manual, "Connection Strings").
 fn quoted(value: &str) -> String {
     if !value.is_empty()
         && value.chars().all(|c| c.is_alphanumeric() || matches!(c, '.' | '_' | '-' | '/' | ':'))

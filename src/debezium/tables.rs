@@ -1,4 +1,5 @@
-//! Which tables a connector reads: by their names, or by expressions, which only the database can resolve.
+//! Determines which tables a connector captures, from literal names or from patterns that are
+//! resolved against the database.
 
 use std::collections::BTreeSet;
 
@@ -7,12 +8,12 @@ use regex::Regex;
 use super::file::Settings;
 use super::ledger::{Ledger, listed};
 
-/// A table of which the server publishes rows.
+/// A table or partition that a connector could capture.
 #[derive(Debug, Clone)]
 pub(crate) struct Captured {
     pub schema: String,
     pub table: String,
-    /// The partitioned table that it belongs to, or itself.
+    /// The root of the table's partition tree, or the table itself if it is not a partition.
     pub root: String,
     pub columns: Vec<String>,
 }
@@ -23,16 +24,17 @@ impl Captured {
     }
 }
 
-/// The tables of a connector.
+/// The tables that a connector captures.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Tables {
-    /// As the configuration names them.
+    /// The table names for the worker's configuration.
     pub names: Vec<String>,
-    /// As Debezium names them in its own topics: a partition has its own name there.
+    /// The names in Debezium's change topics, where a partition appears under its own name.
     pub captured: Vec<String>,
 }
 
-/// Debezium takes expressions; most are a name.
+/// Returns the tables if `table.include.list`, which holds regular expressions, consists only of
+/// literal names.
 pub(crate) fn named(settings: &Settings) -> Option<Tables> {
     let list = settings.get("table.include.list")?;
     let names: Vec<String> = listed(list).flat_map(alternatives).collect();
@@ -41,8 +43,7 @@ pub(crate) fn named(settings: &Settings) -> Option<Tables> {
     all.then(|| Tables { captured: names.clone(), names })
 }
 
-/// Takes out the tables that a connector reads for itself, because heartbeats or signals are written into them; gives
-/// these.
+/// Removes and returns the tables that the connector captures only for its heartbeats or signals.
 pub(crate) fn take_own(settings: &Settings, tables: &mut Tables) -> Vec<String> {
     let of =
         |name: &str| settings.get(name).map(|text| text.replace('"', "").to_lowercase()).unwrap_or_default();
@@ -56,7 +57,7 @@ pub(crate) fn take_own(settings: &Settings, tables: &mut Tables) -> Vec<String> 
             (table.to_lowercase(), table.rsplit('.').next().unwrap_or_default().to_lowercase());
         written.iter().any(|word| *word == name || *word == alone)
     };
-    // Some write their heartbeats into the outbox.
+    // Keep the tables if none would remain: some connectors write their heartbeats to the outbox.
     if tables.names.iter().all(is_own) {
         return Vec::new();
     }
@@ -64,7 +65,7 @@ pub(crate) fn take_own(settings: &Settings, tables: &mut Tables) -> Vec<String> 
     tables.names.extract_if(.., |table| is_own(table)).collect()
 }
 
-/// `public\.(a|b)` is two names.
+/// Expands a simple alternation, so that `public\.(a|b)` yields two names.
 fn alternatives(pattern: &str) -> Vec<String> {
     let plain = pattern.replace("\\.", ".").replace("[.]", ".");
     let plain = plain.trim_start_matches('^').trim_end_matches('$');
@@ -79,10 +80,8 @@ fn alternatives(pattern: &str) -> Vec<String> {
 
 pub(crate) const UNKNOWN: &str = "could not determine the outbox table from table.include.list; in a copy of the file, replace the pattern with schema.table";
 
-/// The tables that the connector's expressions mean, and that have the columns of its events.
-///
-/// # Errors
-/// When there are none; it says how to name them instead.
+/// Returns the tables that match the connector's patterns and have the event id and payload
+/// columns. Fails if there are none.
 pub(crate) fn find(settings: &Settings, all: &[Captured]) -> Result<Tables, String> {
     let rule = Rule::of(settings);
     let events = [("id", "id"), ("payload", "payload")].map(|(field, default)| {
@@ -104,7 +103,8 @@ pub(crate) fn find(settings: &Settings, all: &[Captured]) -> Result<Tables, Stri
     })
 }
 
-/// An expression also means tables that are still to come; the worker publishes those that it names.
+/// Reports that a pattern also matches future tables, whereas the worker publishes only the tables
+/// that it is configured with.
 pub(crate) fn later(ledger: &mut Ledger) {
     const LIST: &str = "table.include.list";
     let Some(list) = ledger.left.get(LIST).filter(|_| named(&ledger.left).is_none()).cloned() else { return };
@@ -130,7 +130,7 @@ pub(crate) fn excluded(ledger: &mut Ledger) {
     }
 }
 
-/// Whether the schema is a name, and only the table an expression.
+/// Returns whether the schema part of `pattern` is a literal name.
 fn names_schema(pattern: &str) -> bool {
     let pattern = pattern.trim_start_matches(['^', '(']);
     let end =
@@ -140,11 +140,12 @@ fn names_schema(pattern: &str) -> bool {
     !schema.is_empty() && rest.is_some_and(|rest| !rest.starts_with(['*', '+', '?', '{']))
 }
 
-/// Whole names, in any case (`io.debezium.relational.RelationalTableFilters`).
+/// The connector's schema and table include and exclude lists. They match whole names, ignoring
+/// case (`io.debezium.relational.RelationalTableFilters`).
 struct Rule {
     schemas: Vec<(Regex, bool)>,
     tables: Vec<(Regex, bool)>,
-    /// Something has to be included.
+    /// Whether there is an include list for schemas and for tables, respectively.
     only: [bool; 2],
 }
 

@@ -1,4 +1,5 @@
-//! The transforms beside the outbox event router, and the predicates that say which records each one gets.
+//! Translates the transforms other than the outbox event router, and evaluates the predicates that
+//! select their records.
 
 use regex::Regex;
 
@@ -11,24 +12,23 @@ use crate::output::visible;
 
 pub(crate) const ROUTER: &str = "io.debezium.transforms.outbox.EventRouter";
 
-/// The transforms in their order, by the beginning of the names of their settings.
+/// The connector's transforms in order, each identified by the prefix of its settings.
 pub(crate) struct Chain {
     before: Vec<String>,
     pub router: String,
     after: Vec<String>,
 }
 
-/// Which events of the outbox a transform gets.
+/// The outbox events that a transform's predicate selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Gets {
     All,
     None,
-    /// Some, or nobody knows.
+    /// The predicate selects only some events, or cannot be evaluated in advance.
     Some,
 }
 
-/// # Errors
-/// When there is no outbox event router among them.
+/// Splits the connector's transforms at the outbox event router. Fails if there is no router.
 pub(crate) fn find(ledger: &mut Ledger) -> Result<Chain, String> {
     let names = ledger.left.remove("transforms").unwrap_or_default();
     let mut transforms: Vec<String> = listed(&names).map(|name| format!("transforms.{name}.")).collect();
@@ -42,8 +42,8 @@ pub(crate) fn find(ledger: &mut Ledger) -> Result<Chain, String> {
     Ok(Chain { before: transforms, router, after })
 }
 
-/// Says what becomes of the others, and whether the router gets all events. `sources`: the topics that Debezium
-/// would publish the tables' changes to.
+/// Translates the other transforms, and reports whether the router receives all events. `sources`
+/// are the topics to which Debezium would publish the tables' change events.
 pub(crate) fn read(
     ledger: &mut Ledger,
     chain: &Chain,
@@ -76,7 +76,8 @@ pub(crate) fn read(
     }
 }
 
-/// Whether a transform gets the changes that Debezium would publish to this topic; `None`: nobody knows.
+/// Returns whether transform `name` applies to the change events for `topic`, or `None` if that
+/// cannot be determined.
 pub(crate) fn gets_all(settings: &Settings, name: &str, topic: &str) -> Option<bool> {
     let mut ledger = Ledger::new(settings.clone());
     let predicates = ledger.take("predicates");
@@ -99,7 +100,7 @@ fn gets(ledger: &mut Ledger, predicates: &Settings, prefix: &str, topics: Option
 
 fn picked(kind: &str, pattern: Option<&str>, topics: Option<&[String]>, negated: bool) -> Gets {
     let picks = match kind.rsplit('.').next().unwrap_or_default() {
-        // The router drops deletes, and what follows them.
+        // The router drops deletes and the tombstones that follow them.
         "RecordIsTombstone" if topics.is_some() => Some(false),
         "TopicNameMatches" => {
             let whole = pattern.and_then(|pattern| Regex::new(&format!("^(?:{pattern})$")).ok());
@@ -157,7 +158,7 @@ fn transform(ledger: &mut Ledger, prefix: &str, gets: Gets, before: bool, forms:
         ("RegexRouter" | "TimestampRouter" | "ByLogicalTableRouter", _) if before => {
             ledger.note(setting, "not needed: the outbox event router chooses the topic");
         }
-        // They know changes of rows, and leave events as they are.
+        // This transform unwraps change events and leaves outbox events unchanged.
         ("ExtractNewRecordState", _) if !before => {
             ledger.note(setting, "not needed: it does not change events")
         }
@@ -171,16 +172,17 @@ fn transform(ledger: &mut Ledger, prefix: &str, gets: Gets, before: bool, forms:
     }
 }
 
-/// Whether there is a schema in the part that the transform is for.
+/// Returns whether the part of the record that the transform applies to (key or value) has a
+/// schema.
 fn has_schema(class: &str, forms: Forms) -> bool {
     let form = if class.ends_with("$Key") { forms.key } else { forms.value };
     form == Form::Json { schema: true }
 }
 
-/// The bytes of a literal: Connect reads numbers and the like out of it (`Values.parseString`), and prints them anew.
-/// `None`: nobody here knows how.
+/// Returns the header value that Connect writes for a literal, which it parses
+/// (`Values.parseString`) and formats again. Returns `None` if the result cannot be predicted.
 fn constant(literal: &str, form: Form) -> Option<String> {
-    // Connect makes a date of it, which only `SimpleHeaderConverter` prints so.
+    // Connect parses this as a date, and only `SimpleHeaderConverter` formats a date the same way.
     let is_date = literal.len() == 10
         && literal
             .char_indices()
@@ -210,8 +212,9 @@ fn constant(literal: &str, form: Form) -> Option<String> {
     })
 }
 
-/// As `java.math.BigDecimal` and then the smallest type that holds it. `None`: no number; inside: none that is sure to
-/// be printed alike.
+/// Parses a number as `java.math.BigDecimal` does, and returns the smallest Connect type that holds
+/// it and its formatted text. Returns `None` if `text` is not a number, and `Some(None)` if Java
+/// might format it differently.
 fn number(text: &str) -> Option<Option<(&'static str, String)>> {
     text.parse::<f64>().ok().filter(|number| number.is_finite() && !text.ends_with('.'))?;
     let plain = text.trim_start_matches('+');
@@ -230,7 +233,7 @@ fn number(text: &str) -> Option<Option<(&'static str, String)>> {
         return Some(Some((kind, whole.to_string())));
     }
     let float = plain.parse::<f32>().ok()?;
-    // Beyond these Java writes an exponent (`Float.toString`).
+    // Outside this range Java uses an exponent (`Float.toString`).
     Some((1e-3..1e7).contains(&float.abs()).then(|| ("float", format!("{float:?}"))))
 }
 

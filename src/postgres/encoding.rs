@@ -1,10 +1,11 @@
-//! Databases that do not store UTF-8.
+//! Supports databases whose encoding is not UTF-8.
 //!
-//! The server turns all that it sends into UTF-8, and ends the stream at a text that has no such form: a byte
-//! of WIN1252 without a character, or anything that is no UTF-8 where the database has no encoding
-//! (SQL_ASCII). The same text would end the next stream, too. With `client_encoding = SQL_ASCII` the server sends what it
-//! has (PostgreSQL manual, "Character Set Support"); then each text is turned here, by the server's own conversion, and
-//! the event that has none is the only one that is in the way.
+//! The server normally converts its output to UTF-8, and ends the stream at a value that it cannot
+//! convert: an unassigned byte in WIN1252, or invalid UTF-8 in an SQL_ASCII database. The same
+//! value would end every later stream too. With `client_encoding = SQL_ASCII` the server sends the
+//! stored bytes (PostgreSQL manual, "Character Set Support"). This module then converts each value
+//! separately, with the server's own conversion, so that only the event with the bad value is
+//! unpublishable.
 
 use bytes::Bytes;
 
@@ -14,27 +15,28 @@ use crate::error::{Error, Result};
 use crate::postgres::replication::Session;
 use crate::postgres::{self, Sql, sql_error};
 
-/// `character_not_in_repertoire`, `untranslatable_character`.
+/// The SQLSTATEs `character_not_in_repertoire` and `untranslatable_character`.
 const NO_SUCH_CHARACTER: [&str; 2] = ["22021", "22P05"];
 
-/// The same for what a transaction reads.
+/// A statement that turns off encoding conversion for the current transaction, unless the database
+/// uses UTF-8.
 pub(crate) const AS_STORED_SQL: &str = "SELECT set_config('client_encoding', 'SQL_ASCII', true)
                                  WHERE current_setting('server_encoding') <> 'UTF8'";
 
-/// Whether the server could not turn a text into UTF-8.
+/// Returns whether the server failed to convert a value to UTF-8.
 pub(crate) fn is_untranslatable(error: &Error) -> bool {
     error.sqlstate().is_some_and(|code| NO_SUCH_CHARACTER.contains(&code))
 }
 
-/// Turns what the server sends as it is stored into UTF-8.
+/// Converts values from the database encoding to UTF-8.
 pub(crate) struct Encoding {
     name: String,
-    /// Asked for each text that is not plain ASCII.
+    /// The session that converts each value that is not plain ASCII.
     sql: Sql,
 }
 
 impl Encoding {
-    /// `None` where the database stores UTF-8.
+    /// Connects and returns a converter, or `None` if the database uses UTF-8.
     pub(crate) async fn of(settings: &Postgres) -> Result<Option<Self>> {
         let sql = postgres::connect(settings).await?;
         let row = sql.client.query_one("SELECT current_setting('server_encoding')", &[]).await;
@@ -46,7 +48,7 @@ impl Encoding {
         &self.name
     }
 
-    /// Lets a session send what is stored, from its next command on.
+    /// Turns off encoding conversion for a replication session, from its next command on.
     pub(crate) async fn as_stored(session: &mut Session) -> Result<()> {
         session
             .query("could not set client_encoding to SQL_ASCII", "SET client_encoding = 'SQL_ASCII'")
@@ -54,12 +56,10 @@ impl Encoding {
             .map(drop)
     }
 
-    /// A pgoutput message with its texts in UTF-8; one that has no such form is none afterwards, either.
-    ///
-    /// # Errors
-    /// When the server does not answer.
+    /// Converts the text values of a pgoutput message to UTF-8. A value that cannot be converted
+    /// remains invalid UTF-8.
     pub(crate) async fn utf8(&self, message: Bytes) -> Result<Bytes> {
-        // What is wrong with it is told when it is decoded.
+        // The decoder reports a malformed message later.
         let found = texts(&message).unwrap_or_default();
         if found.is_empty() {
             return Ok(message);
@@ -69,7 +69,7 @@ impl Encoding {
             let stored = &message[text.range()];
             let new = match self.text(stored).await? {
                 Some(new) => new.into_bytes(),
-                // The columns of a table are known by their names, which must be text.
+                // Columns are matched by name, so names must be valid UTF-8.
                 None if matches!(text, Text::Name(_)) => {
                     String::from_utf8_lossy(stored).into_owned().into_bytes()
                 }
@@ -80,13 +80,11 @@ impl Encoding {
         Ok(replace(&message, &turned).into())
     }
 
-    /// `None` where it has no form in UTF-8.
-    ///
-    /// # Errors
-    /// When the server does not answer.
+    /// Converts one value to UTF-8, or returns `None` if it has no UTF-8 equivalent.
     pub(crate) async fn text(&self, stored: &[u8]) -> Result<Option<String>> {
         if self.name == "SQL_ASCII" {
-            // Bytes without an encoding: the server, too, takes them for what the client wants.
+            // SQL_ASCII declares no encoding. Like the server, assume that the bytes are in the
+            // client's encoding.
             return Ok(std::str::from_utf8(stored).ok().map(str::to_owned));
         }
         let convert = "SELECT convert_from($1, $2)";

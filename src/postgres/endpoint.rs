@@ -1,4 +1,4 @@
-//! Where the servers are, and the settings of each session there.
+//! The configured PostgreSQL hosts, and the settings that each session starts with.
 
 use tokio_postgres::config::Host;
 use tokio_postgres::error::SqlState;
@@ -6,40 +6,43 @@ use tokio_postgres::error::SqlState;
 use crate::config::{Postgres, TlsMode};
 use crate::error::Error;
 
-/// Settings of every session, so that no role, database or server makes another text of a value, or ends the session
-/// half way. They come last: who writes some of them into the URL does not undo them.
+/// Settings for every session, so that no role, database or server default changes the text output
+/// of values or ends the session early. They follow the options in the URL and so override them.
 ///
-/// `transaction_timeout` is missing: before version 17 the server refuses whoever names it (see [`AFTER_LOGIN`]). So is
-/// `lc_monetary`: it says how many decimals an amount has, and belongs to the data (PostgreSQL manual, "Monetary Types").
+/// `transaction_timeout` is omitted because servers before version 17 reject it (see
+/// [`AFTER_LOGIN`]). `lc_monetary` is omitted because it determines an amount's decimals and so
+/// belongs to the data (PostgreSQL manual, "Monetary Types").
 const PINNED_OPTIONS: &str = "-c DateStyle=ISO,MDY -c TimeZone=UTC -c IntervalStyle=postgres \
      -c extra_float_digits=1 -c bytea_output=hex -c standard_conforming_strings=on -c quote_all_identifiers=off \
      -c client_min_messages=warning -c default_transaction_isolation=read\\ committed \
      -c statement_timeout=0 -c lock_timeout=0 -c idle_in_transaction_session_timeout=0 -c idle_session_timeout=0 \
-     -c tcp_user_timeout=0"; // with Kafka away we read nothing for long (tcp(7): it counts a window of zero, too)
+     -c tcp_user_timeout=0"; // the worker stops reading during a Kafka outage, and a zero window counts toward this timeout (tcp(7))
 
-/// For SQL sessions: the position must move while `default_transaction_read_only` is on (some
-/// services turn it on when the disk fills), and must not wait for a standby that is ourselves. A policy
-/// that hides rows from us is an error: what is not seen would count as delivered.
+/// Additional settings for SQL sessions. Position writes must succeed while
+/// `default_transaction_read_only` is on (some services turn it on when the disk fills), and must
+/// not wait for a synchronous standby that is the worker itself. A row security policy must raise
+/// an error, because hidden rows would count as published.
 const SQL_OPTIONS: &str = "-c default_transaction_read_only=off -c synchronous_commit=local -c statement_timeout=30s \
      -c lock_timeout=20s -c idle_in_transaction_session_timeout=60s -c search_path=pg_catalog \
      -c row_security=off";
 
-/// For walsenders: PostgreSQL's own default, by which `reg...` columns name what they stand for; and LOG messages,
-/// which announce a slot's consistent point.
+/// Additional settings for walsenders: PostgreSQL's default `search_path`, which determines the
+/// output of `reg...` columns, and LOG messages, which report a slot's consistent point.
 const STREAM_OPTIONS: &str = "-c search_path=\"$user\",public -c client_min_messages=log";
 
-/// The first statement of every session sets what could not be named before. The walsender runs each transaction that
-/// it decodes, also those of other tables, inside one of its own, which `transaction_timeout` would end.
+/// The first statement of every session, which turns off `transaction_timeout` on servers that have
+/// it. The walsender decodes each transaction, including those on other tables, inside a
+/// transaction of its own, which that timeout would abort.
 pub(crate) const AFTER_LOGIN: &str =
     "SELECT set_config(name, '0', false) FROM pg_settings WHERE name = 'transaction_timeout'";
 
-/// The start-up options of a SQL session, or of a walsender.
+/// Returns the startup options for an SQL session or a walsender.
 pub(crate) fn options(settings: &Postgres, walsender: bool) -> String {
     let given = settings.url.get_options().unwrap_or_default();
     format!("{given} {PINNED_OPTIONS} {}", if walsender { STREAM_OPTIONS } else { SQL_OPTIONS })
 }
 
-/// One of the configured hosts.
+/// One of the configured PostgreSQL hosts, with its port.
 #[derive(Debug, Clone)]
 pub(crate) struct Endpoint {
     pub host: Host,
@@ -60,7 +63,7 @@ impl Endpoint {
         }
     }
 
-    /// Off this machine, TLS is verified unless the operator says otherwise.
+    /// Returns the TLS mode for this host. The default for a remote host is verify-full.
     pub(crate) fn tls_mode(&self, settings: &Postgres) -> TlsMode {
         match settings.tls.mode {
             _ if matches!(self.host, Host::Unix(_)) => TlsMode::Disable,
@@ -81,7 +84,7 @@ impl std::fmt::Display for Endpoint {
     }
 }
 
-/// The configured hosts, in their order.
+/// Returns the configured hosts in order.
 pub(crate) fn endpoints(settings: &Postgres) -> Vec<Endpoint> {
     let ports = settings.url.get_ports();
     let hosts = settings.url.get_hosts().iter().enumerate();
@@ -97,7 +100,8 @@ pub(crate) fn endpoints(settings: &Postgres) -> Vec<Endpoint> {
         .collect()
 }
 
-/// The server's rules may let somebody in only without TLS. libpq then tries that, too (`sslmode=prefer`).
+/// Returns whether to retry a rejected login without TLS. `pg_hba.conf` might allow only
+/// unencrypted connections, and libpq retries likewise with `sslmode=prefer`.
 pub(crate) fn plain_is_left(mode: TlsMode, e: &Error) -> bool {
     mode == TlsMode::Prefer && e.sqlstate() == Some(SqlState::INVALID_AUTHORIZATION_SPECIFICATION.code())
 }

@@ -1,4 +1,4 @@
-//! What a server's error means for the operator.
+//! Classifies PostgreSQL errors as configuration errors or transient errors.
 
 use tokio_postgres::error::SqlState;
 
@@ -6,12 +6,13 @@ use crate::core::Diagnostic;
 use crate::core::quote;
 use crate::error::{Error, Kind};
 
-/// What follows from an error of the log-in.
+/// Classifies an error that the server returned during login.
 pub(crate) fn login_kind(code: &str, message: &str) -> Kind {
     match code {
         // feature_not_supported (the protocol's version), invalid_parameter_value (in the URL's options)
         "0A000" | "22023" => Kind::Mistake,
-        // protocol_violation. PgBouncer calls every refusal so; some of them pass (`disconnect_client` in its source).
+        // protocol_violation. PgBouncer uses this code for every rejection, including transient
+        // ones (`disconnect_client` in its source).
         "08P01" if POOLER_WAITS.iter().any(|text| message.contains(text)) => Kind::Wait,
         "08P01" => Kind::Mistake,
         code => sqlstate_kind(code),
@@ -30,11 +31,11 @@ const POOLER_WAITS: [&str; 9] = [
     "resources",
 ];
 
-/// Turns a tokio-postgres error into ours, by its SQLSTATE.
+/// Converts a tokio-postgres error, classifying it by SQLSTATE. `what` becomes the primary message.
 pub(crate) fn sql_error(what: &str, e: tokio_postgres::Error) -> Error {
     let kind = match e.code() {
         Some(code) => sqlstate_kind(code.code()),
-        // An authentication method that this client refuses, or no password.
+        // The client does not support the authentication method, or no password is configured.
         None if ["authentication error", "invalid configuration"]
             .iter()
             .any(|t| e.to_string().contains(t)) =>
@@ -67,7 +68,7 @@ pub(crate) fn server_text(message: &str) -> String {
     quote::text(&message.lines().map(str::trim).collect::<Vec<_>>().join("; ")).into_owned()
 }
 
-/// What follows from a SQLSTATE (PostgreSQL manual, appendix A).
+/// Classifies a SQLSTATE (PostgreSQL manual, appendix A).
 pub(crate) fn sqlstate_kind(code: &str) -> Kind {
     match code {
         // invalid_authorization, invalid_password, invalid_catalog_name, insufficient_privilege,

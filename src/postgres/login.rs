@@ -1,4 +1,4 @@
-//! What follows from a rejected login, for SQL sessions and replication sessions alike.
+//! Limits retries after a rejected login, for both SQL sessions and replication sessions.
 //!
 //! The worker opens sessions from several tasks, each on its own schedule. Servers and directories lock a role out after too
 //! many failed logins, so the limit on retries is here, where all of those tasks share it.

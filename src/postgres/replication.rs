@@ -1,9 +1,11 @@
-//! The replication session: connect, authenticate, ask, stream.
+//! The replication session: it connects, authenticates, runs replication commands and starts
+//! streaming.
 //!
-//! One task owns the socket, reads and writes. The session stands on the protocol layer of
-//! `pgwire-replication` and on `postgres-protocol`, not on a client library: NOTICEs and SQLSTATEs
-//! must be seen (PostgreSQL 18 announces skipped rows in a WARNING only), the socket needs
-//! time-outs, and every status update says explicitly what is written, flushed and applied.
+//! One task owns the socket and both reads and writes. The session is built on the protocol layer
+//! of `pgwire-replication` and on `postgres-protocol` rather than on a client library, for three
+//! reasons: it must see NOTICEs and SQLSTATEs (PostgreSQL 18 reports skipped rows only in a
+//! WARNING), the socket needs timeouts, and every status update must set the written, flushed and
+//! applied LSNs explicitly.
 
 mod messages;
 mod notices;
@@ -34,7 +36,7 @@ use crate::postgres::{AFTER_LOGIN, APPLICATION_NAME, Endpoint, login_kind, optio
 pub(crate) use stream::{Preamble, Stream};
 pub use stream::{Received, take};
 
-/// How far a login has come.
+/// The progress of authentication.
 enum Login {
     /// The server has not begun a SCRAM exchange.
     Started,
@@ -50,16 +52,13 @@ pub(crate) struct Session {
     buffer: BytesMut,
     endpoint: Endpoint,
     connect_timeout: Duration,
-    /// Process id of the walsender.
+    /// The process id of the walsender.
     pub backend_pid: i32,
 }
 
 impl Session {
-    /// Opens a walsender session in the database of the URL, on the host that the SQL session
-    /// found to be the primary.
-    ///
-    /// # Errors
-    /// By SQLSTATE a mistake or a wait.
+    /// Opens a walsender session to the configured database. `endpoint` is the host that the SQL
+    /// session found to be the primary.
     pub(crate) async fn connect(settings: &Postgres, endpoint: &Endpoint) -> Result<Self> {
         login::attempt(
             settings,
@@ -151,7 +150,8 @@ impl Session {
             || Error::mistake(format!("PostgreSQL at {endpoint} requires a password, but none is configured"));
         let broken = |e| Error::wait(format!("SCRAM authentication with PostgreSQL at {endpoint} failed")).because(e);
         let authentication = |e| Error::mistake(format!("SCRAM authentication with PostgreSQL at {endpoint} failed")).because(e);
-        // As in libpq (`check_expected_areq` in `fe-auth.c`), no other method gets an answer then.
+        // With channel_binding=require, send no response to any other method, as in libpq
+        // (`check_expected_areq` in `fe-auth.c`).
         let bound = settings.url.get_channel_binding() == tokio_postgres::config::ChannelBinding::Require;
         let unbound = |what: &str| {
             Error::mistake(format!("channel_binding=require, but PostgreSQL at {endpoint} {what}"))
@@ -216,7 +216,7 @@ impl Session {
                 let next = state.message().to_vec();
                 self.write(|out| frontend::sasl_response(&next, out)).await
             }
-            // Proves that the server knows the password, too.
+            // This message proves that the server knows the password too.
             auth::SASL_FINAL => {
                 let Login::Scram(state) = login else { return Err(self.broken("a SASL message arrived out of order")) };
                 state.finish(data).map_err(broken)?;
@@ -229,10 +229,9 @@ impl Session {
         }
     }
 
-    /// Runs one replication command or simple query and gives its rows.
-    ///
-    /// # Errors
-    /// By SQLSTATE; `what` says for whom.
+    /// Runs one replication command or simple query and returns its rows. If the server reports an
+    /// error, the message is "PostgreSQL at HOST {what}", so `what` should be a phrase such as
+    /// "could not drop the slot".
     pub(crate) async fn query(&mut self, what: &str, command: &str) -> Result<Vec<Row>> {
         self.write(|out| frontend::query(command, out)).await?;
         let mut rows = Vec::new();
@@ -240,7 +239,7 @@ impl Session {
         loop {
             let (tag, body) = match self.message().await {
                 Ok(message) => message,
-                Err(lost) => return Err(error.unwrap_or(lost)), // a FATAL is the last message
+                Err(lost) => return Err(error.unwrap_or(lost)), // the server closes the connection after a FATAL error
             };
             match tag {
                 b'D' => rows.push(data_row(&body).ok_or_else(|| self.broken("it sent a malformed data row"))?),
@@ -251,8 +250,7 @@ impl Session {
         }
     }
 
-    /// # Errors
-    /// When the server does not answer as the manual says ("Streaming Replication Protocol").
+    /// Runs `IDENTIFY_SYSTEM` (PostgreSQL manual, "Streaming Replication Protocol").
     pub(crate) async fn identify_system(&mut self) -> Result<System> {
         let rows = self.bounded("IDENTIFY_SYSTEM", "IDENTIFY_SYSTEM").await?;
         let field = |i: usize| rows.first().and_then(|row| row.get(i)).cloned().flatten();
@@ -266,13 +264,11 @@ impl Session {
         system().ok_or_else(|| self.broken("it sent an unexpected response to IDENTIFY_SYSTEM"))
     }
 
-    /// The history file of a timeline: (timeline, LSN at which it was left), oldest first.
-    ///
-    /// # Errors
-    /// When the server does not have the file.
+    /// Reads a timeline's history file as (ancestor timeline, LSN at which it ended), oldest first.
+    /// Fails if the server lacks the file.
     pub(crate) async fn timeline_history(&mut self, timeline: u32) -> Result<Vec<(u32, Lsn)>> {
         if timeline == 1 {
-            return Ok(Vec::new()); // the first has no history file
+            return Ok(Vec::new()); // timeline 1 has no history file
         }
         let rows = self.bounded("TIMELINE_HISTORY", &format!("TIMELINE_HISTORY {timeline}")).await?;
         let content = rows.into_iter().next().and_then(|mut row| row.pop().flatten()).unwrap_or_default();
@@ -283,10 +279,7 @@ impl Session {
         Ok(content.lines().filter_map(line).collect())
     }
 
-    /// `wal_sender_timeout` of this session; `None` when it is off.
-    ///
-    /// # Errors
-    /// When the server does not answer.
+    /// Returns this session's `wal_sender_timeout`, or `None` if it is disabled.
     pub(crate) async fn wal_sender_timeout(&mut self) -> Result<Option<Duration>> {
         let sql = "SELECT setting FROM pg_settings WHERE name = 'wal_sender_timeout'"; // milliseconds
         let rows = self.bounded("the query for wal_sender_timeout", sql).await?;
@@ -301,11 +294,10 @@ impl Session {
             .map_err(|_| Error::wait(format!("PostgreSQL did not respond to {what} in time")))?
     }
 
-    /// `START_REPLICATION` of a pgoutput slot, text format, protocol version 1: only committed
-    /// transactions come, one after the other.
+    /// Starts streaming from a pgoutput slot in text format. Protocol version 1 sends only
+    /// committed transactions, one at a time.
     ///
-    /// # Errors
-    /// By SQLSTATE; 55006 (another worker streams) is a wait.
+    /// SQLSTATE 55006 (another worker is using the slot) is a transient error.
     pub(crate) async fn start(mut self, slot: &str, publication: &str, from: Lsn) -> Result<Stream> {
         let command = format!(
             "START_REPLICATION SLOT {} LOGICAL {from} (proto_version '1', publication_names {})",
@@ -348,7 +340,7 @@ impl Session {
         }
     }
 
-    /// An ErrorResponse as an error of ours.
+    /// Converts an ErrorResponse message to an [`Error`].
     fn refused(&self, what: &str, body: &[u8]) -> Error {
         server_error(&format!("PostgreSQL at {} {what}", self.endpoint), body)
     }
@@ -358,7 +350,8 @@ impl Session {
     }
 }
 
-/// Replication commands know only the quote that is doubled, and no `E'...'` (`repl_scanner.l`).
+/// Quotes a string for a replication command, whose grammar has doubled quotes but no `E'...'`
+/// syntax (`repl_scanner.l`).
 fn option_value(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }

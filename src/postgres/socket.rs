@@ -1,15 +1,16 @@
-//! The socket under a replication session, and the way it is read.
+//! The socket of a replication session, and its read strategy.
 //!
-//! The walsender makes one `send` for each message. While our receive window is open each of them
-//! becomes a segment and often a wake-up of its own; while the window is shut they gather in the
-//! server's send queue and leave in segments of 64 KiB. So a reader that is behind lets the window
-//! shut: a small fixed receive buffer, reads of 32 KiB, and a short sleep until the kernel's queue
-//! has stopped growing. That more than doubles what the *server* can do. When caught up (the session
-//! knows by how much WAL is left) there is nothing to gather, and every byte is read at once.
+//! The walsender calls `send` once per message. While the TCP receive window is open, each message
+//! becomes its own segment and often its own wake-up. While the window is closed, messages
+//! accumulate in the server's send queue and leave in 64 KiB segments. A lagging reader therefore
+//! lets the window close: it uses a small fixed receive buffer, reads 32 KiB at a time, and sleeps
+//! briefly until the kernel's queue stops growing. That more than doubles the *server's*
+//! throughput. Once the remaining WAL shows that the session has caught up, every byte is read
+//! immediately.
 //!
-//! A Unix socket has no window. It holds some 160 messages, a millisecond's worth, and wakes us for each, on the
-//! processor that the server needs. There a reader that is behind naps for less than that, and looks for more
-//! while it is busy with what it has.
+//! A Unix socket has no window. It holds about 160 messages, a millisecond's worth, and wakes the
+//! reader for each one on the CPU that the server needs. There a lagging reader sleeps for less
+//! than a millisecond, and also reads while it processes earlier messages.
 
 use std::io;
 use std::net::SocketAddr;
@@ -28,35 +29,40 @@ use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 use crate::postgres::{Endpoint, tls};
 
-/// More at once would open the window, and the server would pay for each message again.
+/// The size of one read. A larger read would open the TCP window, and the server would again send a
+/// segment per message.
 const READ_BYTES: usize = 32 << 10;
-/// A queue that stops growing below this has not shut the window: the server is the slower one.
+/// If the receive queue stops growing below this size, the TCP window is not closed: the server is
+/// the bottleneck.
 const SHUT_MIN_BYTES: usize = 16 << 10;
-/// Enough to read, whatever the kernel would still take.
+/// A receive queue of this size is read without further delay, even if the kernel would accept
+/// more.
 const SHUT_MAX_BYTES: usize = 512 << 10;
 const NAP: Duration = Duration::from_millis(1);
 const UNIX_NAP: Duration = Duration::from_micros(400);
 const RECEIVE_BUFFER_BYTES: usize = 128 << 10;
-/// A small receive buffer on a longer path would hold up the server.
+/// From this round-trip time on, a small receive buffer would limit throughput, so the system
+/// default is used.
 const LONG_ROUND_TRIP: Duration = Duration::from_millis(3);
-/// How long another protocol's greeting may take to be complete, and all that is asked to find it out.
+/// The time to wait for the rest of a non-PostgreSQL server's greeting. `PROBE_TIMEOUT` limits the
+/// whole probe.
 const GREETING_WITHIN: Duration = Duration::from_millis(200);
 const ASKING_WITHIN: Duration = Duration::from_secs(2);
 
 pub(crate) struct Socket {
     transport: Transport,
-    /// Bytes read since the kernel's queue was last looked at.
+    /// The bytes read since the size of the kernel's receive queue was last checked.
     unlooked_bytes: usize,
-    /// A queue of this length means that the window is shut.
+    /// The receive queue size at which the TCP window is assumed to be closed.
     shut_bytes: usize,
     nap: Option<Nap>,
     pub reads: Reads,
 }
 
-/// A pause in which bytes gather.
+/// A short pause before a read, during which bytes accumulate in the kernel.
 struct Nap {
     until: Instant,
-    /// At its beginning.
+    /// The size of the receive queue when the pause began.
     queued_bytes: usize,
 }
 
@@ -66,7 +72,7 @@ impl Nap {
     }
 }
 
-/// How often was read, and how often after a pause in which bytes gathered.
+/// Counts all socket reads, and those that followed a coalescing delay.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Reads {
     pub all: u64,
@@ -80,10 +86,8 @@ enum Transport {
 }
 
 impl Socket {
-    /// Connects, and negotiates TLS as the settings ask.
-    ///
-    /// # Errors
-    /// A wait when nobody answers, a mistake when TLS is asked for and not to be had.
+    /// Connects, and negotiates TLS according to `mode`. An unreachable server is a transient
+    /// error. Required TLS that is unavailable is a configuration error.
     pub(crate) async fn open(settings: &Postgres, endpoint: &Endpoint, mode: TlsMode) -> Result<Self> {
         let unreachable = |e| Error::wait(format!("could not connect to PostgreSQL at {endpoint}")).because(e);
         let transport = match &endpoint.host {
@@ -105,7 +109,8 @@ impl Socket {
         })
     }
 
-    /// See [`tls::Stream::server_end_point`].
+    /// Returns the SCRAM channel binding data if the socket uses TLS. See
+    /// [`tls::BufferedTlsStream::server_end_point`].
     pub(crate) fn channel_binding(&self) -> Option<Vec<u8>> {
         let Transport::Tls(stream) = &self.transport else { return None };
         stream.server_end_point()
@@ -115,19 +120,19 @@ impl Socket {
         matches!(self.transport, Transport::Unix(_))
     }
 
-    /// Takes what a Unix socket holds, without waiting, so that its server can go on. What is wrong with the
-    /// connection is left to the next [`Self::fill`].
+    /// Reads the available bytes of a Unix socket without waiting, so that the server does not
+    /// block. The next [`Self::fill`] reports any connection error.
     pub(crate) fn sip(&mut self, buffer: &mut BytesMut) {
         let Transport::Unix(unix) = &self.transport else { return };
         let held = buffer.len();
         buffer.resize(held + READ_BYTES, 0);
-        // Not by tokio, which learns only between two tasks that there is something.
+        // Bypass tokio, which updates readiness only between tasks.
         let read = rustix::io::read(unix, &mut buffer[held..]).unwrap_or(0);
         buffer.truncate(held + read);
         self.reads.all += u64::from(read > 0);
     }
 
-    /// Waits for bytes and appends them; cancel-safe.
+    /// Waits for bytes and appends them to `buffer`. It is cancel-safe.
     pub(crate) async fn fill(&mut self, buffer: &mut BytesMut) -> io::Result<()> {
         buffer.reserve(READ_BYTES);
         let read = self.transport.read_buf(&mut buffer.limit(READ_BYTES)).await?;
@@ -136,17 +141,18 @@ impl Socket {
         if read == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
     }
 
-    /// The same for a reader that is behind: lets the window shut first. Cancel-safe: a nap goes on
-    /// where it was.
+    /// Works like [`Self::fill`], but first lets the TCP window close, which speeds up a lagging
+    /// reader. It is cancel-safe: an interrupted delay resumes.
     pub(crate) async fn fill_behind(&mut self, buffer: &mut BytesMut) -> io::Result<()> {
         if self.is_unix() {
             if self.transport.queued_bytes()? < SHUT_MIN_BYTES {
-                std::thread::sleep(UNIX_NAP); // tokio's clock knows whole milliseconds
+                std::thread::sleep(UNIX_NAP); // tokio's timer has millisecond resolution
                 self.reads.gathered += 1;
             }
             return self.fill(buffer).await;
         }
-        // TLS gives half of what a plain read does.
+        // Check the queue by bytes read and not at every read, because a TLS read returns half as
+        // much as a plain one.
         if self.nap.is_none() && self.unlooked_bytes >= READ_BYTES {
             self.unlooked_bytes = 0;
             let queued = self.transport.queued_bytes()?;
@@ -178,7 +184,8 @@ impl Socket {
     }
 }
 
-/// Tries each address of the name; the name is resolved anew at every connect.
+/// Connects to the first address of `name` that accepts. The name is resolved again for every
+/// connection.
 async fn connect_tcp(settings: &Postgres, name: &str, port: u16) -> io::Result<TcpStream> {
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address");
     for address in tokio::net::lookup_host((name, port)).await? {
@@ -192,7 +199,8 @@ async fn connect_tcp(settings: &Postgres, name: &str, port: u16) -> io::Result<T
 
 async fn connect_address(settings: &Postgres, address: SocketAddr) -> io::Result<TcpStream> {
     if settings.receive_buffer_bytes != Some(0) {
-        // The handshake takes one round trip; a busy machine may be late once.
+        // The TCP handshake measures one round trip. Try three times, because a busy machine can
+        // delay one attempt.
         for _ in 0..3 {
             let asked = Instant::now();
             let bytes = settings.receive_buffer_bytes.unwrap_or(RECEIVE_BUFFER_BYTES);
@@ -213,7 +221,7 @@ async fn connect_with(
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     let options = socket2::SockRef::from(&socket);
     if let Some(bytes) = receive_buffer_bytes {
-        // Before connecting: it also fixes the window scale.
+        // Set the size before connecting, because it also determines the window scale.
         options.set_recv_buffer_size(bytes)?;
     }
     options.set_tcp_nodelay(true)?;
@@ -224,7 +232,8 @@ async fn connect_with(
     socket.connect(address).await
 }
 
-/// PostgreSQL manual, "SSL Session Encryption": SSLRequest, answered by one byte.
+/// Sends an SSLRequest and returns the server's one-byte response (PostgreSQL manual, "SSL Session
+/// Encryption").
 async fn ask_for_tls(endpoint: &Endpoint, tcp: &mut TcpStream) -> Result<u8> {
     let lost = |e| Error::wait(format!("could not negotiate TLS with {endpoint}")).because(e);
     let mut request = BytesMut::new();
@@ -240,14 +249,14 @@ fn no_tls(endpoint: &Endpoint) -> Error {
     )
 }
 
-/// Why there can be no session with whoever serves this port: it is not PostgreSQL, or has no TLS. `None` where that
-/// may be otherwise in a moment.
+/// Probes the port after a failed connection. Returns a configuration error if the peer is not
+/// PostgreSQL or lacks required TLS, and `None` if the failure might be transient.
 pub(crate) async fn no_postgres(settings: &Postgres, endpoint: &Endpoint) -> Option<Error> {
     let Host::Tcp(name) = &endpoint.host else { return None };
     let asking = async {
         let mut tcp = connect_tcp(settings, name, endpoint.port).await.ok()?;
         let mut answer = vec![ask_for_tls(endpoint, &mut tcp).await.ok()?];
-        // PostgreSQL says one byte and waits, or tells an error.
+        // PostgreSQL responds with one byte and waits, or sends an error.
         let _ = timeout(GREETING_WITHIN, tcp.read_buf(&mut answer)).await;
         let needs_tls = !matches!(endpoint.tls_mode(settings), TlsMode::Disable | TlsMode::Prefer);
         match answer[..] {
@@ -294,7 +303,7 @@ async fn negotiate(
 }
 
 impl Transport {
-    /// Bytes waiting in the kernel.
+    /// Returns the number of bytes in the kernel's receive queue.
     fn queued_bytes(&self) -> io::Result<usize> {
         let queued = match self {
             Transport::Unix(unix) => rustix::io::ioctl_fionread(unix)?,

@@ -1,4 +1,4 @@
-//! SQL sessions: which host, which settings, and what a server's error means for the operator.
+//! Opens SQL sessions on the primary server.
 
 use std::time::Duration;
 
@@ -14,23 +14,23 @@ use crate::postgres::errors::login_kind;
 use crate::postgres::login::{self, SessionKind};
 use crate::postgres::{socket, sql_error, tls};
 
-/// As above: the server answers every statement within this.
+/// The `statement_timeout` of SQL sessions. It must match the value in `endpoint::SQL_OPTIONS`.
 pub(crate) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) use crate::core::start_check::WORKER_NAME as APPLICATION_NAME;
 
-/// A SQL session on the primary. When the server ends it, `closed` resolves: at a fast shutdown
-/// that comes before the walsender waits for us.
+/// An SQL session on the primary. `closed` resolves when the server ends it, which in a fast
+/// shutdown happens before the walsender waits for the worker.
 pub(crate) struct Sql {
     pub client: Client,
     pub endpoint: Endpoint,
-    /// `server_version_num`.
+    /// The server's `server_version_num`.
     pub version: i32,
     driver: tokio::task::JoinHandle<Result<(), tokio_postgres::Error>>,
 }
 
 impl Sql {
-    /// Resolves when the session has ended; cancel-safe.
+    /// Waits until the session has ended and returns the reason. It is cancel-safe.
     pub(crate) async fn closed(&mut self) -> Error {
         match (&mut self.driver).await {
             Ok(Err(e)) => sql_error("lost the SQL connection to PostgreSQL", e),
@@ -45,11 +45,10 @@ impl Drop for Sql {
     }
 }
 
-/// Connects to the first host of the list that is not in recovery.
+/// Connects to the first configured host that is not in recovery.
 ///
-/// # Errors
-/// A mistake where any host says so (wrong password, no such database), else a wait that names
-/// what each host said.
+/// The error lists the failure of each host. It is a configuration error if any of them is (a wrong
+/// password, an unknown database), and transient otherwise.
 pub(crate) async fn connect(settings: &Postgres) -> Result<Sql> {
     let mut said = Vec::new();
     for endpoint in endpoints(settings) {
@@ -68,7 +67,7 @@ pub(crate) async fn connect(settings: &Postgres) -> Result<Sql> {
     })
 }
 
-/// A session on one host, and whether that is in recovery.
+/// Connects to one host, and also returns whether it is in recovery.
 pub(crate) async fn connect_to(settings: &Postgres, endpoint: &Endpoint) -> Result<(Sql, bool)> {
     login::attempt(settings, endpoint, SessionKind::Sql, Box::pin(log_in(settings, endpoint))).await
 }
@@ -77,7 +76,8 @@ async fn log_in(settings: &Postgres, endpoint: &Endpoint) -> Result<(Sql, bool)>
     let mode = endpoint.tls_mode(settings);
     match connect_with(settings, endpoint, mode).await {
         Err(e) if plain_is_left(mode, &e) => connect_with(settings, endpoint, TlsMode::Disable).await,
-        // Something has gone wrong before a server had a word: that may not pass.
+        // The connection failed before any PostgreSQL response, so check for a permanent cause such
+        // as a wrong port.
         Err(e) if e.sqlstate().is_none() && std::error::Error::source(&e).is_some() => {
             Err(socket::no_postgres(settings, endpoint).await.unwrap_or(e))
         }
@@ -145,7 +145,8 @@ async fn connect_with(settings: &Postgres, endpoint: &Endpoint, mode: TlsMode) -
     Ok((sql, row.get(1)))
 }
 
-/// What is told who has not got a session, and whether another try may bring one.
+/// Converts a failed connection attempt to an [`Error`], classified by whether a retry might
+/// succeed.
 fn refused(settings: &Postgres, endpoint: &Endpoint, e: tokio_postgres::Error) -> Error {
     let mut what = format!("could not connect to PostgreSQL at {endpoint}");
     if let Some(db) = e.as_db_error() {
@@ -161,8 +162,9 @@ fn refused(settings: &Postgres, endpoint: &Endpoint, e: tokio_postgres::Error) -
     cause.and_then(|cause| tls::mistake(&what, cause)).unwrap_or_else(|| sql_error(&what, e))
 }
 
-/// Runs a statement whose values are written as the stream writes them. The statement itself is understood before, by
-/// the session's own path: nobody can put a function of his into it.
+/// Runs a query whose values are formatted with the walsender's `search_path`, so that they match
+/// streamed values. The query is parsed earlier with the session's own path, so that no user can
+/// inject a function into it.
 pub(crate) async fn rows_as_streamed(
     transaction: &Transaction<'_>,
     sql: &str,
@@ -171,12 +173,13 @@ pub(crate) async fn rows_as_streamed(
     let portal = transaction.bind(&statement, &[]).await?;
     write_as_streamed(transaction, true).await?;
     let rows = transaction.query_portal_raw(&portal, 0).await?;
-    // It is sent now, and runs after the last row.
+    // This statement is sent now, and runs after the last row.
     let _ = write_as_streamed(transaction, false).now_or_never();
     Ok(rows)
 }
 
-/// Turns that on for portals that are bound already, and off before the next statement is prepared.
+/// Switches `search_path` to the walsender's or back to `pg_catalog`. Turn it on only after binding
+/// portals, and off before preparing the next statement.
 pub(crate) async fn write_as_streamed(
     transaction: &Transaction<'_>,
     streamed: bool,

@@ -1,8 +1,8 @@
-//! PostgreSQL's clock counts microseconds since 2000-01-01.
+//! Converts PostgreSQL timestamps, which count microseconds since 2000-01-01.
 
 use std::time::Duration;
 
-/// Microseconds since 2000-01-01 → time.
+/// Converts microseconds since 2000-01-01 to a system time.
 pub(crate) fn system_time(postgres_micros: i64) -> std::time::SystemTime {
     const POSTGRES_EPOCH: Duration = Duration::from_secs(946_684_800);
     let epoch = std::time::UNIX_EPOCH + POSTGRES_EPOCH;
@@ -10,7 +10,7 @@ pub(crate) fn system_time(postgres_micros: i64) -> std::time::SystemTime {
     if postgres_micros >= 0 { epoch + offset } else { epoch - offset }
 }
 
-/// Time → microseconds since 2000-01-01.
+/// Converts a system time to microseconds since 2000-01-01.
 pub(crate) fn postgres_micros(at: std::time::SystemTime) -> i64 {
     let epoch = system_time(0);
     let micros = |d: Duration| i64::try_from(d.as_micros()).unwrap_or(i64::MAX);

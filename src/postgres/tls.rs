@@ -17,10 +17,11 @@ use crate::error::{Error, Result};
 
 pub(crate) use stream::{Connector, Stream, mistake};
 
-/// In place of a file: the authorities that the system trusts (`sslrootcert` in the PostgreSQL manual).
+/// The `sslrootcert` value that selects the system's trusted CAs instead of a file (PostgreSQL
+/// manual).
 const SYSTEM: &str = "system";
 
-/// Explains [`accepts_any_public_certificate`].
+/// The warning for settings that [`accepts_any_public_certificate`] detects.
 pub(crate) const ANY_PUBLIC_CERTIFICATE: &str = "the TLS mode is verify-ca without a CA file, which accepts any certificate from any of the system's CAs, whatever host it was issued for";
 pub(crate) const ANY_PUBLIC_CERTIFICATE_HINT: &str =
     "set postgres.tls_ca_file to the server's CA, or postgres.tls_mode to verify-full";
@@ -30,14 +31,12 @@ pub(crate) fn accepts_any_public_certificate(tls: &Tls) -> bool {
     tls.mode == Some(TlsMode::VerifyCa) && tls.ca_file.is_none()
 }
 
-/// Reads the certificates at each call, so that rotated ones are picked up at the next connect.
-///
-/// # Errors
-/// A mistake that names the file when one cannot be read or holds no certificate.
+/// Builds a TLS connector. It reads the certificates at each call, so that the next connection uses
+/// rotated ones. An unreadable file, or one without a certificate, is a configuration error.
 pub(crate) fn connector(tls: &Tls, mode: TlsMode) -> Result<Connector> {
     let file = tls.ca_file.as_deref().filter(|path| *path != Path::new(SYSTEM));
     if tls.ca_file.is_some() && file.is_none() && mode != TlsMode::VerifyFull {
-        // Anybody may have a certificate of theirs, for a name of his own.
+        // Anyone can get a certificate from a public CA for a host name that they control.
         return Err(Error::mistake(
             Diagnostic::new("sslrootcert=system requires TLS mode verify-full")
                 .with_detail("anyone can obtain a certificate from a public CA, so the host name must be verified")
@@ -57,10 +56,12 @@ pub(crate) fn connector(tls: &Tls, mode: TlsMode) -> Result<Connector> {
     Ok(Connector::new(context.build(), mode == TlsMode::VerifyFull))
 }
 
-/// Does not use `SslConnector`, which would parse the system's CA bundle at every connect.
+/// Builds the OpenSSL context. It avoids `SslConnector`, which would parse the system's CA bundle
+/// for every connection.
 fn context(authorities: Option<Vec<X509>>) -> Result<SslContextBuilder, ErrorStack> {
     let mut context = SslContext::builder(SslMethod::tls_client())?;
-    // These three hold whatever the distribution's openssl.cnf says. Level 1 is OpenSSL's own default up to 3.1.
+    // These three settings override the distribution's openssl.cnf. Level 1 is OpenSSL's own
+    // default up to 3.1.
     context.set_security_level(1);
     context.set_min_proto_version(Some(SslVersion::TLS1_2))?;
     context.set_cipher_list("ECDHE+AESGCM:ECDHE+CHACHA20")?;
@@ -92,7 +93,7 @@ fn set_identity(context: &mut SslContextBuilder, certificate: &Path, key: &Path)
     context.set_private_key(&private).map_err(bad_key)
 }
 
-/// Those in the file, or the system's.
+/// Loads the CA certificates from `file`, or from the system's store if it is `None`.
 fn authorities(file: Option<&Path>) -> Result<Vec<X509>> {
     if let Some(path) = file {
         return certificates(path);

@@ -1,4 +1,4 @@
-//! What was changed since publication and tables were accepted.
+//! Detects changes to the publication and its tables since their definition was accepted.
 
 use std::collections::BTreeMap;
 
@@ -6,23 +6,24 @@ use crate::catalog::descriptor::{Descriptor, Leaf, Table};
 use crate::core::Diagnostic;
 use crate::core::quote::Command;
 
-/// What `now` differs in from what was accepted.
+/// The result of comparing the current publication definition with the accepted one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Difference {
     None,
-    /// Partitions made since: accepted, and announced.
+    /// The only change is that partitions were created. The caller accepts and reports them.
     NewLeaves(BTreeMap<String, Leaf>),
-    /// Rows may have been left out of the stream.
+    /// The definition changed in a way that might have kept rows from being streamed.
     Changed(Diagnostic),
 }
 
 impl Descriptor {
-    /// Compares what was accepted with what is there now.
+    /// Compares this accepted definition with the current one, `now`.
     pub fn difference(&self, now: &Descriptor, publication: &str) -> Difference {
         if let Some(change) =
             self.publication_change(now, publication).or_else(|| self.table_change(now, publication))
         {
-            // One that is gone is made again by what clears the refusal; the rest is for whoever changed it.
+            // The command that clears the refusal recreates a dropped publication. The operator
+            // must undo any other change.
             let meant = Descriptor { filtered: self.has_filters(), ..now.clone() };
             let fix = now.publication.as_ref().and_then(|_| meant.problem(publication)?.fix);
             return Difference::Changed(match fix {
@@ -52,7 +53,8 @@ impl Descriptor {
         if new.is_empty() { Difference::None } else { Difference::NewLeaves(new) }
     }
 
-    /// A table that is configured under the new name that it has got.
+    /// Returns a message if an accepted table has been renamed and is now configured under its new
+    /// name.
     pub fn renamed(&self, now: &Descriptor) -> Option<String> {
         let others = |descriptor: &Descriptor, other: &Descriptor| {
             let is_other = |(name, _): &(&String, &Option<Table>)| !other.tables.contains_key(*name);
@@ -125,7 +127,7 @@ impl Descriptor {
     }
 }
 
-/// Whether the publication or a table is another one of the same name.
+/// Returns whether the publication or a table was dropped and recreated, judging by their OIDs.
 pub(crate) fn is_made_anew(accepted: &Descriptor, now: &Descriptor) -> bool {
     let oids = |descriptor: &Descriptor| {
         let tables = descriptor.tables.values().map(|table| table.as_ref().map(|table| table.oid));

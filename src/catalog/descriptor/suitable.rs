@@ -1,10 +1,10 @@
-//! Whether a worker can rely on publication and tables.
+//! Checks that the publication and its tables will stream every outbox row.
 
 use crate::catalog::descriptor::{Descriptor, Table};
 use crate::core::quote;
 use crate::error::{Error, Result};
 
-/// What is wrong with a publication or its tables, and the statement that puts it right where there is one.
+/// A defect of a publication or its tables, with the SQL statement that fixes it if there is one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     pub what: String,
@@ -12,8 +12,8 @@ pub struct Problem {
 }
 
 impl Descriptor {
-    /// Why this is not a set-up the worker can rely on, on one line with what puts it right; `None` when it
-    /// is.
+    /// Returns the first problem with the publication or its tables as one line that includes the
+    /// fix, or `None` if there is no problem.
     pub fn unsuitable(&self, publication: &str) -> Option<String> {
         let Problem { what, fix } = self.problem(publication)?;
         Some(match fix {
@@ -22,7 +22,7 @@ impl Descriptor {
         })
     }
 
-    /// The first thing that keeps the worker from relying on it.
+    /// Returns the first problem that could keep outbox rows from being streamed.
     pub fn problem(&self, publication: &str) -> Option<Problem> {
         let without_fix = |what| Some(Problem { what, fix: None });
         let Some(p) = &self.publication else {
@@ -89,7 +89,8 @@ impl Descriptor {
         members.any(|member| member.filter.is_some())
     }
 
-    /// What a publication made by others sends besides what is needed.
+    /// Describes the unneeded tables or operations that a user-created publication publishes, if
+    /// any.
     pub fn excess(&self) -> Option<String> {
         let p = self.publication.as_ref()?;
         let operations = p.update || p.delete || p.truncate;
@@ -122,14 +123,15 @@ impl Table {
     }
 }
 
-/// # Errors
-/// A mistake that names a table whose rows would not come.
+/// Returns a configuration error if the rows of a configured table cannot be streamed, for example
+/// because it is unlogged.
 pub(crate) fn check_table_kinds(now: &Descriptor) -> Result<()> {
     let problem = now.tables.iter().find_map(|(name, table)| table.as_ref()?.unsuitable(name));
     problem.map_or(Ok(()), |problem| Err(Error::mistake(problem)))
 }
 
-/// A configured name in a statement that is proposed. A schema with a dot in its name would be cut there.
+/// Quotes a `schema.table` name for a suggested SQL statement. A schema name that contains a dot is
+/// split at the wrong place.
 fn quoted(name: &str) -> String {
     let (schema, table) = name.split_once('.').unwrap_or(("public", name));
     format!("{}.{}", quote::quoted_identifier(schema), quote::quoted_identifier(table))

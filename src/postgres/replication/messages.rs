@@ -1,4 +1,4 @@
-//! Messages of the server, cut off what was read.
+//! Splits the bytes received from the server into protocol messages, and parses them.
 
 use bytes::{Buf, Bytes, BytesMut};
 use pgwire_replication::protocol::messages::ErrorFields;
@@ -7,12 +7,13 @@ use crate::error::{Error, Kind, Result};
 use crate::postgres::errors::server_text;
 use crate::postgres::sqlstate_kind;
 
-/// No message of the server may be longer: PostgreSQL's own limit for one value is 1 GiB.
+/// The longest message that is accepted. PostgreSQL's own limit for one value is 1 GiB.
 const MAX_MESSAGE_BYTES: usize = 1 << 30;
 
 pub(crate) type Row = Vec<Option<String>>;
 
-/// Cuts one message off the buffer: tag, 4-byte length that counts itself, body.
+/// Removes one complete message from the buffer and returns its tag and body. On the wire, a 4-byte
+/// length that includes itself follows the tag.
 pub(crate) fn take_message(buffer: &mut BytesMut) -> Result<Option<(u8, Bytes)>> {
     let Some((header, _)) = buffer.split_first_chunk::<5>() else { return Ok(None) };
     let tag = header[0];
@@ -48,7 +49,8 @@ pub(crate) fn server_error(what: &str, body: &[u8]) -> Error {
     let code = fields.code.as_deref().unwrap_or_default();
     let detail = fields.detail.as_deref().map_or(String::new(), |d| format!(" ({d})"));
     let kind = match code {
-        // In the stream these are states of the slot, which the start check tells apart.
+        // On a replication connection these codes describe the slot's state, which the startup
+        // check diagnoses.
         "42704" | "55000" => Kind::Wait,
         code => sqlstate_kind(code),
     };

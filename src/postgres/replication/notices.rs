@@ -21,7 +21,8 @@ pub(crate) fn restart_lsn(body: &[u8]) -> Option<Lsn> {
     lsns(&detail).min()
 }
 
-/// Returns what a notice says about the consistent point (`snapbuild.c`), if anything.
+/// Parses a notice about the search for the consistent point (`snapbuild.c`). Returns `None` for
+/// any other notice.
 pub(crate) fn signal(body: &[u8], restart: Lsn) -> Option<Signal> {
     let fields = ErrorFields::parse(body);
     let at = lsns(fields.message.as_deref()?).next()?;

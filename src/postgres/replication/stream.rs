@@ -1,4 +1,4 @@
-//! The stream of a slot, and what the server is told of it.
+//! Reads the replication stream of a slot, and sends status updates to the server.
 
 use std::time::Duration;
 
@@ -15,25 +15,29 @@ use crate::core::start_check::consistent_point::Signal;
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::socket::{Reads, Socket};
 
-/// A buffer grown by a large row is given back when it is empty and larger than this.
+/// An empty buffer with more capacity than this, left over from a large row, is freed.
 const KEEP_BUFFER_BYTES: usize = 1 << 20;
-/// A reader that is behind passes so much on at a time, or what has come in this time: the producer's
-/// batches are larger, and there are fewer changes from one thread to the other.
+/// A lagging reader accumulates up to this many bytes, or for up to `COALESCE_TIME`, before it
+/// yields messages. That gives the producer larger batches and causes fewer thread switches.
 const GATHER_BYTES: usize = 1 << 20;
 const GATHER_TIME: Duration = Duration::from_millis(20);
-/// Of a Unix socket: while we are busy with what we have, its server soon waits (see [`Socket::sip`]).
+/// The accumulation limit for a Unix socket. It is lower because the server soon blocks while the
+/// worker processes a batch (see [`Socket::try_read`]).
 const GATHER_UNIX_BYTES: usize = 256 << 10;
 const SIP_MESSAGES: usize = 50;
-/// So much is read at a time, and held at most, while nothing can be published.
+/// While publishing is paused, the stream reads this much at a time, and buffers at most
+/// `PAUSED_BUFFER_BYTES_MAX`.
 const BREATH_BYTES: usize = 64 << 10;
 const HELD_BYTES_MAX: usize = 8 << 20;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A walsender session that streams.
+/// A walsender session that is streaming. Call `fill` to read bytes, then `take` until it returns
+/// `None`.
 pub(crate) struct Stream {
     socket: Socket,
     buffer: BytesMut,
-    /// The buffer is still being filled, until then.
+    /// The deadline for accumulating bytes. It is set while a `fill` is in progress or was
+    /// cancelled.
     gathering: Option<Instant>,
     taken_messages: usize,
     walsender: i32,
@@ -48,10 +52,10 @@ pub(crate) enum Preamble {
     Warning(String),
 }
 
-/// What came from the server while streaming.
+/// A message received from the server while streaming.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Received {
-    /// One pgoutput message, and where it is in the WAL (0 where it is nowhere).
+    /// One pgoutput message with its LSN, which is 0 if the server reports none.
     Wal {
         lsn: Lsn,
         data: Bytes,
@@ -60,16 +64,18 @@ pub enum Received {
         wal_end: Lsn,
         reply_requested: bool,
     },
-    /// A WARNING.
+    /// A notice of severity WARNING.
     Notice {
-        /// PostgreSQL 18: the publication was missing when rows were decoded.
+        /// Whether PostgreSQL 18 skipped rows because the publication did not exist when they were
+        /// written.
         rows_skipped: bool,
         text: String,
     },
 }
 
 impl Stream {
-    /// `buffer`: what has come behind the answer to `START_REPLICATION`.
+    /// Creates the stream. `buffer` holds the bytes already received after the response to
+    /// `START_REPLICATION`.
     pub(crate) fn new(socket: Socket, buffer: BytesMut, walsender: i32, restart: Option<Lsn>) -> Self {
         Stream { socket, buffer, gathering: None, taken_messages: 0, walsender, restart }
     }
@@ -79,16 +85,14 @@ impl Stream {
         self.walsender
     }
 
-    /// Takes the next message of the search for the consistent point out of the buffer, without waiting. A pgoutput message
-    /// stays in the buffer.
-    ///
-    /// # Errors
-    /// When the server ends the stream or breaks the protocol.
+    /// Takes the next message about the search for the consistent point from the buffer, without
+    /// waiting. A pgoutput message stays in the buffer. Fails if the server ends the stream or
+    /// violates the protocol.
     pub(crate) fn take_preamble(&mut self) -> Result<Option<Preamble>> {
         let found = |signal| Ok(Some(Preamble::Signal { signal, reply_requested: false }));
         let Some(restart) = self.restart else { return found(Signal::Silent) };
         loop {
-            // CopyData, its length, XLogData.
+            // Match a CopyData header (tag and length) followed by the XLogData tag.
             if let [b'd', _, _, _, _, b'w', ..] = self.buffer[..] {
                 return found(Signal::Decoded);
             }
@@ -109,11 +113,11 @@ impl Stream {
         }
     }
 
-    /// Waits for bytes and appends them to the buffer; cancel-safe, because partial messages stay
-    /// in the buffer. `behind`: there is more WAL to come than can be of use at once (see [`crate::postgres::socket`]).
+    /// Waits for bytes and appends them to the buffer. It is cancel-safe, because partial messages
+    /// stay in the buffer.
     ///
-    /// # Errors
-    /// When the connection is gone.
+    /// Set `behind` if the worker lags behind the WAL, so that reads are coalesced (see
+    /// [`crate::postgres::socket`]).
     pub(crate) async fn fill(&mut self, behind: bool) -> Result<()> {
         if self.buffer.is_empty() && self.buffer.capacity() > KEEP_BUFFER_BYTES {
             self.buffer = BytesMut::new();
@@ -123,13 +127,11 @@ impl Stream {
         filled.map_err(gone)
     }
 
-    /// Takes a little of what has come, although nothing of it can be published yet.
+    /// Reads a little from the socket, without waiting, while publishing is paused.
     ///
-    /// From Linux 6.17 on a full receive buffer may drop the acknowledgements that come behind the data which it
-    /// has no room for (`TcpExtBeyondWindow`). Then our status updates get stuck, and the server gives us up.
-    ///
-    /// # Errors
-    /// When the connection is gone.
+    /// From Linux 6.17 on, a full receive buffer can drop TCP acknowledgements that follow data for
+    /// which it has no space (`TcpExtBeyondWindow`). The worker's status updates would then stall,
+    /// and the server would time out the connection.
     pub(crate) async fn breathe(&mut self) -> Result<()> {
         let enough = HELD_BYTES_MAX.min(self.buffer.len() + BREATH_BYTES);
         while self.buffer.len() < enough {
@@ -143,7 +145,7 @@ impl Stream {
 
     async fn read(&mut self) -> std::io::Result<()> {
         match self.gathering {
-            Some(_) => Ok(()), // there is something to take
+            Some(_) => Ok(()), // a cancelled call has already read bytes
             None => self.socket.fill(&mut self.buffer).await,
         }
     }
@@ -155,7 +157,8 @@ impl Stream {
         let until = *self.gathering.get_or_insert_with(|| Instant::now() + GATHER_TIME);
         let enough = if self.socket.is_unix() { GATHER_UNIX_BYTES } else { GATHER_BYTES };
         while self.buffer.len() < enough {
-            // The server's last words are read before its end is told: the next `fill` finds that again.
+            // Ignore a read error here, so that the server's final messages are processed first.
+            // The next `fill` reports the error.
             if !matches!(timeout_at(until, self.socket.fill_behind(&mut self.buffer)).await, Ok(Ok(()))) {
                 break;
             }
@@ -167,10 +170,8 @@ impl Stream {
         self.socket.reads
     }
 
-    /// Takes the next complete message out of the buffer, without waiting.
-    ///
-    /// # Errors
-    /// When the server ends the stream or breaks the protocol.
+    /// Takes the next complete message from the buffer, without waiting. Fails if the server ends
+    /// the stream or violates the protocol.
     pub(crate) fn take(&mut self) -> Result<Option<Received>> {
         if self.gathering.is_some() {
             return Ok(None);
@@ -182,10 +183,8 @@ impl Stream {
         take(&mut self.buffer)
     }
 
-    /// Sends a standby status update: `flushed` is the persisted position, never more.
-    ///
-    /// # Errors
-    /// When the connection is gone or takes no bytes for ten seconds.
+    /// Sends a standby status update. `flushed` must not exceed the stored position. Fails if the
+    /// write blocks for ten seconds.
     pub(crate) async fn status(&mut self, received: Lsn, flushed: Lsn, ask_reply: bool) -> Result<()> {
         let mut out = BytesMut::with_capacity(39);
         out.put_u8(b'd');
@@ -193,20 +192,20 @@ impl Stream {
         out.put_u8(b'r');
         out.put_u64(received.max(flushed).into());
         out.put_u64(flushed.into());
-        out.put_u64(flushed.into()); // applied: the broker has it
+        out.put_u64(flushed.into()); // applied: the broker has acknowledged it
         out.put_i64(unix_to_pg_timestamp(unix_micros()));
         out.put_u8(ask_reply.into());
         self.send(&out).await
     }
 
-    /// Ends the stream in good order (CopyDone, Terminate).
+    /// Ends the stream cleanly with CopyDone and Terminate.
     pub(crate) async fn finish(mut self) {
         let mut out = BytesMut::new();
         frontend::copy_done(&mut out);
         frontend::terminate(&mut out);
         let _ = self.send(&out).await;
-        // A connection that is closed with something unread is reset, and then the server may not read the last
-        // status update.
+        // Closing a socket with unread data resets the connection, and the server might then miss
+        // the last status update.
         let ended = async {
             while self.socket.fill(&mut self.buffer).await.is_ok() {
                 self.buffer.clear();
@@ -225,10 +224,8 @@ impl Stream {
     }
 }
 
-/// Takes the next complete message of a stream off the buffer, which holds what was read so far.
-///
-/// # Errors
-/// When the server ends the stream or breaks the protocol.
+/// Takes the next complete stream message from a buffer of received bytes. Fails if the server ends
+/// the stream or violates the protocol.
 pub fn take(buffer: &mut BytesMut) -> Result<Option<Received>> {
     loop {
         let Some((tag, body)) = take_message(buffer)? else { return Ok(None) };
@@ -254,23 +251,24 @@ fn parse(tag: u8, body: Bytes) -> Result<Option<Received>> {
         b'N' if notices::is_informational(&body) => Ok(None),
         b'N' => {
             let fields = ErrorFields::parse(&body);
-            // Texts are translated, codes and the server's functions are not: object_not_in_prerequisite_state. Of a
-            // standby that is away (`synchronized_standby_slots`) the same code is told.
+            // Match on the SQLSTATE (object_not_in_prerequisite_state) and the routine, because the
+            // text is translated. The code alone is also used for an unavailable standby in
+            // `synchronized_standby_slots`.
             let rows_skipped = fields.code.as_deref() == Some("55000")
                 && fields.routine.as_deref() == Some("LoadPublications");
             Ok(Some(Received::Notice { rows_skipped, text: fields.to_error_string() }))
         }
         b'E' => {
             let error = server_error("PostgreSQL ended the replication stream", &body);
-            // undefined_object, before version 18: decoding looks the publication up as of
-            // the row, where there was none.
+            // undefined_object: before version 18, decoding fails if the publication did not exist
+            // when the row was written.
             match ErrorFields::parse(&body).code.as_deref() {
                 Some("42704") => Err(Error::refusal(Refusal::Publication, error.line())),
                 _ => Err(error),
             }
         }
         b'c' => Err(Error::wait("PostgreSQL ended the replication stream")),
-        b'S' => Ok(None), // a setting was changed by reload
+        b'S' => Ok(None), // ParameterStatus after a configuration reload
         other => {
             Err(Error::wait(format!("unexpected message {:?} in the replication stream", char::from(other))))
         }
@@ -296,7 +294,8 @@ mod tests {
     use crate::config::{Overrides, TlsMode, parse};
     use crate::postgres::Endpoint;
 
-    /// The last words come with the end, and a reader that is behind reads on after them.
+    /// The server's error arrives together with the end of the connection, and a lagging reader
+    /// keeps reading past it.
     #[tokio::test]
     async fn a_lagging_reader_receives_the_error_that_ended_the_stream() {
         let directory = std::env::temp_dir().join(format!("outbox-tailer-end-{}", std::process::id()));

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use openssl::nid::Nid;
 use openssl::x509::X509;
 
-/// The names that a certificate is for.
+/// The host names and IP addresses that a certificate was issued for.
 #[derive(Debug, Default)]
 pub(super) struct Names {
     dns: Vec<String>,
@@ -25,8 +25,9 @@ impl Names {
         names
     }
 
-    /// libpq's rules (`pgtls_verify_peer_name_matches_certificate_guts`): the common name counts where there is no
-    /// alternative name of the host's own kind.
+    /// Returns whether the certificate is valid for `host` by libpq's rules
+    /// (`pgtls_verify_peer_name_matches_certificate_guts`). The common name counts only if there is
+    /// no alternative name of the host's type (DNS name or IP address).
     pub(super) fn hold(&self, host: &str) -> bool {
         let is_host = |name: &String| matches(name, host);
         let (named, of_its_kind) = match host.parse::<IpAddr>() {
@@ -52,7 +53,8 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
     v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
-/// A leading `*` stands for one label (libpq's `wildcard_certificate_match`).
+/// Returns whether a certificate name matches `host`. A leading `*` matches one label (libpq's
+/// `wildcard_certificate_match`).
 fn matches(name: &str, host: &str) -> bool {
     let covers =
         |(_, rest): (&str, &str)| name.strip_prefix("*.").is_some_and(|name| name.eq_ignore_ascii_case(rest));

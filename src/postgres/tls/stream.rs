@@ -22,12 +22,13 @@ use crate::error::Error;
 /// `SSL_R_UNEXPECTED_EOF_WHILE_READING` (openssl/sslerr.h): OpenSSL 3 reports a closed socket as a protocol error.
 const UNEXPECTED_EOF: i32 = 294;
 
-/// Why the server's certificate was not accepted.
+/// The reason why the server's certificate was rejected.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Refused(String);
 
-/// Returns a mistake if `error` is about the certificate or the protocol, and `None` if the connection was merely lost.
+/// Returns a configuration error if `error` concerns the certificate or the TLS protocol, and
+/// `None` if the connection was merely lost.
 pub(crate) fn mistake(what: &str, error: &io::Error) -> Option<Error> {
     let cause = error.get_ref()?;
     if let Some(refused) = cause.downcast_ref::<Refused>() {
@@ -53,7 +54,8 @@ impl Connector {
         Connector { context, checks_name }
     }
 
-    /// OpenSSL verifies the chain during the handshake. As in libpq, the name is checked after it, before anything is sent.
+    /// Performs the TLS handshake, during which OpenSSL verifies the chain. As in libpq, the host
+    /// name is checked afterwards, before anything is sent.
     pub(crate) async fn handshake<S>(self, host: &str, socket: S) -> io::Result<Stream<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -112,12 +114,14 @@ impl TlsConnect<Socket> for Handshake {
     }
 }
 
-/// The buffer saves two system calls for each record; the walsender sends a record for each message.
+/// A TLS stream over a buffered socket. The buffer saves two system calls per TLS record, and the
+/// walsender sends one record per message.
 pub(crate) struct Stream<S>(SslStream<BufReader<S>>);
 
 impl<S: AsyncRead + Unpin> Stream<S> {
-    /// Empties the thread's error queue first, as SSL_get_error(3) demands: librdkafka may have left entries there, and a
-    /// read that would block would then count as failed.
+    /// Returns the stream for an I/O call after clearing the thread's OpenSSL error queue, as
+    /// SSL_get_error(3) requires. Entries left by librdkafka would turn a read that would block
+    /// into a failure.
     fn for_io(&mut self) -> Pin<&mut SslStream<BufReader<S>>> {
         let _ = ErrorStack::get();
         Pin::new(&mut self.0)
@@ -127,8 +131,9 @@ impl<S: AsyncRead + Unpin> Stream<S> {
         self.0.get_ref().get_ref()
     }
 
-    /// The digest of the server's certificate for `tls-server-end-point` channel binding (RFC 5929): with the hash of its
-    /// signature, and SHA-256 in place of MD5 and SHA-1. `None` if the signature names no hash, as with Ed25519.
+    /// Returns the digest of the server's certificate for `tls-server-end-point` channel binding
+    /// (RFC 5929). It uses the signature's hash, with SHA-256 in place of MD5 and SHA-1. Returns
+    /// `None` if the signature names no hash, as with Ed25519.
     pub(crate) fn server_end_point(&self) -> Option<Vec<u8>> {
         let certificate = self.0.ssl().peer_certificate()?;
         let digest = match certificate.signature_algorithm().object().nid().signature_algorithms()?.digest {
@@ -146,8 +151,8 @@ impl TlsStream for Stream<Socket> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Stream<S> {
-    /// `SSL_read` returns one record at most, so this goes on with those that are buffered already. If one of those fails,
-    /// the bytes before it are returned; the connection stays failed for the next call.
+    /// Reads all TLS records that are already buffered, because `SSL_read` returns at most one. If
+    /// a later record fails, the bytes before it are returned and the next call reports the error.
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
