@@ -195,7 +195,7 @@ impl Heard {
         let first = |cause: &Cause| ((cause.kind == Trouble::Advertised) != told, cause.kind);
         let cause = causes.min_by_key(first).unwrap_or_else(|| Cause {
             kind: Trouble::Silence,
-            found: "the request timed out".to_owned(),
+            found: "no broker responded in time".to_owned(),
             remedy: "check whether the broker is overloaded or frozen, or blocked by a firewall",
         });
         match self.held_back() {

@@ -1,4 +1,4 @@
-//! `backfill`: stored events are published once more, byte for byte, beside a running stream.
+//! `backfill` republishes stored events, byte for byte, while a worker is streaming.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ fn backfills(bed: &Bed, arguments: &[&str]) -> Ended {
     bed.does(&[&["backfill"], arguments].concat())
 }
 
-/// A bed whose idle worker follows soon.
+/// Returns a test environment whose worker advances its position promptly when idle.
 fn bed_on(server: Arc<Postgres>) -> Bed {
     let mut bed = Bed::on(server, servers::shared_kafka());
     bed.settings.worker = "idle_interval_ms = 200".to_owned();
@@ -27,7 +27,8 @@ fn bed() -> Bed {
     bed_on(servers::shared_postgres())
 }
 
-/// The messages of the stream, and those of backfills without their mark.
+/// Splits messages into streamed and backfilled ones, and removes the `backfill` header from the
+/// latter.
 fn apart(messages: Vec<Message>) -> (Vec<Message>, Vec<Message>) {
     let (mut marked, streamed): (Vec<_>, Vec<_>) =
         messages.into_iter().partition(|message| message.header("backfill").is_some());
@@ -35,7 +36,8 @@ fn apart(messages: Vec<Message>) -> (Vec<Message>, Vec<Message>) {
     (streamed, marked)
 }
 
-/// Types whose output function and whose cast to text do not agree, and others.
+/// A table with many column types, including those whose output function differs from their cast to
+/// text.
 const TYPES: &str = "
 CREATE DOMAIN reference AS char(8);
 CREATE TYPE state AS ENUM ('new', 'paid');
@@ -45,7 +47,7 @@ CREATE TABLE outbox_event (
     span interval, tags text[], state state, pair point, json json, code \"char\", net cidr)";
 
 #[apply(test)]
-fn stored_events_have_the_bytes_of_the_stream() {
+fn backfilled_records_are_identical_to_streamed_ones() {
     for version in ["14", "18"] {
         let server = Arc::new(Postgres::start_version(version, &["DateStyle=SQL", "TimeZone=Asia/Tokyo"]));
         let mut bed = Bed::with(server, servers::shared_kafka(), TYPES, &[]);
@@ -74,7 +76,7 @@ fn stored_events_have_the_bytes_of_the_stream() {
         let streamed = bed.topic.wait_for_count(3);
         assert_eq!(streamed[0].headers.len(), columns.len() + 1);
         let ended = backfills(&bed, &[]);
-        assert!(ended.stdout.contains("published 3 stored events once more"), "{}", ended.stdout);
+        assert!(ended.stdout.contains("published 3 events"), "{}", ended.stdout);
         let (again, mut stored) = apart(bed.topic.read());
         assert_eq!(again.len(), 3);
         assert_eq!(stored.len(), 3);
@@ -91,7 +93,7 @@ fn stored_events_have_the_bytes_of_the_stream() {
     }
 }
 
-/// In the order of the table.
+/// Returns the stored events that match `condition`, ordered by key and revision.
 fn stored(bed: &mut Bed, condition: &str) -> Committed {
     let sql = format!(
         "SELECT order_id::text, event_id::text FROM outbox_event WHERE {condition} ORDER BY order_id, revision"
@@ -102,7 +104,7 @@ fn stored(bed: &mut Bed, condition: &str) -> Committed {
 }
 
 #[apply(test)]
-fn under_load_another_topic_gets_all_in_order() {
+fn a_backfill_to_another_topic_is_complete_and_ordered_under_load() {
     let mut bed = bed();
     bed.init();
     let mut worker = bed.streaming();
@@ -114,39 +116,39 @@ fn under_load_another_topic_gets_all_in_order() {
     load.stop();
     let messages = other.read();
     assert!(messages.iter().all(|message| message.header("backfill").is_some()));
-    // All that was committed before it began, and a few of later.
+    // The topic has every event committed before the backfill began, and possibly some later ones.
     let there: HashSet<String> = messages.iter().map(Message::id).collect();
     assert!(before.ids().all(|id| there.contains(id)));
     let mut all = stored(&mut bed, "true");
     all.events.retain(|event| there.contains(&event.id));
     assert_eq!(oracle::check(&all, &messages).repeats, 0);
-    assert_eq!(bed.arrived().1.repeats, 0, "the stream's own topic has nothing of it");
+    assert_eq!(bed.arrived().1.repeats, 0, "the backfill must not write to the worker's topic");
     worker.stop();
 }
 
 #[apply(test)]
 #[before_release]
-fn under_load_the_order_of_each_key_holds_in_the_same_topic() {
+fn a_backfill_to_the_same_topic_keeps_key_order_under_load() {
     let mut bed = bed();
     bed.init();
     let mut worker = bed.streaming();
     let load = Load::start(&bed, 3, Duration::from_millis(1));
     eventually("events flow", || (bed.topic.count() > 500).then_some(()));
-    // Single revisions: what the stream has not published yet would come before older ones.
+    // With partial selections, a revision that is not streamed yet could overtake older ones.
     for round in 0..5 {
         backfills(&bed, &["--from-revision", &(round * 100).to_string()]);
     }
     load.stop();
-    // Every message of a backfill is a repeat.
+    // Every backfilled message is a duplicate.
     let (messages, verdict) = bed.arrived();
     let marked = messages.iter().filter(|message| message.header("backfill").is_some()).count();
-    assert!(marked > 500 && verdict.repeats == marked, "{marked} marked, {} repeats", verdict.repeats);
+    assert!(marked > 500 && verdict.repeats == marked, "{marked} backfilled, {} duplicates", verdict.repeats);
     worker.stop();
 }
 
-/// Or the last revisions would come before the first ones.
+/// Without the wait, the last revisions would be published before the first ones.
 #[apply(test)]
-fn it_waits_until_the_stream_has_published_what_it_would_repeat() {
+fn backfill_waits_until_the_worker_has_published_the_selected_events() {
     let mut bed = bed();
     bed.init();
     let mut worker = bed.delivering(1);
@@ -156,7 +158,7 @@ fn it_waits_until_the_stream_has_published_what_it_would_repeat() {
     let looks = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()
                  AND application_name = 'outbox-tailer' AND query LIKE 'SELECT confirmed_lsn FROM %'";
     let mut seen = 0;
-    eventually("it looks at the position again and again", || {
+    eventually("backfill polls the position", || {
         seen += bed.value::<i64>(looks);
         (seen > 20).then_some(())
     });
@@ -170,7 +172,7 @@ fn it_waits_until_the_stream_has_published_what_it_would_repeat() {
 }
 
 #[apply(test)]
-fn what_is_selected_is_published_and_nothing_else() {
+fn only_the_selected_events_are_published() {
     let mut bed = bed();
     bed.init();
     let mut worker = bed.streaming();
@@ -193,7 +195,8 @@ fn what_is_selected_is_published_and_nothing_else() {
         let expected = stored(&mut bed, condition);
         let before = bed.topic.count();
         let dry = backfills(&bed, &[&["--dry-run"], arguments].concat());
-        assert_eq!(dry.stdout, format!("{} events\n", expected.events.len()), "{arguments:?}");
+        let plural = if expected.events.len() == 1 { "" } else { "s" };
+        assert_eq!(dry.stdout, format!("would publish {} event{plural}\n", expected.events.len()), "{arguments:?}");
         assert_eq!(bed.topic.count(), before);
         backfills(&bed, arguments);
         let run: String =
@@ -204,7 +207,7 @@ fn what_is_selected_is_published_and_nothing_else() {
     }
     worker.stop();
     bed.mistakes(&["backfill", "--key", "abc"], &["abc"]);
-    bed.mistakes(&["backfill", "--table", "other"], &["no such outbox table", "public.outbox_event"]);
+    bed.mistakes(&["backfill", "--table", "other"], &["not a configured outbox table", "public.outbox_event"]);
 }
 
 #[apply(test)]
@@ -220,10 +223,10 @@ fn a_time_interval_needs_commit_times_or_a_column() {
     bed.arrived();
     for arguments in [&["--since", &between][..], &["--since", &between, "--time-column", "written"]] {
         let ended = backfills(&bed, arguments);
-        assert!(ended.stdout.contains("published 4 stored events"), "{arguments:?}: {}", ended.stdout);
+        assert!(ended.stdout.contains("published 4 events"), "{arguments:?}: {}", ended.stdout);
     }
     let ended = backfills(&bed, &["--until", &between]);
-    assert!(ended.stdout.contains("published 3 stored events"), "{}", ended.stdout);
+    assert!(ended.stdout.contains("published 3 events"), "{}", ended.stdout);
     worker.stop();
 
     let mut bed = self::bed();
@@ -232,7 +235,7 @@ fn a_time_interval_needs_commit_times_or_a_column() {
 }
 
 #[apply(test)]
-fn what_the_stream_never_carried_can_be_published_and_is_off_the_record_then() {
+fn not_streamed_rows_are_published_and_removed_from_not_streamed() {
     let mut bed = bed();
     bed.exempt(&[Rule::Topic], "the first events are older than the test's own slot");
     (1..4).for_each(|key| bed.insert(key, 5));
@@ -241,17 +244,17 @@ fn what_the_stream_never_carried_can_be_published_and_is_off_the_record_then() {
     bed.insert(4, 5);
     bed.topic.wait_for_count(5);
     let ended = backfills(&bed, &["--not-streamed"]);
-    assert!(ended.stdout.contains("published 15 stored events"), "{}", ended.stdout);
+    assert!(ended.stdout.contains("published 15 events"), "{}", ended.stdout);
     let all = stored(&mut bed, "true");
     assert_eq!(oracle::check(&all, &bed.topic.read()).repeats, 0);
     assert_eq!(bed.value::<i64>("SELECT count(*) FROM outbox_tailer.not_streamed"), 0);
     let ended = backfills(&bed, &["--not-streamed"]);
-    assert!(ended.stdout.contains("published 0 stored events"), "{}", ended.stdout);
+    assert!(ended.stdout.contains("published 0 events"), "{}", ended.stdout);
     worker.stop();
 }
 
 #[apply(test)]
-fn a_killed_backfill_goes_on_where_it_stopped() {
+fn a_killed_backfill_resumes_where_it_stopped() {
     let mut bed = bed();
     bed.init();
     let mut worker = bed.streaming();
@@ -266,20 +269,20 @@ fn a_killed_backfill_goes_on_where_it_stopped() {
     let published = usize::try_from(other.count()).unwrap();
     let arguments = ["--topic", &other.name];
     let ended = backfills(&bed, &arguments);
-    assert!(ended.stderr.contains("was not finished: going on from key "), "{}", ended.stderr);
+    assert!(ended.stderr.contains("resuming from key "), "{}", ended.stderr);
     let messages = other.read();
     let verdict = oracle::check(&stored(&mut bed, "true"), &messages);
-    assert!(verdict.repeats < published, "{} repeats of {published}", verdict.repeats);
+    assert!(verdict.repeats < published, "{} duplicates of {published}", verdict.repeats);
     let runs: HashSet<_> = messages.iter().map(|message| message.header("backfill")).collect();
     assert_eq!(runs.len(), 1);
-    // One that was finished begins anew.
+    // After a finished backfill, the same command starts from the beginning.
     let ended = backfills(&bed, &arguments);
-    assert!(ended.stdout.contains("published 1000 stored events"), "{}", ended.stdout);
+    assert!(ended.stdout.contains("published 1000 events"), "{}", ended.stdout);
     worker.stop();
 }
 
 #[apply(test)]
-fn events_without_a_key_are_gone_on_with_too() {
+fn a_killed_backfill_resumes_among_events_without_a_key() {
     let mut bed = bed();
     bed.sql("ALTER TABLE outbox_event ALTER order_id DROP NOT NULL");
     let topic = &bed.topic.name;
@@ -299,34 +302,34 @@ fn events_without_a_key_are_gone_on_with_too() {
     killed.wait().unwrap();
     let published = other.count();
     let ended = backfills(&bed, &["--topic", &other.name]);
-    assert!(ended.stderr.contains("going on from event "), "{}", ended.stderr);
+    assert!(ended.stderr.contains("resuming from event "), "{}", ended.stderr);
     let messages = other.read();
     let ids: HashSet<String> = messages.iter().map(Message::id).collect();
     assert_eq!(ids.len(), 510);
     let repeats = i64::try_from(messages.len() - ids.len()).unwrap();
-    assert!(repeats < published - 50, "{repeats} repeats of {published}");
+    assert!(repeats < published - 50, "{repeats} duplicates of {published}");
     worker.stop();
 }
 
 #[apply(test)]
-fn nothing_that_is_still_to_be_published_is_pruned() {
+fn prune_refuses_while_a_backfill_is_running() {
     let mut bed = bed();
     bed.init();
     let mut worker = bed.streaming();
-    bed.insert(1, 4000); // for longer than anything here is waited for
+    bed.insert(1, 4000); // at 20 events a second, the backfill outlasts every timeout in this test
     bed.arrived();
     let other = Topic::create(&bed.brokers, &format!("{}.other", bed.topic.name), 3, &[]);
     let mut backfill = worker::spawn(&bed.config, &["backfill", "--topic", &other.name, "--rate", "20"]);
     eventually("some are published", || (other.count() >= 5).then_some(()));
     let pruned = bed.run(&["prune", "--retention", "0s"]);
-    assert!(pruned.code != Some(0) && pruned.line().contains("or a backfill, is at work"), "{pruned:#?}");
+    assert!(pruned.code != Some(0) && pruned.line().contains("a backfill is running"), "{pruned:#?}");
     backfill.kill().unwrap();
     backfill.wait().unwrap();
     worker.stop();
 }
 
 #[apply(test)]
-fn the_rate_is_kept() {
+fn the_rate_limit_is_respected() {
     let mut bed = bed();
     bed.init();
     let mut worker = bed.streaming();
@@ -340,11 +343,11 @@ fn the_rate_is_kept() {
 }
 
 #[apply(test)]
-fn an_idle_stream_is_waited_for_and_a_missing_one_is_told() {
+fn backfill_waits_for_an_idle_worker_and_times_out_without_one() {
     let mut bed = bed();
     bed.init();
     let mut worker = bed.delivering(5);
-    // The position stays behind what a few small writes of others leave.
+    // An idle worker does not advance its position for a few small writes to other tables.
     bed.sql("CREATE TABLE noise AS SELECT 1 AS n");
     backfills(&bed, &[]);
     worker.stop();
@@ -352,7 +355,7 @@ fn an_idle_stream_is_waited_for_and_a_missing_one_is_told() {
     let before = bed.topic.count();
     let ended = bed.run(&["backfill", "--wait", "2"]);
     assert_eq!(ended.code, Some(4), "{}", ended.stderr);
-    assert!(ended.stderr.contains("has not published everything"), "{}", ended.stderr);
+    assert!(ended.stderr.contains("has not published all events"), "{}", ended.stderr);
     assert_eq!(bed.topic.count(), before);
     let mut worker = bed.streaming();
     backfills(&bed, &["--wait", "60"]);
@@ -376,10 +379,10 @@ fn debezium(id: &str, default: &str) -> Bed {
 }
 
 #[apply(test)]
-fn without_an_order_nothing_is_guessed() {
+fn backfill_refuses_if_the_order_of_a_key_is_unknown() {
     let mut bed = debezium("uuid", "DEFAULT gen_random_uuid()");
     bed.sql("INSERT INTO outbox_event (aggregateid, type) VALUES ('a', 'x'), ('b', 'x'), ('a', 'x')");
-    bed.mistakes(&["backfill"], &["set order in its [[outbox]]", "1 keys have several", "(a)"]);
+    bed.mistakes(&["backfill"], &["set order in", "1 key has several", "(a)"]);
     backfills(&bed, &["--dry-run", "--key", "b"]);
     bed.settings.outbox.push_str("order = 'id'\n");
     bed.write_config();
@@ -404,7 +407,8 @@ fn the_primary_key_orders_where_no_column_is_configured() {
     worker.stop();
 }
 
-/// Runs a command to its end; gives its peak resident size, and what it said.
+/// Runs a command to completion, and returns its peak resident size in bytes and its standard
+/// output.
 pub fn measured(bed: &Bed, arguments: &[&str]) -> (u64, String) {
     let mut child = worker::spawn(&bed.config, arguments);
     let status = format!("/proc/{}/status", child.id());
@@ -413,14 +417,15 @@ pub fn measured(bed: &Bed, arguments: &[&str]) -> (u64, String) {
         let text = std::fs::read_to_string(&status).unwrap_or_default();
         let line = text.lines().find_map(|line| line.strip_prefix("VmHWM:"));
         peak_kb = line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(peak_kb);
-        std::thread::sleep(Duration::from_millis(20)); // the rate of sampling
+        std::thread::sleep(Duration::from_millis(20)); // the sampling interval
     }
     let output = child.wait_with_output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     (peak_kb << 10, String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Commits single events while `meanwhile` runs; gives the median and the 99th percentile of their times.
+/// Commits single events while `meanwhile` runs, and returns the median and 99th percentile of the
+/// commit latency.
 pub fn commit_times<T>(bed: &Bed, key: i64, meanwhile: impl FnOnce() -> T) -> ([Duration; 2], T) {
     let (stop, mut client) = (Arc::new(AtomicBool::new(false)), bed.connect());
     let stopped = Arc::clone(&stop);
@@ -433,7 +438,7 @@ pub fn commit_times<T>(bed: &Bed, key: i64, meanwhile: impl FnOnce() -> T) -> ([
             let began = Instant::now();
             client.execute(&insert, &[&key, &revision]).unwrap();
             times.push(began.elapsed());
-            std::thread::sleep(Duration::from_millis(2)); // the rate of the load
+            std::thread::sleep(Duration::from_millis(2)); // paces the load
         }
         times.sort_unstable();
         [50, 99].map(|percent| times.get(times.len() * percent / 100).copied().unwrap_or_default())
@@ -445,7 +450,7 @@ pub fn commit_times<T>(bed: &Bed, key: i64, meanwhile: impl FnOnce() -> T) -> ([
 
 #[apply(test)]
 #[before_release]
-fn a_large_table_takes_little_memory_and_leaves_writers_alone() {
+fn a_large_table_takes_little_memory_and_does_not_block_writers() {
     let mut bed = Bed::new();
     let rows = bed.more_than_memory();
     let limit = if rows > 100_000 { 192 << 20 } else { 64 << 20 };
@@ -454,7 +459,7 @@ fn a_large_table_takes_little_memory_and_leaves_writers_alone() {
     let other = Topic::create(&bed.brokers, &format!("{}.other", bed.topic.name), 6, &[]);
     let limited = ["backfill", "--topic", &other.name, "--rate", "20000"];
     let plain = &limited[..3];
-    // Times are for comparison by hand.
+    // The latencies are printed for manual comparison, and not asserted.
     let (pause, runs) = if rows > 100_000 { (3, &[plain, &limited][..]) } else { (0, &[plain][..]) };
     let (alone, ()) = commit_times(&bed, 1, || std::thread::sleep(Duration::from_secs(pause)));
     for (key, arguments) in (2..).zip(runs) {
@@ -462,7 +467,7 @@ fn a_large_table_takes_little_memory_and_leaves_writers_alone() {
         let (beside, (peak, said)) = commit_times(&bed, key, || measured(&bed, arguments));
         let per_second = rows as f64 / began.elapsed().as_secs_f64();
         eprintln!(
-            "rows={rows} peak_kb={} per_second={per_second:.0} commit p50, p99: {alone:?} alone, {beside:?} beside {arguments:?}: {said}",
+            "rows={rows} peak_kb={} per_second={per_second:.0} commit p50, p99: {alone:?} alone, {beside:?} during {arguments:?}: {said}",
             peak >> 10
         );
         assert!(peak < limit, "the backfill took {peak} bytes");

@@ -1,4 +1,5 @@
-//! A failure is blamed on the party that causes it: the event, the broker, or neither until an operator decides.
+//! A failed delivery is attributed to the event or to the broker, or left for an operator to
+//! decide.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,7 +13,7 @@ use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka, free_port};
 use crate::support::worker::Worker;
 
-/// Lets `status` reach the worker.
+/// Gives the worker an HTTP port, so that `status` can reach it.
 fn observed(mut bed: Bed) -> Bed {
     bed.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
     bed
@@ -43,7 +44,7 @@ fn set_aside_count(bed: &mut Bed) -> i64 {
     bed.value("SELECT count(*) FROM outbox_tailer.set_aside")
 }
 
-/// Inserts one event of key 2 with about so many bytes, and returns its id.
+/// Inserts one event of key 2 with a payload of about `bytes` bytes, and returns its id.
 fn insert_sized(bed: &mut Bed, bytes: usize) -> String {
     bed.value(&format!(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload)
@@ -70,7 +71,8 @@ fn throttling_is_waited_out(on_poison: &str, delivery: &str) {
     bed.confirmed();
     assert_eq!(set_aside_count(&mut bed), 0);
 
-    // A rule that rejects one event for good looks the same, so only an operator can decide.
+    // A policy that permanently rejects one event looks like throttling, so only an operator can
+    // decide.
     let topic = bed.topic.name.clone();
     let partition = outbox_tailer::core::router::partition(b"2", 6);
     assert_ne!(partition, outbox_tailer::core::router::partition(b"1", 6));
@@ -88,7 +90,7 @@ fn throttling_is_waited_out(on_poison: &str, delivery: &str) {
 }
 
 #[apply(test)]
-fn throttling_sets_no_event_aside_and_an_event_that_stays_rejected_can_be_skipped() {
+fn throttling_quarantines_no_event_and_an_event_that_stays_rejected_can_be_skipped() {
     throttling_is_waited_out("dead_letter", "at_least_once");
 }
 
@@ -136,7 +138,7 @@ fn no_transaction_topic(kafka: Arc<Kafka>) {
     worker.kill();
 }
 
-/// Returns an outbox whose topics are the prefix, a dot, and the event type.
+/// Returns a test environment whose topics are named `PREFIX.EVENT_TYPE`, and the prefix.
 fn routed(kafka: &str, outbox: &str) -> (Bed, String) {
     let (mut bed, prefix) = (observed(Bed::new()), unique());
     bed.exempt(EVENTS, "they are in topics of their own");
@@ -201,7 +203,7 @@ fn events_whose_topics_collide_or_are_missing_can_be_skipped() {
     topic.delete();
 }
 
-/// The topic is new to the first session, and known to the second at its start.
+/// The first session discovers the topic from an event; the second knows it at startup.
 fn small_limit_is_respected(kafka: &str) {
     let (mut bed, prefix) = routed(kafka, "");
     let limit = [("max.message.bytes", "20000")];
@@ -258,7 +260,7 @@ fn batches_shrink_until_a_topic_with_an_unknown_limit_takes_them() {
     proxy.set_round_trip(std::time::Duration::from_millis(20)); // lets batches grow
     bed.insert_many(1, 2000);
     let mut worker = bed.start();
-    worker.says("limiting the size of this topic's batches");
+    worker.says("reducing the batch size");
     bed.arrived();
     assert!(requests.load(Ordering::Relaxed) < 1000, "the events were sent one by one");
     worker.stop();

@@ -1,5 +1,5 @@
-//! Three brokers, each topic on all of them, two of which must have what is acknowledged: brokers die,
-//! freeze, are restarted, and give their partitions away.
+//! A cluster of three brokers, with replication factor 3 and `min.insync.replicas=2`, in which
+//! brokers are killed, frozen and restarted, and lose the leadership of their partitions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ fn cluster() -> (Vec<Arc<Kafka>>, Bed) {
     (brokers, bed)
 }
 
-/// Every partition has so many replicas in sync.
+/// Waits until the partition with the fewest in-sync replicas has `replicas` of them.
 fn in_sync(bed: &Bed, replicas: usize) {
     eventually("the replicas are in sync", || {
         oracle::replicas_in_sync(&bed.topic).filter(|least| *least == replicas)
@@ -29,23 +29,23 @@ fn leads(bed: &Bed, broker: &Kafka, expected: bool) {
     });
 }
 
-/// Each broker in turn goes away under load, and comes back to lead again: its partitions move twice.
-/// One session, and nothing twice that the producer does not begin anew with.
+/// Each broker in turn fails under load and returns as a leader, so its partitions move twice. The
+/// session must survive, and duplicates are allowed only after the producer has bumped its epoch.
 #[apply(test)]
 #[before_release]
-fn leaders_killed_frozen_and_restarted_in_turn_lose_and_repeat_nothing() {
+fn leaders_killed_frozen_and_restarted_in_turn_lose_and_duplicate_nothing() {
     const TERM: usize = 0;
     const KILL: usize = 1;
     let (brokers, mut bed) = cluster();
-    // The end of a partition is asked of its leader in every sample.
-    bed.exempt(&[Rule::PositionBehindTopic], "a leader that wakes up, or is new, may tell an old end");
-    // librdkafka tells of its epochs.
+    // Every sample asks each partition's leader for its end offset.
+    bed.exempt(&[Rule::PositionBehindTopic], "a resumed or new leader may report a stale end offset");
+    // Makes librdkafka log its epoch bumps.
     bed.settings.properties = "debug = 'eos'".to_owned();
     bed.write_config();
     let mut worker = bed.start_with(&["--log", "debug"]);
     worker.streams();
     let load = Load::start(&bed, 3, Duration::from_millis(2));
-    // After nine rounds each of them has had each fault.
+    // After nine rounds, every broker has had every fault.
     for round in 0..usize::try_from(number("OUTBOX_BROKER_FAULTS", 3)).unwrap() {
         let (broker, fault) = (&brokers[round % 3], (round + round / 3) % 3);
         leads(&bed, broker, true);
@@ -67,26 +67,28 @@ fn leaders_killed_frozen_and_restarted_in_turn_lose_and_repeat_nothing() {
     load.stop();
     let repeats = all_is_well(&mut bed);
     assert!(worker.logged("session ended").is_empty(), "{:#?}", worker.logged("session ended"));
-    // Where it has to begin a new one, it sends what it had no answer for as something new: `rd_kafka_toppar_pid_change`.
+    // After an epoch bump, librdkafka resends unacknowledged records as new ones
+    // (`rd_kafka_toppar_pid_change`).
     let epochs = worker.logged("-> DrainBump");
-    assert!(repeats == 0 || !epochs.is_empty(), "{repeats} repeats, and the producer is idempotent");
+    assert!(repeats == 0 || !epochs.is_empty(), "{repeats} duplicates, although the producer is idempotent");
     worker.stop();
 }
 
 #[apply(test)]
 fn without_enough_replicas_nothing_is_acknowledged_or_confirmed() {
-    // Two dead controllers of three would be another fault: here one replica too few is one.
+    // Killing two of three brokers would also lose the controller quorum, so the topic requires all
+    // three replicas instead.
     let (brokers, mut bed) = cluster();
     bed.topic.set("min.insync.replicas", "3");
     let mut worker = bed.delivering(10);
     brokers[2].stop("KILL");
     in_sync(&bed, 2);
-    // It is told also where Kafka did not answer at all when it began.
+    // The missing acknowledgement must be reported even if it began during a complete outage.
     let rest = &brokers[..2];
     rest.iter().for_each(|broker| broker.signal("STOP"));
     bed.insert(1, 100);
     worker.says("does not answer");
-    // So that it is late already when they answer again.
+    // The event must already be overdue when the brokers answer again.
     eventually("the oldest event is late", || {
         let metrics = worker.get("/metrics").1;
         let late = metrics
@@ -95,12 +97,12 @@ fn without_enough_replicas_nothing_is_acknowledged_or_confirmed() {
         (late.parse::<f64>().unwrap() > 10.0).then_some(())
     });
     rest.iter().for_each(|broker| broker.signal("CONT"));
-    let said = worker.says("Kafka does not acknowledge the oldest event");
+    let said = worker.says("has not acknowledged the oldest event");
     assert_eq!(said["ready"], false);
     let end = bed.committed().events.last().unwrap().end_lsn;
     assert!(bed.positions().1 < end);
     brokers[2].start_again();
-    worker.says("Kafka acknowledges again");
+    worker.says("Kafka acknowledges events again");
     eventually("it is ready", || (worker.get("/readyz").0 == 200).then_some(()));
     all_is_well(&mut bed);
     worker.stop();

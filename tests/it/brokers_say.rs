@@ -1,4 +1,5 @@
-//! What a broker refuses, and what keeps it from answering: each with its own cause, wherever it is told.
+//! Each kind of broker rejection and connection failure is reported with its own cause, by the
+//! worker and by commands.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use crate::support::patience::together;
 use crate::support::servers::{self, Kafka};
 use crate::support::users::{send, string};
 
-/// One event of key 2 with so many bytes that do not compress.
+/// Inserts one event of key 2 with `bytes` bytes of random payload.
 fn insert_large(bed: &mut Bed, bytes: usize) {
     bed.sql(&format!(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload)
@@ -20,13 +21,13 @@ fn insert_large(bed: &mut Bed, bytes: usize) {
 }
 
 #[apply(test)]
-fn an_event_that_no_file_of_the_topic_holds_is_refused_by_its_name() {
+fn an_event_larger_than_a_log_segment_halts_the_worker_and_is_named() {
     let settings = [("max.message.bytes", "5000000"), ("segment.bytes", "1048576")];
     let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &settings);
-    bed.exempt(EVENTS, "the last event is refused");
+    bed.exempt(EVENTS, "the last event is unpublishable");
     bed.init();
     let mut worker = bed.streaming();
-    bed.insert_many(1, 20_000); // several files, which none of its batches is too large for
+    bed.insert_many(1, 20_000); // spans several segments, but each batch fits into one
     eventually("they are in the topic", || (bed.topic.count() >= 20_000).then_some(()));
     insert_large(&mut bed, 2_000_000);
     let said = worker.refuses("poison");
@@ -37,10 +38,10 @@ fn an_event_that_no_file_of_the_topic_holds_is_refused_by_its_name() {
 }
 
 #[apply(test)]
-fn a_compressed_event_that_is_too_large_is_told_both_limits() {
+fn an_oversized_compressed_event_is_reported_with_both_limits() {
     let limit = [("max.message.bytes", "100000")];
     let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
-    bed.exempt(EVENTS, "the event is refused");
+    bed.exempt(EVENTS, "the event is unpublishable");
     bed.settings.properties = "\"compression.type\" = \"lz4\"".to_owned();
     bed.write_config();
     bed.init();
@@ -56,7 +57,7 @@ fn a_compressed_event_that_is_too_large_is_told_both_limits() {
 }
 
 #[apply(test)]
-fn an_event_whose_own_time_is_far_ahead_is_refused_by_its_id() {
+fn an_event_with_a_future_timestamp_column_halts_the_worker_and_can_be_skipped() {
     let mut bed = Bed::new();
     bed.sql("ALTER TABLE outbox_event ADD valid_from timestamptz DEFAULT now()");
     bed.settings.outbox = format!(
@@ -72,7 +73,7 @@ fn an_event_whose_own_time_is_far_ahead_is_refused_by_its_id() {
     bed.insert(1, 3);
     let mut worker = bed.start();
     let said = worker.refuses("poison");
-    for text in ["its time is too far ahead", "message.timestamp.after.max.ms", &format!("skip {id}")] {
+    for text in ["too far in the future", "message.timestamp.after.max.ms", &format!("skip {id}")] {
         assert!(said.contains(text), "{said}");
     }
     bed.given_up.insert(id.clone());
@@ -83,7 +84,7 @@ fn an_event_whose_own_time_is_far_ahead_is_refused_by_its_id() {
 }
 
 #[apply(test)]
-fn a_time_that_the_topic_does_not_take_names_the_setting_first() {
+fn a_rejected_timestamp_suggests_the_topic_setting_before_skip() {
     let limit = [("message.timestamp.before.max.ms", "4000")];
     let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
     bed.settings.outbox = format!(
@@ -101,13 +102,13 @@ fn a_time_that_the_topic_does_not_take_names_the_setting_first() {
     let said = worker.refuses("poison");
     let at = |text: &str| said.find(text).unwrap_or_else(|| panic!("{text:?} is not in {said}"));
     assert!(at("raise message.timestamp.before.max.ms") < at("outbox-tailer skip"), "{said}");
-    at("which is 4000");
+    at("currently 4000");
     worker.stop();
     bed.topic.set("message.timestamp.before.max.ms", "9223372036854775807");
-    // The broker may go by the new limit a moment after it was set.
-    let mut worker = eventually("the topic takes them", || {
+    // The broker may apply the new limit only after a short delay.
+    let mut worker = eventually("the topic accepts the events", || {
         let mut worker = bed.start();
-        let is_refused = eventually("one or the other", || match worker.logged("refused: ").len() {
+        let is_refused = eventually("the worker publishes or halts", || match worker.logged("refused: ").len() {
             0 => (bed.topic.count() == 3).then_some(false),
             _ => Some(true),
         });
@@ -121,7 +122,7 @@ fn a_time_that_the_topic_does_not_take_names_the_setting_first() {
 }
 
 #[apply(test)]
-fn whoever_asks_is_told_the_same_cause() {
+fn the_worker_init_and_check_report_the_same_connection_failure() {
     let [lost, nowhere, login] = [(); 3].map(|()| servers::free_port());
     let jaas = "org.apache.kafka.common.security.plain.PlainLoginModule required user_tailer=\"S3cr3t\";";
     let kafka = Arc::new(Kafka::start(&[
@@ -135,7 +136,7 @@ fn whoever_asks_is_told_the_same_cause() {
         "listener.name.login.sasl.enabled.mechanisms=PLAIN",
         &format!("listener.name.login.plain.sasl.jaas.config={jaas}"),
     ]));
-    let mute = TcpListener::bind(("127.0.0.1", 0)).unwrap(); // takes connections and says nothing
+    let mute = TcpListener::bind(("127.0.0.1", 0)).unwrap(); // accepts connections and never responds
     let silent = mute.local_addr().unwrap().port();
     let sasl =
         "'security.protocol' = 'SASL_PLAINTEXT'\n'sasl.mechanism' = 'PLAIN'\n'sasl.username' = 'tailer'";
@@ -143,11 +144,11 @@ fn whoever_asks_is_told_the_same_cause() {
         (
             lost,
             "",
-            format!("sends its clients to 127.0.0.1:{nowhere} (advertised.listeners)"),
+            format!("advertises broker address 127.0.0.1:{nowhere}"),
             "its advertised.listeners",
         ),
-        (nowhere, "", format!("nobody listens at 127.0.0.1:{nowhere}"), "correct kafka.brokers"),
-        (login, sasl, format!("127.0.0.1:{login} refuses the login"), "correct sasl.*"),
+        (nowhere, "", format!("could not connect to 127.0.0.1:{nowhere}"), "correct kafka.brokers"),
+        (login, sasl, format!("127.0.0.1:{login} rejected the login"), "correct sasl.*"),
         (login, "", format!("127.0.0.1:{login} expects another protocol"), "correct security.protocol"),
         (silent, "", "in time".to_owned(), "firewall"),
     ];
@@ -155,7 +156,7 @@ fn whoever_asks_is_told_the_same_cause() {
         let kafka = Arc::clone(&kafka);
         move || {
             let mut bed = Bed::on(servers::shared_postgres(), kafka);
-            bed.init(); // at the good address
+            bed.init(); // uses the working listener
             bed.settings.kafka = "sasl_password = 'wr0ng'".to_owned();
             bed.settings.properties = properties.to_owned();
             bed.brokers = format!("127.0.0.1:{port}");
@@ -177,7 +178,7 @@ fn whoever_asks_is_told_the_same_cause() {
 }
 
 #[apply(test)]
-fn an_outage_is_told_when_it_begins_and_when_it_ends() {
+fn an_outage_is_logged_when_it_begins_and_when_it_ends() {
     let kafka = Arc::new(Kafka::start(&[]));
     let mut bed = Bed::on(servers::shared_postgres(), Arc::clone(&kafka));
     bed.init();
@@ -185,20 +186,20 @@ fn an_outage_is_told_when_it_begins_and_when_it_ends() {
     let outage = Instant::now();
     kafka.stop("KILL");
     let begins = worker.says("Kafka does not answer: ");
-    assert!(begins["message"].as_str().unwrap().contains("nobody listens at"), "{begins}");
+    assert!(begins["message"].as_str().unwrap().contains("could not connect to"), "{begins}");
     bed.insert(1, 10);
     kafka.start_again();
-    worker.says("Kafka answers again");
+    worker.says("Kafka is reachable again");
     bed.arrived();
     let is_loud = |line: &serde_json::Value| line["level"] == "WARN" || line["level"] == "ERROR";
     let loud: Vec<_> = worker.log().into_iter().filter(is_loud).collect();
-    // One that lasts is told again now and then.
+    // A long outage is logged again periodically.
     assert!(loud.len() as u64 <= 2 + outage.elapsed().as_secs() / 30, "{loud:#?}");
     assert_eq!(worker.logged("streaming").len(), 1);
     worker.stop();
 }
 
-/// For every client without a quota of its own: AlterClientQuotas, key 49, version 0
+/// Sets the default `producer_byte_rate` quota with AlterClientQuotas, API key 49, version 0
 /// (<https://kafka.apache.org/protocol>).
 fn limit_producers(kafka: &Kafka, bytes_per_second: f64) {
     let mut request: Vec<u8> = [49i16, 0].map(i16::to_be_bytes).concat();
@@ -206,26 +207,26 @@ fn limit_producers(kafka: &Kafka, bytes_per_second: f64) {
     request.extend(string("test"));
     request.extend([1i32, 1].map(i32::to_be_bytes).concat()); // one entry of one entity
     request.extend(string("client-id"));
-    request.extend((-1i16).to_be_bytes()); // the default
+    request.extend((-1i16).to_be_bytes()); // the default entity
     request.extend(1i32.to_be_bytes());
     request.extend(string("producer_byte_rate"));
     request.extend(bytes_per_second.to_be_bytes());
-    request.extend([0, 0]); // neither removed nor only validated
+    request.extend([0, 0]); // remove = false, validate_only = false
     send(kafka.port, &request);
 }
 
 #[apply(test)]
 #[before_release]
-fn a_quota_is_told_from_an_outage() {
+fn quota_throttling_is_distinguished_from_an_outage() {
     let kafka = Arc::new(Kafka::start(&[]));
     let mut bed = Bed::on(servers::shared_postgres(), Arc::clone(&kafka));
-    bed.exempt(EVENTS, "a part of them is held back");
+    bed.exempt(EVENTS, "the quota delays some events");
     bed.init();
     let mut worker = bed.streaming();
     limit_producers(&kafka, 1000.0);
     bed.insert(1, 1000);
-    bed.topic.wait_for_count(1000); // what the broker has taken is what it holds against the next
+    bed.topic.wait_for_count(1000); // the broker throttles later requests for the bytes it has accepted
     bed.insert(1, 1000);
-    worker.says("a quota holds this client back");
+    worker.says("quota is throttling");
     worker.kill();
 }

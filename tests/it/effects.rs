@@ -1,4 +1,5 @@
-//! The consumers of `examples/` apply the effect of each event once, whoever is killed.
+//! The consumers in `examples/` apply each event's effect exactly once, even if the worker, the
+//! consumer or the broker is killed.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -20,14 +21,16 @@ mod effect_once;
 #[path = "../../examples/offset_with_effect.rs"]
 mod offset_with_effect;
 
-/// In the environment of a process that is the consumer, and not the tests.
+/// The environment variable that makes the test binary run an example consumer instead of the
+/// tests.
 const IS_CONSUMER: &str = "OUTBOX_TEST_CONSUMER";
 
-/// Its values.
+/// The values of `IS_CONSUMER`, one for each example.
 const ONCE: &str = "effect_once";
 const WITH_OFFSET: &str = "offset_with_effect";
 
-/// Never returns in such a process: a consumer that a test can kill needs one of its own.
+/// Runs an example consumer and never returns if `IS_CONSUMER` is set. A consumer needs its own
+/// process so that a test can kill it.
 pub fn consume_if_asked() {
     if let Ok(example) = std::env::var(IS_CONSUMER) {
         let ended = if example == ONCE { effect_once::main() } else { offset_with_effect::main() };
@@ -36,7 +39,7 @@ pub fn consume_if_asked() {
     }
 }
 
-/// The consumer with a database of its own; started again whenever it has ended.
+/// An example consumer process with its own database. It is restarted whenever it exits.
 struct Consumer {
     example: &'static str,
     url: String,
@@ -89,9 +92,10 @@ impl Consumer {
         std::fs::read_to_string(&self.log).unwrap()
     }
 
-    /// What it has made of the events: order, revision and amount.
+    /// Returns the order id, revision and amount that the consumer has derived from the events.
     fn totals(&mut self) -> Vec<(i64, i64, i64)> {
-        // As a supervisor does. To a broker that was killed it may be another one of its name, which is fatal.
+        // Restart it as a supervisor would. After a broker is killed, the consumer can be fenced as
+        // a duplicate of itself, which is fatal.
         if self.process.try_wait().unwrap().is_some() {
             self.start_again();
         }
@@ -102,7 +106,7 @@ impl Consumer {
         totals(&mut self.client, "order_total")
     }
 
-    /// Waits until it applies effects again.
+    /// Waits until the consumer applies further effects.
     fn goes_on(&mut self) {
         let amount = |totals: Vec<(i64, i64, i64)>| totals.iter().map(|(_, _, amount)| amount).sum::<i64>();
         let before = amount(self.totals());
@@ -122,8 +126,8 @@ fn totals(client: &mut Client, table: &str) -> Vec<(i64, i64, i64)> {
     client.query(&sql, &[]).unwrap().iter().map(|row| (row.get(0), row.get(1), row.get(2))).collect()
 }
 
-/// Orders that grow, and say so in their outbox. Whoever changes one holds it until the commit, so its revisions
-/// count in commit order.
+/// Writers that update orders and insert an outbox event for each update. The row lock is held
+/// until commit, so an order's revisions are in commit order.
 struct Orders {
     stop: Arc<AtomicBool>,
     writers: Vec<JoinHandle<()>>,
@@ -151,7 +155,7 @@ impl Orders {
                     } else {
                         transaction.commit().unwrap();
                     }
-                    std::thread::sleep(Duration::from_millis(15)); // the rate of the load
+                    std::thread::sleep(Duration::from_millis(15)); // paces the load
                 }
             })
         };
@@ -167,7 +171,7 @@ impl Orders {
 
 #[apply(test)]
 #[before_release]
-fn after_kills_of_worker_consumer_and_broker_each_effect_is_there_once() {
+fn each_effect_is_applied_once_despite_kills_of_worker_consumer_and_broker() {
     each_effect_is_there_once(ONCE, "at_least_once");
 }
 
@@ -198,8 +202,8 @@ fn each_effect_is_there_once(example: &'static str, delivery: &str) {
             victims = vec!["worker", "worker", "consumer", "consumer", "broker"];
             random.shuffle(&mut victims);
         }
-        std::thread::sleep(Duration::from_millis(random.u64(0..400))); // the random moment
-        match victims.pop().expect("there are some") {
+        std::thread::sleep(Duration::from_millis(random.u64(0..400))); // kills at a random time
+        match victims.pop().expect("the list was refilled") {
             "worker" => {
                 worker.kill();
                 worker = bed.start();
@@ -210,24 +214,24 @@ fn each_effect_is_there_once(example: &'static str, delivery: &str) {
                 bed.kafka.start_again();
             }
         }
-        // Some come while what was killed before is on its way back.
+        // Some kills happen while the previous victim is still recovering.
         if random.u8(0..4) > 0 {
             consumer.goes_on();
         }
     }
     orders.stop();
     let expected = totals(&mut bed.client, "sales_order");
-    eventually("every effect is there once", || (consumer.totals() == expected).then_some(()));
+    eventually("every effect is applied once", || (consumer.totals() == expected).then_some(()));
     let repeats = all_is_well(&mut bed);
     eprintln!("kills={kills} events={} repeats={repeats}", bed.committed().events.len());
-    // After the last message, too.
+    // The totals must also match after the last duplicate has been consumed.
     assert_eq!(consumer.totals(), expected);
     assert!(!consumer.log().contains("came after"), "{}", consumer.log());
     worker.stop();
 }
 
 #[apply(test)]
-fn a_revision_that_is_missing_or_late_is_told() {
+fn the_consumer_logs_a_missing_or_late_revision() {
     let mut bed = Bed::new();
     bed.init();
     let (mut worker, mut consumer) = (bed.streaming(), Consumer::start(&mut bed, ONCE));

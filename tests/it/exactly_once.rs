@@ -1,4 +1,5 @@
-//! `delivery = "exactly_once"`: whoever reads committed records sees no event twice. The tests' consumers do.
+//! With `delivery = "exactly_once"`, a `read_committed` consumer sees no duplicates. The tests'
+//! consumers use that level.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -11,8 +12,9 @@ use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres};
 use crate::support::worker::Worker;
 
-/// Kafka says that a transaction is committed before it shows its records.
-pub const SHOWN_LATER: &str = "what is committed is shown a moment later";
+/// The reason to exempt `Rule::PositionBehindTopic`: Kafka confirms a commit before its records
+/// become visible.
+pub const SHOWN_LATER: &str = "committed records become visible after a short delay";
 
 fn deliver(bed: &mut Bed, delivery: &str) {
     bed.settings.kafka = format!("delivery = '{delivery}'");
@@ -30,23 +32,24 @@ fn on(mut bed: Bed) -> Bed {
     bed
 }
 
-/// One has to end where the window is full.
+/// Returns an environment with a small in-flight window, which forces a Kafka commit whenever it is
+/// full.
 fn with_small_transactions() -> Bed {
     let mut bed = Bed::new();
     bed.settings.worker = "window_events = 1000".to_owned();
     on(bed)
 }
 
-/// Everything is there once.
+/// Waits until every event is in the topic and confirmed, and asserts that there are no duplicates.
 fn once(bed: &mut Bed) {
     let (messages, verdict) = bed.arrived();
     assert_eq!(verdict.repeats, 0, "of {} messages", messages.len());
     bed.confirmed();
 }
 
-/// The next one passes over what Kafka has, whatever the position row says.
+/// The next worker skips the events that Kafka already has, although the position row is behind.
 #[apply(test)]
-fn a_kill_before_the_position_is_written_repeats_nothing() {
+fn a_kill_before_the_position_is_written_causes_no_duplicates() {
     let mut bed = bed();
     let mut worker = bed.delivering(10);
     let mut other = bed.connect();
@@ -57,26 +60,26 @@ fn a_kill_before_the_position_is_written_repeats_nothing() {
     worker.kill();
     let waiting = "FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()";
     bed.sql(&format!("SELECT pg_terminate_backend(pid) {waiting}"));
-    eventually("the write is given up", || {
+    eventually("the blocked position write is terminated", || {
         (bed.value::<i64>(&format!("SELECT count(*) {waiting}")) == 0).then_some(())
     });
     lock.rollback().unwrap();
     let mut next = bed.streaming();
-    next.says("passing over what is published already");
+    next.says("skipping events that are already published");
     bed.insert(1, 5);
     once(&mut bed);
     next.stop();
 }
 
 #[apply(test)]
-fn kills_under_load_repeat_nothing() {
+fn kills_under_load_cause_no_duplicates() {
     let mut bed = bed();
     let load = Load::start(&bed, 3, Duration::from_millis(1));
     for kill in 0..6_u64 {
         let mut worker = bed.streaming();
         let before = bed.topic.read().len();
         eventually("events flow", || (bed.topic.read().len() > before).then_some(()));
-        std::thread::sleep(Duration::from_millis(kill * 37)); // the moment differs
+        std::thread::sleep(Duration::from_millis(kill * 37)); // varies the time of the kill
         worker.kill();
     }
     let mut worker = bed.streaming();
@@ -87,22 +90,23 @@ fn kills_under_load_repeat_nothing() {
 
 #[apply(test)]
 #[before_release]
-fn a_kill_amid_a_large_transaction_repeats_none_of_it() {
+fn a_kill_during_a_large_transaction_causes_no_duplicates() {
     let mut bed = with_small_transactions();
     let mut worker = bed.streaming();
     bed.insert_many(1, 30_000);
     eventually("a part of it is committed in Kafka", || (bed.topic.count() > 0).then_some(()));
     worker.kill();
-    assert!(bed.topic.read().len() < 30_000, "it came in one transaction");
+    assert!(bed.topic.read().len() < 30_000, "all events were published in one Kafka transaction");
     let mut next = bed.streaming();
     once(&mut bed);
     next.stop();
 }
 
-/// Its rows lie between those of the other, and are not published: they were there before it was added.
+/// The added table's rows are interleaved with the first table's, and are not published because
+/// they predate its addition.
 #[apply(test)]
 #[before_release]
-fn a_table_added_amid_a_large_transaction_shifts_no_places() {
+fn a_table_added_during_a_large_transaction_does_not_shift_event_positions() {
     let mut bed = with_small_transactions();
     bed.sql("CREATE TABLE other_event (LIKE outbox_event INCLUDING ALL)");
     let others = Topic::create(&bed.kafka.brokers(), &format!("{}.others", bed.topic.name), 1, &[]);
@@ -121,7 +125,7 @@ fn a_table_added_amid_a_large_transaction_shifts_no_places() {
     bed.sql("COMMIT");
     eventually("a part of it is committed in Kafka", || (bed.topic.count() > 0).then_some(()));
     worker.kill();
-    assert!(bed.topic.read().len() < 30_000, "it came in one transaction");
+    assert!(bed.topic.read().len() < 30_000, "all events were published in one Kafka transaction");
     let table = |name: &str, topic: &str| format!("[[outbox]]\ntable = '{name}'\ntopic = '{topic}'\n");
     bed.settings.outbox = table("other_event", &others.name) + &table("outbox_event", &bed.topic.name);
     bed.write_config();
@@ -135,9 +139,9 @@ fn a_table_added_amid_a_large_transaction_shifts_no_places() {
     others.delete();
 }
 
-/// It was taken for dead, and wakes up with events in hand.
+/// The first worker is presumed dead, and then resumes with events still buffered.
 #[apply(test)]
-fn a_worker_that_another_one_has_replaced_publishes_nothing_more() {
+fn a_replaced_worker_publishes_nothing_more() {
     let mut bed = bed();
     let mut first = bed.delivering(10);
     bed.insert_many(1, 20_000);
@@ -155,7 +159,7 @@ fn a_worker_that_another_one_has_replaced_publishes_nothing_more() {
 }
 
 #[apply(test)]
-fn delivery_can_be_switched_there_and_back_under_load() {
+fn delivery_can_be_switched_back_and_forth_under_load() {
     let mut bed = bed();
     let load = Load::start(&bed, 2, Duration::from_millis(2));
     for delivery in ["exactly_once", "at_least_once", "exactly_once", "at_least_once", "exactly_once"] {
@@ -168,19 +172,20 @@ fn delivery_can_be_switched_there_and_back_under_load() {
     }
     let mut worker = bed.streaming();
     load.stop();
-    once(&mut bed); // a worker that is stopped repeats nothing anyway
+    once(&mut bed); // a clean stop causes no duplicates in either mode
     worker.stop();
 }
 
 #[apply(test)]
-fn it_needs_the_witness_in_kafka() {
+fn exactly_once_requires_a_kafka_witness() {
     let mut bed = bed();
     bed.settings.witness = "kind = 'none'".to_owned();
     bed.write_config();
     bed.mistakes(&["run"], &["exactly_once", "witness.kind = \"kafka\""]);
 }
 
-/// Which a file system's snapshot of a running server has, too: the processes stand still while it is made.
+/// Copies a running server as a file system snapshot would, by freezing its processes during the
+/// copy.
 fn snapshot(server: &Postgres) -> Postgres {
     let file = std::fs::read_to_string(server.data.join("postmaster.pid")).unwrap();
     let postmaster = file.lines().next().unwrap().to_owned();
@@ -197,13 +202,14 @@ fn snapshot(server: &Postgres) -> Postgres {
     copy
 }
 
-/// Row and witness fit each other: only the event that Kafka has tells that this is another history.
+/// The position row and the witness position match. Only the last published event shows that the
+/// history has diverged.
 #[apply(test)]
 #[before_release]
-fn a_copy_that_lacks_the_last_event_is_refused_and_passes_over_nothing() {
+fn a_copy_that_lacks_the_last_event_halts_the_worker_and_no_event_is_skipped() {
     let mut bed = on(Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka()));
-    bed.exempt(POSITIONS, "the copy's are older");
-    bed.exempt(EVENTS, "so are its events");
+    bed.exempt(POSITIONS, "the copy's positions are older");
+    bed.exempt(EVENTS, "the copy lacks events");
     let mut worker = bed.delivering(10);
     let copy = snapshot(&bed.postgres);
     let mut other = bed.connect();
@@ -220,7 +226,7 @@ fn a_copy_that_lacks_the_last_event_is_refused_and_passes_over_nothing() {
     bed.insert(3, 200);
     let mut worker = bed.start();
     let said = worker.refuses("identity");
-    assert!(said.contains("published last") || said.contains("the server's WAL ends"), "{said}");
+    assert!(said.contains("last published event") || said.contains("the server's WAL ends"), "{said}");
     assert_eq!(bed.topic.read().len(), before);
     worker.kill();
     bed.does(&["recover", "--accept-identity", "--wait", "60"]);
@@ -231,37 +237,38 @@ fn a_copy_that_lacks_the_last_event_is_refused_and_passes_over_nothing() {
     worker.stop();
 }
 
-/// What waits in the database was not published, although later events were.
+/// A parked event was not published although later events were, so a restart must not skip it.
 #[apply(test)]
-fn what_is_parked_is_not_passed_over_and_comes_once() {
+fn a_parked_event_survives_a_kill_and_is_delivered_once() {
     let mut bed = crate::refusals::small_limit("");
     bed.settings.kafka = "delivery = 'exactly_once'".to_owned();
     sets_aside(&mut bed, "park_key");
-    bed.exempt(&[Rule::PositionBehindTopic], "the position passes what is set aside");
+    bed.exempt(&[Rule::PositionBehindTopic], "the position passes quarantined events");
     bed.init();
     bed.log_in_as_tailer();
     let mut worker = bed.delivering(2);
     crate::refusals::insert_large(&mut bed);
     bed.insert(2, 3);
     bed.insert(1, 3);
-    eventually("the other key goes on", || (bed.topic.read().len() == 5).then_some(()));
+    eventually("the other key continues", || (bed.topic.read().len() == 5).then_some(()));
     worker.kill();
     let mut worker = bed.streaming();
     bed.topic.set("max.message.bytes", "1000000");
     eventually("it is delivered", || {
-        bed.run(&["parked", "--retry"]).stdout.contains("nothing is set aside").then_some(())
+        bed.run(&["parked", "--retry"]).stdout.contains("no events are parked or dead-lettered").then_some(())
     });
     bed.insert(2, 2);
     once(&mut bed);
     worker.stop();
 }
 
-/// Whoever waits for committed records waits for a worker that was killed, until the next one has fenced it off.
+/// A killed worker's open transaction blocks `read_committed` consumers until the next worker
+/// fences it.
 #[apply(test)]
 #[before_release]
 fn an_open_transaction_ends_with_the_next_start() {
     let mut bed = Bed::new();
-    // The broker ends none within the time of a test.
+    // The broker must not abort the transaction during the test.
     bed.settings.properties = "'transaction.timeout.ms' = 900000".to_owned();
     let mut bed = on(bed);
     let mut worker: Worker = bed.delivering(1);

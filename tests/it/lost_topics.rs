@@ -1,4 +1,5 @@
-//! A topic that is deleted loses events that Kafka had acknowledged: that is reported, and `prune` keeps their rows.
+//! A deleted topic loses events that Kafka had acknowledged. The loss is reported, and `prune`
+//! keeps their rows.
 
 use serde_json::{Value, json};
 
@@ -23,7 +24,7 @@ fn delivered(kafka: &str) -> (Bed, Worker) {
     bed.insert(1, 5);
     bed.topic.wait_for_count(5);
     watermark_passed(&mut bed);
-    assert!(prune(&bed, &["--dry-run"]).stdout.contains("would delete 5 events"));
+    assert!(prune(&bed, &["--dry-run"]).stdout.contains("would delete 5 delivered events"));
     (bed, worker)
 }
 
@@ -48,7 +49,7 @@ fn assert_rows_are_kept(bed: &mut Bed) {
     assert!(pruned.contains(&format!("init --accept-lost-topic {}", bed.topic.name)), "{pruned}");
     let status = status(bed);
     assert_eq!(status["lost_topics"], json!([bed.topic.name]), "{status:#}");
-    assert!(status["summary"].as_str().unwrap().contains("lost events"), "{status:#}");
+    assert!(status["summary"].as_str().unwrap().contains("lost acknowledged events"), "{status:#}");
 }
 
 #[apply(test)]
@@ -151,16 +152,16 @@ fn lost_dead_letters_are_counted_by_backfill_and_named_as_the_last_copy() {
     delete(&letters);
     let _letters = Topic::create(&bed.brokers, &name, 1, &[]);
 
-    let advice = "backfill does not republish dead letters, so their rows are the last copy";
+    let advice = "their outbox rows are the last copy";
     worker.says(advice);
     for said in [prune(&bed, &[]).stdout, bed.run(&["status"]).stdout, bed.run(&["check"]).stdout] {
-        assert!(said.contains("last copy") && !said.contains("republish them"), "{said}");
+        assert!(said.contains("last copy") && !said.contains("republish the events"), "{said}");
     }
     assert_eq!(stored(&mut bed).len(), 7);
 
     let dry = bed.does(&["backfill", "--dry-run"]).stdout;
-    assert!(dry.starts_with("5 events\nomitted 2: dead letters"), "{dry}");
-    assert_eq!(bed.does(&["backfill", "--dry-run", "--key", "1"]).stdout, "5 events\n");
+    assert!(dry.starts_with("would publish 5 events\nomitted 2: dead letters"), "{dry}");
+    assert_eq!(bed.does(&["backfill", "--dry-run", "--key", "1"]).stdout, "would publish 5 events\n");
     let real = bed.does(&["backfill"]).stdout;
     assert!(real.starts_with("published 5 ") && real.contains("except for the omitted rows"), "{real}");
     assert!(real.contains("\nomitted 2: dead letters"), "{real}");
@@ -179,7 +180,7 @@ fn lost_dead_letters_are_counted_by_backfill_and_named_as_the_last_copy() {
     assert_eq!(found, 2);
     for dry_run in [&["--dry-run"][..], &[]] {
         let said = bed.does(&[&["init", "--accept-lost-topic", &name], dry_run].concat()).stdout;
-        assert!(said.contains("the rows of its dead letters, which are their last copy"), "{said}");
+        assert!(said.contains("rows of its dead letters, which are the last copy"), "{said}");
     }
     prune(&bed, &[]);
     assert!(stored(&mut bed).is_empty());
@@ -196,7 +197,7 @@ fn lost_dead_letters_are_counted_by_backfill_and_named_as_the_last_copy() {
     ));
     let dry = bed.does(&["backfill", "--dry-run"]).stdout;
     assert!(
-        dry.starts_with("0 events\nomitted 1: skipped") && dry.contains("\nomitted 1: the id or the key"),
+        dry.starts_with("would publish 0 events\nomitted 1: skipped") && dry.contains("\nomitted 1: the id or the key"),
         "{dry}"
     );
 }
@@ -260,7 +261,7 @@ fn a_witness_topic_that_expires_or_is_deleted_is_reported() {
     delete(&witness);
     let ended = bed.run(&["status"]);
     let first = ended.stdout.lines().next().unwrap();
-    assert!(ended.code == Some(4) && first.contains("the witness, does not exist"), "{ended:#?}");
+    assert!(ended.code == Some(4) && first.contains(&format!("{} does not exist", witness.name)), "{ended:#?}");
     bed.does(&["init"]);
     eventually("status is fine again", || (bed.run(&["status"]).code == Some(0)).then_some(()));
     witness.delete();

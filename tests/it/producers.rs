@@ -1,4 +1,5 @@
-//! Brokers that forget a producer, reports without an offset, and requests that arrive late.
+//! Tests the producer against expired producer state, delivery reports without an offset, and
+//! delayed requests.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
@@ -18,7 +19,7 @@ use crate::support::worker::Worker;
 
 const WITNESS: &str = "outbox-tailer.witness";
 
-/// Something that has happened, shared between a test and its proxy.
+/// A one-time signal that a test and its proxy share.
 #[derive(Clone, Default)]
 struct Flag(Arc<AtomicBool>);
 
@@ -126,7 +127,7 @@ fn a_forgotten_producer_loses_and_reorders_nothing_whatever_max_in_flight_is() {
     }
 }
 
-/// With these properties librdkafka would split what it is given.
+/// With the small batch limits, librdkafka would split the batches that it is given.
 #[apply(test)]
 fn under_load_no_batch_is_sent_before_the_previous_one_of_its_partition_is_answered() {
     let small = "'batch.size' = 2000\n'batch.num.messages' = 3";
@@ -246,7 +247,7 @@ fn a_backfill_continues_with_a_new_epoch_after_a_repeated_end_txn() {
     bed.exempt(EVENTS, "the events come from a backfill");
     let (mut bed, _) = behind_proxy(bed, true);
     let mut worker = bed.delivering(50);
-    // Only the backfill goes through this one.
+    // Only the backfill connects through this second proxy.
     let (proxy, delivered) = (KafkaProxy::start(&bed.kafka.brokers()), Flag::default());
     bed.brokers = proxy.brokers();
     bed.write_config();
@@ -276,7 +277,7 @@ fn a_topic_from_a_column_gets_batches_within_its_own_size_limit() {
     bed.insert_many(1, 5000);
     let mut worker = bed.streaming();
     eventually("the events arrive", || {
-        assert!(worker.logged("refused a batch").is_empty(), "{:#?}", worker.log());
+        assert!(worker.logged("rejected a record batch").is_empty(), "{:#?}", worker.log());
         (topic.count() >= 5000).then_some(())
     });
     assert_eq!(oracle::check(&bed.committed(), &topic.read()).repeats, 0);

@@ -14,7 +14,7 @@ use crate::support::worker::{self, Ended};
 const IDENTITY: &str = "bigint GENERATED ALWAYS AS IDENTITY";
 const NO_WITNESS: &str = "kind = 'none'";
 const WARNING: &str = "consumers that deduplicate by id will drop new events";
-/// The number of events that the database keeps, and that it loses.
+/// The numbers of events that the database keeps and loses in the failure.
 const KEPT: usize = 10;
 const LOST: usize = 60;
 
@@ -53,7 +53,8 @@ fn publish(bed: &mut Bed, events: usize) {
     eventually("the position passes the events", || bed.value::<bool>(&passed).then_some(()));
 }
 
-/// Publishes `KEPT` events and `lost` more, then switches to a server without the latter. Returns the topic's size.
+/// Publishes `KEPT` events and `lost` more, then switches to a server without the latter. Returns
+/// the topic's record count.
 fn fail_over(bed: &mut Bed, failure: Failure, lost: usize) -> usize {
     let mut worker = bed.streaming();
     let copy = if failure == Failure::PromotionWithSlot {
@@ -144,7 +145,7 @@ fn check_warning(bed: &mut Bed, warning: &str, first: i64, reused: usize) {
     );
 }
 
-/// `recover` must publish exactly the new events.
+/// Checks that `recover` publishes exactly the new events after `failure`.
 fn check_recovery(failure: Failure, witness: &str, delivery: &str, arguments: &[&str]) {
     let mut bed = environment(IDENTITY, witness, delivery);
     let before = fail_over(&mut bed, failure, LOST);
@@ -166,36 +167,36 @@ fn check_recovery(failure: Failure, witness: &str, delivery: &str, arguments: &[
 }
 
 #[apply(test)]
-fn recover_publishes_them_after_a_lagging_standby_is_promoted() {
+fn recover_publishes_reused_ids_after_a_lagging_standby_is_promoted() {
     check_recovery(Failure::Promotion, "", "at_least_once", &[]);
 }
 
 #[apply(test)]
-fn recover_publishes_them_after_a_restore_without_a_witness() {
+fn recover_publishes_reused_ids_after_a_restore_without_a_witness() {
     check_recovery(Failure::Restore, NO_WITNESS, "at_least_once", &[]);
 }
 
 #[apply(test)]
 #[before_release]
-fn recover_publishes_them_after_a_point_in_time_recovery_with_exactly_once() {
+fn recover_publishes_reused_ids_after_a_point_in_time_recovery_with_exactly_once() {
     check_recovery(Failure::PointInTime, "", "exactly_once", &[]);
 }
 
 #[apply(test)]
 #[before_release]
-fn recover_publishes_them_after_a_promotion_without_a_witness() {
+fn recover_publishes_reused_ids_after_a_promotion_without_a_witness() {
     check_recovery(Failure::Promotion, NO_WITNESS, "at_least_once", &[]);
 }
 
 #[apply(test)]
 #[before_release]
-fn recover_publishes_them_after_a_restore_with_exactly_once() {
+fn recover_publishes_reused_ids_after_a_restore_with_exactly_once() {
     check_recovery(Failure::Restore, "", "exactly_once", &["--accept-identity"]);
 }
 
 /// The slot is lost later, when neither the position row nor the witness shows the promotion any more.
 #[apply(test)]
-fn a_worker_that_keeps_its_slot_warns_and_a_later_recover_still_doubts_the_lost_records() {
+fn a_worker_that_keeps_its_slot_warns_and_a_later_recover_still_distrusts_the_lost_records() {
     let mut bed = environment(IDENTITY, "", "at_least_once");
     let before = fail_over(&mut bed, Failure::PromotionWithSlot, LOST);
     let first = reissue(&mut bed, 20);
@@ -291,10 +292,10 @@ fn a_worker_that_may_not_read_the_outbox_still_prints_the_setval() {
     worker.kill();
 }
 
-/// Transaction ids and LSNs mean nothing on the other server.
+/// After a logical restore, the old transaction ids and LSNs are meaningless.
 #[apply(test)]
 #[before_release]
-fn recover_publishes_them_but_not_the_restored_rows_after_a_dump_is_restored() {
+fn recover_publishes_reused_ids_but_not_the_restored_rows_after_a_dump_is_restored() {
     let mut bed = environment(IDENTITY, "", "at_least_once");
     let mut worker = bed.streaming();
     publish(&mut bed, KEPT);
@@ -335,7 +336,7 @@ fn without_a_witness_the_worker_warns_on_a_snapshot_that_has_its_slot() {
     worker.stop();
 }
 
-/// Neither the rows nor the position row of the promoted server name that topic.
+/// Neither the rows nor the position row of the promoted server name the topic of the lost events.
 #[apply(test)]
 fn a_topic_that_only_the_lost_history_used_is_searched() {
     let mut bed = environment(IDENTITY, "", "at_least_once");
@@ -372,7 +373,7 @@ fn promote(bed: &mut Bed, standby: Postgres, mode: &str) {
     bed.move_to(Arc::new(standby));
 }
 
-/// The events that the worker has published between the switchovers are not taken for those of a lost history.
+/// The events published between the switchovers must not be mistaken for those of a lost history.
 #[apply(test)]
 #[before_release]
 fn a_switchover_and_a_switchover_back_cause_no_warning() {

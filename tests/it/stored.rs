@@ -1,4 +1,5 @@
-//! Stored rows as real outboxes have them: uuid keys, foreign keys, many tables, other pollers.
+//! Tests `prune`, `recover` and `backfill` on realistic outboxes: uuid keys, foreign keys, many
+//! tables, and pollers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,8 @@ use crate::support::poller::{self, Poller};
 use crate::support::servers::{self, Postgres};
 use crate::support::worker::Worker;
 
-/// A worker that has delivered all that is written here, behind a watermark.
+/// Runs `write`, and returns a worker that has delivered those events and passed a watermark after
+/// them.
 fn delivered(bed: &mut Bed, write: impl FnOnce(&mut Bed)) -> Worker {
     bed.init();
     let worker = bed.streaming();
@@ -23,7 +25,8 @@ fn delivered(bed: &mut Bed, write: impl FnOnce(&mut Bed)) -> Worker {
     worker
 }
 
-/// Five keys with each action, two rows behind each; a trigger that refuses, and one that says nothing.
+/// Five foreign keys with different actions, each referencing two events, and a trigger that
+/// rejects one DELETE and silently suppresses another.
 const REFERRING: &str = "
 CREATE SCHEMA sagas;
 CREATE TABLE sagas.saga (started_by uuid REFERENCES outbox_event);
@@ -48,7 +51,7 @@ const REFERRING_ROWS: &str = "SELECT (SELECT count(started_by) FROM sagas.saga) 
     + (SELECT count(event_id) FROM kept) + (SELECT count(event_id) FROM lost) + (SELECT count(event_id) FROM forgetful)";
 
 #[apply(test)]
-fn events_that_other_tables_refer_to_stay_and_the_others_are_pruned() {
+fn events_that_other_tables_reference_are_kept_and_the_others_are_pruned() {
     let mut bed = calm();
     let mut worker = delivered(&mut bed, |bed| bed.insert(1, 5000));
     worker.stop();
@@ -67,44 +70,45 @@ fn events_that_other_tables_refer_to_stay_and_the_others_are_pruned() {
     bed.write_config();
     let dry = prune(&bed, &["--dry-run"]);
     assert!(
-        dry.stdout.contains("table sagas.saga refers to them; this role may not read it"),
+        dry.stdout.contains("referenced by table sagas.saga; this role cannot read that table"),
         "{}",
         dry.stdout
     );
     let ended = prune(&bed, &["--max-rows", "2500"]);
-    assert!(ended.stdout.starts_with("deleted 2500 events"), "{}", ended.stdout);
+    assert!(ended.stdout.starts_with("deleted 2500 delivered events"), "{}", ended.stdout);
     assert_eq!(bed.value::<i64>(REFERRING_ROWS), 10, "a row of another table was changed");
     let ended = prune(&bed, &[]);
     let stay = "1 2 3 4 5 2001 2002 2003 2004 2005 2006 2007";
     assert_eq!(bed.value::<String>(REFERRED), stay, "{}", ended.stdout);
     let reasons = [
-        "2 delivered events: table sagas.saga refers to them\n",
-        "2 delivered events: table public.late refers to them\n",
-        "2 delivered events: table public.kept refers to them\n",
-        "2 delivered events: table public.lost refers to them, and would lose those rows with them (ON DELETE CASCADE)\n",
-        "2 delivered events: table public.forgetful refers to them, and would forget them (ON DELETE SET NULL)\n",
-        "1 delivered events: not this one (SQLSTATE P0001)\n",
-        "1 delivered events: a trigger or a rule keeps them\n",
+        "2 delivered events: referenced by table sagas.saga\n",
+        "2 delivered events: referenced by table public.late\n",
+        "2 delivered events: referenced by table public.kept\n",
+        "2 delivered events: referenced by table public.lost, whose rows would be deleted too (ON DELETE CASCADE)\n",
+        "2 delivered events: referenced by table public.forgetful, whose rows would be updated (ON DELETE SET NULL)\n",
+        "1 delivered event: not this one (SQLSTATE P0001)\n",
+        "1 delivered event: a trigger or rule suppresses the DELETE\n",
     ];
     for reason in reasons {
-        let line = format!("left public.outbox_event: {reason}");
+        let line = format!("not pruned in public.outbox_event: {reason}");
         assert!(ended.stdout.contains(&line), "{line} is not in {}", ended.stdout);
     }
     assert_eq!(bed.value::<i64>(REFERRING_ROWS), 10, "a row of another table was changed");
 
-    // Whoever may read them asks instead of trying; and the worker that prunes by itself says it once.
+    // A role that can read the referencing tables queries them instead of attempting the DELETE. A
+    // pruning worker logs the reason.
     bed.settings.url = url;
     bed.settings.worker.push_str("\n[prune]\nretention = '0s'");
     bed.write_config();
     let dry = prune(&bed, &["--dry-run"]);
-    assert!(dry.stdout.starts_with("would delete 2 events"), "{}", dry.stdout);
+    assert!(dry.stdout.starts_with("would delete 2 delivered events"), "{}", dry.stdout);
     for reason in &reasons[..5] {
         assert!(dry.stdout.contains(reason), "{reason} is not in {}", dry.stdout);
     }
     let mut worker = bed.streaming();
-    worker.says("delivered events stay in the outbox: public.outbox_event: table sagas.saga refers to them");
+    worker.says("public.outbox_event: referenced by table sagas.saga");
     bed.sql("TRUNCATE sagas.saga, late, kept, lost, forgetful");
-    eventually("what nobody refers to any more goes", || {
+    eventually("events that are no longer referenced are pruned", || {
         bed.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))");
         (bed.value::<String>(REFERRED) == "2006 2007").then_some(())
     });
@@ -128,8 +132,8 @@ fn events_that_refer_to_each_other_are_pruned() {
         "INSERT INTO outbox_event SELECT gen_random_uuid(), 1, 3001, 'x', '{}', lpad('3000', 32, '0')::uuid",
     );
     let ended = prune(&bed, &["--batch-rows", "700"]);
-    assert!(ended.stdout.starts_with("deleted 2990 events"), "{}", ended.stdout);
-    assert_eq!(stored(&mut bed).len(), 11, "one is not delivered, and keeps those that it comes from");
+    assert!(ended.stdout.starts_with("deleted 2990 delivered events"), "{}", ended.stdout);
+    assert_eq!(stored(&mut bed).len(), 11, "one event is undelivered, and keeps the chain of events that it references");
 }
 
 #[apply(test)]
@@ -145,25 +149,25 @@ fn a_partition_that_other_tables_refer_to_is_pruned() {
     bed.sql("CREATE TABLE saga (started_by uuid, at timestamptz, FOREIGN KEY (started_by, at) REFERENCES outbox_event (event_id, at))");
     bed.sql("INSERT INTO saga SELECT event_id, at FROM outbox_event WHERE revision = 3");
     let ended = prune(&bed, &[]);
-    assert!(ended.stdout.starts_with("deleted 9 events"), "{}", ended.stdout);
+    assert!(ended.stdout.starts_with("deleted 9 delivered events"), "{}", ended.stdout);
     assert!(
-        ended.stdout.contains("left public.past: 1 delivered events: table public.saga refers to them"),
+        ended.stdout.contains("public.past: 1 delivered event: referenced by table public.saga"),
         "{}",
         ended.stdout
     );
     bed.sql("TRUNCATE saga");
     let ended = prune(&bed, &[]);
-    assert!(ended.stdout.contains("dropped as a whole: public.past\n"), "{}", ended.stdout);
+    assert!(ended.stdout.contains("dropped 1 partition: public.past\n"), "{}", ended.stdout);
 }
 
-/// Debezium's table, with another column; its random id tells no order.
+/// Creates Debezium's outbox table with an extra column. Its random id gives no order.
 fn with_uuids(server: Arc<Postgres>, column: &str) -> Bed {
     let table = format!(
         "CREATE TABLE outbox_event (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), aggregatetype text NOT NULL DEFAULT 'order',
          aggregateid text NOT NULL, type text NOT NULL, payload jsonb{column})"
     );
     let mut bed = Bed::with(server, servers::shared_kafka(), &table, &[]);
-    bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");
+    bed.exempt(&[Rule::SlotBehindPosition], "the new slot exists before the new position does");
     bed.settings.outbox =
         format!("[[outbox]]\ntable = 'outbox_event'\npreset = 'debezium'\ntopic = '{}'\n", bed.topic.name);
     bed.write_config();
@@ -172,8 +176,8 @@ fn with_uuids(server: Arc<Postgres>, column: &str) -> Bed {
 }
 
 #[apply(test)]
-fn a_configured_order_that_may_be_another_is_told() {
-    for (column, why) in [("at", "the time at which the transaction began"), ("id", "its default is random")]
+fn an_unreliable_order_column_causes_a_warning() {
+    for (column, why) in [("at", "the transaction's start time"), ("id", "its default is random")]
     {
         let mut bed = with_uuids(servers::shared_postgres(), ", at timestamptz DEFAULT now()");
         bed.settings.outbox.push_str(&format!("order = '{column}'\n"));
@@ -188,7 +192,7 @@ fn a_configured_order_that_may_be_another_is_told() {
     }
 }
 
-/// Each event in a transaction of its own; the payload counts those of a key.
+/// Inserts each event in its own transaction. The payload is the event's number within its key.
 fn write(bed: &mut Bed, keys: std::ops::Range<i64>, events: std::ops::Range<i64>) {
     for n in events {
         for key in keys.clone() {
@@ -203,7 +207,7 @@ fn lose_slot(bed: &mut Bed) {
     bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot));
 }
 
-/// The numbers of each key come one by one.
+/// Asserts that each key has the events 1 to `last`, in order.
 fn in_order(messages: &[Message], keys: std::ops::Range<i64>, last: i64) {
     for key in keys {
         let of_key = messages.iter().filter(|message| message.key() == key.to_string());
@@ -226,7 +230,7 @@ fn one_missing_event_of_each_key_is_recovered_without_an_order() {
     lose_slot(&mut bed);
     bed.mistakes(
         &["recover"],
-        &["2 keys have several that are to be published (7, 8)", "set order in its [[outbox]]"],
+        &["2 keys have several", "(7, 8)", "set order in"],
     );
     bed.mistakes(&["recover", "--dry-run"], &["2 keys have several"]);
     assert_eq!(bed.topic.count(), 30);
@@ -234,7 +238,7 @@ fn one_missing_event_of_each_key_is_recovered_without_an_order() {
 
 #[apply(test)]
 #[before_release]
-fn a_column_that_is_filled_at_the_insert_orders_what_is_recovered() {
+fn a_column_assigned_on_insert_orders_recovered_events() {
     let columns = [
         ", n bigint GENERATED ALWAYS AS IDENTITY",
         ", n bigserial, at timestamptz DEFAULT now()",
@@ -247,7 +251,8 @@ fn a_column_that_is_filled_at_the_insert_orders_what_is_recovered() {
         bed.does(&["recover", "--wait", "100"]);
         in_order(&bed.topic.read(), 0..10, 8);
     }
-    // Sessions take numbers in advance; the time of the transaction's beginning; a time with gaps.
+    // These give no order: a cached sequence, the transaction's start time, and a timestamp that is
+    // too coarse.
     let others = [
         ", n bigint GENERATED ALWAYS AS IDENTITY (CACHE 20)",
         ", at timestamptz DEFAULT now()",
@@ -257,13 +262,13 @@ fn a_column_that_is_filled_at_the_insert_orders_what_is_recovered() {
         let mut bed = with_uuids(servers::shared_postgres(), column);
         bed.sql("INSERT INTO outbox_event (aggregateid, type) SELECT 'a', 'x' FROM generate_series(1, 50)");
         lose_slot(&mut bed);
-        bed.mistakes(&["recover"], &["1 keys have several", "(a)"]);
+        bed.mistakes(&["recover"], &["1 key has several", "(a)"]);
     }
 }
 
 #[apply(test)]
 #[before_release]
-fn commit_times_order_what_is_recovered_until_an_event_is_updated() {
+fn commit_timestamps_order_recovered_events_until_an_event_is_updated() {
     let server = Arc::new(Postgres::start(&["track_commit_timestamp=on"]));
     let mut bed = with_uuids(server, "");
     // The transaction that begins first commits last.
@@ -284,16 +289,16 @@ fn commit_times_order_what_is_recovered_until_an_event_is_updated() {
     bed.sql("UPDATE outbox_event SET type = 'y' WHERE aggregateid = '5' AND payload = '10'");
     bed.sql("VACUUM (FREEZE) outbox_event");
     lose_slot(&mut bed);
-    bed.mistakes(&["recover"], &["1 keys have several", "(5)"]);
+    bed.mistakes(&["recover"], &["1 key has several", "(5)"]);
 }
 
 #[apply(test)]
-fn many_tables_are_waited_for_once_and_named_as_the_file_names_them() {
+fn backfill_waits_once_for_many_tables_and_accepts_their_configured_names() {
     const TABLES: usize = 8;
     let mut bed =
         Bed::with(servers::shared_postgres(), servers::shared_kafka(), "CREATE SCHEMA \"Sales App\"", &[]);
-    bed.exempt(&[Rule::Topic, Rule::PositionBehindTopic], "the test's own slot knows one table");
-    // Longer than all the rest takes.
+    bed.exempt(&[Rule::Topic, Rule::PositionBehindTopic], "the test's own slot covers only one table");
+    // The idle interval is longer than everything else that a backfill does.
     bed.settings.worker = "idle_interval_ms = 3000".to_owned();
     for n in 0..TABLES {
         bed.sql(&format!(
@@ -311,22 +316,22 @@ fn many_tables_are_waited_for_once_and_named_as_the_file_names_them() {
         bed.sql(&format!("INSERT INTO \"Sales App\".\"Outbox.{n}\" (order_id, revision, event_type, payload) VALUES ({n}, 1, 'x', '{{}}')"));
     }
     bed.topic.wait_for_count(TABLES);
-    // A busy machine slows down some runs, a wait for each table all of them.
+    // A busy machine slows down some runs, but one wait per table would slow down all of them.
     eventually("a backfill takes less than half of the tables' intervals", || {
         let began = std::time::Instant::now();
         let ended = bed.does(&["backfill"]);
-        assert!(ended.stdout.contains(&format!("published {TABLES} stored events")), "{}", ended.stdout);
+        assert!(ended.stdout.contains(&format!("published {TABLES} events")), "{}", ended.stdout);
         (began.elapsed() < Duration::from_secs(3 * TABLES as u64 / 2)).then_some(())
     });
     for name in ["\"Sales App\".\"Outbox.3\"", "Sales App.\"Outbox.3\""] {
-        assert_eq!(bed.does(&["backfill", "--dry-run", "--table", name]).stdout, "1 events\n");
+        assert_eq!(bed.does(&["backfill", "--dry-run", "--table", name]).stdout, "would publish 1 event\n");
     }
-    worker.stop(); // it writes its position now and then
-    bed.mistakes(&["backfill", "--table", "\"sales app\".\"Outbox.3\""], &["no such outbox table"]);
+    worker.stop(); // the worker's position updates would look like changes to the next check
+    bed.mistakes(&["backfill", "--table", "\"sales app\".\"Outbox.3\""], &["not a configured outbox table"]);
 }
 
 #[apply(test)]
-fn a_drain_beside_a_poller_that_works_stops_and_loses_nothing() {
+fn a_drain_stops_if_a_poller_is_running_and_loses_nothing() {
     let mut bed = Bed::with(servers::calm_postgres(), servers::shared_kafka(), poller::TABLES, &[]);
     bed.exempt(&[Rule::PositionBehindTopic], "the position begins before the last events of the pollers");
     bed.observe_from_here();
@@ -339,7 +344,7 @@ fn a_drain_beside_a_poller_that_works_stops_and_loses_nothing() {
     eventually("the poller works", || (bed.topic.count() > 10).then_some(()));
     let ended = bed.run(&["cutover", "--drain", "--wait", "100"]);
     assert_eq!(ended.code, Some(2), "{ended:?}");
-    assert!(ended.line().contains("a poller is still at work"), "{}", ended.line());
+    assert!(ended.line().contains("a poller is still running"), "{}", ended.line());
     poller.stop();
     bed.does(&["cutover", "--drain", "--wait", "100"]);
     let (messages, verdict) = bed.arrived();
@@ -367,7 +372,7 @@ fn events_can_leave_the_default_partition_without_being_published_again() {
     bed.sql(insert);
     bed.arrived();
     let found = finds(&bed).expect("the DEFAULT partition holds rows");
-    assert!(found.found.starts_with("rest, the DEFAULT partition of outbox_event, holds events"), "{found}");
+    assert!(found.found.starts_with("rest, the DEFAULT partition of outbox_event, contains events"), "{found}");
     let moved = found.fix.replace("new", "y2019").replace("WHERE ...", "WHERE at < '2020-01-01'");
     bed.sql(&moved.replace("VALUES ...", "VALUES FROM ('2019-01-01') TO ('2020-01-01')"));
     assert_eq!(bed.value::<i64>("SELECT count(*) FROM y2019"), 20);
@@ -376,7 +381,7 @@ fn events_can_leave_the_default_partition_without_being_published_again() {
     let (messages, verdict) = bed.arrived();
     assert_eq!((messages.len(), verdict.repeats), (25, 0));
 
-    // As partition managers do it, each event comes again.
+    // Moving the rows as partition managers do publishes each event again.
     bed.exempt(&[Rule::Topic], "some events are written twice");
     bed.sql(&insert.replace("2019", "2018").replace("SELECT 1", "SELECT 3"));
     bed.topic.wait_for_count(45);

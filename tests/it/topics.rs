@@ -1,4 +1,4 @@
-//! Topics that the rows choose.
+//! Topics whose names come from a column of the outbox row.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::support::servers::{self, Kafka};
 
 const TABLE: &str = "CREATE TABLE outbox (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, aggregatetype text, aggregateid text, payload text)";
 
-/// A table whose topics begin with a name of the test's own.
+/// Returns a test environment whose topics are named `PREFIX.AGGREGATETYPE`, and the unique prefix.
 fn bed(kafka: &str) -> (Bed, String) {
     let mut bed = Bed::new();
     let prefix = unique();
@@ -42,7 +42,7 @@ fn topic(bed: &Bed, name: &str, partitions: i32) -> Topic {
 }
 
 #[apply(test)]
-fn events_go_where_their_column_says_and_wait_for_a_topic_that_is_missing() {
+fn events_are_routed_by_a_column_and_wait_for_a_missing_topic() {
     let (mut bed, prefix) = bed("");
     let name = |kind: &str| format!("{prefix}.{kind}");
     let mut orders = topic(&bed, &name("Order"), 3);
@@ -51,27 +51,27 @@ fn events_go_where_their_column_says_and_wait_for_a_topic_that_is_missing() {
     insert(&mut bed, "Order", 0..20);
     insert(&mut bed, "customer", 0..5);
     insert(&mut bed, "Order", 20..40);
-    let said = worker.says("an event has waited for it for").to_string();
+    let said = worker.says("an event has been waiting").to_string();
     assert!(said.contains(&format!("topic {prefix}.customer does not exist")), "{said}");
-    assert!(said.contains("of WAL are not confirmed"), "{said}");
-    assert_eq!(orders.wait_for_count(20).len(), 20, "nothing has passed the event that waits");
-    eventually("health follows the log", || {
+    assert!(said.contains("of unconfirmed WAL"), "{said}");
+    assert_eq!(orders.wait_for_count(20).len(), 20, "no event may overtake the one that waits");
+    eventually("the readiness probe reports the wait", || {
         let (code, told) = worker.get("/readyz");
-        (code == 503 && told.contains("an event has waited for it for")).then_some(())
+        (code == 503 && told.contains("an event has been waiting")).then_some(())
     });
     let customers = topic(&bed, &name("customer"), 2);
     assert_eq!(customers.wait_for_count(5).len(), 5);
     assert_eq!(orders.wait_for_count(40).len(), 40);
-    assert_eq!(worker.says("the topic that an event waited for is there")["ready"], true);
-    // Keys stay where they are, also for the next session, which asks for both topics at its start.
+    assert_eq!(worker.says("is now available")["ready"], true);
+    // Keys keep their partitions, also in the next session, which resolves both topics at startup.
     orders.grow(6);
     worker.stop();
     let mut worker = bed.start();
     worker.streams();
-    eventually("it knows the topic", || worker.get("/metrics").1.contains(&name("customer")).then_some(()));
+    eventually("the worker knows the topic", || worker.get("/metrics").1.contains(&name("customer")).then_some(()));
     insert(&mut bed, "Order", 0..20);
     let messages = orders.wait_for_count(60);
-    assert_eq!(messages.len(), 60, "and nothing came twice");
+    assert_eq!(messages.len(), 60, "there must be no duplicates");
     assert!(messages.iter().all(|message| message.partition < 3), "{messages:?}");
     worker.stop();
     for topic in [orders, customers] {
@@ -80,14 +80,14 @@ fn events_go_where_their_column_says_and_wait_for_a_topic_that_is_missing() {
 }
 
 #[apply(test)]
-fn check_notes_that_its_role_cannot_see_where_rows_lead_and_gives_the_grant() {
+fn check_suggests_a_grant_if_its_role_cannot_read_the_topic_column() {
     let (mut bed, prefix) = bed("");
     insert(&mut bed, "refund", 0..1);
     bed.log_in_as_tailer();
     let blind: Value = serde_json::from_str(&bed.run(&["check", "--json"]).stdout).unwrap();
     let note = blind["notes"].as_array().unwrap().iter().find(|note| note["name"] == "topics_unchecked");
     bed.sql(note.unwrap_or_else(|| panic!("{blind:#}"))["fix"].as_str().unwrap());
-    eventually("the topic is missed", || {
+    eventually("check reports the missing topic", || {
         let found = bed.run(&["check"]).stdout;
         assert!(!found.contains("topics_unchecked"), "{found}");
         found.contains(&format!("{prefix}.refund")).then_some(())
@@ -95,7 +95,7 @@ fn check_notes_that_its_role_cannot_see_where_rows_lead_and_gives_the_grant() {
 }
 
 #[apply(test)]
-fn missing_topics_are_made_where_that_is_asked_for_and_only_so_many() {
+fn missing_topics_are_created_up_to_topics_max() {
     let (mut bed, prefix) =
         bed("topics_max = 2\nnew_topics = { partitions = 4, settings = { 'retention.ms' = '3600000' } }");
     let mut worker = bed.start();
@@ -110,7 +110,7 @@ fn missing_topics_are_made_where_that_is_asked_for_and_only_so_many() {
     insert(&mut bed, "c", 0..1);
     let why = worker.refuses("kafka");
     assert!(
-        why.contains(&format!("an event leads to topic {prefix}.c, and 2 others were met already")),
+        why.contains(&format!("topic {prefix}.c would exceed kafka.topics_max (2)")),
         "{why}"
     );
     assert!(!Topic::at(&bed.topic.brokers, &format!("{prefix}.c"), 1).exists());
@@ -138,7 +138,7 @@ fn a_topic_that_is_deleted_under_the_worker_is_created_again() {
 }
 
 #[apply(test)]
-fn init_makes_the_topics_that_the_configuration_names_where_it_says_how() {
+fn init_creates_the_configured_topics_if_new_topics_is_set() {
     let mut bed = Bed::new();
     let name = unique();
     bed.settings.kafka = "new_topics = { partitions = 4 }".to_owned();
@@ -147,10 +147,10 @@ fn init_makes_the_topics_that_the_configuration_names_where_it_says_how() {
     bed.write_config();
     let made = Topic::at(&bed.topic.brokers, &name, 4);
     let dry = bed.does(&["init", "--dry-run"]);
-    assert!(dry.stdout.contains(&format!("-- Kafka topic {name}, by kafka.new_topics")), "{dry:#?}");
+    assert!(dry.stdout.contains(&format!("-- create topic {name} in Kafka")), "{dry:#?}");
     assert!(!made.exists());
     let init = bed.does(&["init"]);
-    assert!(init.stdout.contains(&format!("made topic {name}, by kafka.new_topics")), "{init:#?}");
+    assert!(init.stdout.contains(&format!("created topic {name}")), "{init:#?}");
     let mut worker = bed.start();
     bed.insert(1, 10);
     assert_eq!(made.wait_for_count(10).len(), 10);
@@ -159,7 +159,7 @@ fn init_makes_the_topics_that_the_configuration_names_where_it_says_how() {
 }
 
 #[apply(test)]
-fn topics_that_kafka_would_not_make_are_found_before_any_is_made() {
+fn init_creates_no_topic_if_kafka_would_reject_one() {
     let mut bed = Bed::new();
     let name = unique();
     let [witness, letters, events] = ["witness", "dead", "events"].map(|what| format!("{name}.{what}"));
@@ -173,7 +173,7 @@ fn topics_that_kafka_would_not_make_are_found_before_any_is_made() {
     for new_topics in wrong {
         bed.settings.kafka = format!("new_topics = {{ {new_topics} }}");
         bed.write_config();
-        let says = [&format!("Kafka does not make topic {name}.events: "), "correct kafka.new_topics"];
+        let says = [&format!("rejects the creation of topic {name}.events: "), "correct kafka.new_topics"];
         bed.mistakes(&["init", "--dry-run"], &says);
         bed.mistakes(&["init"], &says);
         let found = findings(&bed, &[]);
@@ -182,12 +182,12 @@ fn topics_that_kafka_would_not_make_are_found_before_any_is_made() {
         let fix = missing[0]["fix"].as_str().unwrap();
         assert!(fix.contains("--replication-factor 1"), "there is one broker: {fix}");
         let last = found.iter().rfind(|found| found["severity"] == "fault").unwrap();
-        assert_eq!(last["name"], "not_set_up", "`init` would stumble over the others: {found:#?}");
+        assert_eq!(last["name"], "not_set_up", "the other faults must be fixed before `init`: {found:#?}");
     }
     assert!(!topics.iter().any(Topic::exists));
     bed.settings.kafka = "new_topics = {}".to_owned();
     bed.write_config();
-    assert!(!names(&findings(&bed, &[])).contains(&"topic_missing"), "`init` is still to make them");
+    assert!(!names(&findings(&bed, &[])).contains(&"topic_missing"), "`init` will create them");
     bed.init();
     assert!(topics.iter().all(Topic::exists));
     for topic in &topics[1..] {
@@ -196,34 +196,35 @@ fn topics_that_kafka_would_not_make_are_found_before_any_is_made() {
     }
     let found = findings(&bed, &[]);
     let fixes = found.iter().filter(|found| found["name"] == "topic_missing").map(|found| &found["fix"]);
-    assert_eq!(fixes.collect::<Vec<_>>(), ["`outbox-tailer init` makes it"; 2]);
+    let fixes: Vec<_> = fixes.collect();
+    assert!(fixes.len() == 2 && fixes.iter().all(|fix| fix.to_string().contains("`outbox-tailer init`")), "{fixes:?}");
     let made = bed.does(&["init"]).stdout;
-    assert_eq!(made.matches("made topic").count(), 2, "{made}");
+    assert_eq!(made.lines().filter(|line| line.starts_with("created ") && line.contains("topic")).count(), 2, "{made}");
     assert!(topics.iter().all(Topic::exists));
     topics[1].delete();
     eventually("it is gone", || (!topics[1].exists()).then_some(()));
     bed.sql(&format!("DROP PUBLICATION {}", bed.publication));
     assert_eq!(bed.run(&["init"]).code, Some(3));
-    assert!(!topics[1].exists(), "where `init` refuses, it makes nothing");
+    assert!(!topics[1].exists(), "a refused `init` must create nothing");
     topics.iter().for_each(Topic::delete);
 }
 
 #[apply(test)]
-fn a_worker_that_cannot_make_a_topic_waits_for_it_and_is_not_ready() {
+fn a_worker_that_cannot_create_a_topic_waits_for_it_and_is_not_ready() {
     let (mut bed, prefix) = bed("");
     bed.settings.kafka = "new_topics = { replication_factor = 9 }".to_owned();
     bed.write_config();
     assert!(names(&findings(&bed, &[])).contains(&"new_topics"));
-    let says = ["Kafka would make none of the topics that rows lead to: ", "correct kafka.new_topics"];
+    let says = ["rejects the creation of any topic", "correct kafka.new_topics"];
     bed.mistakes(&["init", "--start-over"], &says);
     let mut worker = bed.start();
     worker.streams();
     insert(&mut bed, "a", 0..10);
-    let said = worker.says("an event has waited for it for").to_string();
-    assert!(said.contains(&format!("Kafka does not make topic {prefix}.a")), "{said}");
-    eventually("it has tried again", || {
+    let said = worker.says("an event has been waiting").to_string();
+    assert!(said.contains(&format!("rejects the creation of topic {prefix}.a")), "{said}");
+    eventually("the worker has retried", || {
         let (code, told) = worker.get("/readyz");
-        let waited = told.split_once("waited for it for ")?.1;
+        let waited = told.split_once("waiting for this topic for ")?.1;
         (code == 503 && !["0.", "1.", "2."].iter().any(|short| waited.starts_with(short))).then_some(())
     });
     let made = topic(&bed, &format!("{prefix}.a"), 2);
@@ -234,7 +235,7 @@ fn a_worker_that_cannot_make_a_topic_waits_for_it_and_is_not_ready() {
 }
 
 #[apply(test)]
-fn a_topic_that_is_deleted_under_the_stream_is_named_and_nothing_is_lost() {
+fn a_topic_that_is_deleted_while_streaming_is_reported_and_nothing_is_lost() {
     let (mut bed, prefix) = bed("");
     let name = format!("{prefix}.Order");
     let orders = topic(&bed, &name, 1);
@@ -244,8 +245,8 @@ fn a_topic_that_is_deleted_under_the_stream_is_named_and_nothing_is_lost() {
     orders.delete();
     eventually("it is deleted", || (!orders.exists()).then_some(()));
     insert(&mut bed, "Order", 5..10);
-    let said = worker.says("Kafka does not acknowledge the oldest event").to_string();
-    assert!(said.contains(&format!("there is no topic {name} any more")), "{said}");
+    let said = worker.says("has not acknowledged the oldest event").to_string();
+    assert!(said.contains(&format!("topic {name} no longer exists")), "{said}");
     let anew = topic(&bed, &name, 1);
     let keys: Vec<String> = anew.wait_for_count(5).iter().map(|message| message.key()).collect();
     assert_eq!(keys[keys.len() - 5..], ["5", "6", "7", "8", "9"]);
@@ -254,7 +255,7 @@ fn a_topic_that_is_deleted_under_the_stream_is_named_and_nothing_is_lost() {
 }
 
 #[apply(test)]
-fn topics_that_stored_rows_lead_to_are_asked_for_by_init_check_and_the_first_event() {
+fn topics_of_stored_rows_are_resolved_by_init_check_and_the_first_event() {
     let (mut bed, prefix) = bed("");
     let name = |kind: &str| format!("{prefix}.{kind}");
     let topics = ["a", "b"].map(|kind| topic(&bed, &name(kind), 2));
@@ -262,19 +263,19 @@ fn topics_that_stored_rows_lead_to_are_asked_for_by_init_check_and_the_first_eve
         insert(&mut bed, kind, 0..1);
     }
     let said = bed.does(&["init"]).stdout;
-    assert!(said.contains(&format!("stored rows lead to topic {prefix}.c, which does not exist")), "{said}");
+    assert!(said.contains(&format!("routed to topic {prefix}.c, which does not exist")), "{said}");
     assert!(!said.contains(&name("a")), "{said}");
     let found = bed.run(&["check"]);
     assert_eq!(found.code, Some(3), "{}", found.stdout);
-    assert!(found.stdout.contains(&format!("topic {prefix}.c does not exist, and stored rows lead to it")));
+    assert!(found.stdout.contains(&format!("topic {prefix}.c does not exist, but rows in the outbox")));
     let last = topic(&bed, &name("c"), 2);
     let mut worker = bed.start();
     for topic in topics.iter().chain([&last]) {
         topic.wait_for_count(1);
     }
-    assert_eq!(worker.logged("the first event for this topic").len(), 1, "the others were known by then");
+    assert_eq!(worker.logged("the first event to this topic").len(), 1, "the other topics were resolved together with the first");
     worker.stop();
-    // A cluster, or a topic, that was made anew is accepted with all that rows have led to.
+    // `--accept-kafka` also updates the partition counts of the topics that rows were routed to.
     let placed = "SELECT count(*) FROM outbox_tailer.position p, jsonb_object_keys(p.partitions)";
     assert_eq!(bed.value::<i64>(placed), 3);
     last.delete();
@@ -284,7 +285,7 @@ fn topics_that_stored_rows_lead_to_are_asked_for_by_init_check_and_the_first_eve
 }
 
 #[apply(test)]
-fn rows_that_are_deleted_at_once_are_published_and_check_says_what_that_costs() {
+fn rows_deleted_in_the_same_transaction_are_published_and_check_reports_the_risk() {
     let (mut bed, prefix) = bed("");
     let orders = topic(&bed, &format!("{prefix}.Order"), 1);
     let mut worker = bed.streaming();
@@ -294,7 +295,7 @@ fn rows_that_are_deleted_at_once_are_published_and_check_says_what_that_costs() 
     assert_eq!(orders.wait_for_count(3).len(), 3);
     eventually("check sees the statistics", || {
         let found = bed.run(&["check"]).stdout;
-        found.contains("all 3 rows that were written to it are deleted").then_some(())
+        found.contains("every inserted row was deleted (3 rows)").then_some(())
     });
     worker.stop();
     orders.delete();
@@ -302,7 +303,7 @@ fn rows_that_are_deleted_at_once_are_published_and_check_says_what_that_costs() 
 
 #[apply(test)]
 #[before_release]
-fn init_ends_only_once_the_broker_knows_the_topics_that_it_has_made() {
+fn init_waits_until_the_broker_knows_the_created_topics() {
     let controller = Kafka::start_in_cluster(&[
         "process.roles=controller",
         "node.id=2",
@@ -319,7 +320,7 @@ fn init_ends_only_once_the_broker_knows_the_topics_that_it_has_made() {
         "broker.session.timeout.ms=60000",
     ]);
     let mut bed = Bed::on(servers::shared_postgres(), Arc::new(broker));
-    bed.exempt(EVENTS, "none is written");
+    bed.exempt(EVENTS, "no events are written");
     bed.settings.kafka = "new_topics = {}".to_owned();
     bed.settings.outbox =
         "[[outbox]]\ntable = 'public.outbox_event'\ntopic = 'events'\non_poison = 'dead_letter'\ndead_letter_topic = 'dead'\n".to_owned();

@@ -1,5 +1,5 @@
-//! Failovers, restored copies and clones, which nothing inside the database can show: the worker is
-//! always stopped meanwhile, so that only the witness knows.
+//! Failovers, restored copies and clones, which cannot be detected from inside the database. The
+//! worker is always stopped while they happen, so that only the witness record can show them.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -11,14 +11,14 @@ use crate::support::servers::{self, Postgres};
 
 fn bed(server: Postgres, witness: &str) -> Bed {
     let mut bed = Bed::on(Arc::new(server), servers::shared_kafka());
-    bed.exempt(EVENTS, "two histories come into one topic");
+    bed.exempt(EVENTS, "two histories share one topic");
     bed.exempt(POSITIONS, "there are two slots and two rows");
     bed.settings.witness = witness.to_owned();
     bed.write_config();
     bed
 }
 
-/// A worker delivers so many events and ends.
+/// Starts a worker, delivers `events` events, and stops it.
 fn delivers(bed: &mut Bed, events: i64) {
     let mut worker = bed.streaming();
     let before = bed.topic.count();
@@ -27,7 +27,7 @@ fn delivers(bed: &mut Bed, events: i64) {
     worker.stop();
 }
 
-/// What is inserted now arrives.
+/// Inserts five events and waits until they are in the topic.
 fn new_events_arrive(bed: &mut Bed) {
     let sql = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
                SELECT 77, (SELECT coalesce(max(revision), 0) FROM outbox_event WHERE order_id = 77) + n, 'OrderPaid', '{}'
@@ -39,7 +39,7 @@ fn new_events_arrive(bed: &mut Bed) {
     });
 }
 
-/// A standby with the slot, promoted without the last ten events that were published.
+/// Promotes a standby that has the slot but lacks the last ten published events.
 fn promote_a_lagging_standby(witness: &str) -> Bed {
     let mut bed = bed(Postgres::start(&[]), witness);
     bed.init();
@@ -51,7 +51,7 @@ fn promote_a_lagging_standby(witness: &str) -> Bed {
     bed.slot_is_on(&standby);
     worker.stop();
     let end: postgres::types::PgLsn = bed.value("SELECT pg_current_wal_flush_lsn()");
-    eventually("the standby has all", || {
+    eventually("the standby has replayed everything", || {
         let replayed = "SELECT pg_last_wal_replay_lsn() >= $1";
         there.query_one(replayed, &[&end]).unwrap().get::<_, bool>(0).then_some(())
     });
@@ -65,17 +65,17 @@ fn promote_a_lagging_standby(witness: &str) -> Bed {
 }
 
 #[apply(test)]
-fn a_promoted_standby_without_the_last_events_is_told_by_the_witness() {
+fn a_promoted_standby_without_the_last_events_is_detected_by_the_witness() {
     let mut bed = promote_a_lagging_standby("");
     let mut worker = bed.start();
-    let said = worker.says("are in Kafka and no longer in the database");
+    let said = worker.says("no longer in the database");
     assert_eq!(said["level"], "ERROR");
     let lsn = |name: &str| said[name].as_str().unwrap().parse::<postgres::types::PgLsn>().unwrap();
     assert!(lsn("phantom_from") < lsn("phantom_to"), "{said}");
     worker.streams();
     new_events_arrive(&mut bed);
     worker.stop();
-    // It is told once: the witness knows the new history now.
+    // The loss is reported only once, because the witness record now has the new timeline.
     let mut again = bed.streaming();
     assert!(again.logged("no longer in the database").is_empty());
     again.stop();
@@ -83,7 +83,7 @@ fn a_promoted_standby_without_the_last_events_is_told_by_the_witness() {
 
 #[apply(test)]
 #[before_release]
-fn a_slot_made_anew_on_the_new_timeline_is_refused() {
+fn a_slot_recreated_on_the_new_timeline_is_refused() {
     let mut bed = promote_a_lagging_standby("");
     let slot = bed.slot.clone();
     bed.insert(3, 5);
@@ -96,9 +96,9 @@ fn a_slot_made_anew_on_the_new_timeline_is_refused() {
     worker.kill();
 }
 
-/// Why there is a witness; and the start says that there is none.
+/// This is the case that the witness exists for. The worker logs at startup that it has none.
 #[apply(test)]
-fn without_a_witness_a_lagging_promotion_passes_unseen() {
+fn without_a_witness_a_lagging_promotion_goes_undetected() {
     let mut bed = promote_a_lagging_standby("kind = 'none'");
     let mut worker = bed.streaming();
     assert!(worker.logged("no longer in the database").is_empty());
@@ -107,7 +107,7 @@ fn without_a_witness_a_lagging_promotion_passes_unseen() {
     worker.stop();
 }
 
-/// Ten events, a copy of the data directory, ten more, and the copy is put back.
+/// Delivers ten events, copies the data directory, delivers ten more, and switches to the copy.
 pub fn restore_a_copy(witness: &str) -> Bed {
     let mut bed = bed(Postgres::start(&[]), witness);
     bed.init();
@@ -141,10 +141,10 @@ fn a_restored_copy_is_refused() {
     is_refused(&mut restore_a_copy(""), "the database is a restored or older copy");
 }
 
-/// `pg_basebackup` leaves the slots out: then only the witness tells that this is a copy.
+/// `pg_basebackup` omits replication slots, so only the witness record shows that this is a copy.
 #[apply(test)]
 #[before_release]
-fn a_restored_copy_without_its_slot_is_not_recovered_unasked() {
+fn a_restored_copy_without_its_slot_is_recovered_only_with_accept_identity() {
     let mut bed = restore_a_copy("");
     bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot));
     bed.insert(7, 5);
@@ -162,7 +162,7 @@ fn a_restored_copy_without_its_slot_is_not_recovered_unasked() {
 }
 
 #[apply(test)]
-fn on_another_server_recover_warns_of_ids_that_a_sequence_gives_out_twice() {
+fn on_another_server_recover_warns_of_ids_that_a_sequence_issues_twice() {
     let table = "CREATE TABLE outbox (id bigserial PRIMARY KEY, aggregateid text, payload text)";
     let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), table, &[]);
     bed.settings.outbox = format!(
@@ -171,11 +171,11 @@ fn on_another_server_recover_warns_of_ids_that_a_sequence_gives_out_twice() {
     );
     bed.write_config();
     bed.init();
-    bed.exempt(POSITIONS, "it is made to look like another server's");
+    bed.exempt(POSITIONS, "the position row is altered to look like another server's");
     bed.sql("UPDATE outbox_tailer.position SET system_identifier = '1'");
     let recovered = bed.run(&["recover", "--accept-identity"]);
     assert_eq!(recovered.code, Some(0), "{recovered:#?}");
-    assert!(recovered.stderr.contains("table public.outbox has numbers for ids"), "{recovered:#?}");
+    assert!(recovered.stderr.contains("table public.outbox has numeric ids"), "{recovered:#?}");
 }
 
 #[apply(test)]
@@ -187,13 +187,13 @@ fn a_restored_copy_is_refused_by_a_witness_in_a_file() {
     assert!(std::fs::read_to_string(file).unwrap().contains(&bed.slot));
 }
 
-/// Nothing is given up before it is clear that the new start can be completed.
+/// `--start-over` must change nothing until it is certain that it can complete.
 #[apply(test)]
-fn a_witness_that_cannot_be_read_is_refused_and_written_anew_by_a_start_over() {
+fn an_unparsable_witness_halts_the_worker_and_start_over_rewrites_it() {
     let file = servers::folder("witness").join("witness.json");
     let mut bed = Bed::new();
-    bed.exempt(EVENTS, "a start-over gives events up");
-    bed.exempt(POSITIONS, "a start-over makes another slot");
+    bed.exempt(EVENTS, "--start-over abandons events");
+    bed.exempt(POSITIONS, "--start-over creates another slot");
     bed.settings.witness = format!("kind = 'file'\nfile = '{}'", file.display());
     bed.write_config();
     bed.init();
@@ -201,7 +201,7 @@ fn a_witness_that_cannot_be_read_is_refused_and_written_anew_by_a_start_over() {
     std::fs::write(&file, "").unwrap();
     let mut worker = bed.start();
     let said = worker.refuses("identity");
-    assert!(said.contains("cannot be read"), "{said}");
+    assert!(said.contains("could not parse the witness record"), "{said}");
     eventually("the refusal is recorded", || {
         bed.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position").then_some(())
     });
@@ -232,7 +232,8 @@ fn written(bed: &mut Bed) -> u64 {
     bed.value::<postgres::types::PgLsn>("SELECT pg_current_wal_flush_lsn()").into()
 }
 
-/// The standby has the slot as it was confirmed, and not the row that was written before: the slot goes by SQL.
+/// Slot synchronization uses SQL rather than the WAL, so the standby can have the confirmed slot
+/// without the position row that was written before it.
 #[apply(test)]
 fn a_slot_that_reached_the_standby_before_its_position_row_is_taken_over() {
     let mut bed = bed(Postgres::start(&[]), "");
@@ -250,7 +251,8 @@ fn a_slot_that_reached_the_standby_before_its_position_row_is_taken_over() {
         there.query_opt(confirmed, &[&slot]).unwrap().map(|row| row.get::<_, postgres::types::PgLsn>(0))
     };
     let mut worker = bed.streaming();
-    // At first it is ahead there, and stands still until the primary's has caught up.
+    // The standby's slot starts out ahead, and does not move until the primary's slot has caught
+    // up.
     let (mut first, mut end) = (None, 0);
     eventually("the slot is on the standby, and follows", || {
         end = written(&mut bed);
@@ -278,7 +280,7 @@ fn a_slot_that_reached_the_standby_before_its_position_row_is_taken_over() {
     let open = std::fs::read_to_string(&rules).unwrap();
     std::fs::write(&rules, format!("host replication all all reject\n{open}")).unwrap();
     bed.sql("SELECT pg_reload_conf()");
-    eventually("the standby gets no more", || {
+    eventually("the standby receives no more WAL", || {
         bed.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_replication WHERE application_name = 'walreceiver'");
         standby.log().contains("pg_hba.conf rejects replication connection").then_some(())
     });
@@ -288,7 +290,7 @@ fn a_slot_that_reached_the_standby_before_its_position_row_is_taken_over() {
         (confirmed > begin).then_some(confirmed)
     });
     worker.kill();
-    eventually("the standby knows that", || (u64::from(synchronised()?) == confirmed).then_some(()));
+    eventually("the standby's slot has the confirmed LSN", || (u64::from(synchronised()?) == confirmed).then_some(()));
 
     bed.postgres.stop("immediate");
     replayed.batch_execute("SELECT pg_promote()").unwrap();
@@ -302,11 +304,11 @@ fn a_slot_that_reached_the_standby_before_its_position_row_is_taken_over() {
         (persisted >= confirmed).then_some(())
     });
     new_events_arrive(&mut bed);
-    assert_eq!(bed.topic.count(), published + 5, "something was repeated");
+    assert_eq!(bed.topic.count(), published + 5, "an event was duplicated");
     worker.stop();
 }
 
-/// The server, and a copy of it that is not started.
+/// Returns an environment and a running clone of its server.
 fn clone() -> (Bed, Postgres) {
     let mut bed = bed(Postgres::start(&[]), "");
     bed.init();
@@ -321,29 +323,29 @@ fn clone() -> (Bed, Postgres) {
 
 #[apply(test)]
 #[before_release]
-fn a_clone_that_was_first_shuts_the_original_out() {
+fn a_clone_that_streams_first_locks_the_original_out() {
     let (mut bed, copy) = clone();
     let original = Arc::clone(&bed.postgres);
     bed.move_to(Arc::new(copy));
-    bed.streaming().stop(); // a server that was moved looks the same
+    bed.streaming().stop(); // this is indistinguishable from a server that was moved
     bed.move_to(original);
     is_refused(&mut bed, "copy");
 }
 
 #[apply(test)]
-fn a_clone_beside_the_original_is_refused() {
+fn a_clone_of_a_streaming_original_is_refused() {
     let (mut bed, copy) = clone();
     delivers(&mut bed, 10);
     let mut worker = bed.streaming();
     bed.move_to(Arc::new(copy));
     is_refused(&mut bed, "the database is a restored or older copy");
-    // Until somebody starts the clone over, which takes the slot's name for it.
+    // The clone was refused only until `--start-over` gave it the slot's witness record.
     bed.insert(5, 1);
     worker.kill();
 }
 
 #[apply(test)]
-fn the_slot_is_told_after_the_witness_and_the_witness_after_the_row() {
+fn the_position_row_precedes_the_witness_and_the_witness_precedes_the_slot() {
     let mut bed = Bed::new();
     let topic = format!("{}.witness", bed.database);
     bed.settings.witness = format!("topic = '{topic}'");
@@ -370,16 +372,16 @@ fn the_slot_is_told_after_the_witness_and_the_witness_after_the_row() {
 }
 
 #[apply(test)]
-fn a_missing_witness_is_waited_for_and_init_makes_it() {
+fn the_worker_waits_for_a_missing_witness_topic_and_init_creates_it() {
     let mut bed = Bed::new();
     bed.init();
     bed.settings.witness = format!("topic = '{}.late'", bed.database);
     bed.write_config();
     let mut worker = bed.start();
-    let said = worker.says("the witness, does not exist");
+    let said = worker.says(&format!("witness topic {}.late does not exist", bed.database));
     assert!(said["message"].as_str().unwrap().contains("run `outbox-tailer init`"), "{said}");
     let ended = bed.does(&["init"]);
-    assert!(ended.stdout.contains("the witness"), "{}", ended.stdout);
+    assert!(ended.stdout.contains("created witness topic"), "{}", ended.stdout);
     worker.streams();
     bed.insert(1, 5);
     bed.arrived();

@@ -30,7 +30,7 @@ struct Cluster {
     random: fastrand::Rng,
 }
 
-/// Runs the failovers under load, and judges the topic.
+/// Runs the failovers under load, and verifies the topic.
 pub fn run(
     kafka: Arc<Kafka>,
     failovers: usize,
@@ -142,10 +142,11 @@ impl Cluster {
         let keep = [0, 1, 1, 2][self.random.usize(..4)];
         self.open.drain(..self.open.len().saturating_sub(keep));
         self.bed.sql("SELECT pg_log_standby_snapshot()");
-        std::thread::sleep(Duration::from_millis(self.random.u64(0..300))); // the random moment
+        std::thread::sleep(Duration::from_millis(self.random.u64(0..300))); // waits for a random time
     }
 
-    /// Promotes the standby and waits until the worker has caught up. Returns whether that took `recover`.
+    /// Promotes the standby and waits until the worker has caught up. Returns whether `recover` was
+    /// needed.
     fn fail_over(&mut self, standby: Postgres) -> bool {
         let bed = &mut self.bed;
         bed.postgres.stop("immediate");

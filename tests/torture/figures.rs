@@ -1,4 +1,4 @@
-//! What was counted and measured, and the line that says it.
+//! The torture test's counts and measurements, and the summary line that prints them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,19 +13,20 @@ pub struct Figures {
     pub lost: usize,
     pub inverted: usize,
     pub invented: usize,
-    /// Published, then gone with a primary whose standby was behind; and those of them that no worker named.
+    /// Published events that the database lost in a failover to a lagging standby, and how many of
+    /// them no worker reported.
     pub phantoms: usize,
     pub unnamed: usize,
-    /// Of all rounds.
+    /// The total duration of all rounds.
     pub seconds: f64,
-    /// Times that an operator had parked events delivered.
+    /// How often `parked --retry` was run.
     pub retries: usize,
     /// Failovers with a copied slot, and how many of them needed `recover`.
     pub copied_slots: usize,
     pub gaps: usize,
-    /// Samples of the positions.
+    /// How often the positions were sampled.
     pub samples: usize,
-    /// What else was wrong, in words.
+    /// Descriptions of all other violations.
     pub broken: Vec<String>,
     pub of_kind: BTreeMap<Kind, OfKind>,
 }
@@ -33,9 +34,9 @@ pub struct Figures {
 #[derive(Default)]
 pub struct OfKind {
     pub faults: usize,
-    /// Messages that came again, for each fault.
+    /// The number of duplicates that each fault caused.
     pub repeats: Vec<usize>,
-    /// From the restart to the first new message.
+    /// The time from each restart to the first new message.
     pub recoveries: Vec<Duration>,
 }
 
@@ -106,7 +107,7 @@ fn sorted<T: Ord + Copy>(values: &[T]) -> Vec<T> {
     values
 }
 
-/// What so many per cent do not exceed.
+/// Returns a percentile of sorted values.
 fn at<T: Copy>(sorted: &[T], per_cent: usize) -> T {
     sorted[(sorted.len() * per_cent).div_ceil(100).max(1) - 1]
 }

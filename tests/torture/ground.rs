@@ -1,4 +1,5 @@
-//! What is tortured: the servers, the worker, the load on them; and the faults.
+//! The torture test's environment (servers, worker and load), and the faults that are injected into
+//! it.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -57,7 +58,7 @@ impl Kind {
         }
     }
 
-    /// As many as have a database and a topic in common.
+    /// Returns the number of faults in one round, which shares a database and a topic.
     pub fn round(self) -> usize {
         match self {
             Kind::Kill => 200,
@@ -67,11 +68,11 @@ impl Kind {
     }
 }
 
-/// Without a message for so long the worker has not come back.
+/// The test fails if no new message arrives for this long after a fault.
 pub const LIMIT: Duration = Duration::from_secs(180);
-/// What a topic takes while some events are poison.
+/// The topic's `max.message.bytes` in a round with unpublishable events.
 const LIMIT_BYTES: &str = "100000";
-/// A progress line.
+/// The interval between progress lines.
 const PROGRESS: Duration = Duration::from_secs(30);
 
 pub struct Ground<'a> {
@@ -80,20 +81,20 @@ pub struct Ground<'a> {
     pub standby: Option<Postgres>,
     pub random: fastrand::Rng,
     pub figures: &'a mut Figures,
-    /// Ids of events that are in the topic and went with an old primary.
+    /// Ids of events that are in the topic but were lost with an old primary.
     pub phantoms: HashSet<String>,
     cluster: Vec<Arc<Kafka>>,
-    /// Between the worker and the brokers, in a round with faults of requests.
+    /// The proxy between the worker and the brokers, in a round with request faults.
     proxy: Option<KafkaProxy>,
-    /// A broker on its way back.
+    /// The thread that is restarting a killed broker.
     returning: Option<JoinHandle<()>>,
-    /// Ends before the servers do.
+    /// The write load, which must stop before the servers do.
     load: Option<Load>,
     watch: Watch,
     last: Option<Fault>,
     /// Whether the worker had caught up since the last fault.
     steady: bool,
-    /// Faults of all kinds, some before the last one is recovered from: they have no figures.
+    /// Whether this round mixes all kinds of faults. They can overlap, so they are not measured.
     mixed: bool,
     poison: Option<u32>,
     exactly_once: bool,
@@ -103,9 +104,9 @@ pub struct Ground<'a> {
 struct Fault {
     kind: Kind,
     at: Instant,
-    /// How many there were before.
+    /// The number of duplicates before the fault.
     repeats: usize,
-    /// Whether it hit a worker that had caught up.
+    /// Whether the worker had caught up when the fault was injected.
     steady: bool,
 }
 
@@ -141,10 +142,10 @@ impl<'a> Ground<'a> {
         }
         if exactly_once {
             bed.settings.kafka = "delivery = 'exactly_once'".to_owned();
-            bed.exempt(&[Rule::PositionBehindTopic], "what is committed is shown a moment later");
+            bed.exempt(&[Rule::PositionBehindTopic], "committed records become visible after a short delay");
             bed.write_config();
         }
-        bed.exempt(&[Rule::SlotForward], "a crash makes a slot forget what it had not saved yet");
+        bed.exempt(&[Rule::SlotForward], "a crash rewinds a slot to its last saved state");
         if with_standby {
             bed.init_with_failover();
         } else {
@@ -185,7 +186,7 @@ impl<'a> Ground<'a> {
     pub fn run(&mut self, faults: &[Kind]) {
         let mut told = Instant::now();
         for (number, kind) in faults.iter().enumerate() {
-            // All orders would be parked after a while.
+            // Without retries, every order would eventually be parked.
             if self.poison.is_some() && number % 8 == 7 {
                 self.has_parked_delivered();
             }
@@ -209,7 +210,8 @@ impl<'a> Ground<'a> {
         }
     }
 
-    /// An operator raises the limit for a while; the next fault may come before the worker is through.
+    /// Raises the topic's size limit and retries the parked events, as an operator would. The next
+    /// fault may interrupt the retry.
     fn has_parked_delivered(&mut self) {
         self.figures.retries += 1;
         self.bed.topic.set("max.message.bytes", "10000000");
@@ -225,7 +227,7 @@ impl<'a> Ground<'a> {
         self.worker.kill();
         self.fault(Kind::Kill);
         self.worker = self.bed.start();
-        // Some die again while they start, or catch up.
+        // Some workers are killed again while they start or catch up.
         match self.random.u8(0..8) {
             0 => {}
             1 => self.recovers(false),
@@ -256,7 +258,7 @@ impl<'a> Ground<'a> {
             broker.stop("KILL");
             broker.start_again();
         }));
-        // In the midst of others the next fault comes while it is away.
+        // In a mixed round, the next fault is injected while the broker is down.
         if !self.mixed {
             self.recovers(true);
             self.catches_up();
@@ -265,13 +267,13 @@ impl<'a> Ground<'a> {
 
     fn requests(&mut self) {
         self.fault(Kind::Requests);
-        let proxy = self.proxy.as_ref().expect("this round has one");
+        let proxy = self.proxy.as_ref().expect("a round with request faults has a proxy");
         requests::inject_each(proxy, self.exactly_once, self.random.fork());
         self.recovers(true);
         self.catches_up();
     }
 
-    /// Waits until every broker is back and has everything.
+    /// Waits until every broker is running and every replica is in sync.
     fn replicated(&mut self) {
         if let Some(returning) = self.returning.take() {
             returning.join().expect("the broker starts again");
@@ -286,10 +288,10 @@ impl<'a> Ground<'a> {
     }
 
     pub fn moment(&mut self, within_ms: u64) {
-        std::thread::sleep(Duration::from_millis(self.random.u64(0..within_ms))); // the random moment
+        std::thread::sleep(Duration::from_millis(self.random.u64(0..within_ms))); // randomizes the time of the fault
     }
 
-    /// It has happened; what ends it begins now.
+    /// Records that a fault has been injected, and starts timing the recovery.
     pub fn fault(&mut self, kind: Kind) {
         self.figures.of_kind.entry(kind).or_default().faults += 1;
         self.count_repeats();
@@ -302,7 +304,8 @@ impl<'a> Ground<'a> {
         });
     }
 
-    /// What came again since the last fault is its doing, if it was recovered from and the only one.
+    /// Attributes the new duplicates to the last fault, if it was the only one and the worker has
+    /// recovered from it.
     fn count_repeats(&mut self) {
         let Some(fault) = self.last.take() else { return };
         if self.watch.recovered(false).is_some() && fault.steady && !self.mixed {
@@ -311,7 +314,8 @@ impl<'a> Ground<'a> {
         }
     }
 
-    /// Waits until new messages can be read, of one partition or of all.
+    /// Waits until new messages arrive in one partition, or in `all`, and records the recovery
+    /// time.
     pub fn recovers(&mut self, all: bool) {
         let at = self.flows(all);
         if let Some(fault) = &self.last
@@ -322,7 +326,7 @@ impl<'a> Ground<'a> {
         }
     }
 
-    /// Waits until everything that is committed now has been published and is behind the position.
+    /// Waits until the position has passed everything that is committed now.
     pub fn catches_up(&mut self) {
         let end: PgLsn = self.bed.value("SELECT pg_current_wal_flush_lsn()");
         eventually("the worker catches up", || (self.bed.positions().1 >= end.into()).then_some(()));
@@ -343,14 +347,14 @@ impl<'a> Ground<'a> {
         }
     }
 
-    /// What a consumer has, without what a lost primary took with it.
+    /// Returns the topic's messages, without the events that were lost with an old primary.
     pub fn messages(&self) -> Vec<Message> {
         let mut messages = self.bed.topic.read();
         messages.retain(|message| !self.phantoms.contains(&message.id()));
         messages
     }
 
-    /// The load ends, everything arrives, and all of it is judged.
+    /// Stops the load, waits for all events, and verifies the topic.
     pub fn finish(mut self) {
         self.replicated();
         drop(self.load.take());
@@ -358,14 +362,14 @@ impl<'a> Ground<'a> {
         let committed = self.bed.committed();
         if self.poison.is_some() {
             self.bed.topic.set("max.message.bytes", "10000000");
-            // On a quiet server the position follows no further than this.
+            // On an idle server, the position does not advance beyond the last event.
             let last = committed.events.last().map_or(0, |event| event.end_lsn);
             eventually("the worker has passed every event", || {
                 (self.bed.positions().1 >= last).then_some(())
             });
             eventually("nothing is parked", || {
                 self.bed.run(&["parked", "--retry"]);
-                self.bed.run(&["parked"]).stdout.contains("nothing is set aside").then_some(())
+                self.bed.run(&["parked"]).stdout.contains("no events are parked or dead-lettered").then_some(())
             });
         }
         self.arrived(&committed);
@@ -379,7 +383,7 @@ impl<'a> Ground<'a> {
         let found = oracle::judge(&committed, &messages);
         self.figures.add(committed.events.len(), &found);
         if self.exactly_once && found.repeats > 0 {
-            self.figures.broken.push(format!("{} events came twice", found.repeats));
+            self.figures.broken.push(format!("{} events are duplicated", found.repeats));
         }
         if let Some(overlaps @ 1..) = self.proxy.as_ref().map(KafkaProxy::overlaps) {
             self.figures
@@ -392,7 +396,8 @@ impl<'a> Ground<'a> {
         self.worker.stop();
     }
 
-    /// Waits until the consumer has it all; what does not come is lost, as the verdict will say.
+    /// Waits until the consumer has every event or stops making progress. Missing events are later
+    /// counted as lost.
     fn arrived(&mut self, committed: &oracle::Committed) {
         let mut progress = (0, Instant::now());
         while !self.watch.has_all(committed.ids()) && progress.1.elapsed() < LIMIT / 2 {
@@ -404,7 +409,8 @@ impl<'a> Ground<'a> {
         }
     }
 
-    /// The test's own slot is a logical slot, too: the table knows better.
+    /// Cross-checks the test's own slot against the table, because that logical slot could have the
+    /// same faults as the worker's.
     fn agrees_with_the_table(&mut self, committed: &oracle::Committed) {
         let sql = "SELECT order_id::text, array_agg(event_id::text ORDER BY revision),
                           count(*) = max(revision) FROM outbox_event GROUP BY 1";
@@ -419,12 +425,13 @@ impl<'a> Ground<'a> {
     }
 }
 
-/// What the worker does not see the broker does.
+/// Enables `park_key`. With compression, the worker cannot detect every oversized event, so the
+/// broker rejects some.
 fn parks(bed: &mut Bed) {
     let topic = &bed.topic.name;
     bed.settings.outbox =
         format!("[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\non_poison = 'park_key'\n");
     bed.settings.properties = "\"compression.type\" = \"lz4\"".to_owned();
     bed.write_config();
-    bed.exempt(&[Rule::PositionBehindTopic], "the position passes what is set aside");
+    bed.exempt(&[Rule::PositionBehindTopic], "the position passes quarantined events");
 }

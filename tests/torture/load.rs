@@ -1,4 +1,4 @@
-//! The steady load: orders change and say so in their outbox, in the same transaction.
+//! The steady load: each transaction updates orders and inserts their outbox events.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,19 +11,22 @@ const TRANSACTIONS_PER_S: u32 = 300;
 const WRITERS: u32 = 4;
 pub const ORDERS: i64 = 50;
 
-/// Whoever changes an order holds its row until the commit, so revisions count in commit order.
+/// Updates an order and inserts its event. The row lock is held until commit, so revisions are in
+/// commit order.
 const EVENT: &str = "WITH changed AS (UPDATE sales_order SET revision = revision + 1 WHERE order_id = $1 RETURNING *)
     INSERT INTO outbox_event (order_id, revision, event_type, payload)
     SELECT order_id, revision, 'OrderPaid', jsonb_build_object('order', order_id, 'revision', revision) FROM changed";
 
-/// Only these orders have events that cannot be published: the others go on.
+/// Only orders up to this id get unpublishable events, so that the others keep flowing.
 const POISONED: i64 = 10;
-/// The same, larger than any record that the topic takes. From 1 MB on the worker sees it; below, only the broker.
+/// Works like `EVENT`, with a payload that exceeds the topic's limit.
 const POISON: &str =
     "WITH changed AS (UPDATE sales_order SET revision = revision + 1 WHERE order_id = $1 RETURNING *)
     INSERT INTO outbox_event (order_id, revision, event_type, payload)
     SELECT order_id, revision, 'OrderPaid', jsonb_build_object('large',
       (SELECT string_agg(md5(n || random()::text), '') FROM generate_series(1, $2) n)) FROM changed";
+/// Payload sizes, in md5 hashes. The worker detects the first (above 1 MB); only the broker rejects
+/// the second.
 const SEEN_BY: [i32; 2] = [40_000, 6_250];
 
 pub struct Load {
@@ -72,13 +75,13 @@ fn write(url: &str, poison: Option<u32>, mut random: fastrand::Rng, stop: &Atomi
         if !matches!(written, Some(Ok(()))) {
             session = None; // the server may be restarting
         }
-        // What could not be written is not made up for: the load is steady.
+        // Missed transactions are not caught up on, so that the load stays steady.
         due = (due + PERIOD).max(Instant::now());
-        std::thread::sleep(due.saturating_duration_since(Instant::now())); // the rate of the load
+        std::thread::sleep(due.saturating_duration_since(Instant::now())); // paces the load
     }
 }
 
-/// Nine of ten are one event.
+/// Runs one random transaction. Nine out of ten insert a single event.
 fn transaction(
     client: &mut Client,
     event: &Statement,
@@ -93,7 +96,7 @@ fn transaction(
     transaction.execute(event, &[&order])?;
     match shape {
         0 => {
-            // Upwards, so that two writers never wait for each other.
+            // Orders are locked in ascending order, so that two writers never deadlock.
             for order in order..=(order + random.i64(0..4)).min(ORDERS) {
                 transaction.execute(event, &[&order])?;
                 transaction.execute(event, &[&order])?;

@@ -1,6 +1,6 @@
-//! `make torture`: under a steady load the worker, PostgreSQL and Kafka are killed again and again and
-//! standbys are promoted, and the promise is checked to the last event. See `Plan` for what can be asked
-//! for; run by `cargo test` it is a few faults of each kind.
+//! `make torture` repeatedly kills the worker, PostgreSQL and Kafka and promotes standbys under a
+//! steady load, then verifies the delivery guarantee for every event. `Plan` lists the options.
+//! Under `cargo test` it injects a few faults of each kind.
 
 mod copied_slot;
 mod figures;
@@ -10,7 +10,7 @@ mod promotion;
 mod requests;
 mod rows;
 #[path = "../it/support/mod.rs"]
-#[allow(dead_code)] // the tests use the rest
+#[allow(dead_code)] // only the integration tests use the rest
 mod support;
 mod watch;
 
@@ -23,21 +23,23 @@ use figures::Figures;
 use ground::{Ground, Kind};
 use support::servers::{self, Kafka};
 
-/// What was asked for, in the environment.
+/// The options of a run, read from environment variables.
 struct Plan {
-    /// `KILLS`, `PG`, `BROKER`, `REQUESTS`, `PROMOTIONS`: so many of each kind.
+    /// `KILLS`, `PG`, `BROKER`, `REQUESTS`, `PROMOTIONS`: the number of faults of each kind.
     faults: Vec<(Kind, usize)>,
-    /// `COPIED_SLOTS`: so many failovers with a copied slot, in a round of their own.
+    /// `COPIED_SLOTS`: the number of failovers with a copied slot, which run in a round of their
+    /// own.
     copied_slots: usize,
-    /// Every random choice follows from it.
+    /// `SEED`: determines every random choice.
     seed: u64,
-    /// `POISON`: one of so many events cannot be published until an operator has raised the topic's limit.
+    /// `POISON`: one in this many events is unpublishable until the topic's size limit is raised.
     poison: Option<u32>,
-    /// `EXACTLY_ONCE`: the events go in Kafka transactions, and none may come twice.
+    /// `EXACTLY_ONCE`: events are published in Kafka transactions, and no duplicates are allowed.
     exactly_once: bool,
-    /// `ROWS`: instead, one transaction of so many rows, and how much memory the worker takes.
+    /// `ROWS`: instead of injecting faults, measures the worker's memory for one transaction of
+    /// this many rows.
     rows: Option<u64>,
-    /// `BACKLOG`: instead, so many rows committed while Kafka is down.
+    /// `BACKLOG`: instead of injecting faults, commits this many rows while Kafka is down.
     backlog: Option<u64>,
 }
 
@@ -62,7 +64,8 @@ impl Plan {
         }
     }
 
-    /// Each kind by itself, which gives the figures, then a quarter of all in random order.
+    /// Returns the rounds: each kind of fault alone, which is measured, then a quarter of all
+    /// faults in random order.
     fn rounds(&self, random: &mut fastrand::Rng) -> Vec<Round> {
         let several = self.faults.iter().filter(|(_, count)| *count > 0).count() > 1;
         let (mut rounds, mut mixed) = (Vec::new(), Vec::new());
@@ -81,7 +84,7 @@ impl Plan {
 
 const MIXED: &str = "mixed";
 
-/// One database, one topic, one verdict.
+/// A series of faults on one database and one topic, which is verified at its end.
 struct Round {
     name: &'static str,
     faults: Vec<Kind>,
@@ -160,8 +163,8 @@ fn torture(plan: &Plan, figures: &mut Figures) -> bool {
     figures.kept_the_promise()
 }
 
-/// What a panic said.
+/// Returns the message of a panic.
 fn words(payload: &(dyn Any + Send)) -> String {
     let text = payload.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("a panic without words").to_owned()
+    text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("a panic without a message").to_owned()
 }

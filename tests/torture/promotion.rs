@@ -1,5 +1,5 @@
-//! A primary and a standby that keeps the slots; the standby is promoted, and what was the primary comes
-//! back as its standby.
+//! Failovers between a primary and a standby with synchronized slots. The standby is promoted, and
+//! a new standby replaces the old primary.
 
 use std::sync::Arc;
 
@@ -12,12 +12,13 @@ use crate::support::servers::{self, Postgres};
 use crate::support::worker::Worker;
 use crate::support::{eventually, within};
 
-/// Of both, since each is the other one in turn.
+/// The settings of both servers, because each takes both roles in turn.
 pub const SETTINGS: &[&str] =
     &["hot_standby_feedback=on", "primary_slot_name=standby", "sync_replication_slots=on"];
-const ALARM: &str = "are in Kafka and no longer in the database";
+const ALARM: &str = "no longer in the database";
 
-/// The first one, not in step yet; from now on everybody looks for the primary among two servers.
+/// Creates the first standby, whose slots are not synchronized yet, and adds it to all connection
+/// URLs.
 pub fn first_standby(bed: &mut Bed) -> Postgres {
     let standby = make_standby(bed, servers::free_port());
     bed.settings.url = format!(
@@ -38,13 +39,15 @@ fn make_standby(bed: &mut Bed, port: u16) -> Postgres {
 }
 
 impl Ground<'_> {
-    /// Waits until the standby has the slots; then the server sends nothing that the standby has not got.
+    /// Waits until the standby has the slots, then makes the primary stream only WAL that the
+    /// standby has received.
     pub fn synchronise(&mut self) {
         let standby = self.standby.as_ref().expect("there is a standby");
         let (bed, mut there) = (&mut self.bed, standby.connect("postgres"));
         let slots = [bed.slot.clone(), bed.observer()];
         within(crate::ground::LIMIT, "the slots are on the standby", &mut || {
-            // It takes a slot once that needs nothing from before the standby was made.
+            // The standby persists a slot only once the slot needs no WAL from before the base
+            // backup.
             bed.take_committed();
             bed.sql("SELECT pg_log_standby_snapshot()");
             std::thread::sleep(std::time::Duration::from_millis(100)); // polls a condition
@@ -55,8 +58,8 @@ impl Ground<'_> {
         self.bed.reload("SET synchronized_standby_slots = 'standby'");
     }
 
-    /// Every second standby is behind when it is promoted; some workers die with the primary, the others
-    /// find the new one by themselves.
+    /// Promotes the standby, which is lagging every second time. Some workers are killed with the
+    /// primary; the others must find the new one.
     pub fn promotion(&mut self) {
         let promoted = self.figures.of_kind.get(&Kind::Promotion).map_or(0, |of| of.faults);
         let (lags, dies) = (promoted % 2 == 1, self.random.bool());
@@ -92,7 +95,7 @@ impl Ground<'_> {
         let committed = committed.unwrap_or_else(|| self.bed.take_committed());
         let messages = self.messages();
         self.bed.check_samples(&samples, &committed, &messages);
-        // Of a standby in step nothing is exempt.
+        // If the standby was in sync, no event may be lost.
         if lags {
             let end = self.switch_point();
             let gone = self.bed.forget_past(end);
@@ -106,7 +109,7 @@ impl Ground<'_> {
         self.catches_up();
     }
 
-    /// The standby is away until the worker has confirmed what the standby does not have.
+    /// Stops the standby, and waits until the worker has confirmed WAL that the standby lacks.
     fn fall_behind(&mut self, standby: &Postgres) {
         self.bed.reload("RESET synchronized_standby_slots");
         standby.stop("fast");
@@ -116,9 +119,10 @@ impl Ground<'_> {
         });
     }
 
-    /// Everything that a primary had committed when it stopped, read where neither worker nor load look.
+    /// Returns everything that the old primary had committed. It is restarted on a port that
+    /// neither the worker nor the load knows.
     fn last_words(&mut self, primary: Arc<Postgres>) -> crate::support::oracle::Committed {
-        let mut primary = Arc::into_inner(primary).expect("nobody else has it");
+        let mut primary = Arc::into_inner(primary).expect("no other reference to the old primary remains");
         primary.port = servers::free_port();
         primary.start_again();
         self.bed.client = primary.connect(&self.bed.database);
@@ -127,17 +131,18 @@ impl Ground<'_> {
         committed
     }
 
-    /// Where the new primary's history leaves that of the old one.
+    /// Returns the LSN at which the new primary's timeline forks from the old one.
     fn switch_point(&mut self) -> u64 {
         let sql = "SELECT pg_read_file('pg_wal/' || lpad(upper(to_hex(timeline_id)), 8, '0') || '.history') FROM pg_control_checkpoint()";
-        self.bed.sql("CHECKPOINT"); // for the control file to know the timeline
+        self.bed.sql("CHECKPOINT"); // updates the timeline in the control file
         let history: String = self.bed.value(sql);
         let last = history.lines().rev().find(|line| !line.trim().is_empty()).expect("a history");
         last.split_whitespace().nth(1).unwrap().parse::<PgLsn>().unwrap().into()
     }
 
-    /// What went with the old primary is in the topic, in part, and the worker has said so: of all that
-    /// the slot had confirmed it knows, of what it published in its last moments it may not.
+    /// Checks that the worker has reported the published events that were lost with the old
+    /// primary. It must report all that were confirmed to the slot, but may miss those published
+    /// just before the failure.
     fn phantoms(
         &mut self,
         gone: Vec<Event>,
@@ -150,7 +155,7 @@ impl Ground<'_> {
         let left: i64 = self.bed.client.query_one(sql, &[&ids]).unwrap().get(0);
         assert_eq!(left, 0, "an event past the end of the old history is still in the table");
         let said = self.worker.logged(ALARM);
-        assert!(said.len() > alarms, "events went with the old primary: {:#?}", self.worker.log());
+        assert!(said.len() > alarms, "the worker did not report the events lost with the old primary: {:#?}", self.worker.log());
         let lsn = |name: &str| u64::from(said[alarms][name].as_str().unwrap().parse::<PgLsn>().unwrap());
         let named = lsn("phantom_from") + 1..=lsn("phantom_to");
         for event in gone.iter().filter(|event| there.contains(&event.id)) {

@@ -53,13 +53,13 @@ pub fn inject_each(proxy: &KafkaProxy, exactly_once: bool, mut random: fastrand:
         };
         match fault {
             Fault::Delay => {
-                sleep(delay); // the fault itself
+                sleep(delay); // the delay is the fault
                 Action::Forward
             }
             Fault::DropResponse => Action::DropResponse,
             Fault::Orphan => Action::Orphan { until: Box::new(move || sleep(delay)), then: Box::new(|| {}) },
             Fault::Reject(code) => {
-                sleep(delay / 4); // time for a second batch to follow
+                sleep(delay / 4); // gives a second batch time to follow
                 Action::Reject(code)
             }
             Fault::FailAfterAppend(code) => Action::FailAfterAppend(code),

@@ -1,5 +1,5 @@
-//! How much memory the worker takes: one transaction of millions of rows, or a backlog that grew while
-//! Kafka was down. Read from outside, from /proc.
+//! Measures the worker's memory, from /proc, for one transaction of millions of rows or for a
+//! backlog that grew while Kafka was down.
 
 use std::fs;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::support::tally::{Counts, NUMBERED, Tally};
 use crate::support::worker::Worker;
 
 const KEYS: u64 = 1000;
-/// Without indexes, so that millions of rows are there in a minute.
+/// The table has no indexes, so that millions of rows can be inserted in a minute.
 const TABLE: &str = "CREATE TABLE outbox_event (
     event_id uuid NOT NULL, order_id bigint NOT NULL, revision bigint NOT NULL, event_type text NOT NULL, payload jsonb NOT NULL)";
 
@@ -21,12 +21,12 @@ fn bed() -> Bed {
     let settings = ["max_wal_size=8GB", "checkpoint_timeout=1h", "synchronous_commit=off"];
     let (postgres, kafka) = (Postgres::start(&settings), Kafka::start(&[]));
     let mut bed = Bed::with(Arc::new(postgres), Arc::new(kafka), TABLE, &[]);
-    bed.exempt(EVENTS, "the tally judges them, a list would not fit");
+    bed.exempt(EVENTS, "the tally verifies the events, because a list would not fit in memory");
     bed.init();
     bed
 }
 
-/// Events of these numbers, in one transaction.
+/// Returns a statement that inserts the events numbered `from..to`.
 fn insert(from: u64, to: u64) -> String {
     format!(
         "INSERT INTO outbox_event SELECT {NUMBERED}, 'OrderPaid', '{{}}'
@@ -34,7 +34,7 @@ fn insert(from: u64, to: u64) -> String {
     )
 }
 
-/// Gives whether everything arrived.
+/// Commits `rows` events in one transaction, and returns whether all arrived.
 pub fn one_transaction(rows: u64) -> bool {
     let mut bed = bed();
     let worker = bed.streaming();
@@ -43,7 +43,8 @@ pub fn one_transaction(rows: u64) -> bool {
     report(&bed, &worker, rows, began, "one_transaction")
 }
 
-/// The same in transactions of 100, all of them while Kafka is down.
+/// Commits `rows` events in transactions of 100 while Kafka is down, and returns whether all
+/// arrived.
 pub fn backlog(rows: u64) -> bool {
     let mut bed = bed();
     let worker = bed.streaming();
@@ -53,7 +54,7 @@ pub fn backlog(rows: u64) -> bool {
         "DO $do$ BEGIN FOR i IN 0..{rows} - 1 BY 100 LOOP {}; COMMIT; END LOOP; END $do$",
         insert(0, 0).replace("0::bigint, 0 - 1", &format!("i, least(i + 100, {rows}) - 1"))
     ));
-    let says = "does not acknowledge";
+    let says = "has not acknowledged";
     eventually("the worker has waited", || (!worker.logged(says).is_empty()).then_some(()));
     let (peak, _) = peaks_kb(&worker);
     println!("while Kafka is down: peak_rss_kb={peak}");
@@ -80,10 +81,10 @@ fn report(bed: &Bed, worker: &Worker, rows: u64, began: Instant, name: &str) -> 
     counts.kept_the_promise()
 }
 
-/// Reads until every event was there, or nothing comes any more.
+/// Reads the topic until every event has arrived, or nothing arrives for two minutes.
 fn read(topic: &Topic, rows: u64) -> Counts {
     let (mut reader, mut tally, mut progress) = (Reader::new(topic), Tally::new(rows, KEYS), Instant::now());
-    // A large transaction is written to disk by the server before the first row comes.
+    // The server spills a large transaction to disk before it sends the first row.
     while tally.counts().lost > 0 && progress.elapsed() < Duration::from_secs(120) {
         reader.poll();
         for message in reader.messages.drain(..) {
@@ -96,7 +97,7 @@ fn read(topic: &Topic, rows: u64) -> Counts {
     tally.counts()
 }
 
-/// Resident and address space.
+/// Returns the worker's peak resident size and peak address space.
 fn peaks_kb(worker: &Worker) -> (u64, u64) {
     let status = fs::read_to_string(format!("/proc/{}/status", worker.pid())).unwrap_or_default();
     let field = |name: &str| {

@@ -1,5 +1,5 @@
-//! A consumer that is always there: when the first new message after a fault can be read, and how many
-//! come again.
+//! A consumer that runs throughout a round, to measure the recovery time after each fault and count
+//! duplicates.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,9 +19,9 @@ pub struct Watch {
 struct Seen {
     ids: HashSet<String>,
     repeats: usize,
-    /// The last fault; a message that was produced later is from after it.
+    /// The time of the last fault. Only messages with a later timestamp show recovery.
     fault_ms: i64,
-    /// For each partition, when the first new message from after the fault was read.
+    /// For each partition, when the first new message after the fault was read.
     first: Vec<Option<Instant>>,
 }
 
@@ -47,7 +47,7 @@ impl Watch {
         Watch { stop, seen, reader: Some(reader) }
     }
 
-    /// A fault has happened, and what brings the messages back begins now.
+    /// Starts waiting for the first new messages after a fault.
     pub fn fault(&self) {
         let mut seen = self.seen.lock().unwrap();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
@@ -55,7 +55,7 @@ impl Watch {
         seen.first.fill(None);
     }
 
-    /// When new messages of one partition, or of all, could be read again.
+    /// Returns when new messages arrived in one partition, or in `all`, after the last fault.
     pub fn recovered(&self, all: bool) -> Option<Instant> {
         let seen = self.seen.lock().unwrap();
         let there = seen.first.iter().flatten();
@@ -70,7 +70,7 @@ impl Watch {
         self.seen.lock().unwrap().repeats
     }
 
-    /// How many different events were read.
+    /// Returns the number of distinct events that were read.
     pub fn events(&self) -> usize {
         self.seen.lock().unwrap().ids.len()
     }
