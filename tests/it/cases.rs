@@ -1,5 +1,5 @@
-//! Debezium's outbox connectors (`tests/cases`): `adopt` makes the configuration, and the worker publishes what Debezium
-//! has published for the same rows.
+//! For each Debezium connector in `tests/cases`, `adopt` generates a configuration, and the worker
+//! must publish what Debezium published for the same rows.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use crate::support::patience::together;
 use crate::support::servers::{self, Kafka, Postgres, ROOT};
 use crate::support::worker::{self, Worker};
 
-/// The set-ups, and what `adopt` says that consumers may notice.
+/// The cases, each with the settings that `adopt` reports as differences for consumers.
 const CASES: &[(&str, &[&str])] = &[
     ("acme-publication-registry", &[]),
     ("alerts-insert-header", &[]),
@@ -41,11 +41,12 @@ const CASES: &[(&str, &[&str])] = &[
     ("transfers-plain-text", &[]),
     ("trips-traceparent", &[]),
 ];
-/// The Connect worker decides; the set-ups were made with its defaults.
+/// These connectors leave the converters to the Connect worker, and were recorded with its
+/// defaults.
 const NOT_SET: &[&str] = &["key.converter", "value.converter"];
 
 const PARTITIONS: i32 = 6;
-/// Two cores: more at once take no less time.
+/// More concurrent cases are no faster on two cores.
 const AT_ONCE: usize = 5;
 
 #[apply(test)]
@@ -88,12 +89,12 @@ impl<'a> Case<'a> {
         let text = text.replace("@PG_HOST@", "127.0.0.1").replace("@PG_PORT@", &postgres.port.to_string());
         let connector = servers::folder("case").join(file);
         std::fs::write(&connector, &text).unwrap();
-        // Whatever the file's format.
+        // This search works for every file format.
         let database = text.lines().find_map(|line| line.split_once("database.dbname")).unwrap().1;
         let database = database.trim_matches(|c: char| !c.is_alphanumeric()).to_owned();
         let rows = std::fs::read_to_string(folder.join("rows.sql")).unwrap();
         let topics = rows.lines().next().unwrap().strip_prefix("-- topics: ").unwrap();
-        // In the order of the records.
+        // Sort the topics like the expected records.
         let topics: BTreeSet<&str> = topics.split_whitespace().collect();
         let topics =
             topics.into_iter().map(|name| Topic::create(&kafka.brokers(), name, PARTITIONS, &[])).collect();
@@ -103,7 +104,7 @@ impl<'a> Case<'a> {
         Case { folder, postgres, database, topics, connector }
     }
 
-    /// `named`: the settings of which `adopt` says that they may make a difference.
+    /// Runs the case. `named` lists the settings that `adopt` must report as differences.
     fn run(&self, named: &[&str]) -> Result<(), String> {
         let config = self.connector.with_file_name("tailer.toml");
         let brokers = &self.topics[0].brokers;
@@ -130,7 +131,8 @@ impl<'a> Case<'a> {
         self.compare()
     }
 
-    /// Each statement is its own transaction, unless the file says otherwise.
+    /// Runs `rows.sql`. Each statement is its own transaction, unless the file has explicit
+    /// transactions.
     fn write_rows(&self) {
         let port = self.postgres.port.to_string();
         let written = Command::new(Postgres::programs().join("psql"))
@@ -171,7 +173,7 @@ impl<'a> Case<'a> {
         });
         let ours: Vec<(String, Message)> = ours.collect();
         if theirs.is_empty() {
-            // Debezium's task has failed.
+            // Debezium's task failed on this case, so only the record count can be checked.
             let rows = std::fs::read_to_string(self.folder.join("rows.sql")).unwrap();
             let (rows, published) = (rows.matches("INSERT INTO").count(), ours.len());
             return if rows == published { Ok(()) } else { Err(format!("{published} of {rows} published")) };
@@ -212,7 +214,7 @@ impl<'a> Case<'a> {
                     shown(&topic, &message)
                 })
                 .collect();
-            // Those without a key have no order.
+            // Records without a key have no defined order.
             records.sort_by_key(|record| record.contains("partition -1"));
             records
         };
@@ -242,7 +244,7 @@ fn id(line: &Value) -> Vec<u8> {
     base64(header[1].as_str().unwrap())
 }
 
-/// RFC 4648.
+/// Decodes Base64 (RFC 4648).
 fn base64(text: &str) -> Vec<u8> {
     const ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let digits = text.bytes().filter_map(|b| ALPHABET.iter().position(|digit| *digit == b));

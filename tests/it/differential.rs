@@ -1,5 +1,5 @@
-//! The real Debezium and the worker, side by side: generated connectors and rows, one topic after the other, and every
-//! record compared. `make differential ROWS=n SEED=n`.
+//! Runs the real Debezium and the worker on the same generated connectors and rows, and compares
+//! every record. Run it with `make differential ROWS=n SEED=n`.
 
 #[path = "differential/connectors.rs"]
 mod connectors;
@@ -26,15 +26,15 @@ use crate::support::patience::together;
 use crate::support::servers::{self, Postgres};
 use crate::support::worker;
 
-/// Two cores: more at once take no less time.
+/// More concurrent workers are no faster on two cores.
 const AT_ONCE: usize = 4;
-/// Settings of which `adopt` says that consumers may notice something, and the part of the record that it is about.
+/// The settings that `adopt` may report as differences, each with the affected part of the record.
 const NAMED: &[(&str, &str)] = &[
-    ("transforms.outbox.table.fields.additional.placement", "headers"), // a second header id
+    ("transforms.outbox.table.fields.additional.placement", "headers"), // a second header named id
     ("transforms.returns.table.fields.additional.placement", "headers"),
     ("transforms.source", "headers"), // a constant that is a date
 ];
-/// Of a connector's differences.
+/// The number of differences to print for each connector.
 const SHOWN: usize = 3;
 
 fn no_java() -> Option<String> {
@@ -44,10 +44,10 @@ fn no_java() -> Option<String> {
         !asked.is_ok_and(|status| status.success())
     };
     let missing: Vec<&str> = ["java", "mvn"].into_iter().filter(missing).collect();
-    (!missing.is_empty()).then(|| format!("no Debezium here: {} is not installed", missing.join(" and ")))
+    (!missing.is_empty()).then(|| format!("cannot run Debezium: {} is not installed", missing.join(" and ")))
 }
 
-/// The same rows each time; another one is for `make differential`.
+/// The default seed, which makes runs reproducible. `make differential` can set another.
 const SEED: usize = 37_393;
 
 #[apply(test)]
@@ -63,7 +63,8 @@ fn every_record_is_what_debezium_publishes_for_the_same_row_and_connector() {
     let mut random = fastrand::Rng::with_seed(seed as u64);
     let fetched = match debezium::fetch() {
         Ok(fetched) => fetched,
-        // A registry may have no Debezium today, which is no fault of the worker; who asks for a comparison must hear of it.
+        // A failed download is not the worker's fault, so fail only if the comparison was requested
+        // explicitly.
         Err(why) if std::env::var_os("ROWS").is_none() => {
             return println!("NOT COMPARED with Debezium: {why}");
         }
@@ -111,7 +112,7 @@ fn every_record_is_what_debezium_publishes_for_the_same_row_and_connector() {
     let differences = &compared.differences;
     assert!(differences.is_empty(), "SEED={seed}: {}", differences.join("\n\n"));
     assert!(compared.dropped * 10 < rows * 2, "most rows are published");
-    assert!(compared.equal * 2 > rows, "and most records have nothing that differs");
+    assert!(compared.equal * 2 > rows, "most records are identical");
 }
 
 fn write(folder: &Path, connector: &Connector) -> PathBuf {
@@ -121,7 +122,7 @@ fn write(folder: &Path, connector: &Connector) -> PathBuf {
     path
 }
 
-/// Runs it for all, some at a time; says where it has failed.
+/// Calls `run` for every pair, several at a time, and returns the failures.
 fn at_once(pairs: &[Pair<'_>], run: &(dyn Fn(&Pair<'_>) -> Result<(), String> + Sync)) -> Vec<String> {
     let (left, failed) = (Mutex::new(pairs.iter()), Mutex::new(Vec::new()));
     let some = || {
@@ -136,12 +137,12 @@ fn at_once(pairs: &[Pair<'_>], run: &(dyn Fn(&Pair<'_>) -> Result<(), String> + 
     failed.into_inner().unwrap()
 }
 
-/// A connector, and the worker that does the same.
+/// A Debezium connector and the equivalent worker.
 struct Pair<'a> {
     connector: &'a Connector,
     file: &'a Path,
     config: PathBuf,
-    /// What `adopt` says that consumers may notice.
+    /// The settings that `adopt` reported as differences.
     named: OnceLock<Vec<String>>,
     postgres: &'a Postgres,
     brokers: &'a str,
@@ -159,7 +160,7 @@ impl<'a> Pair<'a> {
         }
     }
 
-    /// The tables, and what Debezium finds there.
+    /// Creates the database and the tables, with Debezium's publication and replication slot.
     fn create(&self) {
         let (name, tables) = (&self.connector.name, &self.connector.tables);
         self.postgres.connect("postgres").batch_execute(&format!("CREATE DATABASE {name}")).unwrap();
@@ -193,14 +194,14 @@ impl<'a> Pair<'a> {
             .ok_or_else(|| format!("init: {}", String::from_utf8_lossy(&made.stderr)))
     }
 
-    /// The setting by which `adopt` has named a difference in this part of the record.
+    /// Returns the setting for which `adopt` reported a difference in this part of the record.
     fn named(&self, part: &str) -> Option<&'static str> {
         let named = self.named.get()?;
         let found = NAMED.iter().find(|(name, of)| *of == part && named.iter().any(|told| told == name));
         found.map(|(name, _)| *name)
     }
 
-    /// Our program, with a slot of its own.
+    /// Returns an `outbox-tailer` command that uses its own replication slot.
     fn program(&self, arguments: &[&str]) -> Command {
         let mut command = worker::program(&self.config, arguments);
         command
@@ -210,7 +211,8 @@ impl<'a> Pair<'a> {
         command
     }
 
-    /// The last one of each table can be published by all.
+    /// Inserts random rows. The last row of each table is one that both Debezium and the worker can
+    /// publish.
     fn write_rows(&self, random: &mut fastrand::Rng, count: usize, number: &mut usize) -> Vec<Row> {
         let mut client = self.postgres.connect(&self.connector.name);
         let mut rows = Vec::new();
@@ -225,7 +227,7 @@ impl<'a> Pair<'a> {
         rows
     }
 
-    /// Skips what the worker refuses.
+    /// Runs the worker until it has caught up, and skips each event at which it halts.
     fn deliver(&self) -> Result<(), String> {
         let mut client = self.postgres.connect(&self.connector.name);
         let end: postgres::types::PgLsn =
@@ -253,7 +255,7 @@ impl<'a> Pair<'a> {
         }
     }
 
-    /// The settings, for whoever reads of a difference.
+    /// Returns the connector, the tables and the configuration, for a failure message.
     fn told(&self) -> String {
         let tables: Vec<String> = self.connector.tables.iter().map(|table| table.create()).collect();
         let config = std::fs::read_to_string(&self.config).unwrap_or_default();
@@ -270,7 +272,7 @@ impl Drop for Running {
     }
 }
 
-/// Debezium publishes until the last events are there.
+/// Runs Debezium until it has published the events in `last`, and returns its records.
 fn publish(mut command: Command, folder: &Path, brokers: &str, run: &str, last: &[&str]) -> Vec<Record> {
     let log = folder.join("log");
     let file = File::create(&log).unwrap();
@@ -282,7 +284,7 @@ fn publish(mut command: Command, folder: &Path, brokers: &str, run: &str, last: 
         let killed = text.split("\n[").find(|entry| entry.contains("unrecoverable"));
         assert!(killed.is_none(), "a task has failed: {}", killed.unwrap_or_default());
         assert!(connect.0.try_wait().unwrap().is_none(), "Connect has ended: {text}");
-        std::thread::sleep(Duration::from_millis(500)); // between two looks, which must find the same
+        std::thread::sleep(Duration::from_millis(500)); // two consecutive reads must find the same records
         let found = records::read(brokers, run, &[]);
         let ids: HashSet<String> = found.iter().map(Record::id).collect();
         let missing: Vec<&&str> = last.iter().filter(|id| !ids.contains(**id)).collect();
@@ -299,10 +301,11 @@ fn publish(mut command: Command, folder: &Path, brokers: &str, run: &str, last: 
 #[derive(Default)]
 struct Compared {
     equal: usize,
-    /// Debezium could not convert them.
+    /// The number of rows that Debezium could not convert.
     dropped: usize,
     refused: usize,
-    /// Those that differ in what `adopt` names, or from start to start of Debezium.
+    /// The number of tolerated differences by cause: `adopt` reported them, or Debezium's own
+    /// output varies between runs.
     alike: BTreeMap<String, usize>,
     differences: Vec<String>,
 }
@@ -345,7 +348,7 @@ impl Compared {
 
     fn line(&self) -> String {
         format!(
-            "{} records are equal, {:?} are alike; Debezium could not convert {}, of which the worker refuses {}",
+            "{} records are equal, tolerated differences: {:?}; Debezium could not convert {}, of which the worker halts at {}",
             self.equal, self.alike, self.dropped, self.refused
         )
     }

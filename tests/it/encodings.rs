@@ -1,4 +1,4 @@
-//! Databases in other encodings than UTF-8.
+//! Databases whose encoding is not UTF-8.
 
 use serde_json::Value;
 
@@ -11,7 +11,7 @@ const TABLE: &str =
     "CREATE TABLE outbox_event (event_id uuid PRIMARY KEY DEFAULT gen_random_uuid(), order_id text NOT NULL,
     revision bigserial, event_type text NOT NULL DEFAULT 'E', payload text, note text)";
 
-/// A bed whose outbox is in a database of this encoding.
+/// Returns a test environment whose outbox is in a database with this encoding.
 fn bed(encoding: &str) -> Bed {
     let mut bed = Bed::new();
     let database = format!("{}_{}", bed.database, encoding.to_lowercase());
@@ -24,13 +24,13 @@ fn bed(encoding: &str) -> Bed {
     bed.client = bed.connect();
     bed.sql(TABLE);
     bed.write_config();
-    bed.exempt(EVENTS, "the test's own look at the slot meets the same text");
+    bed.exempt(EVENTS, "the observer slot cannot decode the invalid text either");
     let ended = bed.run(&["init", "--wait", "100"]);
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
     bed
 }
 
-/// Inserts an event; text and note as the bytes of the database's encoding.
+/// Inserts an event. `text` and `note` are hexadecimal bytes in the database's encoding.
 fn insert(bed: &mut Bed, id: u8, text: &str, note: &str) -> String {
     let id = format!("00000000-0000-4000-8000-0000000000{id:02x}");
     let stored = |hex: &str| format!("convert_from('\\x{hex}', getdatabaseencoding())");
@@ -42,7 +42,8 @@ fn insert(bed: &mut Bed, id: u8, text: &str, note: &str) -> String {
     id
 }
 
-/// Encoding, bytes of a text in it, that text, and bytes that have no form in UTF-8.
+/// Each entry has an encoding, a string's bytes in that encoding, the string, and bytes that cannot
+/// be converted to UTF-8.
 const ENCODINGS: [(&str, &str, &str, &str); 3] = [
     ("WIN1252", "e92080", "é €", "6381"),
     ("SQL_ASCII", "c3a920e282ac", "é €", "63e9"),
@@ -50,7 +51,7 @@ const ENCODINGS: [(&str, &str, &str, &str); 3] = [
 ];
 
 #[apply(test)]
-fn an_event_without_a_form_in_utf8_is_refused_by_name_and_skipped_alone() {
+fn an_event_that_cannot_be_converted_to_utf8_halts_the_worker_and_can_be_skipped() {
     for (encoding, good, text, odd) in ENCODINGS {
         let mut bed = bed(encoding);
         let mut worker = bed.streaming();
@@ -72,7 +73,7 @@ fn an_event_without_a_form_in_utf8_is_refused_by_name_and_skipped_alone() {
 }
 
 #[apply(test)]
-fn a_byte_without_a_form_in_utf8_disturbs_nobody_where_it_is_not_published() {
+fn unconvertible_bytes_in_an_unpublished_column_are_harmless() {
     for (encoding, good, text, odd) in ENCODINGS {
         let mut bed = bed(encoding);
         let mut worker = bed.streaming();
@@ -86,10 +87,10 @@ fn a_byte_without_a_form_in_utf8_disturbs_nobody_where_it_is_not_published() {
 
 #[apply(test)]
 #[before_release]
-fn what_reads_stored_events_names_the_one_without_a_form_in_utf8() {
+fn peek_and_recover_name_the_event_that_cannot_be_converted_to_utf8() {
     for (encoding, good, text, odd) in ENCODINGS {
         let mut bed = bed(encoding);
-        bed.exempt(POSITIONS, "recover makes a slot, and then writes the position");
+        bed.exempt(POSITIONS, "recover creates a slot, and then writes the position");
         insert(&mut bed, 1, good, odd);
         let refused = insert(&mut bed, 2, odd, "");
         insert(&mut bed, 3, good, "");
@@ -110,7 +111,7 @@ fn what_reads_stored_events_names_the_one_without_a_form_in_utf8() {
     }
 }
 
-/// A database whose ids are text, too, with `on_poison`.
+/// Returns a test environment with text ids and the given `on_poison` setting.
 fn setting_aside(encoding: &str, on_poison: &str) -> Bed {
     let mut bed = bed(encoding);
     bed.sql("ALTER TABLE outbox_event ALTER event_id DROP DEFAULT, ALTER event_id TYPE text");

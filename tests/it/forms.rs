@@ -1,4 +1,5 @@
-//! The commands that publish stored rows, over every form that a message can have. One slot has all the tables.
+//! Tests the commands that publish stored rows with every record format. One slot streams all the
+//! tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,19 +14,19 @@ use crate::support::eventually;
 use crate::support::oracle::{Message, Topic};
 use crate::support::patience::together;
 
-/// A table and its `[[outbox]]`.
+/// An outbox table and its `[[outbox]]` section.
 struct Form {
     name: &'static str,
     preset: &'static str,
-    /// Of keys, payloads and headers.
+    /// The format of keys, payloads and headers.
     format: &'static str,
-    /// Type of the key, and its value in the `n`th row of number `k`.
+    /// The key's type, and an SQL expression for its value in row `n` of key number `k`.
     key: (&'static str, &'static str),
     payload: (&'static str, &'static str),
     more: &'static str,
 }
 
-/// What is not given in [`FORMS`].
+/// The default values for the entries of the case list.
 const PLAIN: Form = Form {
     name: "",
     preset: "debezium",
@@ -85,11 +86,12 @@ const FORMS: &[Form] = &[
 ];
 
 const PARTITIONS: i32 = 2;
-/// Rows of each table in one round: two of each of three keys.
+/// The number of rows per table in one round: two for each of three keys.
 const ROWS: usize = 6;
 
 impl Form {
-    /// All have the same ids and, where they can, the same keys: what is of one table must not be taken for another's.
+    /// Returns the DDL. All tables have the same ids and, where possible, the same keys, to show
+    /// that their events are not confused.
     fn table(&self) -> String {
         let Form { name, key: (key, _), payload: (payload, _), preset, .. } = self;
         let table = format!(
@@ -132,7 +134,8 @@ impl Form {
         )
     }
 
-    /// The last key's events are of another kind in each round.
+    /// Returns the INSERT for one round. The last key's events have a new aggregate type in each
+    /// round.
     fn insert(&self, round: i64) -> String {
         let Form { name, key: (_, key), payload: (_, payload), .. } = self;
         format!(
@@ -153,7 +156,7 @@ impl Form {
     }
 }
 
-/// Some of the forms in one database, with topics whose names begin with one of its own.
+/// A database with some of the format cases, whose topics share a unique prefix.
 struct Site {
     bed: Bed,
     forms: Vec<&'static Form>,
@@ -166,8 +169,8 @@ impl Site {
         let is_wanted = |form: &&Form| names.is_empty() || names.contains(&form.name);
         let forms: Vec<&Form> = FORMS.iter().filter(is_wanted).collect();
         let (mut bed, prefix) = (Bed::new(), unique());
-        bed.exempt(EVENTS, "they are in topics of their own");
-        bed.exempt(POSITIONS, "the new slot is there before the new position");
+        bed.exempt(EVENTS, "the events go to other topics");
+        bed.exempt(POSITIONS, "the new slot is created before the new position is written");
         bed.sql(&forms.iter().map(|form| form.table()).collect::<String>());
         bed.settings.outbox = forms.iter().map(|form| form.outbox(&prefix)).collect();
         bed.settings.worker = "idle_interval_ms = 200".to_owned();
@@ -178,7 +181,7 @@ impl Site {
         Site { bed, forms, prefix, rounds: 0 }
     }
 
-    /// Of how many events there is one round in all tables.
+    /// Returns the number of events in one round, over all tables.
     fn round(&self) -> usize {
         self.forms.len() * ROWS
     }
@@ -189,7 +192,7 @@ impl Site {
         self.bed.sql(&all.collect::<String>());
     }
 
-    /// Waits until all that is committed was delivered.
+    /// Waits until every committed event has been delivered.
     fn delivered(&mut self) {
         let end: String = self.bed.value("SELECT pg_current_wal_insert_lsn()::text");
         let passed = format!(
@@ -202,10 +205,10 @@ impl Site {
         });
     }
 
-    /// The records of each form, with their topics.
+    /// Returns the records of each case, with their topics.
     fn records(&self) -> Vec<(&'static Form, Vec<(String, Message)>)> {
         let (brokers, prefix, rounds) = (&*self.bed.brokers, &*self.prefix, self.rounds);
-        // A consumer waits for most of its time.
+        // Read concurrently, because a consumer spends most of its time waiting.
         together(self.forms.iter().map(|form| move || (*form, form.records(brokers, prefix, rounds))))
     }
 
@@ -214,17 +217,17 @@ impl Site {
         self.bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", self.bed.slot));
     }
 
-    /// How many events `recover` has published, and how many it has found.
+    /// Runs `recover`, and returns how many events it published and how many it found in Kafka.
     fn recovers(&self) -> (usize, usize) {
         let ended = self.bed.does(&["recover", "--wait", "100", "--json"]);
-        assert!(!ended.stderr.contains("does not tell"), "{}", ended.stderr);
+        assert!(!ended.stderr.contains("might already be in Kafka"), "{}", ended.stderr);
         let report: Value = serde_json::from_str(ended.stdout.lines().last().unwrap()).unwrap();
         let count = |name: &str| report[name].as_u64().unwrap().try_into().unwrap();
         (count("published"), count("delivered"))
     }
 }
 
-/// What a consumer knows an event by.
+/// Returns the event id from a record's headers.
 fn id(message: &Message) -> Vec<u8> {
     let found = message.headers.iter().find(|(name, _)| ["id", "ce_id"].contains(&&**name));
     found.and_then(|(_, id)| id.clone()).unwrap_or_default()
@@ -232,17 +235,18 @@ fn id(message: &Message) -> Vec<u8> {
 
 #[apply(test)]
 #[before_release]
-fn in_every_form_a_lost_slot_is_recovered_once_and_a_backfill_repeats_the_same_bytes() {
+fn in_every_format_a_lost_slot_is_recovered_once_and_a_backfill_repeats_the_same_bytes() {
     let mut site = Site::new(&[]);
-    site.insert(); // never streamed, and the only ones in some topics
+    site.insert(); // never streamed, and the only events for some topics
     site.bed.init_with(&["--from-now"]);
     let mut worker = site.bed.streaming();
-    // Behind a watermark: no topic would have to be read from its beginning, if all records told when they were published.
+    // Wait for a watermark. With it, recovery reads a topic from its beginning only if the record
+    // timestamps come from a column.
     site.delivered();
     site.insert();
     site.delivered();
     worker.stop();
-    site.insert(); // some to topics that nothing has led to yet
+    site.insert(); // some go to topics that no event has used yet
     site.lose_slot();
     assert_eq!(site.recovers(), (site.round(), site.round()));
     site.lose_slot();
@@ -266,24 +270,24 @@ fn in_every_form_a_lost_slot_is_recovered_once_and_a_backfill_repeats_the_same_b
         };
         let again: BTreeMap<_, _> = again.into_iter().map(comparable).collect();
         let once: BTreeMap<_, _> = once.into_iter().map(comparable).collect();
-        assert_eq!((once.len(), again.len()), (3 * ROWS, 4 * ROWS), "{}: ids come twice", form.name);
+        assert_eq!((once.len(), again.len()), (3 * ROWS, 4 * ROWS), "{}: duplicate ids", form.name);
         for (id, record) in once {
             assert_eq!(record, again[&id], "{}", form.name);
         }
     }
     watermark_passed(&mut site.bed);
     let pruned = prune(&site.bed, &[]).stdout;
-    assert!(pruned.starts_with(&format!("deleted {} events", 3 * site.round())), "{pruned}");
+    assert!(pruned.starts_with(&format!("deleted {} delivered events", 3 * site.round())), "{pruned}");
     worker.stop();
 }
 
 #[apply(test)]
-fn an_outbox_whose_rows_choose_their_topics_changes_hands() {
+fn cutover_and_handover_work_with_topics_that_come_from_a_column() {
     let mut site = Site::new(&["router", "quarkus", "keyless"]);
     for form in &site.forms {
         site.bed.sql(&format!("ALTER TABLE {} ADD published_at timestamptz", form.name));
     }
-    // The pollers place keys otherwise.
+    // The pollers use a different partitioner.
     let topic = format!("{}.router.Order", site.prefix);
     Topic::create(&site.bed.brokers, &topic, PARTITIONS, &[]);
     let poller: BaseProducer =
@@ -295,20 +299,20 @@ fn an_outbox_whose_rows_choose_their_topics_changes_hands() {
     site.insert();
     let plan = site.bed.does(&["cutover", "--dry-run"]).stderr;
     assert!(plan.contains("keys will move") && plan.contains(&topic), "{plan}");
-    assert!(plan.contains(&format!("topic {}.router.Late1, to which", site.prefix)), "{plan}");
+    assert!(plan.contains(&format!("topic {}.router.Late1 does not exist", site.prefix)), "{plan}");
     let ended = site.bed.does(&["cutover", "--drain", "--wait", "100"]);
     assert!(ended.stdout.contains(&format!("delivered {} events", site.round())), "{}", ended.stdout);
 
     let mut worker = site.bed.streaming();
     site.insert();
     site.delivered();
-    // Keys stay where they are, also on the way.
+    // Keys must keep their partitions across the handover, although the topic grows.
     Topic::at(&site.bed.brokers, &topic, PARTITIONS).grow(7);
     site.bed.does(&["handover", "--seal", "--wait", "100"]);
     worker.refuses("sealed");
     worker.stop();
     site.insert();
-    site.lose_slot(); // as a new server has none
+    site.lose_slot(); // a new server has no slot
     let ended = site.bed.does(&["handover", "--accept", "--wait", "100"]);
     assert!(ended.stdout.contains(&format!("published {} events", site.round())), "{}", ended.stdout);
     let mut worker = site.bed.streaming();
@@ -323,12 +327,12 @@ fn an_outbox_whose_rows_choose_their_topics_changes_hands() {
     }
 }
 
-/// Of bytes Java writes only how many there are.
+/// Java's `toString()` of a `bytea` id contains only its length.
 #[apply(test)]
-fn events_that_no_topic_can_tell_apart_are_repeated_only_on_request() {
+fn events_without_a_usable_id_in_kafka_are_republished_only_on_request() {
     let mut bed = Bed::new();
-    bed.exempt(EVENTS, "nobody can tell the events apart");
-    bed.exempt(POSITIONS, "the new slot is there before the new position");
+    bed.exempt(EVENTS, "the records have no usable ids");
+    bed.exempt(POSITIONS, "the new slot is created before the new position is written");
     bed.sql(
         "CREATE TABLE outbox (id bytea PRIMARY KEY, aggregateid text, payload text, type text, n bigserial)",
     );
@@ -344,26 +348,26 @@ fn events_that_no_topic_can_tell_apart_are_repeated_only_on_request() {
     bed.sql(&insert(1, ""));
     bed.topic.wait_for_count(1);
     let found = bed.run(&["check"]).stdout;
-    assert!(found.contains("only the length is in the record"), "check says it beforehand: {found}");
+    assert!(found.contains("no_ids"), "check warns in advance: {found}");
     worker.stop();
     bed.released();
     bed.sql(&insert(2, ""));
     bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot));
     bed.mistakes(
         &["recover"],
-        &["events of table public.outbox cannot be found in their topic", "--repeat-unproven"],
+        &["table public.outbox cannot be looked up", "--repeat-unproven"],
     );
     assert_eq!(bed.topic.count(), 1);
     bed.does(&["recover", "--wait", "100", "--repeat-unproven"]);
     let before = bed.topic.count();
     assert!((2..=3).contains(&before), "{before}: a watermark may have proven the first one");
 
-    // One that leads to a topic that nobody will ever make.
+    // This event is routed to a topic that will never exist.
     bed.sql(&insert(3, ".typo"));
     bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot));
     let ended = bed.run(&["recover", "--repeat-unproven"]);
     assert!(ended.code == Some(4) && ended.line().contains(".typo does not exist"), "{ended:?}");
-    assert_eq!(bed.topic.count(), before, "that was known before anything was published");
+    assert_eq!(bed.topic.count(), before, "the missing topic is detected before anything is published");
     bed.does(&["recover", "--wait", "100", "--repeat-unproven", "--skip", "\\x0003"]);
     assert_eq!(bed.topic.count(), before + 2);
 }

@@ -1,4 +1,4 @@
-//! Files, settings and catalogs as users have them.
+//! Realistic and unusual input files, settings and catalogs.
 
 mod connectors;
 mod files;

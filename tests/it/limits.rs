@@ -1,4 +1,5 @@
-//! Time limits and other settings of a role, a database or a server, which must not cut our sessions off.
+//! Timeouts and other settings of a role, a database or a server must not affect the worker's
+//! sessions.
 
 use std::io::{BufRead as _, BufReader};
 
@@ -6,7 +7,7 @@ use crate::support::bed::{Bed, POSITIONS};
 use crate::support::servers;
 use crate::support::worker;
 
-/// The worker logs in as a role of its own, which has these settings.
+/// Makes the worker log in as a new role that has these settings.
 fn with_settings(bed: &mut Bed, settings: &[(&str, &str)]) {
     let role = format!("limited_{}", bed.database);
     bed.sql(&format!("CREATE ROLE {role} SUPERUSER LOGIN"));
@@ -17,7 +18,7 @@ fn with_settings(bed: &mut Bed, settings: &[(&str, &str)]) {
 }
 
 #[apply(test)]
-fn a_slot_is_made_whatever_limits_the_role_has() {
+fn a_slot_is_created_despite_the_timeouts_of_the_role() {
     let mut bed = Bed::on(servers::calm_postgres(), servers::shared_kafka());
     let short = "'100ms'";
     with_settings(
@@ -30,7 +31,7 @@ fn a_slot_is_made_whatever_limits_the_role_has() {
             ("transaction_timeout", "'1s'"),
         ],
     );
-    // So many ids take longer to record than an exported snapshot may idle.
+    // Recording this many ids takes longer than the timeouts let an exported snapshot stay idle.
     bed.insert_many(1, 60_000);
     let mut older = bed.connect();
     older.batch_execute("BEGIN; SELECT pg_current_xact_id()").unwrap();
@@ -50,10 +51,11 @@ fn a_transaction_that_takes_longer_than_the_limit_is_published_once() {
     let mut bed = Bed::new();
     with_settings(&mut bed, &[("transaction_timeout", "'1s'")]);
     bed.init();
-    // One event at a time, each a few milliseconds late: more than the connection holds, for longer than a second.
+    // Publish one event at a time with a delay. The transaction exceeds the socket buffers, so
+    // streaming it takes over a second.
     bed.settings.worker = "window_events = 1".to_owned();
     bed.settings.properties = "'linger.ms' = 5".to_owned();
-    // Also who asks for a limit in the URL has none.
+    // Timeouts in the URL's options are overridden too.
     bed.settings.url.push_str("?options=-c%20transaction_timeout%3D1s%20-c%20statement_timeout%3D1s");
     bed.write_config();
     let mut worker = bed.streaming();
@@ -68,7 +70,7 @@ fn a_transaction_that_takes_longer_than_the_limit_is_published_once() {
     worker.stop();
 }
 
-/// A row that says of each setting whether it was obeyed.
+/// A table whose column output depends on session settings.
 const TELLTALE: &str = "CREATE TABLE outbox_event (
     event_id uuid PRIMARY KEY DEFAULT gen_random_uuid(), order_id bigint NOT NULL, revision bigint NOT NULL, event_type text NOT NULL,
     payload jsonb, at timestamptz, took interval, amount money, ratio float8, bytes bytea[], source regclass, kind regtype)";
@@ -110,14 +112,14 @@ fn what_is_published_does_not_depend_on_settings() {
     };
     write(&mut bed, 1);
     bed.arrived();
-    // What is read from the table is the same text.
+    // Rows read from the table must have the same text as streamed rows.
     bed.does(&["backfill", "--table", "outbox_event"]);
     worker.stop();
     bed.released();
     write(&mut bed, 2);
     let drop = format!("SELECT pg_drop_replication_slot('{}')", bed.slot);
     bed.sql(&drop);
-    bed.exempt(POSITIONS, "the slot is another one");
+    bed.exempt(POSITIONS, "recover replaces the slot");
     bed.does(&["recover"]);
     let by_default = [
         "2026-03-01 12:00:00+00",

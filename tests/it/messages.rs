@@ -11,7 +11,7 @@ use crate::support::oracle::{self, Message, Topic};
 use crate::support::servers::{shared_kafka, shared_postgres};
 use crate::support::worker::Worker;
 
-/// The table of the public cases, with the type of its payload to fill in.
+/// Returns the DDL of the default test table, with the given payload type.
 fn case_table(payload: &str) -> String {
     format!(
         "CREATE TABLE outbox_event (id bigserial PRIMARY KEY, order_id text, event_type text NOT NULL DEFAULT 'OrderPlaced',
@@ -19,7 +19,8 @@ fn case_table(payload: &str) -> String {
     )
 }
 
-/// Tables and their `[[outbox]]` configuration, in which TOPIC stands for the test's topic.
+/// Returns a test environment with these tables and `[[outbox]]` sections, in which TOPIC is
+/// replaced by the test's topic.
 fn bed_with(tables: &str, outbox: &str, topic_settings: &[(&str, &str)]) -> Bed {
     let mut bed = Bed::with(shared_postgres(), shared_kafka(), tables, topic_settings);
     bed.settings.outbox = outbox.replace("TOPIC", &bed.topic.name);
@@ -54,8 +55,8 @@ fn insert_payloads(bed: &mut Bed, payloads: &[&str]) {
     bed.sql(&format!("BEGIN; {}; COMMIT", rows.join(";")));
 }
 
-/// Waits for all that is committed, and compares each message with the text of its row in the case
-/// table; gives the messages in the order of their ids.
+/// Waits for all committed events, and compares each record with the text of its row. Returns the
+/// records in id order.
 fn verbatim(bed: &mut Bed) -> Vec<Message> {
     let (mut messages, verdict) = bed.arrived();
     assert_eq!(verdict.repeats, 0);
@@ -80,16 +81,17 @@ fn values(messages: &[Message]) -> Vec<String> {
     messages.iter().map(Message::value).collect()
 }
 
-/// Ends the worker and makes sure that nothing was refused or had to be tried again.
+/// Stops the worker, and asserts that it logged no halts or retries.
 fn ends_without_trouble(mut worker: Worker) {
     worker.stop();
-    // A line with a facility or a reason is librdkafka's own: it says so while a fresh broker still loads. And
-    // one that does not answer for three seconds is told, also where the whole machine stands still.
+    // Lines with a facility or a reason come from librdkafka, which logs them while a new broker
+    // starts. The worker also logs a broker that is silent for three seconds, which can happen on a
+    // busy machine.
     let is_late = |line: &serde_json::Value| {
         let said = line["message"].as_str().unwrap_or_default();
-        let silent = ["no answer", "does not answer", "does not tell its cluster id", "the witness topic"];
-        said.starts_with("Kafka does not a")
-            || said.starts_with("the witness does not take the position")
+        let silent = ["no answer", "no response", "not answer", "did not respond", "witness topic"];
+                ["Kafka does not answer", "Kafka has not acknowledged", "Kafka is not acknowledging"].iter().any(|text| said.starts_with(text))
+                    || said.starts_with("the position has not been written to the witness")
             || said.starts_with("waiting: ") && silent.iter().any(|text| said.contains(text))
     };
     let troubled = |line: &serde_json::Value| {
@@ -161,7 +163,8 @@ fn the_timestamp_is_the_time_of_producing_or_of_the_commit() {
     ends_without_trouble(worker);
 }
 
-/// `debezium-contract.md` §2: what Debezium with the string converter makes of this row.
+/// The expected value is what Debezium publishes for this row with `StringConverter`
+/// (`debezium-contract.md` §2).
 #[apply(test)]
 fn the_example_of_debeziums_documentation_has_the_same_bytes() {
     const VALUE: &str = r#"{"id": 1, "lineItems": [{"id": 1, "item": "Debezium in Action", "status": "ENTERED", "quantity": 2, "totalPrice": 39.98}, {"id": 2, "item": "Debezium for Dummies", "status": "ENTERED", "quantity": 1, "totalPrice": 29.99}], "orderDate": "2019-01-31T12:13:01", "customerId": 123}"#;
@@ -170,7 +173,7 @@ fn the_example_of_debeziums_documentation_has_the_same_bytes() {
                    type varchar(255) NOT NULL, payload jsonb)";
     let outbox = "[[outbox]]\ntable = 'outbox'\npreset = 'debezium'\ntopic = 'TOPIC'\n";
     let (mut bed, worker) = started(bed_with(table, outbox, &[]));
-    // The document as the service writes it: jsonb fixes order and spaces.
+    // This is the document as the application writes it; jsonb normalizes key order and whitespace.
     let written = r#"{"id":1,"lineItems":[{"id":1,"item":"Debezium in Action","status":"ENTERED","quantity":2,"totalPrice":39.98},
         {"id":2,"item":"Debezium for Dummies","status":"ENTERED","quantity":1,"totalPrice":29.99}],"orderDate":"2019-01-31T12:13:01","customerId":123}"#;
     bed.sql(&format!("INSERT INTO outbox VALUES ('4d47e190-0402-4048-bc2c-89dd54343cdc', 'order', '1', 'OrderCreated', '{written}')"));
@@ -204,7 +207,7 @@ fn empty_containers_arrive_as_they_are() {
 }
 
 #[apply(test)]
-fn arrays_of_unlike_elements_arrive_as_they_are() {
+fn arrays_of_mixed_types_arrive_as_they_are() {
     let (mut bed, worker) = case_bed("jsonb");
     insert_payloads(&mut bed, &[r#"{"a":[null,1,"x",{"k":1},{"k":"s","j":[]}]}"#, r#"{"ok":true}"#]);
     let messages = verbatim(&mut bed);
@@ -234,7 +237,7 @@ fn unicode_escapes_of_jsonb_are_not_touched() {
     let (mut bed, worker) = case_bed("jsonb");
     insert_payloads(&mut bed, &[r#"{"a":"\u00e9\ud83d\ude00","b":"\\u0000","c":"tab\tend","d":"\u2028"}"#]);
     let messages = verbatim(&mut bed);
-    // jsonb makes characters of escapes; a backslash before u0000 stays one.
+    // jsonb decodes escapes, but keeps an escaped backslash before u0000.
     assert_eq!(
         values(&messages),
         ["{\"a\": \"é😀\", \"b\": \"\\\\u0000\", \"c\": \"tab\\tend\", \"d\": \"\u{2028}\"}"]
@@ -264,7 +267,7 @@ fn values_stored_out_of_line_arrive_whole() {
     }
     let messages = verbatim(&mut bed);
     assert_eq!(messages.iter().map(|m| m.value().len()).collect::<Vec<_>>(), [300_000, 900_000]);
-    // The new row versions carry "unchanged, stored out of line"; they are no events.
+    // The updated rows have unchanged TOAST values, and an UPDATE is not an event.
     bed.sql("UPDATE outbox_event SET event_type = 'X'; INSERT INTO outbox_event (order_id) VALUES ('after')");
     assert_eq!(bed.topic.wait_for_count(3).len(), 3);
     ends_without_trouble(worker);
@@ -281,7 +284,7 @@ fn batches_stay_below_the_topics_limit() {
         "INSERT INTO outbox_event (order_id, payload)
          SELECT (n % 7)::text, repeat(md5(n::text), 64) FROM generate_series(1, 5000) n",
     );
-    // Their order for each key is checked, too.
+    // This also checks the order within each key.
     assert_eq!(verbatim(&mut bed).len(), 5000);
     bed.confirmed();
     ends_without_trouble(worker);
@@ -300,7 +303,7 @@ fn deep_nesting_is_no_problem() {
 }
 
 #[apply(test)]
-fn bytes_arrive_as_they_are_beside_every_other_form() {
+fn a_bytea_payload_arrives_unchanged_with_every_kind_of_header() {
     let table = "CREATE DOMAIN avro AS bytea;
         CREATE TABLE outbox_event (id bigint PRIMARY KEY, order_id int, event_type text, body avro, at timestamptz, more jsonb)";
     let outbox = "[[outbox]]
@@ -368,7 +371,7 @@ fn keys_of_every_type_are_the_servers_text() {
 }
 
 #[apply(test)]
-fn an_empty_key_is_a_key_and_a_null_key_is_refused() {
+fn an_empty_key_is_a_key_and_a_null_key_halts_the_worker() {
     let (mut bed, mut worker) = case_bed("jsonb");
     bed.sql(
         "INSERT INTO outbox_event (order_id) SELECT k FROM unnest(ARRAY['', 'a']) k, generate_series(1, 50)",
@@ -389,7 +392,7 @@ fn an_empty_key_is_a_key_and_a_null_key_is_refused() {
     assert_eq!(bed.topic.read().len(), 100);
     let refused = bed.committed().events.into_iter().find(|event| event.id == id).unwrap();
     let (confirmed, persisted) = bed.positions();
-    assert!(confirmed <= persisted && persisted < refused.end_lsn, "confirmed past a refused event");
+    assert!(confirmed <= persisted && persisted < refused.end_lsn, "confirmed past an unpublishable event");
 }
 
 #[apply(test)]
@@ -465,7 +468,8 @@ fn times_in_headers_do_not_depend_on_the_time_zone() {
         let text = match message.id().parse::<usize>().unwrap() % 3 {
             1 => "2019-03-24 20:52:59+00",
             2 => "2019-03-24 20:52:59.123456+00",
-            // Amsterdam's offset was 19 minutes and 32 seconds; newer zone data says 18 minutes.
+            // Amsterdam's offset was 19 minutes and 32 seconds; newer time zone data has 18
+            // minutes.
             _ => &bed.value::<String>("SELECT to_char('1900-01-01 12:00:00 Europe/Amsterdam'::timestamptz AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS') || '+00'"),
         };
         assert_eq!(message.header("eventType").as_deref(), Some(text));
@@ -495,7 +499,7 @@ headers = [{ name = 'eventType', column = '類型' }]
 }
 
 #[apply(test)]
-fn names_may_hold_quotes_and_backslashes() {
+fn names_may_contain_quotes_and_backslashes() {
     let table = r#"CREATE TABLE "out\box" (id bigserial PRIMARY KEY, "'quoted'" text, "pay""load" jsonb); CREATE TABLE t ()"#;
     let outbox = r#"[[outbox]]
 table = 'public.out\box'
@@ -525,7 +529,7 @@ headers = []
 }
 
 #[apply(test)]
-fn columns_that_differ_by_case_are_told_apart() {
+fn columns_that_differ_by_case_are_distinguished() {
     let table = format!(
         r#"{}; ALTER TABLE outbox_event ADD "Payload" text DEFAULT 'wrong', ADD "Order_Id" text DEFAULT 'wrong'"#,
         case_table("jsonb")
@@ -537,7 +541,7 @@ fn columns_that_differ_by_case_are_told_apart() {
 }
 
 #[apply(test)]
-fn the_same_table_in_two_schemas_is_told_apart() {
+fn the_same_table_in_two_schemas_is_distinguished() {
     let table = case_table("jsonb");
     let tables =
         format!("{table}; CREATE SCHEMA tenant2; {}", table.replace("outbox_event", "tenant2.outbox_event"));
@@ -559,7 +563,7 @@ fn the_same_table_in_two_schemas_is_told_apart() {
     assert_eq!(messages.len(), 10);
     assert!(messages.iter().all(|m| m.key() == "tenant2"));
     worker.stop();
-    // Beside the ten rows, what `init` and the worker wrote to their own tables.
+    // The count includes the ten rows, and the writes of `init` and the worker to their own tables.
     let ignored = worker.logged("session ended")[0]["ignored_other_tables"].as_i64().unwrap();
     assert!((10..20).contains(&ignored), "{ignored}");
 }
@@ -666,13 +670,13 @@ fn a_renamed_column_is_found_under_both_names() {
     let outbox = format!("{CASE_OUTBOX}payload = ['payload', 'body']\n");
     let mut bed = bed_with(&case_table("jsonb"), &outbox, &[]);
     bed.init();
-    // A backlog that holds rows of both names, with no worker running.
+    // Build a backlog with rows under both column names while no worker runs.
     bed.sql("INSERT INTO outbox_event (order_id, payload) VALUES ('k', '1')");
     bed.sql("ALTER TABLE outbox_event RENAME payload TO body");
     bed.sql("INSERT INTO outbox_event (order_id, body) VALUES ('k', '2')");
     let worker = bed.streaming();
     bed.arrived();
-    // And while it runs.
+    // Rename the column again while the worker runs.
     bed.sql("ALTER TABLE outbox_event RENAME body TO payload");
     bed.sql("INSERT INTO outbox_event (order_id, payload) VALUES ('k', '3')");
     let (messages, _) = bed.arrived();

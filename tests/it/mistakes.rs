@@ -1,5 +1,5 @@
-//! Bad input gives one clear line, exit code 2, and changes nothing; what is not there yet is
-//! waited for.
+//! Invalid input produces one clear line and exit code 2, and changes nothing. The worker waits for
+//! resources that are not available yet.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,11 +23,11 @@ fn a_server_without_logical_replication_is_named_with_every_setting_that_is_wron
         &[
             "wal_level is replica",
             "max_wal_senders is 0",
-            "max_replication_slots is 0, and 0 are taken",
+            "max_replication_slots is 0, and 0 slots",
             "ALTER SYSTEM",
         ],
     );
-    // One after the other, as an operator would cure them.
+    // Fix the settings one at a time, as an operator would.
     let cure = |bed: &mut Bed, setting: &str| {
         bed.sql(&format!("ALTER SYSTEM SET {setting}"));
         bed.postgres.stop("fast");
@@ -42,12 +42,12 @@ fn a_server_without_logical_replication_is_named_with_every_setting_that_is_wron
     assert!(!ended.line().contains("max_"), "{}", ended.line());
     cure(&mut bed, "wal_level = logical");
     cure(&mut bed, "max_replication_slots = 1");
-    bed.mistakes(&["init"], &["max_replication_slots is 1, and 0 are taken"]);
+    bed.mistakes(&["init"], &["max_replication_slots is 1, and 0 slots"]);
     cure(&mut bed, "max_replication_slots = 2");
     assert_eq!(bed.run(&["init"]).code, Some(0));
 }
 
-/// A role of the test's own, and the URL to connect with it.
+/// Creates a role, configures the program to log in with it, and returns its name.
 fn role(bed: &mut Bed, attributes: &str) -> String {
     let name = format!("r_{}", bed.database);
     bed.sql(&format!("CREATE ROLE {name} LOGIN {attributes}"));
@@ -63,7 +63,7 @@ fn a_role_without_replication_is_named() {
 }
 
 #[apply(test)]
-fn a_role_without_the_workers_privileges_is_told_what_names_the_grants() {
+fn a_privilege_error_suggests_the_check_command() {
     let mut bed = Bed::new();
     bed.init();
     role(&mut bed, "REPLICATION");
@@ -88,7 +88,7 @@ fn run_before_init_says_so() {
     let mut bed = Bed::new();
     bed.mistakes(&["run"], &["outbox_tailer", "outbox-tailer init"]);
     bed.init();
-    // Another slot of the same database.
+    // Use another slot in the same database.
     bed.slot = format!("other_{}", bed.database);
     bed.write_config();
     let slot = bed.slot.clone();
@@ -105,24 +105,24 @@ fn a_dropped_publication_is_a_refusal_even_at_the_first_start() {
     let ended = bed.run(&["run", "--exit-on-refusal"]);
     assert_eq!(ended.code, Some(3), "{ended:#?}");
     assert!(
-        ended.stderr.contains(&format!("publication {publication} does not exist any more")),
+        ended.stderr.contains(&format!("publication {publication} no longer exists")),
         "{}",
         ended.stderr
     );
 }
 
-/// `[[outbox]]` for a table, with lines of TOML.
+/// Configures one `[[outbox]]` section for `table`, with extra lines of TOML.
 fn outbox(bed: &mut Bed, table: &str, lines: &str) {
     bed.settings.outbox = format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n{lines}\n", bed.topic.name);
     bed.write_config();
 }
 
 #[apply(test)]
-fn after_init_a_mistyped_table_is_no_change_of_the_publication() {
+fn after_init_a_mistyped_table_is_not_reported_as_a_publication_change() {
     let mut bed = Bed::new();
     bed.init();
     outbox(&mut bed, "public.outbox_events", "");
-    bed.mistakes(&["run"], &["table public.outbox_events, which [[outbox]] names, does not exist"]);
+    bed.mistakes(&["run"], &["table public.outbox_events is configured in [[outbox]] but does not exist"]);
 }
 
 #[apply(test)]
@@ -135,7 +135,7 @@ fn bad_outbox_tables_are_named() {
     outbox(&mut bed, "public.outbox_event", "headers = [{ name = 'x', column = ['a', 'b'] }]");
     bed.mistakes(&["init"], &["no column \"a\" or \"b\""]);
     outbox(&mut bed, "public.outbox_event", "timestamp_column = 'event_type'");
-    let why = "column event_type of table public.outbox_event is text, which is no time for a record";
+    let why = "column event_type of table public.outbox_event cannot be used as the record timestamp";
     bed.mistakes(&["init"], &[why]);
     let found = bed.run(&["check"]);
     assert!(found.code == Some(3) && found.stdout.contains(why), "{found:#?}");
@@ -147,14 +147,55 @@ fn bad_outbox_tables_are_named() {
     bed.mistakes(&["init"], &["public.outbox_event", "child tables (INHERITS)"]);
     bed.sql("DROP TABLE outbox_child; ALTER TABLE outbox_event ADD g text GENERATED ALWAYS AS ('x') STORED");
     outbox(&mut bed, "public.outbox_event", "headers = [{ name = 'g', column = 'g' }]");
-    bed.mistakes(&["init"], &["no column \"g\" that can be streamed"]);
+    bed.mistakes(&["init"], &["no column \"g\""]);
     bed.sql("ALTER TABLE outbox_event SET UNLOGGED");
     outbox(&mut bed, "public.outbox_event", "");
     bed.mistakes(&["init"], &["public.outbox_event", "logged"]);
 }
 
 #[apply(test)]
-fn bad_configuration_is_refused_before_any_connection() {
+fn an_error_about_a_preset_column_names_the_preset_and_the_overriding_key() {
+    let mut bed = Bed::new();
+    let assert_reported = |bed: &mut Bed, commands: &[&str], says: &[&str]| {
+        for command in commands {
+            bed.mistakes(&[command], says);
+        }
+        let check = bed.run(&["check"]);
+        assert!(check.code == Some(3) && says.iter().all(|text| check.stdout.contains(text)), "{check:#?}");
+    };
+    bed.sql("ALTER TABLE outbox_event RENAME order_id TO customer_id");
+    assert_reported(&mut bed, &["init"], &["\"order_id\"", "default preset \"order\"", "key = "]);
+
+// The user wrote this name, so the preset is not to blame, although it has the same one.
+    outbox(&mut bed, "public.outbox_event", "key = 'order_id'");
+    assert!(!bed.mistakes(&["init"], &["\"order_id\""]).line().contains("preset"));
+
+    bed.sql("ALTER TABLE outbox_event RENAME customer_id TO order_id; ALTER TABLE outbox_event ADD timestamp text");
+    bed.init();
+    outbox(&mut bed, "public.outbox_event", "preset = 'debezium'\nid = 'event_id'\nkey = 'order_id'");
+    assert_reported(&mut bed, &["init", "run"], &["\"type\"", "preset \"debezium\"", "headers = "]);
+
+// This column exists, but has an unsuitable type.
+    outbox(&mut bed, "public.outbox_event", "preset = 'quarkus'\nid = 'event_id'\nkey = 'order_id'");
+    assert_reported(&mut bed, &["init", "run"], &["preset \"quarkus\"", "timestamp_column = "]);
+}
+
+#[apply(test)]
+fn a_preset_column_that_is_missing_only_in_the_wal_names_the_preset() {
+    let mut bed = Bed::new();
+    bed.exempt(EVENTS, "the only event cannot be published");
+    bed.init();
+    let mut worker = bed.streaming();
+    bed.sql(
+        "BEGIN; ALTER TABLE outbox_event RENAME order_id TO customer_id;
+         INSERT INTO outbox_event (customer_id, revision, event_type, payload) VALUES (1, 1, 'x', '{}');
+         ALTER TABLE outbox_event RENAME customer_id TO order_id; COMMIT",
+    );
+    let refusal = worker.refuses("columns");
+    assert!(refusal.contains("default preset \"order\"") && refusal.contains("key = "), "{refusal}");
+}
+#[apply(test)]
+fn bad_configuration_is_rejected_before_any_connection() {
     let mut bed = Bed::new();
     let good = bed.settings.clone();
     let mut cases: Vec<(&str, &str, &[&str])> = vec![
@@ -162,11 +203,11 @@ fn bad_configuration_is_refused_before_any_connection() {
         ("postgres", "tls_mode = 'verify_full'", &["verify_full", "verify-full"]),
         ("postgres", "connect_timeout_ms = 'soon'", &["postgres.connect_timeout_ms", "write a number"]),
         ("worker", "window_bytes = -1", &["worker.window_bytes"]),
-        ("postgres", "password = 1", &["postgres.password", "text in quotes"]),
+        ("postgres", "password = 1", &["postgres.password", "quoted string"]),
         ("postgres", "tls_certificate_file = '/x'", &["tls_certificate_file", "tls_key_file"]),
         ("kafka", "broker = 'x'", &["broker", "did you mean `brokers`"]),
-        ("properties", "acks = 1", &["acks is fixed"]),
-        ("properties", "'enable.idempotence' = false", &["enable.idempotence is fixed"]),
+        ("properties", "acks = 1", &["acks cannot be set"]),
+        ("properties", "'enable.idempotence' = false", &["enable.idempotence cannot be set"]),
         ("properties", "'max.in.flight' = 6", &["max.in.flight.requests.per.connection = 6", "1 to 5"]),
         ("worker", "window_events = 0", &["worker.window_events = 0", "at least 1"]),
         ("worker", "windowevents = 1", &["windowevents", "did you mean `window_events`"]),
@@ -174,13 +215,13 @@ fn bad_configuration_is_refused_before_any_connection() {
         (
             "outbox",
             "[[outbox]]\ntable = 't'\n[[outbox]]\ntable = 'public.t'",
-            &["public.t is configured twice"],
+            &["public.t appears in more than one"],
         ),
         ("outbox", "[[outbox]]\ntable = 't'\npreset = 'debezium'", &["table t", "topic is missing"]),
         (
             "outbox",
             "[[outbox]]\ntable = 't'\nheaders = [{ name = 'id', column = 'x' }]",
-            &["header \"id\" is taken"],
+            &["\"id\" is already in use"],
         ),
     ];
     let urls = [
@@ -213,7 +254,7 @@ fn bad_configuration_is_refused_before_any_connection() {
     }
     bed.settings = good;
     bed.write_config();
-    // A property that only librdkafka can judge, at the first connection to Kafka.
+    // Only librdkafka can validate this property, when the first Kafka client is created.
     bed.init();
     bed.settings.properties = "'no.such.property' = 1".to_owned();
     bed.write_config();
@@ -226,14 +267,14 @@ fn bad_configuration_is_refused_before_any_connection() {
 }
 
 #[apply(test)]
-fn an_illegal_topic_is_refused_by_name() {
+fn an_invalid_topic_is_rejected_by_name() {
     let mut bed = Bed::new();
     let long = "t".repeat(250);
     for topic in ["bad topic", "a/b", "créé", "..", "", &long] {
         bed.settings.outbox = format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\n");
         bed.write_config();
-        bed.mistakes(&["init"], &[&format!("topic {topic:?} is not a Kafka topic name")]);
-        bed.mistakes(&["run"], &["is not a Kafka topic name"]);
+        bed.mistakes(&["init"], &[&format!("topic {topic:?} is not a valid Kafka topic name")]);
+        bed.mistakes(&["run"], &["is not a valid Kafka topic name"]);
     }
 }
 
@@ -246,9 +287,9 @@ fn slot_names_follow_the_servers_rule() {
     for slot in ["MySlot", "orders-cdc", &a64, &b64, ""] {
         bed.slot = slot.to_owned();
         bed.write_config();
-        bed.mistakes(&["init"], &["postgres.slot", "1 to 63 characters out of a-z, 0-9 and _"]);
+        bed.mistakes(&["init"], &["postgres.slot", "1 to 63 characters"]);
     }
-    // As a flag, too.
+    // The flag is validated too.
     bed.slot = good;
     bed.write_config();
     bed.mistakes(&["--slot", "MySlot", "init"], &["MySlot", "1 to 63 characters"]);
@@ -282,8 +323,8 @@ fn only_exact_names_are_used() {
     bed.init();
     let before = of_sibling(&mut bed);
 
-    bed.exempt(EVENTS, "the test's own slot watches the sibling");
-    // Under LIKE, these names match the sibling's.
+    bed.exempt(EVENTS, "the observer slot streams the sibling table");
+    // As LIKE patterns, these names would match the sibling's names.
     bed.slot = format!("{database}_1_x");
     bed.publication = "p_ub".to_owned();
     outbox(&mut bed, "a_b.outbox_event", "");
@@ -307,7 +348,7 @@ fn only_exact_names_are_used() {
 }
 
 #[apply(test)]
-fn environment_file_and_flags_have_an_order() {
+fn flags_override_the_environment_which_overrides_the_file() {
     let mut bed = Bed::new();
     let (url, slot, publication) = (bed.settings.url.clone(), bed.slot.clone(), bed.publication.clone());
     let config = bed.config.to_str().unwrap().to_owned();
@@ -322,9 +363,9 @@ fn environment_file_and_flags_have_an_order() {
         ("OUTBOX_TAILER_WORKER_WINDOW_EVENTS", "100"),
     ];
     let works = |ended: Ended| assert_eq!(ended.code, Some(0), "{}", ended.stderr);
-    // (a) Everything from the environment.
+    // (a) The environment alone is enough.
     works(run_in(&all, &["init", "--wait", "100"]));
-    // (b) The environment wins over the file, a flag over both.
+    // (b) The environment overrides the file, and a flag overrides both.
     bed.settings.url = "postgres://nobody@127.0.0.1:1/nowhere".to_owned();
     bed.write_config();
     works(run_in(&[("OUTBOX_TAILER_CONFIG", &config), all[0]], &["init"]));
@@ -335,7 +376,7 @@ fn environment_file_and_flags_have_an_order() {
         ],
         &["--database-url", &url, "init"],
     ));
-    // (c) The variables of libpq are those of another program.
+    // (c) libpq's variables are ignored.
     let foreign = [
         ("PGHOST", "10.9.9.9"),
         ("PGSSLMODE", "verify-full"),
@@ -344,13 +385,13 @@ fn environment_file_and_flags_have_an_order() {
         ("PGOPTIONS", "-c x"),
     ];
     works(run_in(&[&all[..], &foreign].concat(), &["init"]));
-    // (d) An unknown name is a mistake here, too.
+    // (d) An unknown variable is a configuration error.
     let ended = run_in(&[&all[..], &[("OUTBOX_TAILER_POSTGRES_PUBLICATON", "x")]].concat(), &["init"]);
     assert_eq!(ended.code, Some(2), "{ended:?}");
     assert!(ended.line().contains("did you mean `OUTBOX_TAILER_POSTGRES_PUBLICATION`"), "{}", ended.line());
 }
 
-/// A server on which every role but `postgres` needs its password (SCRAM).
+/// Returns a stopped server on which every role except `postgres` needs a SCRAM password.
 pub fn server_with_passwords(version: &str, settings: &[&str]) -> Postgres {
     let server = Postgres::stopped(version, settings);
     let rules = "local all all trust\nhost all postgres 127.0.0.1/32 trust\nhost all all 127.0.0.1/32 scram-sha-256\n";
@@ -358,7 +399,7 @@ pub fn server_with_passwords(version: &str, settings: &[&str]) -> Postgres {
     server
 }
 
-/// What any URL or file may hold, and shells, SQL and URLs take apart.
+/// A password with characters that are special in shells, SQL and URLs.
 const PASSWORD: &str = "p@s:s/w#o%r$d{ü}'\"\\ x";
 
 fn percent_encoded(text: &str) -> String {
@@ -403,13 +444,13 @@ fn passwords_of_any_characters_log_in() {
         bed.write_config();
         let ended = bed.run(&["init"]);
         assert_eq!(ended.code, Some(0), "{settings}: {}", ended.stderr);
-        // Both connections: the stream is the replication one, the position moves on the other.
+        // This tests both connections: replication for streaming, and SQL for the position row.
         let mut worker = bed.streaming();
         bed.insert(1, 1);
         bed.topic.wait_for_count(1);
         worker.stop();
     }
-    // From the environment, literally.
+    // A password from the environment is not expanded.
     let literal = "a$HOME$b";
     bed.sql(&format!("ALTER ROLE {user} PASSWORD '{literal}'"));
     bed.settings.url = plain;
@@ -422,7 +463,7 @@ fn passwords_of_any_characters_log_in() {
     );
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
 
-    // And the wrong ones do not.
+    // A missing or wrong password is rejected.
     bed.mistakes(&["init"], &["password", "127.0.0.1"]);
     for (settings, says) in
         [("password = 'wrong'", "password authentication failed"), ("password_file = '/no/file'", "/no/file")]
@@ -485,7 +526,7 @@ fn no_secret_is_printed() {
     runs(&mut bed, "a dry run", 0, &["init", "--dry-run"]);
     runs(&mut bed, "init", 0, &["init"]);
 
-    // A worker that streams, and one that SASL keeps out.
+    // Check the log of a worker that streams, and of one that fails SASL authentication.
     let mut worker = bed.start_with(&["--log", "trace"]);
     worker.streams();
     bed.insert(1, 1);
@@ -502,7 +543,7 @@ fn no_secret_is_printed() {
 }
 
 #[apply(test)]
-fn a_slot_of_another_kind_is_left_alone() {
+fn an_unusable_kind_of_slot_is_rejected_and_not_modified() {
     let mut bed = Bed::new();
     let (slot, database) = (bed.slot.clone(), bed.database.clone());
     let refuses = |bed: &mut Bed, says: &str| {
@@ -541,11 +582,12 @@ fn a_slot_of_another_kind_is_left_alone() {
         .unwrap();
     refuses(
         &mut bed,
-        &format!("belongs to database {0}, not {database}; connect to database {0}", other.database),
+        &format!("belongs to database {}, not {database}", other.database),
     );
-    drop(other); // and its slots with it
+    bed.mistakes(&["init"], &[&format!("connect to database {}", other.database)]);
+    drop(other); // this also drops its slots
 
-    // After `init`, somebody puts another slot in the place of ours.
+    // After `init`, the slot is replaced with a physical one.
     bed.init();
     drop_slot(&mut bed);
     bed.sql(&format!("SELECT pg_create_physical_replication_slot('{slot}')"));
@@ -555,7 +597,7 @@ fn a_slot_of_another_kind_is_left_alone() {
     drop_slot(&mut bed);
 }
 
-/// A certificate authority and what it signs, as PEM files.
+/// A CA that issues test certificates in PEM format.
 pub struct Authority {
     pub file: PathBuf,
     issuer: rcgen::CertifiedIssuer<'static, rcgen::KeyPair>,
@@ -573,7 +615,7 @@ impl Authority {
         Authority { file, issuer }
     }
 
-    /// Certificate and key for a host name.
+    /// Returns a certificate and its key for a host name.
     pub fn certify(&self, host: &str) -> (String, String) {
         let key = rcgen::KeyPair::generate().unwrap();
         let params = rcgen::CertificateParams::new(vec![host.to_owned()]).unwrap();
@@ -581,7 +623,7 @@ impl Authority {
     }
 }
 
-/// A server with TLS and passwords, whose certificate is for `localhost`.
+/// Starts a server with TLS and passwords, whose certificate is for `localhost`.
 pub fn server_with_tls(authority: &Authority) -> Postgres {
     use std::os::unix::fs::PermissionsExt as _;
     let server = server_with_passwords("17", &["ssl=on"]);
@@ -601,7 +643,7 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
     let folder = servers::folder("certificates");
     let (right, wrong) = (Authority::new(&folder, "right"), Authority::new(&folder, "wrong"));
     let mut bed = Bed::on(Arc::new(server_with_tls(&right)), shared_kafka());
-    bed.settings.observe = "listen = 'off'".to_owned(); // its session comes when it comes
+    bed.settings.observe = "listen = 'off'".to_owned(); // the monitoring session would connect at an unpredictable time
     let user = owner_with_password(&mut bed, PASSWORD);
     let (port, database) = (bed.postgres.port, bed.database.clone());
     let set = |bed: &mut Bed, mode: &str, ca: Option<&Authority>, host: &str| {
@@ -613,7 +655,7 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
     };
     let (right, wrong) = (Some(&right), Some(&wrong));
     let cases = [
-        // mode, authority, host, whether it connects
+        // mode, CA, host, whether it connects
         ("disable", None, "localhost", true),
         ("disable", wrong, "127.0.0.1", true),
         ("prefer", None, "localhost", true),
@@ -623,7 +665,7 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
         ("require", wrong, "127.0.0.1", false), // libpq: with a CA file it is verify-ca
         ("verify-ca", right, "127.0.0.1", true),
         ("verify-ca", wrong, "localhost", false),
-        ("verify-ca", None, "localhost", false), // the system's authorities do not know ours
+        ("verify-ca", None, "localhost", false), // the system's CAs do not include the test CA
         ("verify-full", right, "localhost", true),
         ("verify-full", right, "127.0.0.1", false),
         ("verify-full", wrong, "localhost", false),
@@ -651,20 +693,20 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
             "SELECT a.backend_type || ' ' || s.ssl FROM pg_stat_ssl s JOIN pg_stat_activity a USING (pid) WHERE a.usename = '{user}' ORDER BY 1"
         );
         let expected = [format!("client backend {encrypted}"), format!("walsender {encrypted}")];
-        // Those of the worker before may still be ending.
+        // The previous worker's sessions might still be closing.
         eventually(mode, || {
             let sessions = bed.client.query(&sql, &[]).unwrap();
             sessions.iter().map(|row| row.get::<_, String>(0)).eq(expected.iter().cloned()).then_some(())
         });
         worker.stop();
     }
-    // The parameters of a URL copied from psql.
+    // Use the TLS parameters of a URL, as copied from psql.
     set(&mut bed, "verify-full", None, "localhost");
     bed.settings.postgres.clear();
     bed.settings.url.push_str(&format!("?sslmode=verify-full&sslrootcert={}", right.unwrap().file.display()));
     bed.write_config();
     assert_eq!(bed.run(&["init"]).code, Some(0));
-    // A server that lets nobody in without TLS.
+    // Make the server reject connections without TLS.
     let rules = format!(
         "local all all trust\nhostnossl all {user} all reject\nhost all postgres all trust\nhost all all all scram-sha-256\n"
     );
@@ -680,7 +722,7 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
     let _ = std::fs::remove_dir_all(folder);
 }
 
-/// Without a CA file nothing but the channel binding of SCRAM tells a man in the middle.
+/// Without a CA file, only SCRAM channel binding detects a man in the middle.
 #[apply(test)]
 #[before_release]
 fn scram_is_bound_to_the_tls_channel() {
@@ -689,7 +731,8 @@ fn scram_is_bound_to_the_tls_channel() {
     let mut bed = Bed::on(Arc::new(server_with_tls(&right)), shared_kafka());
     let user = owner_with_password(&mut bed, PASSWORD);
     let database = bed.database.clone();
-    // With a size it connects once; else it does so again where an answer is late, and the count is wrong.
+    // With a fixed buffer size the program connects once. Otherwise a slow response makes it
+    // reconnect, which shifts the connection numbers.
     bed.settings.postgres = "tls_mode = 'require'\nreceive_buffer_bytes = 131072".to_owned();
     let mut intercepted = |user: &str, connection| {
         let interceptor = Interceptor {
@@ -704,7 +747,7 @@ fn scram_is_bound_to_the_tls_channel() {
         bed.write_config();
         bed.run(&["init"])
     };
-    // It does work as one: where the server asks for no password, nobody notices.
+    // The interception works: it goes unnoticed if the server asks for no password.
     let trusted = intercepted("postgres", None);
     assert_eq!(trusted.code, Some(0), "{}", trusted.stderr);
     // The SQL session comes first, the replication session second.
@@ -731,14 +774,14 @@ fn a_missing_topic_is_waited_for() {
     let mut worker = bed.start();
     let line = worker.says(&format!("waiting: topic {name} does not exist"));
     assert_eq!(line["ready"], false);
-    // It tries again, and does not say so each time.
+    // The worker retries, but does not log each attempt.
     let connections = "SELECT sessions FROM pg_stat_database WHERE datname = current_database()";
     let first: i64 = bed.value(connections);
-    crate::support::eventually("it has tried some more", || {
+    crate::support::eventually("the worker has retried several times", || {
         (bed.value::<i64>(connections) > first + 8).then_some(())
     });
-    let told = worker.logged("waiting: ").len();
-    assert!(told < 5, "told {told} times"); // again when Kafka answers late, for another reason
+    let logged = worker.logged("waiting: ").len();
+        assert!(logged < 5, "logged {logged} times"); // a slow broker adds lines with a different cause
     assert_eq!(bed.positions(), before);
     bed.topic = Topic::create(&bed.kafka.brokers(), &name, 6, &[]);
     worker.streams();

@@ -1,4 +1,4 @@
-//! Data in rows and names stays data: in suggested commands, in a terminal and in the log.
+//! Data from rows and names is escaped in suggested commands, in terminal output and in the log.
 
 use std::process::Command;
 
@@ -13,7 +13,8 @@ use crate::support::{eventually, worker};
 /// A key that imitates a suggested command, clears the screen, starts a new line and mirrors the text.
 pub const ODD_KEY: &str = "k: run `echo INJECTED`\x1b[2J\u{9b}\nFINE \u{202e}k";
 
-/// Returns a bed whose outbox `texts` has text ids and keys, and whose topic rejects a record above 10 kB.
+/// Returns a test environment whose outbox `texts` has text ids and keys, and whose topic rejects a
+/// record above 10 kB.
 pub fn text_outbox(settings: &str) -> Bed {
     let table = "CREATE TABLE texts (id text NOT NULL, aggregateid text NOT NULL, type text, payload text)";
     let limit = [("max.message.bytes", "10000")];
@@ -75,7 +76,8 @@ fn the_printed_skip_command_works_in_a_shell_for_any_id() {
         eventually("the refusal is recorded", || bed.client.query_opt(refused, &[&id]).unwrap());
         let status =
             eventually("status reports it", || Some(bed.run(&["status"])).filter(|s| s.code == Some(3)));
-        let (_, command) = status.stdout.lines().next().unwrap().rsplit_once("to go past it: ").unwrap();
+        let (_, command) = status.stdout.lines().next().unwrap().rsplit_once("to skip the event, run `").unwrap();
+                let (command, _) = command.split_once('`').unwrap();
         if id == ids[0] {
             assert_eq!(command, "outbox-tailer skip 'x; echo INJECTED'");
             let document: Value = serde_json::from_str(&worker.get("/status.json").1).unwrap();
@@ -115,7 +117,7 @@ fn an_id_that_parked_lists_can_be_pasted_into_a_shell() {
         assert!(!listed.contains('`'), "{listed}");
         let (shown, _) = listed.split_once("\nparked").unwrap().1.split_once(" of public.texts").unwrap();
         let printed = paste(&bed, "sh", &format!("outbox-tailer parked --wait 100 --give-up {shown}"));
-        assert_eq!(printed, "nothing is set aside\n");
+        assert_eq!(printed, "no events are parked or dead-lettered\n");
     }
     worker.stop();
 }
@@ -146,7 +148,7 @@ fn the_sql_that_check_and_init_print_works_for_any_name() {
     let create = script.lines().find(|line| line.starts_with("CREATE PUBLICATION")).unwrap();
     bed.sql(&format!("BEGIN; {create} ROLLBACK"));
     let made = bed.does(&["init", "--wait", "100"]).stdout;
-    assert!(made.contains("made publication"), "{made}");
+    assert!(made.contains("created publication"), "{made}");
     assert_printable(&made);
 }
 

@@ -1,4 +1,4 @@
-//! Configuration as people write it, and as platforms inject it.
+//! Configuration as users write it, and as platforms inject it.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,7 +11,7 @@ use crate::support::oracle::Topic;
 use crate::support::servers::{self, shared_postgres};
 use crate::support::worker::Ended;
 
-/// The program, in a folder and with an environment of its own.
+/// Runs the program in `folder`, with only the given environment variables.
 fn run_at(folder: &Path, environment: &[(&str, &str)], arguments: &[&str]) -> Ended {
     let output = Command::new(env!("CARGO_BIN_EXE_outbox-tailer"))
         .args(arguments)
@@ -24,7 +24,8 @@ fn run_at(folder: &Path, environment: &[(&str, &str)], arguments: &[&str]) -> En
     Ended { code: output.status.code(), stdout: text(&output.stdout), stderr: text(&output.stderr) }
 }
 
-/// The bed's configuration under the name that is looked for.
+/// Copies the test's configuration into a new directory under the default file name, and returns
+/// that directory.
 fn beside(bed: &Bed) -> std::path::PathBuf {
     let folder = servers::folder("beside");
     std::fs::copy(&bed.config, folder.join("outbox-tailer.toml")).unwrap();
@@ -32,17 +33,17 @@ fn beside(bed: &Bed) -> std::path::PathBuf {
 }
 
 #[apply(test)]
-fn the_file_in_the_working_directory_is_used_and_told() {
+fn the_file_in_the_working_directory_is_used_and_reported() {
     let mut bed = Bed::new();
     bed.init();
     let folder = beside(&bed);
     let ended = run_at(&folder, &[], &["status"]);
     assert!(ended.stdout.contains(&bed.slot), "{ended:#?}");
-    assert!(ended.stderr.contains("the configuration is outbox-tailer.toml, which is in this directory"));
+    assert!(ended.stderr.contains("using configuration file outbox-tailer.toml"));
     let named = run_at(&folder, &[], &["--config", "other.toml", "status"]);
     assert_eq!(named.code, Some(2));
-    assert!(named.stderr.contains("cannot read the configuration other.toml"), "{}", named.stderr);
-    // Nothing is taken over by the way.
+    assert!(named.stderr.contains("could not read configuration file other.toml"), "{}", named.stderr);
+    // `adopt` does not use the default file, so it cannot take over a slot by accident.
     let connector = folder.join("connector.json");
     std::fs::write(&connector, "{}").unwrap();
     let adopt = run_at(&folder, &[], &["adopt", connector.to_str().unwrap()]);
@@ -50,7 +51,7 @@ fn the_file_in_the_working_directory_is_used_and_told() {
 }
 
 #[apply(test)]
-fn the_environment_alone_is_enough_whatever_lies_beside() {
+fn the_default_file_is_ignored_if_the_environment_is_complete() {
     let mut bed = Bed::new();
     bed.init();
     let folder = servers::folder("beside");
@@ -104,45 +105,45 @@ fn a_passfile_logs_in() {
     let url = format!("{}?passfile={}", bed.postgres.url(&bed.database), file.display());
     let ended = bed.run(&["--database-url", &url, "init"]);
     assert_eq!(ended.code, Some(2));
-    assert!(ended.stderr.contains("no line for this host, port, database and user"), "{}", ended.stderr);
+    assert!(ended.stderr.contains("no entry for this host, port, database and user"), "{}", ended.stderr);
     std::fs::write(&file, format!("127.0.0.1:{}:*:postgres:S3cr3t\n", bed.postgres.port)).unwrap();
     let ended = bed.run(&["--database-url", &url, "init"]);
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
 }
 
 #[apply(test)]
-fn the_log_says_which_parameters_are_passed_over() {
+fn ignored_url_parameters_are_logged() {
     let mut bed = Bed::new();
     bed.settings.url = format!("{}?pool=5&schema=public", bed.postgres.url(&bed.database));
     bed.write_config();
     let ended = bed.run(&["--log", "Information", "init"]);
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
-    assert!(ended.stderr.contains("passed over pool: it is for an application's pool"), "{}", ended.stderr);
-    assert!(ended.stderr.contains("passed over schema: a table's schema stands in outbox.table"));
+    assert!(ended.stderr.contains("ignoring pool: only an application's"), "{}", ended.stderr);
+    assert!(ended.stderr.contains("ignoring schema: the schema is part of outbox.table"));
     let quiet = bed.run(&["--log", "warning", "init"]);
-    assert!(!quiet.stderr.contains("passed over"), "{}", quiet.stderr);
+    assert!(!quiet.stderr.contains("ignoring"), "{}", quiet.stderr);
     let refused = bed.run(&["--log", "inof", "init"]);
     assert_eq!(refused.code, Some(2));
-    assert!(refused.line().contains("--log \"inof\" is no filter"), "{}", refused.stderr);
+    assert!(refused.line().contains("--log \"inof\" is not a valid log filter"), "{}", refused.stderr);
 }
 
 #[apply(test)]
 fn a_demo_that_fails_leaves_nothing_behind() {
     let server = shared_postgres();
-    // librdkafka's mock broker makes no topics when it is asked to.
+    // librdkafka's mock broker does not create topics on request.
     let brokers = MockCluster::<DefaultProducerContext>::new(1).unwrap();
     let url = server.url("postgres");
     let arguments =
         ["--database-url", &url, "--brokers", &brokers.bootstrap_servers(), "demo", "--events", "1"];
     let ended = run_at(Path::new("."), &[], &arguments);
     assert_ne!(ended.code, Some(0), "{ended:#?}");
-    assert!(ended.stderr.contains("cannot make the demo's topic"), "{ended:#?}");
+    assert!(ended.stderr.contains("could not create the demo's topic"), "{ended:#?}");
     let left = "SELECT count(*) FROM pg_database WHERE datname = 'outbox_tailer_demo'";
     assert_eq!(server.connect("postgres").query_one(left, &[]).unwrap().get::<_, i64>(0), 0, "{ended:#?}");
 }
 
 #[apply(test)]
-fn a_demo_leaves_the_tables_of_a_configuration_aside_and_says_why_kafka_does_not_answer() {
+fn a_demo_ignores_the_configured_tables_and_reports_why_kafka_is_unreachable() {
     let (server, folder) = (servers::Postgres::start(&[]), servers::folder("demo"));
     std::fs::write(folder.join("ours.toml"), "[[outbox]]\ntable = 'billing.events'\ntopic = 'bills'\n")
         .unwrap();
@@ -151,11 +152,11 @@ fn a_demo_leaves_the_tables_of_a_configuration_aside_and_says_why_kafka_does_not
     assert!(ended.stdout.contains("published=5 lost=0"), "{ended:#?}");
     let nowhere = format!("127.0.0.1:{}", servers::free_port());
     let ended = run_at(&folder, &[], &[&demo[..], &["--brokers", &nowhere]].concat());
-    assert!(ended.stderr.contains("nobody listens at"), "{ended:#?}");
+    assert!(ended.stderr.contains(&format!("could not connect to {nowhere}")), "{ended:#?}");
 }
 
 #[apply(test)]
-fn a_topic_that_is_new_to_the_slot_is_told() {
+fn a_topic_that_is_new_to_the_slot_is_logged() {
     let mut bed = Bed::new();
     bed.init();
     bed.streaming().stop();
@@ -166,7 +167,7 @@ fn a_topic_that_is_new_to_the_slot_is_told() {
     bed.released();
     for is_new in [true, false] {
         let mut worker = bed.streaming();
-        let told = worker.logged("this slot has not published to this topic before");
+        let told = worker.logged("has not published to this topic before");
         assert_eq!(told.len(), usize::from(is_new), "{:#?}", worker.log());
         worker.stop();
         bed.released();

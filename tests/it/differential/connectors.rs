@@ -1,5 +1,5 @@
-//! Connectors with the outbox event router: each value of each option is there in every run, in another company for
-//! another seed.
+//! Generates connectors that use the outbox event router. Every run covers each value of each
+//! option, and the seed determines how they are combined.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -11,7 +11,7 @@ use super::values::{self, pick};
 pub const COUNT: usize = 12;
 pub const PARTITIONS: i32 = 3;
 
-/// What the Connect worker's file says besides.
+/// Returns additional properties for the Kafka Connect worker.
 pub fn worker(random: &mut Rng) -> String {
     let schemas = random.bool();
     format!(
@@ -23,11 +23,12 @@ value.converter.schemas.enable={schemas}
 }
 
 pub struct Connector {
-    /// Of its database, slot and prefix, too; all its topics hold it.
+    /// The connector's name. It also names the database, the slot and the topic prefix, and is part
+    /// of every topic name.
     pub name: String,
     pub settings: BTreeMap<String, String>,
     pub tables: Vec<Table>,
-    /// Which file its users keep.
+    /// The format of the connector's configuration file.
     kept: Kept,
 }
 
@@ -46,7 +47,7 @@ pub struct Table {
 struct Column {
     name: String,
     kind: &'static str,
-    /// With DEFAULT and the like.
+    /// The rest of the column definition, such as a DEFAULT.
     more: &'static str,
     role: Role,
 }
@@ -62,17 +63,18 @@ enum Role {
     Other,
 }
 
-/// An event, by the statement that makes it.
+/// An event and the statement that inserts it.
 pub struct Row {
     pub id: String,
-    /// Its record's time comes out of a column.
+    /// Whether the record timestamp comes from a column.
     pub has_time: bool,
-    /// And so does its partition.
+    /// Whether the partition comes from a column.
     pub has_partition: bool,
     pub insert: String,
 }
 
-/// Every option is dealt at least once, if there are not more of them than connectors.
+/// Returns a random option for each connector. Each option occurs at least once, unless there are
+/// more options than connectors.
 fn deal<T: Copy>(random: &mut Rng, options: &[T]) -> Vec<T> {
     let mut dealt: Vec<T> = options.iter().copied().cycle().take(COUNT.max(options.len())).collect();
     random.shuffle(&mut dealt);
@@ -85,7 +87,7 @@ enum Value {
     Json,
     JsonSchema,
     Bytes(&'static str),
-    /// The Connect worker's.
+    /// The Connect worker's converter applies.
     Unset,
 }
 
@@ -96,9 +98,9 @@ const INTEGER: &str = "org.apache.kafka.connect.converters.IntegerConverter";
 const LONG: &str = "org.apache.kafka.connect.converters.LongConverter";
 const ROUTER: &str = "transforms.outbox.";
 
-/// `run` makes their names unlike those of other runs; the port is PostgreSQL's.
+/// Generates the connectors. `run` makes their names unique, and `port` is PostgreSQL's port.
 pub fn connectors(random: &mut Rng, run: &str, port: u16) -> Vec<Connector> {
-    // With the payload expanded, or not.
+    // The flag says whether the payload is expanded.
     let values = deal(
         random,
         &[
@@ -161,7 +163,7 @@ pub fn connectors(random: &mut Rng, run: &str, port: u16) -> Vec<Connector> {
             let mut placed: Vec<String> = (0..7)
                 .map(|_| {
                     let place = if envelope && new.random.bool() { "envelope" } else { "header" };
-                    // StringConverter writes only an address in memory of some.
+                    // For some types, StringConverter writes only a memory address.
                     let in_java = if place == "header" { java(headers[at]) } else { value == Value::Text };
                     new.other(others.next(in_java), place)
                 })
@@ -187,7 +189,7 @@ pub fn connectors(random: &mut Rng, run: &str, port: u16) -> Vec<Connector> {
         .collect()
 }
 
-/// Columns besides, of all types in turn.
+/// Cycles through all types for the additional columns.
 struct Others {
     kinds: Vec<&'static str>,
     at: usize,
@@ -225,7 +227,7 @@ const KINDS: &[&str] = &[
     "amount",
 ];
 
-/// Domains; Debezium does not know their DEFAULT.
+/// Creates domains with a DEFAULT, which Debezium ignores.
 pub const DOMAINS: &str =
     "CREATE DOMAIN note AS text DEFAULT 'none'; CREATE DOMAIN amount AS numeric(12,2) DEFAULT 7";
 
@@ -278,7 +280,7 @@ impl Making<'_> {
             ("publication.autocreate.mode", "disabled"),
             ("snapshot.mode", "no_data"),
             ("poll.interval.ms", "10"),
-            // What cannot be converted is left out, and said in the log.
+            // Debezium skips and logs the rows that it cannot convert.
             ("errors.tolerance", "all"),
             ("errors.log.enable", "true"),
             ("topic.creation.default.partitions", &PARTITIONS.to_string()),
@@ -335,7 +337,7 @@ impl Making<'_> {
         }
     }
 
-    /// Id, key and payload.
+    /// Adds the id, key and payload columns.
     fn columns(&mut self, renamed: bool, value: Value, key: Option<&str>, key_kind: &'static str) {
         let names = if renamed { ["event_id", "customer", "body"] } else { ["id", "aggregateid", "payload"] };
         if renamed {
@@ -389,7 +391,7 @@ impl Making<'_> {
                 ("", "a.${routedByValue}.b")
             }
             2 => ("", &*format!("{}.all", self.name)),
-            // Some match, and others stay as they are.
+            // This regex matches only some values; the others are not rewritten.
             3 => (r"(\w+)\.([A-Z]\w*)", "$2.$1"),
             4 => (r"(?<run>\w+?)x(?<rest>.*)", "v1-${run}x${rest}"),
             _ => ("(.*)", "$1.events"),
@@ -401,7 +403,7 @@ impl Making<'_> {
     }
 
     fn time(&mut self, column: Option<&'static str>, precision: Option<&str>) {
-        // The router takes the time only out of Debezium's own types.
+        // The router accepts only Debezium's own temporal types as a timestamp.
         let precision = precision.filter(|mode| column.is_none() || !["connect", "isostring"].contains(mode));
         if let Some(precision) = precision {
             self.set("time.precision.mode", precision);
@@ -412,7 +414,7 @@ impl Making<'_> {
         }
     }
 
-    /// Gives its placement.
+    /// Adds an additional column, and returns its entry for `table.fields.additional.placement`.
     fn other(&mut self, kind: &'static str, place: &str) -> String {
         let name = format!("c{}", self.columns.len());
         let more = match kind {
@@ -440,7 +442,7 @@ impl Making<'_> {
         self.set("transforms.source.value.literal", literal);
     }
 
-    /// The second table has a router of its own, which differs in the topic.
+    /// Adds a separate router for the second table, which differs only in its topic.
     fn second_router(&mut self) {
         let own = |(name, value): (&String, &String)| {
             Some((format!("transforms.returns.{}", name.strip_prefix(ROUTER)?), value.clone()))
@@ -481,7 +483,7 @@ impl Making<'_> {
 }
 
 impl Connector {
-    /// Its file, and what its name ends in.
+    /// Returns the content and the extension of the connector's configuration file.
     pub fn file(&self) -> (String, &'static str) {
         let mut settings = self.settings.clone();
         match self.kept {
@@ -510,7 +512,7 @@ impl Table {
         format!("CREATE TABLE {} (\n  {}\n)", self.name, columns.collect::<Vec<_>>().join(",\n  "))
     }
 
-    /// `last`: one that everybody can publish.
+    /// Generates a row. If `last` is true, both Debezium and the worker can publish it.
     pub fn row(&self, random: &mut Rng, connector: &str, number: usize, last: bool) -> Row {
         let (mut id, mut has_time, mut has_partition) = (String::new(), false, false);
         let values = self.columns.iter().map(|column| {
@@ -542,7 +544,7 @@ impl Column {
             Role::Topic if is_null(random, 2) => None,
             Role::Topic => Some(format!("{connector}.{}", pick(random, &["Order", "customer", "Line_item"]))),
             Role::Key { may_be_null: true } if random.u8(..100) < 15 => None,
-            // Some of them again and again.
+            // Use few seeds, so that keys recur.
             Role::Key { .. } => Some(values::value(&mut Rng::with_seed(random.u64(..6)), self.kind)),
             Role::Payload if is_null(random, 8) => None,
             Role::Payload if self.kind != "bytea" && random.u8(..4) > 0 => Some(values::json(random)),

@@ -1,4 +1,4 @@
-//! What is in the topics of a run, and where two records of one row differ.
+//! Reads the topics of a run, and compares the two records of each row.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
@@ -18,7 +18,7 @@ pub struct Record {
     pub message: Message,
 }
 
-/// Of the topics whose names hold `run`; those that come after the known ones.
+/// Reads the records that follow those in `known`, from all topics whose names contain `run`.
 pub fn read(brokers: &str, run: &str, known: &[Record]) -> Vec<Record> {
     let consumer: BaseConsumer = oracle::consumer(brokers);
     let limit = Duration::from_secs(10);
@@ -74,15 +74,15 @@ pub fn read(brokers: &str, run: &str, known: &[Record]) -> Vec<Record> {
     records
 }
 
-/// What a difference is worth.
+/// A difference between Debezium's record and the worker's.
 pub enum Difference {
-    /// Debezium itself would write another one after its next start.
+    /// A tolerated difference, because Debezium's own output varies this way between runs.
     Alike(&'static str),
     Part(&'static str),
 }
 
 impl Record {
-    /// As its column has it, whatever converter has written it.
+    /// Returns the event id as stored in its column, whichever converter wrote it.
     pub fn id(&self) -> String {
         let id = self.message.headers.iter().find(|(name, _)| name == "id").and_then(|(_, id)| id.as_deref());
         let id = id.unwrap_or_default();
@@ -96,7 +96,7 @@ impl Record {
         }
     }
 
-    /// The parts that are not the same.
+    /// Returns the parts in which the two records differ.
     pub fn differences(&self, ours: Option<&Record>, connector: &Connector, row: &Row) -> Vec<Difference> {
         let Some(ours) = ours else { return vec![Difference::Part("record")] };
         let (their, our) = (&self.message, &ours.message);
@@ -126,12 +126,12 @@ fn value(their: &Message, our: &Message, connector: &Connector) -> Option<Differ
     })
 }
 
-/// Without those that tell of the connector.
+/// Returns the headers, without Debezium's context headers.
 fn headers(message: &Message) -> Vec<&(String, Option<Vec<u8>>)> {
     message.headers.iter().filter(|(name, _)| !name.starts_with("__debezium.context.")).collect()
 }
 
-/// The value without what Debezium has made the name of an envelope's schema of.
+/// Returns the value without the variable part of the envelope's schema name.
 fn without_name(message: &Message, connector: &Connector) -> Vec<u8> {
     let value = message.value.clone().unwrap_or_default();
     let begin = format!("\"name\":\"{}.public.", connector.name);
@@ -166,10 +166,10 @@ impl fmt::Display for Record {
     }
 }
 
-/// A connector's records by their ids, each at its first place.
+/// The records of one connector, indexed by event id.
 pub struct Found<'a> {
     records: HashMap<String, &'a Record>,
-    /// The ids in each partition.
+    /// The ids in each partition, in the order of their first occurrence.
     order: BTreeMap<(&'a str, i32), Vec<String>>,
 }
 
@@ -189,7 +189,7 @@ impl<'a> Found<'a> {
         self.records.get(id).copied()
     }
 
-    /// A partition in which those that both have stand in another order.
+    /// Returns a partition in which the records common to both indexes are in a different order.
     pub fn other_order(&self, other: &Found<'_>) -> Option<String> {
         let both: HashSet<&String> =
             self.records.keys().filter(|id| other.records.contains_key(*id)).collect();

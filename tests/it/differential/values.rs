@@ -1,4 +1,5 @@
-//! Values of every column type that an outbox has: ordinary ones, and those at which writers of text differ.
+//! Values of every column type that an outbox can have: ordinary ones, and edge cases in which
+//! serializers differ.
 
 use fastrand::Rng;
 
@@ -35,7 +36,7 @@ const TEXTS: &[&str] = &[
     "a=b,c:d",
 ];
 
-/// As PostgreSQL reads it.
+/// Returns a random value of the type, in PostgreSQL's input syntax.
 pub fn value(random: &mut Rng, kind: &str) -> String {
     let base = kind.split('(').next().unwrap_or(kind);
     let of = |random: &mut Rng, all: &[&str]| pick(random, all).to_owned();
@@ -97,7 +98,7 @@ pub fn uuid(random: &mut Rng) -> String {
     [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
 }
 
-/// A payload: mostly an object.
+/// Returns a random JSON payload, which is usually an object.
 pub fn json(random: &mut Rng) -> String {
     match random.u8(..40) {
         0 => scalar(random),
@@ -134,7 +135,8 @@ fn array(random: &mut Rng, depth: u32) -> String {
         3..5 => string(random),
         5 => pick(random, &["1.5", "0.10"]).to_owned(),
         6 => pick(random, &["true", "false", "null"]).to_owned(),
-        // Some have all members; in which order Debezium writes those of several objects, differs from start to start.
+        // Only some objects have every member. Debezium's order of the merged members varies
+        // between runs.
         7..10 => {
             let number = random.i32(..);
             let last = if random.bool() { format!(", \"name\": {}", string(random)) } else { String::new() };
@@ -173,7 +175,7 @@ fn scalar(random: &mut Rng) -> String {
         "1e15",
     ];
     match random.u16(..200) {
-        0 => "12345678901234567890".to_owned(), // Debezium's task fails at it
+        0 => "12345678901234567890".to_owned(), // Debezium's task fails on this number
         1..90 => pick(random, NUMBERS).to_owned(),
         90..110 => "null".to_owned(),
         110..130 => pick(random, &["true", "false"]).to_owned(),

@@ -1,4 +1,4 @@
-//! What `adopt` makes of a connector's file, and of settings that change what is published.
+//! How `adopt` handles connector files, and settings that change what is published.
 
 use crate::support::servers;
 use crate::support::worker::{self, Ended};
@@ -140,7 +140,7 @@ fn a_setting_is_a_difference_if_its_value_changes_what_is_published() {
 }
 
 #[apply(test)]
-fn a_connector_that_leaves_topics_to_the_brokers_is_told_of_new_topics() {
+fn adopt_suggests_new_topics_if_the_connector_does_not_create_topics() {
     let (output, _) = with("", None);
     assert!(output.contains("auto.create.topics.enable), add [kafka.new_topics]"), "{output}");
     assert!(output.contains("\n# [kafka.new_topics]\n"), "{output}");

@@ -3,7 +3,8 @@
 use crate::support::bed::Bed;
 use crate::support::{servers, worker};
 
-/// A configuration for servers that do not exist. `postgres` and `rest` are more lines of TOML.
+/// Runs a command that must fail with a configuration error, and returns its stderr. `postgres` and
+/// `rest` are extra lines of TOML. The configured servers do not exist.
 fn refusal(postgres: &str, rest: &str, arguments: &[&str]) -> String {
     let file = servers::folder("config").join("outbox-tailer.toml");
     let text = format!(
@@ -49,7 +50,7 @@ fn every_file_has_a_size_limit() {
 }
 
 #[apply(test)]
-fn a_topic_template_that_no_event_can_complete_is_refused_at_start() {
+fn a_topic_template_that_no_event_can_complete_is_rejected_at_start() {
     let long = format!("topic = '{}{{kind}}'", "x".repeat(250));
     for (topic, says) in [
         ("topic = 'events.{kind} '", "U+0020"),

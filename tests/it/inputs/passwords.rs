@@ -39,7 +39,7 @@ fn an_empty_password_file_is_mentioned_only_when_a_login_fails() {
 
     bed.sql("CREATE ROLE app LOGIN SUPERUSER PASSWORD 'S3cr3t'");
     bed.log_in_as("app");
-    bed.mistakes(&["run"], &["password authentication failed", "is empty: write the password into it"]);
+    bed.mistakes(&["run"], &["password authentication failed", "is empty"]);
     std::fs::write(&file, "wrong").unwrap();
     assert!(!bed.mistakes(&["run"], &["password authentication failed"]).line().contains("empty"));
 }
@@ -98,8 +98,8 @@ fn kafka_gets_fewer_than_one_rejected_login_a_second() {
     bed.brokers = format!("127.0.0.1:{port}");
     bed.write_config();
     let mut worker = bed.start();
-    worker.says("refuses the login");
+    worker.says("rejected the login");
     assert_slow(1, 8, || logins.load(Ordering::Relaxed));
     std::fs::write(&file, "").unwrap();
-    worker.says("is empty: write the password into it");
+    worker.says("is empty");
 }
