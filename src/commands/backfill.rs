@@ -37,7 +37,7 @@ use crate::postgres::{self, sql_error, write_as_streamed};
 use crate::signals::interruptible;
 use crate::state::backfill::{Place, Run};
 use crate::state::{not_streamed, position};
-use crate::stored::coming;
+use crate::stored::catch_up::wait_until_published;
 use crate::stored::omitted::Counts;
 use crate::stored::publisher::{Publisher, producer};
 use crate::stored::reading::{self, unreadable, without_limits};
@@ -380,7 +380,7 @@ impl Backfill<'_> {
             if self.args.topic.is_none() {
                 // Publishing ahead of the worker could reorder the events of a key.
                 let wait = Duration::from_secs(self.args.wait);
-                coming::wait_until_published(self.client, self.slot, end, wait).await?;
+                wait_until_published(self.client, self.slot, end, wait).await?;
             }
             let taken = Instant::now();
             while let Some(part) = selected.get_mut(at) {

@@ -20,7 +20,7 @@ use crate::recovery::{Behind, RecoverOptions, begin_behind};
 use crate::setup::init::Init;
 use crate::state::audit::{self, Action};
 use crate::state::schema;
-use crate::stored::topic::CLOCKS;
+use crate::state::forks::CLOCK_SKEW;
 
 /// Publishes the rows with an id above `id`, in order per key, and creates a slot that streams the
 /// events after them.
@@ -100,7 +100,7 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
             if before == 1 { "is" } else { "are" }
         ));
     }
-    let since = begun.unwrap_or_else(SystemTime::now) - CLOCKS;
+    let since = begun.unwrap_or_else(SystemTime::now) - CLOCK_SKEW;
     // Recovery publishes each selected row that has not appeared in the topic since `since`.
     let plan = RecoverOptions { wait: args.wait, ..RecoverOptions::default() };
     let behind = Behind { rows, since, epoch: init.epoch };
