@@ -1,4 +1,5 @@
-//! From pollers to the stream and back, while all of them run: each event once, each order's in order.
+//! Cutover from pollers and handback to them under load: every event is published once, in order
+//! per key.
 
 mod inserts;
 
@@ -30,21 +31,21 @@ use crate::watched::{is_ready, shows};
 
 const ORDERS: i64 = 100;
 
-/// The sample domain with its pollers' column, on a server on which nobody leaves transactions open.
+/// Creates the sample tables with a pollers' column, on a server without long-running transactions.
 fn shop(tables: &str) -> Bed {
     let mut bed = Bed::with(servers::calm_postgres(), servers::shared_kafka(), tables, &[]);
-    bed.exempt(&[Rule::PositionBehindTopic], "the position begins before the last events of the pollers");
+    bed.exempt(&[Rule::PositionBehindTopic], "the position starts before the pollers' last events");
     bed.sql(&format!("INSERT INTO sales_order SELECT generate_series(1, {ORDERS})"));
     bed.observe_from_here();
     bed
 }
 
-/// Two, each with two sessions.
+/// Starts two pollers with two sessions each.
 fn pollers(bed: &Bed) -> [Poller; 2] {
     [2, 2].map(|at_once| Poller::start(&bed.settings.url, &bed.brokers, &bed.topic.name, at_once))
 }
 
-/// Changes an order and records the event; frameworks write every column.
+/// Updates an order and inserts its event. Every other INSERT lists all columns, as an ORM would.
 fn pay(client: &mut impl GenericClient, order: i64) {
     let next = "UPDATE sales_order SET revision = revision + 1 WHERE order_id = $1 RETURNING revision";
     let revision: i64 = client.query_one(next, &[&order]).unwrap().get(0);
@@ -60,7 +61,8 @@ fn pay_all(bed: &mut Bed, orders: std::ops::Range<i64>) {
     orders.for_each(|order| pay(&mut bed.client, order));
 }
 
-/// Pay about 200 orders a second; some take long, some change their mind.
+/// Application threads that pay about 200 orders a second. Some transactions are slow, and some
+/// roll back.
 struct Producers {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
@@ -76,7 +78,7 @@ impl Producers {
                 while !stop.load(Ordering::Relaxed) {
                     transaction(&mut client, random.i64(1..=ORDERS), random.u8(..), number == 0);
                     let pause = if number == 0 { 3000 } else { 15 };
-                    std::thread::sleep(Duration::from_millis(pause)); // the rate of the load
+                    std::thread::sleep(Duration::from_millis(pause)); // sets the rate of the load
                 }
             })
         };
@@ -94,7 +96,7 @@ fn transaction(client: &mut Client, order: i64, kind: u8, is_slow: bool) {
     let mut transaction = client.transaction().unwrap();
     pay(&mut transaction, order);
     match kind {
-        _ if is_slow => std::thread::sleep(Duration::from_secs(3)), // a long transaction is the load
+        _ if is_slow => std::thread::sleep(Duration::from_secs(3)), // simulates a long transaction
         0..20 => return transaction.rollback().unwrap(),
         20..50 => {
             let mut savepoint = transaction.transaction().unwrap();
@@ -112,8 +114,8 @@ fn transaction(client: &mut Client, order: i64, kind: u8, is_slow: bool) {
     transaction.commit().unwrap();
 }
 
-/// Runs a command again and again, each time killed at the first step that no run before has come to, until
-/// one has come to its end. `between` is given what the killed one has said last.
+/// Reruns a command until it finishes, killing each run at the first step that no earlier run has
+/// reached. `between` receives the last line that the killed run printed.
 fn killed_after_each_step(bed: &Bed, arguments: &[&str], mut between: impl FnMut(&str)) {
     let mut steps = HashSet::new();
     loop {
@@ -133,13 +135,17 @@ fn killed_after_each_step(bed: &Bed, arguments: &[&str], mut between: impl FnMut
     }
 }
 
-/// Events go on to arrive from whoever delivers them now.
+/// Counts the streaming sessions that the worker has started so far.
+pub fn sessions_started(worker: &Worker) -> usize {
+    worker.log().iter().filter(|line| line["message"] == "streaming").count()
+}
+/// Waits for 100 more events in the topic, from the pollers or the worker.
 fn more_arrive(bed: &Bed) {
     let before = bed.topic.count();
     eventually("more events arrive", || (bed.topic.count() > before + 100).then_some(()));
 }
 
-/// The worker has taken over from the pollers, and delivered three orders.
+/// Runs a cutover, starts the worker, and waits until it has published three events.
 fn taken_over(mut bed: Bed) -> (Bed, Worker) {
     bed.does(&["cutover"]);
     let worker = bed.streaming();
@@ -150,25 +156,25 @@ fn taken_over(mut bed: Bed) -> (Bed, Worker) {
 
 #[apply(test)]
 #[before_release]
-fn an_outbox_goes_there_and_back_and_there_again_under_load_and_kills() {
+fn cutover_handback_and_cutover_again_survive_load_and_kills() {
     let mut bed = shop(poller::TABLES);
     let (producers, pollers) = (Producers::start(&bed), pollers(&bed));
     more_arrive(&bed);
     let mut started: Option<Worker> = None;
     killed_after_each_step(&bed, &["cutover", "--wait", "60"], |said| {
-        if said.starts_with("made slot") && started.is_none() {
+        if said.starts_with("created replication slot") && started.is_none() {
             let mut worker = bed.start();
             assert_eq!(worker.says("waiting: pollers deliver the outbox until")["ready"], false);
             started = Some(worker);
         }
     });
-    let mut worker = started.expect("a step made the slot");
+    let mut worker = started.expect("one step creates the slot");
     worker.streams();
     more_arrive(&bed);
     killed_after_each_step(&bed, &["handback", "--wait", "60"], |_| {});
-    assert_eq!(worker.says("waiting: pollers deliver the outbox, since")["ready"], false);
+    assert_eq!(worker.says("waiting: the outbox was returned to the pollers")["ready"], false);
     more_arrive(&bed);
-    let streams = worker.logged("streaming").len();
+    let streams = sessions_started(&worker);
     bed.does(&["cutover", "--wait", "60"]);
     worker.streams_again(streams + 1);
     more_arrive(&bed);
@@ -182,7 +188,7 @@ fn an_outbox_goes_there_and_back_and_there_again_under_load_and_kills() {
 }
 
 #[apply(test)]
-fn pollers_that_set_a_status_stay_as_they_are() {
+fn pollers_that_use_a_status_column_need_no_changes() {
     let status = "status text NOT NULL DEFAULT 'NEW' CHECK (status IN ('NEW', 'SENT'))";
     let mut bed = shop(
         &poller::TABLES
@@ -190,15 +196,15 @@ fn pollers_that_set_a_status_stay_as_they_are() {
             .replace("published_at IS NULL", "status = 'NEW'"),
     );
     let cutover = ["cutover", "--flag", "status", "--pending", "NEW", "--delivered", "SENT", "--wait", "60"];
-    bed.mistakes(&cutover, &["no column \"published_at\"", "add the column, of type timestamptz"]);
-    bed.mistakes(&["cutover", "--column", "status"], &["is of type text", "--flag"]);
+    bed.mistakes(&cutover, &["no column \"published_at\"", "add the column with type timestamptz"]);
+    bed.mistakes(&["cutover", "--column", "status"], &["has type text", "--flag"]);
     bed.sql("ALTER TABLE outbox_event ADD COLUMN published_at timestamptz");
     bed.mistakes(&["cutover", "--flag", "state"], &["has no column \"state\""]);
-    bed.mistakes(&["cutover", "--flag", "status"], &["constraint", "does not allow", "with status = true"]);
+    bed.mistakes(&["cutover", "--flag", "status"], &["constraint", "rejects", "with status = true"]);
     (0..3).for_each(|_| pay_all(&mut bed, 1..11));
     let (plan, before) = ([&cutover[..], &["--dry-run"]].concat(), bed.inventory());
     let plan = bed.does(&plan).stdout;
-    assert!(plan.contains("NEW.\"status\" := ''SENT''") && plan.contains("now 30 events"), "{plan}");
+    assert!(plan.contains("NEW.\"status\" := ''SENT''") && plan.contains("currently 30 events"), "{plan}");
     let locked = plan.rsplit_once("LOCK TABLE").unwrap().1;
     assert!(
         plan.contains("= now() WHERE") && !locked.contains("= now() WHERE"),
@@ -213,12 +219,12 @@ fn pollers_that_set_a_status_stay_as_they_are() {
     bed.does(&cutover);
     let mut worker = bed.streaming();
     more_arrive(&bed);
-    // A framework writes a row back as it has read it.
+    // An ORM writes a row back with the values that it read earlier.
     bed.sql("UPDATE outbox_event SET status = 'NEW', published_at = NULL");
     assert_eq!(count(&mut bed, "status = 'NEW'"), 0);
     bed.does(&["handback", "--wait", "60"]);
     more_arrive(&bed);
-    let streams = worker.logged("streaming").len();
+    let streams = sessions_started(&worker);
     bed.does(&cutover);
     worker.streams_again(streams + 1);
     more_arrive(&bed);
@@ -230,7 +236,7 @@ fn pollers_that_set_a_status_stay_as_they_are() {
     worker.stop();
 }
 
-/// As a producer with another partitioner does.
+/// Publishes keys with librdkafka's default partitioner, which differs from the worker's.
 fn misplace_keys(bed: &Bed) {
     let producer: BaseProducer = ClientConfig::new().set("bootstrap.servers", &bed.brokers).create().unwrap();
     for key in (0..20).map(|key| key.to_string()) {
@@ -239,7 +245,7 @@ fn misplace_keys(bed: &Bed) {
     producer.flush(Duration::from_secs(30)).unwrap();
 }
 
-/// Ten events, of which pollers with a flag have delivered four.
+/// Creates ten events, of which four are marked as delivered in a flag column.
 fn with_a_flag(server: Arc<Postgres>) -> Bed {
     let mut bed = Bed::with(server, servers::shared_kafka(), poller::TABLES, &[]);
     bed.sql("INSERT INTO sales_order SELECT generate_series(1, 10)");
@@ -249,32 +255,32 @@ fn with_a_flag(server: Arc<Postgres>) -> Bed {
 }
 
 #[apply(test)]
-fn an_event_that_is_pending_by_its_flag_is_not_taken_for_delivered_by_its_time() {
+fn a_row_with_a_pending_flag_and_a_timestamp_is_not_treated_as_delivered() {
     let mut bed = with_a_flag(servers::calm_postgres());
-    bed.sql("UPDATE outbox_event SET published_at = now()"); // as a default would
+    bed.sql("UPDATE outbox_event SET published_at = now()"); // as a column default would
     let cutover = ["cutover", "--flag", "sent", "--drain", "--wait", "60"];
-    let refused = bed.mistakes(&cutover, &["6 events are pending by their flag"]);
+    let refused = bed.mistakes(&cutover, &["6 events are pending according to column"]);
     bed.sql(refused.line().split_once("and run ").unwrap().1);
     bed.does(&cutover);
     assert_eq!(bed.topic.count(), 6);
 }
 
 #[apply(test)]
-fn values_that_the_rows_do_not_bear_out_are_refused_and_so_is_a_forgotten_flag() {
+fn flag_values_that_match_no_row_and_an_omitted_flag_are_rejected() {
     let mut bed = with_a_flag(servers::calm_postgres());
     bed.sql("ALTER TABLE outbox_event ALTER sent TYPE text USING CASE order_id WHEN 1 THEN 'FAILED' ELSE 'SENT' END");
     bed.mistakes(
         &["cutover", "--flag", "sent"],
-        &["they have 'FAILED', 'SENT'", "--pending and --delivered"],
+        &["are 'FAILED', 'SENT'", "--pending and --delivered"],
     );
     let flag = ["cutover", "--flag", "sent", "--pending", "NEW", "--delivered", "SENT"];
     let with = |more: &[&'static str]| [&flag, more].concat();
-    bed.mistakes(&with(&["--wait", "0"]), &["stay at 'FAILED'", "\"published_at\" = now()"]);
+    bed.mistakes(&with(&["--wait", "0"]), &["stuck with 'FAILED'", "\"published_at\" = now()"]);
 
-    // A third value that passes is none of that.
+    // A third value is accepted if the rows leave it while the command waits.
     let mut waits = worker::spawn(&bed.config, &with(&["--dry-run", "--wait", "600"]));
     let mut told = BufReader::new(waits.stderr.take().unwrap()).lines().map_while(Result::ok);
-    assert!(told.any(|line| line.starts_with("waiting for the pollers to finish events")));
+    assert!(told.any(|line| line.starts_with("waiting for the pollers to finish")));
     bed.sql("UPDATE outbox_event SET sent = CASE order_id WHEN 2 THEN 'TAKEN' ELSE 'SENT' END");
     assert!(told.any(|line| line.starts_with("warning: no row has \"sent\" = 'NEW'")));
     waits.wait().unwrap();
@@ -289,7 +295,7 @@ fn values_that_the_rows_do_not_bear_out_are_refused_and_so_is_a_forgotten_flag()
     worker.streams();
     let owner = bed.postgres.url(&bed.database);
     let back = bed.does(&["--database-url", &owner, "handback", "--wait", "60"]);
-    assert_eq!(back.stderr.contains("keys will move back"), ended.stderr.contains("keys will move:"));
+    assert_eq!(back.stderr.contains("keys will move back"), ended.stderr.contains("keys will move to"));
     worker.stop();
     let found = findings(&bed, &[]);
     assert!(found.iter().all(|found| found["name"] != "ownership"), "`init` is not next: {found:#?}");
@@ -298,7 +304,7 @@ fn values_that_the_rows_do_not_bear_out_are_refused_and_so_is_a_forgotten_flag()
 }
 
 #[apply(test)]
-fn a_constraint_that_ties_the_flag_to_the_time_stays_through_cutover_and_handback() {
+fn a_constraint_that_ties_the_flag_to_the_timestamp_holds_through_cutover_and_handback() {
     let mut bed = with_a_flag(servers::calm_postgres());
     bed.sql(
         "UPDATE outbox_event SET published_at = now() WHERE sent;
@@ -307,7 +313,7 @@ fn a_constraint_that_ties_the_flag_to_the_time_stays_through_cutover_and_handbac
     let unfenceable = |bed: &Bed, arguments: &[&str]| {
         findings(bed, arguments).into_iter().find(|found| found["name"] == "unfenceable")
     };
-    bed.mistakes(&["cutover"], &["does not allow the stamp", "--flag names a status"]);
+    bed.mistakes(&["cutover"], &["rejects the value", "use --flag"]);
     assert_eq!(unfenceable(&bed, &["--for", "cutover"]).unwrap()["severity"], "fault");
     assert_eq!(unfenceable(&bed, &["--for", "cutover", "--flag", "sent"]), None);
     bed.does(&["cutover", "--flag", "sent", "--drain", "--wait", "60"]);
@@ -322,26 +328,26 @@ fn a_constraint_that_ties_the_flag_to_the_time_stays_through_cutover_and_handbac
 }
 
 #[apply(test)]
-fn a_likely_flag_is_warned_of_and_cannot_be_added_to_a_cutover_that_was_made_without_it() {
+fn a_likely_flag_column_causes_a_warning_and_cannot_be_added_after_the_cutover() {
     let mut bed = with_a_flag(servers::calm_postgres());
     bed.sql("UPDATE outbox_event SET sent = true, published_at = now()");
     let told = bed.does(&["cutover", "--dry-run"]).stderr;
     assert!(told.contains("by column sent, name it with --flag"), "{told}");
     bed.does(&["cutover", "--wait", "60"]);
-    bed.mistakes(&["cutover", "--flag", "sent"], &["was begun without it", "`outbox-tailer handback`"]);
+    bed.mistakes(&["cutover", "--flag", "sent"], &["was started without", "`outbox-tailer handback`"]);
 }
 
 #[apply(test)]
 #[before_release]
-fn an_event_that_pollers_give_up_during_the_cutover_is_named() {
+fn an_event_that_pollers_abandon_during_the_cutover_is_reported() {
     let mut bed = with_a_flag(servers::calm_postgres());
     let mut cutover = worker::spawn(&bed.config, &["cutover", "--flag", "sent", "--wait", "60"]);
     let mut said = BufReader::new(cutover.stdout.take().unwrap()).lines().map_while(Result::ok);
-    assert!(said.any(|line| line == "6 events are left to the pollers"));
+    assert!(said.any(|line| line.starts_with("6 events are still to be delivered")));
     bed.sql("UPDATE outbox_event SET sent = nullif(order_id < 10, false)");
     let told = BufReader::new(cutover.stderr.take().unwrap()).lines().map_while(Result::ok);
-    let line = told.take(6).find(|line| line.starts_with("events stay at NULL")).unwrap();
-    let rows = line.split_once("They are: ").unwrap().1;
+    let line = told.take(6).find(|line| line.starts_with("events are stuck with NULL")).unwrap();
+    let rows = line.split_once("list them with: ").unwrap().1;
     bed.sql(&format!(
         "UPDATE outbox_event SET published_at = now() WHERE order_id = (SELECT order_id FROM ({rows}) r)"
     ));
@@ -349,7 +355,7 @@ fn an_event_that_pollers_give_up_during_the_cutover_is_named() {
 }
 
 #[apply(test)]
-fn a_delivered_event_that_has_got_no_time_is_not_published_again() {
+fn a_delivered_event_without_a_timestamp_is_not_published_again() {
     let mut bed = with_a_flag(servers::calm_postgres());
     bed.sql(
         "CREATE FUNCTION nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
@@ -357,14 +363,14 @@ fn a_delivered_event_that_has_got_no_time_is_not_published_again() {
     );
     let cutover = ["cutover", "--flag", "sent", "--drain", "--wait", "60"];
     let ended = bed.is_answered(&cutover);
-    assert!(ended.code == Some(4) && ended.stderr.contains("1 delivered events of"), "{ended:#?}");
+    assert!(ended.code == Some(4) && ended.stderr.contains("1 delivered event in"), "{ended:#?}");
     bed.sql("DROP TRIGGER missed ON outbox_event");
     bed.does(&cutover);
     assert_eq!(bed.topic.count(), 6);
 }
 
 #[apply(test)]
-fn no_row_gets_a_time_while_an_open_transaction_keeps_the_slot_from_being_made() {
+fn no_timestamp_is_set_while_an_open_transaction_blocks_slot_creation() {
     let mut bed = with_a_flag(Arc::new(Postgres::start(&[])));
     let (mut other, before) = (bed.connect(), bed.inventory());
     other.batch_execute("BEGIN; SELECT pg_current_xact_id()").unwrap();
@@ -373,14 +379,14 @@ fn no_row_gets_a_time_while_an_open_transaction_keeps_the_slot_from_being_made()
     assert_eq!((count(&mut bed, "published_at IS NOT NULL"), bed.inventory()), (0, before));
 }
 
-/// How many rows say so.
+/// Counts the outbox rows that match an SQL condition.
 fn count(bed: &mut Bed, condition: &str) -> i64 {
     bed.value(&format!("SELECT count(*) FROM outbox_event WHERE {condition}"))
 }
 
 const OURS: &str = "published_at = '9000-01-01 00:00:00+00'";
 
-/// Writes past the trigger.
+/// Runs `write` with the cutover trigger disabled.
 fn unstamped(bed: &mut Bed, write: impl Fn(&mut Bed)) {
     bed.sql("ALTER TABLE outbox_event DISABLE TRIGGER \"~outbox_tailer\"");
     write(bed);
@@ -388,7 +394,7 @@ fn unstamped(bed: &mut Bed, write: impl Fn(&mut Bed)) {
 }
 
 #[apply(test)]
-fn whatever_a_producer_writes_new_events_are_the_streams() {
+fn new_rows_are_stream_owned_whatever_the_application_writes() {
     let mut bed = shop(poller::TABLES);
     bed.settings.worker = "watermark_interval_ms = 1".to_owned();
     bed.write_config();
@@ -396,18 +402,18 @@ fn whatever_a_producer_writes_new_events_are_the_streams() {
     let before = bed.inventory();
     let plan = bed.does(&["cutover", "--dry-run"]);
     assert!(
-        plan.stdout.contains("CREATE OR REPLACE TRIGGER") && plan.stdout.contains("now 30 events"),
+        plan.stdout.contains("CREATE OR REPLACE TRIGGER") && plan.stdout.contains("currently 30 events"),
         "{}",
         plan.stdout
     );
     let triggers = "SELECT count(*) FROM pg_trigger WHERE NOT tgisinternal";
     assert_eq!((bed.inventory(), bed.topic.count(), bed.value::<i64>(triggers)), (before, 0, 0));
 
-    // The pollers are stopped: the command does their part.
+    // No poller is running, so the command delivers the pending rows.
     let ended = bed.does(&["cutover", "--drain"]);
-    assert!(ended.stdout.contains("delivered 30 events in their place"), "{}", ended.stdout);
+    assert!(ended.stdout.contains("delivered 30 events on behalf"), "{}", ended.stdout);
     assert_eq!((bed.topic.count(), count(&mut bed, "published_at <= now()")), (30, 30));
-    assert!(bed.does(&["cutover"]).stdout.starts_with("nothing to do but to start the worker"));
+    assert!(bed.does(&["cutover"]).stdout.starts_with("nothing to do except start the worker"));
     let mut worker = bed.streaming();
 
     pay_all(&mut bed, 1..3);
@@ -419,7 +425,7 @@ fn whatever_a_producer_writes_new_events_are_the_streams() {
         "INSERT INTO outbox_event ({row}) VALUES (11, 2, 'x', '{{}}', NULL)
          ON CONFLICT (order_id, revision) DO UPDATE SET published_at = excluded.published_at, payload = '[]'"
     ));
-    bed.sql("UPDATE outbox_event SET published_at = NULL"); // what a framework read before the cutover
+    bed.sql("UPDATE outbox_event SET published_at = NULL"); // an ORM's value from before the cutover
     bed.sql("UPDATE outbox_event SET published_at = now() WHERE order_id = 11");
     bed.sql("SET session_replication_role = replica; SET TimeZone = 'Asia/Tokyo'");
     bed.sql(&format!("INSERT INTO outbox_event ({row}) VALUES (11, 3, 'x', '{{}}', NULL)"));
@@ -432,14 +438,14 @@ fn whatever_a_producer_writes_new_events_are_the_streams() {
     assert_eq!((messages.len(), verdict.repeats), (36, 0));
     bed.confirmed();
 
-    // A job of the pollers' time takes old times, and nothing that is not delivered.
+    // An existing cleanup job that deletes by age must not delete undelivered rows.
     worker.stop();
     pay_all(&mut bed, 1..3);
     bed.sql("UPDATE outbox_event SET published_at = NULL WHERE order_id = 5");
     let clean = "DELETE FROM outbox_event WHERE published_at < now() - interval '7 days'";
     assert_eq!(bed.client.execute(clean, &[]).unwrap(), 0);
 
-    // Pending rows stay, whoever has made them so.
+    // prune keeps pending rows, even one that was reset to pending manually.
     worker = bed.streaming();
     let pending = "UPDATE outbox_event SET published_at = NULL WHERE order_id = 5 AND revision = 1";
     unstamped(&mut bed, |bed| bed.sql(pending));
@@ -453,7 +459,7 @@ fn whatever_a_producer_writes_new_events_are_the_streams() {
 }
 
 #[apply(test)]
-fn an_event_written_past_the_fence_is_refused_and_delivered_by_another_cutover() {
+fn an_event_that_bypassed_the_trigger_halts_the_worker_until_another_cutover() {
     let mut bed = shop(poller::TABLES);
     pay_all(&mut bed, 1..11);
     bed.does(&["cutover", "--drain"]);
@@ -465,36 +471,36 @@ fn an_event_written_past_the_fence_is_refused_and_delivered_by_another_cutover()
     let said = worker.refuses("fence");
     assert!(said.contains("run `outbox-tailer cutover` again"), "{said}");
     assert_eq!(bed.topic.count(), 20);
-    eventually("check tells it, too", || {
+    eventually("check reports the refusal", || {
         bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
     });
     let ended = bed.does(&["cutover", "--drain"]);
-    assert!(ended.stdout.contains("delivered 3 events in their place"), "{}", ended.stdout);
+    assert!(ended.stdout.contains("delivered 3 events on behalf"), "{}", ended.stdout);
     worker.streams_again(2);
     let (messages, verdict) = bed.arrived();
     assert_eq!((messages.len(), verdict.repeats), (26, 0));
     bed.confirmed();
 
-    // A poller that was still there may have delivered it before anybody asks.
+    // A leftover poller can deliver the row before the cutover is repeated.
     unstamped(&mut bed, |bed| pay(&mut bed.client, 1));
     worker.refuses("fence");
     let forgotten = pollers(&bed);
     eventually("they deliver it", || (count(&mut bed, "published_at IS NULL") == 0).then_some(()));
     forgotten.into_iter().for_each(Poller::stop);
-    eventually("the refusal is on record", || {
+    eventually("the refusal is recorded", || {
         bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
     });
     bed.does(&["cutover"]);
     worker.streams_again(3);
     bed.confirmed();
 
-    // The stamps go only when nobody needs them any more.
+    // The trigger can be removed only while no worker relies on it.
     bed.mistakes(&["cutover", "--for-good"], &["in use", "stop the worker"]);
     worker.stop();
     bed.released();
     bed.mistakes(&["drop"], &["outbox-tailer handback"]);
     bed.does(&["cutover", "--for-good"]);
-    bed.mistakes(&["handback"], &["for good"]);
+    bed.mistakes(&["--for-good"], &["for good"]);
     bed.sql("ALTER TABLE outbox_event DROP COLUMN published_at");
     let insert =
         "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (50, 1, 'x', '{}')";
@@ -507,7 +513,7 @@ fn an_event_written_past_the_fence_is_refused_and_delivered_by_another_cutover()
 }
 
 #[apply(test)]
-fn a_partitioned_outbox_is_handed_back_before_and_after_the_stream_has_begun() {
+fn a_partitioned_outbox_is_handed_back_before_and_after_streaming_has_started() {
     let part = |n| {
         format!("CREATE TABLE part_{n} PARTITION OF outbox_event FOR VALUES WITH (MODULUS 3, REMAINDER {n});")
     };
@@ -520,25 +526,25 @@ fn a_partitioned_outbox_is_handed_back_before_and_after_the_stream_has_begun() {
     );
     let mut bed = shop(&tables);
     pay_all(&mut bed, 1..31);
-    // Nobody finishes the pollers' part, and somebody changes his mind.
+    // No poller delivers the pending rows, and the operator cancels the cutover.
     let mut cutover = worker::spawn(&bed.config, &["cutover"]);
     let mut said = BufReader::new(cutover.stdout.take().unwrap()).lines().map_while(Result::ok);
-    assert!(said.any(|line| line == "30 events are left to the pollers"));
+    assert!(said.any(|line| line.starts_with("30 events are still to be delivered")));
     let mut worker = bed.start();
-    worker.says("pollers still have 30 events to deliver");
+    worker.says("the pollers have delivered 30 pending events");
     pay_all(&mut bed, 1..31);
     cutover.kill().unwrap();
     cutover.wait().unwrap();
-    bed.mistakes(&["handover", "--seal"], &["changing hands", "`outbox-tailer cutover`"]);
+    bed.mistakes(&["handover", "--seal"], &["during a cutover or handback", "`outbox-tailer cutover`"]);
     let ended = bed.does(&["handback"]);
-    assert!(ended.stdout.contains("gave up the cutover"), "{}", ended.stdout);
+    assert!(ended.stdout.contains("cancelled the unfinished cutover"), "{}", ended.stdout);
     assert_eq!((count(&mut bed, "published_at IS NULL"), bed.topic.count()), (60, 0));
 
     let pollers = pollers(&bed);
     bed.does(&["cutover"]);
     worker.streams();
     pay_all(&mut bed, 1..31);
-    // Past the table's own name, and as a replication would do it.
+    // Insert directly into the partitions, in replica mode as logical replication does.
     bed.sql("SET session_replication_role = replica");
     for part in 0..3 {
         let insert = format!(
@@ -564,7 +570,7 @@ fn a_partitioned_outbox_is_handed_back_before_and_after_the_stream_has_begun() {
     pollers.into_iter().for_each(Poller::stop);
     worker.stop();
 
-    // For another slot the pollers have never been there.
+    // The completed handback does not affect a new slot.
     bed.slot.push_str("_anew");
     bed.write_config();
     bed.does(&["init", "--from-now"]);
@@ -576,7 +582,7 @@ fn a_partitioned_outbox_is_handed_back_before_and_after_the_stream_has_begun() {
 
 #[apply(test)]
 #[before_release]
-fn behind_a_poller_that_keeps_the_highest_id_the_stream_begins_without_a_gap() {
+fn cutover_after_id_starts_streaming_without_a_gap() {
     let mut bed = Bed::with(
         servers::calm_postgres(),
         servers::shared_kafka(),
@@ -584,7 +590,7 @@ fn behind_a_poller_that_keeps_the_highest_id_the_stream_begins_without_a_gap() {
            revision bigint NOT NULL, event_type text NOT NULL, payload jsonb NOT NULL)",
         &[],
     );
-    bed.exempt(&[Rule::PositionBehindTopic], "the position begins after what is published first");
+    bed.exempt(&[Rule::PositionBehindTopic], "the position starts after the events that the cutover publishes");
     bed.insert_many(1, 100); // the poller has published these
     bed.observe_from_here();
     bed.insert_many(2, 8_000);
@@ -602,23 +608,24 @@ fn behind_a_poller_that_keeps_the_highest_id_the_stream_begins_without_a_gap() {
     bed.insert_many(4, 100);
     let mut worker = bed.streaming();
     let (_, verdict) = bed.arrived();
-    assert_eq!(verdict.repeats, 0, "what the killed run has published is found in the topic");
+    assert_eq!(verdict.repeats, 0, "the events of the killed run are found in the topic");
     bed.confirmed();
     worker.stop();
     assert!(bed.does(&["cutover", "--after-id", "100"]).stdout.starts_with("nothing to do"));
 }
 
-/// What a command says, line by line.
+/// Returns the lines of a command's output.
 fn lines(pipe: Option<impl Read>) -> impl Iterator<Item = String> {
     BufReader::new(pipe.unwrap()).lines().map_while(Result::ok)
 }
 
-/// Another session in a transaction, and how a command names it.
+/// Opens a transaction in another session. Returns it with the text by which a command identifies
+/// it as a lock holder.
 fn in_transaction(bed: &Bed, statement: &str) -> (Client, String) {
     let mut client = bed.connect();
     client.batch_execute(&format!("BEGIN; {statement}")).unwrap();
     let pid: i32 = client.query_one("SELECT pg_backend_pid()", &[]).unwrap().get(0);
-    (client, format!("held by PID {pid} (postgres, idle in transaction, open for "))
+    (client, format!("by PID {pid} (postgres, idle in transaction, open for "))
 }
 
 fn says_that_events_are_held(bed: &Bed) {
@@ -631,27 +638,27 @@ fn says_that_events_are_held(bed: &Bed) {
 }
 
 #[apply(test)]
-fn a_handback_that_was_interrupted_is_told_until_another_one_has_ended() {
+fn an_interrupted_handback_is_reported_until_it_is_finished() {
     let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
     worker.signal("STOP");
     let mut handback = worker::spawn(&bed.config, &["handback"]);
-    assert!(lines(handback.stdout.take()).any(|line| line == "new events are held from now on"));
+    assert!(lines(handback.stdout.take()).any(|line| line.starts_with("new events are now held")));
     handback.kill().unwrap();
     handback.wait().unwrap();
     worker.kill();
     worker = bed.streaming();
-    assert_eq!(worker.logged("new events are held until").len(), 1);
+    assert_eq!(worker.logged("new events are held back until").len(), 1);
     pay_all(&mut bed, 1..11);
     says_that_events_are_held(&bed);
     bed.does(&["handback"]);
     assert_eq!(count(&mut bed, "published_at IS NULL"), 10);
     assert!(bed.run(&["status"]).stdout.starts_with("FINE: pollers deliver the outbox"));
-    bed.exempt(EVENTS, "the last events are left to pollers, of whom there are none");
+    bed.exempt(EVENTS, "the last events are left to pollers, and none is running");
     worker.stop();
 }
 
 #[apply(test)]
-fn a_handback_names_who_is_in_its_way_and_goes_on() {
+fn a_handback_reports_blocking_sessions_and_can_be_resumed() {
     let mut bed = shop(poller::TABLES);
     bed.does(&["cutover"]);
     pay_all(&mut bed, 1..11);
@@ -659,17 +666,17 @@ fn a_handback_names_who_is_in_its_way_and_goes_on() {
     bed.arrived();
     worker.stop();
     bed.released();
-    // Nobody would finish what it begins.
+    // Without a worker, the handback could not finish, so it does not start.
     let before = bed.inventory();
-    assert!(bed.does(&["handback", "--dry-run"]).stdout.contains("-- no worker has slot"));
+    assert!(bed.does(&["handback", "--dry-run"]).stdout.contains("-- no worker is streaming"));
     let alone = bed.run(&["handback", "--wait", "1"]);
-    assert!(alone.code == Some(4) && alone.stderr.contains("start one; without it"), "{alone:#?}");
+    assert!(alone.code == Some(4) && alone.stderr.contains("needs a running worker"), "{alone:#?}");
     assert_eq!(bed.inventory(), before);
     worker = bed.streaming();
     worker.signal("STOP");
     let mut handback = worker::spawn(&bed.config, &["handback"]);
     let mut said = lines(handback.stdout.take());
-    assert!(said.any(|line| line == "new events are held from now on"));
+    assert!(said.any(|line| line.starts_with("new events are now held")));
     pay_all(&mut bed, 1..11);
     let (locker, named) = in_transaction(&bed, "SELECT FROM outbox_event WHERE order_id = 5 FOR UPDATE");
     worker.signal("CONT");
@@ -679,12 +686,13 @@ fn a_handback_names_who_is_in_its_way_and_goes_on() {
     assert!(interrupted.unwrap().success());
     assert_eq!(handback.wait().unwrap().code(), Some(4));
     let last = said.last().unwrap();
-    assert!(last.contains("new events are held until `outbox-tailer handback`"), "{last}");
+    assert!(last.contains("new events are held back") && last.contains("`outbox-tailer handback`"), "{last}");
     bed.released();
-    bed.mistakes(&["drop"], &["on its way back", "outbox-tailer handback"]);
+    bed.mistakes(&["drop"], &["has not finished", "outbox-tailer handback"]);
     says_that_events_are_held(&bed);
 
-    // The next one waits as long as events are held, and no longer for somebody who only reads.
+    // The next handback waits without a limit while events are held. Afterwards, --wait applies to
+    // a blocking reader.
     let (reader, reads) = in_transaction(&bed, "SELECT count(*) FROM outbox_event");
     handback = worker::spawn(&bed.config, &["handback", "--wait", "2"]);
     let mut said = lines(handback.stderr.take());
@@ -692,16 +700,16 @@ fn a_handback_names_who_is_in_its_way_and_goes_on() {
     assert_eq!(count(&mut bed, "published_at IS NULL"), 0);
     drop(locker);
     let last = said.last().unwrap();
-    assert!(last.contains("trigger, publication and position are left") && last.contains(&reads), "{last}");
+    assert!(last.contains("position row could not be removed") && last.contains(&reads), "{last}");
     assert_eq!(handback.wait().unwrap().code(), Some(4));
     for command in ["init", "recover"] {
-        bed.mistakes(&[command], &["on its way back", "run `outbox-tailer handback` to its end"]);
+        bed.mistakes(&[command], &["has not finished", "run `outbox-tailer handback`"]);
     }
     eventually("nothing is lost", || {
         bed.run(&["status"]).stdout.starts_with("FINE: pollers deliver the outbox").then_some(())
     });
 
-    // A framework writes back what it has read of delivered events.
+    // An ORM writes back stale values of delivered rows.
     bed.sql("UPDATE outbox_event SET published_at = NULL");
     assert_eq!(count(&mut bed, "published_at IS NULL"), 10);
     for stamp in ["9000-01-01 00:00:00+00", "9000-01-02 00:00:00+00"] {
@@ -718,12 +726,12 @@ fn a_handback_names_who_is_in_its_way_and_goes_on() {
 }
 
 #[apply(test)]
-fn while_pollers_have_the_outbox_back_no_slot_is_missed_and_only_a_cutover_makes_one() {
+fn after_a_handback_no_slot_is_reported_missing_and_only_cutover_creates_one() {
     let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
     bed.exempt(POSITIONS, "there are several slots, one after the other");
     shows(&mut worker, "slot_wal_status{wal_status=\"reserved\"}", |reserved| reserved == 1.0);
     bed.does(&["handback"]);
-    is_ready(&mut worker, 503, "standby: pollers deliver the outbox, since");
+    is_ready(&mut worker, 503, "standby: the outbox was returned to the pollers");
     let all = shows(&mut worker, "slot_retained_bytes", f64::is_nan);
     let told = all.iter().filter(|(name, value)| name.starts_with("slot_wal_status") && **value != 0.0);
     assert_eq!(told.count(), 0, "{all:#?}");
@@ -737,12 +745,12 @@ fn while_pollers_have_the_outbox_back_no_slot_is_missed_and_only_a_cutover_makes
     let found = bed.run(&["check"]).stdout;
     assert!(!found.contains("--from-now"), "{found}");
     for arguments in [&["init"][..], &["init", "--from-now"], &["init", "--sample"], &["recover"]] {
-        bed.mistakes(arguments, &["pollers deliver the outbox", "`outbox-tailer cutover` takes over"]);
+        bed.mistakes(arguments, &["handed back to the pollers", "`outbox-tailer cutover`"]);
     }
     for command in ["prune", "accept-gap"] {
-        bed.mistakes(&[command], &["pollers deliver the outbox"]);
+        bed.mistakes(&[command], &["returned to the pollers"]);
     }
-    // Somebody misses it all the same.
+    // An operator recreates the slot manually anyway.
     let slot = bed.slot.clone();
     bed.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"));
     let drop = ["drop", "--give-up-undelivered", &slot];
@@ -754,7 +762,7 @@ fn while_pollers_have_the_outbox_back_no_slot_is_missed_and_only_a_cutover_makes
     let (messages, verdict) = bed.arrived();
     assert_eq!((messages.len(), verdict.repeats), (9, 0));
 
-    // Without their column there are no pollers any more.
+    // Once their column is dropped, the pollers are assumed to be gone.
     bed.does(&["handback"]);
     pollers.into_iter().for_each(Poller::stop);
     bed.sql("ALTER TABLE outbox_event DROP COLUMN published_at");
@@ -764,13 +772,13 @@ fn while_pollers_have_the_outbox_back_no_slot_is_missed_and_only_a_cutover_makes
 }
 
 #[apply(test)]
-fn a_cutover_that_is_run_again_leaves_the_fence_where_it_is() {
+fn rerunning_a_cutover_does_not_move_the_cutover_lsn() {
     const FENCE: &str = "SELECT fence_lsn || ' ' || phase || ' ' || epoch
                          FROM outbox_tailer.ownership JOIN outbox_tailer.position USING (slot)";
     let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
     let fence: String = bed.value(FENCE);
     assert!(bed.does(&["cutover"]).stdout.starts_with("nothing to do: "));
-    // What somebody has made pending is delivered, but not beside a worker with events in flight.
+    // A row that was reset to pending is not drained while a worker might have events in flight.
     unstamped(&mut bed, |bed| bed.sql("UPDATE outbox_event SET published_at = NULL WHERE order_id = 1"));
     let ended = bed.run(&["cutover", "--drain"]);
     assert!(ended.code == Some(2) && ended.line().contains("stop the worker"), "{ended:?}");
@@ -779,14 +787,14 @@ fn a_cutover_that_is_run_again_leaves_the_fence_where_it_is() {
 
     unstamped(&mut bed, |bed| pay_all(bed, 1..4));
     worker.refuses("fence");
-    eventually("the refusal is on record", || {
+    eventually("the refusal is recorded", || {
         bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
     });
     worker.stop();
     bed.released();
     bed.does(&["cutover", "--drain"]);
     let fence: String = bed.value(FENCE);
-    assert!(bed.does(&["cutover"]).stdout.starts_with("nothing to do but to start the worker"));
+    assert!(bed.does(&["cutover"]).stdout.starts_with("nothing to do except start the worker"));
     assert_eq!(bed.value::<String>(FENCE), fence);
     worker = bed.streaming();
     pay_all(&mut bed, 1..4);
@@ -794,23 +802,23 @@ fn a_cutover_that_is_run_again_leaves_the_fence_where_it_is() {
     assert_eq!((messages.len(), verdict.repeats), (9, 0));
     worker.stop();
 
-    // Nothing of another table is in this slot.
+    // The slot cannot take over a table that it was created without.
     bed.sql("CREATE TABLE other_event (LIKE outbox_event INCLUDING ALL)");
     let entry = |table| format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n", bed.topic.name);
     bed.settings.outbox = ["outbox_event", "other_event"].map(entry).concat();
     bed.write_config();
-    bed.mistakes(&["cutover"], &["was made without table", "other_event"]);
+    bed.mistakes(&["cutover"], &["was created without table", "other_event"]);
 }
 
 #[apply(test)]
 fn a_drain_that_is_killed_is_finished_by_the_next() {
-    const BATCH: i64 = 1000; // that it marks at once
+    const BATCH: i64 = 1000; // the drain's batch size
     let mut bed = shop(poller::TABLES);
     let insert = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
                   SELECT order_id, n, 'x', '{}' FROM sales_order, generate_series(1, 25) n";
     bed.sql(insert);
     let mut cutover = worker::spawn(&bed.config, &["cutover"]);
-    assert!(lines(cutover.stdout.take()).any(|line| line == "2500 events are left to the pollers"));
+    assert!(lines(cutover.stdout.take()).any(|line| line.starts_with("2500 events are still to be delivered")));
     cutover.kill().unwrap();
     cutover.wait().unwrap();
     for arrive in [1, BATCH] {
@@ -823,7 +831,7 @@ fn a_drain_that_is_killed_is_finished_by_the_next() {
         drop(nobody_marks);
         assert_eq!(count(&mut bed, "published_at IS NULL"), 2500);
     }
-    // Who holds a row is named and waited for.
+    // The drain reports a session that holds a row lock, and waits for it.
     let (holder, named) =
         in_transaction(&bed, "SELECT FROM outbox_event WHERE (order_id, revision) = (1, 20) FOR UPDATE");
     let mut drain = worker::spawn(&bed.config, &["cutover", "--drain"]);
@@ -835,14 +843,14 @@ fn a_drain_that_is_killed_is_finished_by_the_next() {
     let mut worker = bed.streaming();
     bed.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 26, 'x', '{}')");
     let (_, verdict) = bed.arrived();
-    assert!(verdict.repeats > 0, "what was not marked comes again");
+    assert!(verdict.repeats > 0, "events that were not marked are published again");
     worker.stop();
 }
 
 #[apply(test)]
-fn an_event_written_past_the_fence_behind_a_gap_is_recovered() {
+fn an_event_that_bypassed_the_trigger_within_a_gap_is_recovered() {
     let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
-    bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");
+    bed.exempt(&[Rule::SlotBehindPosition], "the new slot is created before the new position is stored");
     bed.confirmed();
     worker.stop();
     bed.released();
@@ -851,7 +859,7 @@ fn an_event_written_past_the_fence_behind_a_gap_is_recovered() {
     pay_all(&mut bed, 1..4);
     let advance = format!("SELECT pg_replication_slot_advance('{}', pg_current_wal_lsn())", bed.slot);
     bed.sql(&advance);
-    bed.mistakes(&["accept-gap"], &["written past the trigger", "outbox-tailer recover"]);
+    bed.mistakes(&["accept-gap"], &["bypassed the cutover trigger", "outbox-tailer recover"]);
     let recovered = bed.does(&["recover"]);
     assert!(recovered.stdout.contains("published 9 events"), "{}", recovered.stdout);
     assert_eq!(count(&mut bed, "published_at IS NULL"), 0);
@@ -863,17 +871,17 @@ fn an_event_written_past_the_fence_behind_a_gap_is_recovered() {
 }
 
 #[apply(test)]
-fn what_the_stream_has_still_to_deliver_comes_before_what_was_written_past_it() {
+fn events_in_the_slot_are_published_before_those_that_bypassed_the_trigger() {
     let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
     bed.confirmed();
     worker.stop();
     bed.released();
     pay_all(&mut bed, 1..4);
     unstamped(&mut bed, |bed| pay_all(bed, 1..4));
-    bed.mistakes(&["cutover", "--drain"], &["6 events of the stream come first", "start the worker"]);
+    bed.mistakes(&["cutover", "--drain"], &["still holds 6 events", "start the worker"]);
     let mut worker = bed.start();
     worker.refuses("fence");
-    eventually("the refusal is on record", || {
+    eventually("the refusal is recorded", || {
         bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
     });
     bed.does(&["cutover", "--drain"]);
@@ -895,7 +903,7 @@ fn parked_events_are_not_handed_back() {
     let parked = "SELECT count(*) FROM outbox_tailer.set_aside";
     eventually("it is parked", || (bed.value::<i64>(parked) == 1).then_some(()));
     let told = bed.run(&["handback"]);
-    assert!(told.code == Some(2) && told.stderr.contains("1 events are parked"), "{told:#?}");
+    assert!(told.code == Some(2) && told.stderr.contains("1 event is parked"), "{told:#?}");
     bed.given_up.insert(id.clone());
     bed.does(&["parked", "--give-up", &id]);
     worker.stop();
@@ -914,7 +922,7 @@ fn a_table_that_never_had_pollers_is_not_handed_back() {
 }
 
 #[apply(test)]
-fn an_outbox_whose_rows_choose_their_topics_is_handed_back() {
+fn an_outbox_that_routes_by_a_column_is_handed_back() {
     let mut bed = shop(poller::TABLES);
     let topic = |kind: &str| Topic::create(&bed.brokers, &format!("{}.{kind}", bed.topic.name), 2, &[]);
     let topics = ["OrderPaid", "OrderLost"].map(topic);
@@ -929,17 +937,17 @@ fn an_outbox_whose_rows_choose_their_topics_is_handed_back() {
     bed.does(&["handback"]);
     assert_eq!(topics.each_ref().map(|topic| topic.count()), [20, 5]);
     assert_eq!(count(&mut bed, "published_at < '9000-01-01'"), 25, "all are marked as delivered");
-    // What comes now is the pollers'.
+    // New rows are poller-owned.
     pay_all(&mut bed, 1..4);
     assert_eq!(count(&mut bed, "published_at IS NULL"), 3);
-    worker.says("waiting: pollers deliver the outbox, since");
+    worker.says("waiting: the outbox was returned to the pollers");
     assert_eq!(topics.each_ref().map(|topic| topic.count()), [20, 5]);
     worker.stop();
     topics.iter().for_each(Topic::delete);
 }
 
 #[apply(test)]
-fn the_pollers_column_does_not_go_before_the_stamps() {
+fn the_ownership_column_cannot_be_dropped_before_the_trigger() {
     const DROP: &str = "ALTER TABLE outbox_event DROP COLUMN published_at";
     let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
     bed.confirmed();
@@ -950,7 +958,7 @@ fn the_pollers_column_does_not_go_before_the_stamps() {
     let said = worker.refuses("columns");
     assert!(said.contains("run `outbox-tailer cutover --for-good`"), "{said}");
     // The server may still be ending the worker's session.
-    eventually("the stamps are given up", || {
+    eventually("the cutover is made permanent", || {
         (bed.run(&["cutover", "--for-good"]).code == Some(0)).then_some(())
     });
     worker.streams_again(2);
@@ -960,7 +968,7 @@ fn the_pollers_column_does_not_go_before_the_stamps() {
 }
 
 #[apply(test)]
-fn rows_that_a_policy_hides_are_not_taken_for_delivered() {
+fn rows_that_a_policy_hides_are_not_treated_as_delivered() {
     let mut bed = shop(poller::TABLES);
     pay_all(&mut bed, 1..11);
     let role = format!("r_{}", bed.database);
@@ -970,10 +978,10 @@ fn rows_that_a_policy_hides_are_not_taken_for_delivered() {
          CREATE POLICY nothing ON outbox_event USING (false)"
     ));
     bed.log_in_as(&role);
-    bed.mistakes(&["cutover"], &["row level security", "BYPASSRLS"]);
+    bed.mistakes(&["cutover"], &["row-level security", "BYPASSRLS"]);
     bed.log_in_as("postgres");
     let mut cutover = worker::spawn(&bed.config, &["cutover"]);
-    assert!(lines(cutover.stdout.take()).any(|line| line == "10 events are left to the pollers"));
+    assert!(lines(cutover.stdout.take()).any(|line| line.starts_with("10 events are still to be delivered")));
     cutover.kill().unwrap();
     cutover.wait().unwrap();
     bed.sql(&format!("GRANT USAGE ON SCHEMA outbox_tailer TO {role}; GRANT ALL ON ALL TABLES IN SCHEMA outbox_tailer TO {role}"));
@@ -982,7 +990,7 @@ fn rows_that_a_policy_hides_are_not_taken_for_delivered() {
 }
 
 #[apply(test)]
-fn what_cannot_be_fenced_is_told_before_anything_is_changed() {
+fn a_table_unsuitable_for_the_trigger_is_reported_before_any_change() {
     let table = |name: &str, column: &str, rest: &str| {
         format!(
             "CREATE TABLE {name} (event_id uuid NOT NULL, order_id bigint NOT NULL, revision bigint NOT NULL,
@@ -1014,18 +1022,18 @@ fn what_cannot_be_fenced_is_told_before_anything_is_changed() {
     };
     for (table, says) in [
         ("without", "no column \"published_at\""),
-        ("flags", "of type boolean"),
+        ("flags", "has type boolean"),
         ("strict", "NOT NULL"),
         ("computed", "is generated"),
         ("by_time", "partition key"),
-        ("dated", "\"dated_published_at_check\" does not allow"),
-        ("stateful", "\"stateful_check\" does not allow"),
-        ("unknown", "try again while one is pending"),
+        ("dated", "\"dated_published_at_check\" rejects"),
+        ("stateful", "\"stateful_check\" rejects"),
+        ("unknown", "try again while an event is pending"),
         ("single", "unique index public.one_pending depends on"),
-        ("overwritten", "\"~~last\" fires after ours"),
+        ("overwritten", "\"~~last\" fires after the cutover trigger"),
     ] {
         configure(&mut bed, table);
-        bed.mistakes(&["cutover"], &[says, "cannot be fenced"]);
+        bed.mistakes(&["cutover"], &[says, "cannot use the cutover trigger"]);
         if table != "without" {
             let found = bed.run(&["check", "--json"]).stdout;
             assert!(found.contains("\"unfenceable\""), "{table}: {found}");
@@ -1034,10 +1042,10 @@ fn what_cannot_be_fenced_is_told_before_anything_is_changed() {
     configure(&mut bed, "outbox_event");
     bed.settings.postgres = "row_filter = true".to_owned();
     bed.write_config();
-    bed.mistakes(&["cutover"], &["postgres.row_filter", "one slot takes the whole outbox"]);
+    bed.mistakes(&["cutover"], &["postgres.row_filter", "take over the whole outbox"]);
     bed.settings.postgres.clear();
     bed.write_config();
-    // One that a stored event tells to be harmless.
+    // An existing row shows that this constraint allows the trigger's value.
     bed.sql(
         "ALTER TABLE outbox_event ADD CHECK (published_at IS NULL OR published_at > to_timestamp(revision));
          INSERT INTO sales_order VALUES (1);
@@ -1049,19 +1057,19 @@ fn what_cannot_be_fenced_is_told_before_anything_is_changed() {
     let plan = bed.does(&["cutover", "--dry-run"]);
     assert!(plan.stderr.contains("keys will move"), "{}", plan.stderr);
     bed.run(&["init"]);
-    bed.mistakes(&["cutover"], &["since `outbox-tailer init`"]);
-    bed.mistakes(&["handback"], &["was not taken over"]);
+    bed.mistakes(&["cutover"], &["was created by init"]);
+    bed.mistakes(&["handback"], &["was never taken over"]);
 }
 
 #[apply(test)]
 #[before_release]
-fn a_restored_outbox_knows_the_pollers_and_goes_back_to_them() {
-    // On the new server the table has another OID, and the log is shorter.
+fn a_restored_outbox_keeps_its_cutover_state_and_can_be_handed_back() {
+    // On the new server the table has a different OID, and the LSNs are lower.
     let old = Arc::new(Postgres::start(&["autovacuum=off"]));
     old.connect("postgres").batch_execute(LONG_LIFE).unwrap();
     let mut bed = Bed::with(old, servers::shared_kafka(), poller::TABLES, &[]);
-    bed.exempt(EVENTS, "the table says at the end what was committed");
-    bed.exempt(POSITIONS, "there are two logs");
+    bed.exempt(EVENTS, "the test compares the topic with the table at the end");
+    bed.exempt(POSITIONS, "the two servers have unrelated LSNs");
     bed.sql("INSERT INTO sales_order SELECT generate_series(1, 10)");
     pay_all(&mut bed, 1..11);
     bed.does(&["cutover", "--drain"]);
@@ -1088,7 +1096,7 @@ fn a_restored_outbox_knows_the_pollers_and_goes_back_to_them() {
     pay(&mut bed.client, 1);
     bed.sql("ALTER TABLE outbox_event ENABLE ALWAYS TRIGGER \"~outbox_tailer\"");
     worker.refuses("fence");
-    eventually("the refusal is on record", || {
+    eventually("the refusal is recorded", || {
         bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
     });
     bed.does(&["cutover", "--drain"]);
@@ -1097,11 +1105,11 @@ fn a_restored_outbox_knows_the_pollers_and_goes_back_to_them() {
     worker.signal("STOP");
     let mut handback = worker::spawn(&bed.config, &["handback"]);
     let mut said = BufReader::new(handback.stdout.take().unwrap()).lines().map_while(Result::ok);
-    assert!(said.any(|line| line == "new events are held from now on"));
+    assert!(said.any(|line| line.starts_with("new events are now held")));
     pay_all(&mut bed, 1..11);
     assert_eq!(count(&mut bed, "published_at = '9000-01-02 00:00:00+00'"), 10);
     worker.signal("CONT");
-    assert!(said.any(|line| line.starts_with("removed the trigger")));
+    assert!(said.any(|line| line.starts_with("removed the cutover trigger")));
     assert!(handback.wait().unwrap().success());
     worker.stop();
     assert_eq!((count(&mut bed, "published_at IS NULL"), bed.topic.count()), (10, 31));
@@ -1112,7 +1120,7 @@ fn a_restored_outbox_knows_the_pollers_and_goes_back_to_them() {
     pollers.into_iter().for_each(Poller::stop);
 }
 
-/// Takes OIDs, and ends some files of the log.
+/// Consumes OIDs and WAL segments, so that the server's counters are ahead of a new server's.
 const LONG_LIFE: &str = "
     SELECT count(lo_unlink(lo_create(0))) FROM generate_series(1, 1000);
     CREATE TABLE noise (t text);
@@ -1128,7 +1136,7 @@ fn init_brings_an_older_schema_up_to_date() {
     );
     bed.mistakes(&["run"], &["has version 1", "run `outbox-tailer init`"]);
     let ended = bed.does(&["init"]);
-    assert!(ended.stdout.contains("made schema outbox_tailer, version 2"), "{}", ended.stdout);
+    assert!(ended.stdout.contains("created schema outbox_tailer, version 2"), "{}", ended.stdout);
     let mut worker = bed.streaming();
     bed.insert(1, 3);
     bed.arrived();
@@ -1136,16 +1144,16 @@ fn init_brings_an_older_schema_up_to_date() {
 }
 
 #[apply(test)]
-fn what_was_never_published_is_not_handed_back_as_delivered() {
+fn unpublished_events_are_not_handed_back_as_delivered() {
     let (mut bed, mut worker) = taken_over(eager(shop(poller::TABLES)));
-    bed.exempt(&[Rule::SlotBehindPosition], "the slot is advanced by hand");
+    bed.exempt(&[Rule::SlotBehindPosition], "the slot is advanced manually");
     watermark_passed(&mut bed);
     worker.stop();
     bed.released();
-    pay_all(&mut bed, 1..4); // these lie in the gap
+    pay_all(&mut bed, 1..4); // these fall into the gap
     bed.sql(&format!("SELECT pg_replication_slot_advance('{}', pg_current_wal_lsn())", bed.slot));
     bed.does(&["accept-gap"]);
-    bed.mistakes(&["handback"], &["3 events", "never published", "outbox-tailer backfill --not-streamed"]);
+    bed.mistakes(&["handback"], &["3 unpublished events", "outbox-tailer backfill --not-streamed"]);
     let mut worker = bed.streaming();
     bed.does(&["backfill", "--not-streamed"]);
     bed.does(&["handback"]);
@@ -1155,9 +1163,9 @@ fn what_was_never_published_is_not_handed_back_as_delivered() {
 }
 
 #[apply(test)]
-fn after_a_handback_a_poller_that_keeps_the_highest_id_can_be_taken_over_from() {
+fn cutover_after_id_works_after_a_handback() {
     let mut bed = shop(poller::TABLES);
-    bed.exempt(EVENTS, "the position begins after what is published first");
+    bed.exempt(EVENTS, "the position starts after the events that the cutover publishes");
     bed.exempt(POSITIONS, "there are two slots, one after the other");
     bed.does(&["cutover"]);
     let mut worker = bed.streaming();
@@ -1172,18 +1180,18 @@ fn after_a_handback_a_poller_that_keeps_the_highest_id_can_be_taken_over_from() 
 }
 
 #[apply(test)]
-fn events_between_those_that_were_written_past_the_fence_are_recovered_in_order() {
+fn events_interleaved_with_those_that_bypassed_the_trigger_are_recovered_in_order() {
     let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
-    bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");
+    bed.exempt(&[Rule::SlotBehindPosition], "the new slot is created before the new position is stored");
     unstamped(&mut bed, |bed| pay_all(bed, 1..4));
     pay_all(&mut bed, 1..4);
     unstamped(&mut bed, |bed| pay_all(bed, 1..4));
     worker.refuses("fence");
-    eventually("the refusal is on record", || {
+    eventually("the refusal is recorded", || {
         bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
     });
     bed.released();
-    bed.mistakes(&["cutover", "--drain"], &["lie between", "outbox-tailer recover"]);
+    bed.mistakes(&["cutover", "--drain"], &["are interleaved", "outbox-tailer recover"]);
     let recovered = bed.does(&["recover"]);
     assert!(recovered.stdout.contains("published 9 events"), "{}", recovered.stdout);
     worker.streams_again(2);
@@ -1194,7 +1202,7 @@ fn events_between_those_that_were_written_past_the_fence_are_recovered_in_order(
 }
 
 #[apply(test)]
-fn ids_of_a_fixed_length_are_found_again() {
+fn a_drain_marks_rows_with_fixed_length_ids() {
     let tables = poller::TABLES.replace(
         "event_id uuid PRIMARY KEY DEFAULT gen_random_uuid()",
         "event_id char(36) PRIMARY KEY DEFAULT gen_random_uuid()::text",
@@ -1202,13 +1210,13 @@ fn ids_of_a_fixed_length_are_found_again() {
     let mut bed = shop(&tables);
     pay_all(&mut bed, 1..4);
     let ended = bed.does(&["cutover", "--drain"]);
-    assert!(ended.stdout.contains("delivered 3 events in their place"), "{}", ended.stdout);
+    assert!(ended.stdout.contains("delivered 3 events on behalf"), "{}", ended.stdout);
     let (messages, verdict) = bed.arrived();
     assert_eq!((messages.len(), verdict.repeats), (3, 0));
 }
 
 #[apply(test)]
-fn another_schema_and_another_column_leave_nothing_to_guess() {
+fn cutover_works_with_a_custom_schema_and_ownership_column() {
     let tables = "CREATE SCHEMA sales;
                   CREATE TABLE sales.events (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, order_id bigint NOT NULL,
                                              payload jsonb, processed_at timestamptz);
@@ -1222,26 +1230,26 @@ fn another_schema_and_another_column_leave_nothing_to_guess() {
     let check = |more: &[&str]| bed.run(&[&["check", "--for", "cutover"], more].concat()).stdout;
     assert!(check(&[]).contains("no column \"published_at\""), "{}", check(&[]));
     let fits = check(&["--column", "processed_at"]);
-    assert!(!fits.contains("unfenceable") && fits.contains("fix     `outbox-tailer cutover`"), "{fits}");
+    assert!(!fits.contains("unfenceable") && fits.contains("fix     run `outbox-tailer cutover`"), "{fits}");
 
     let mut cutover = worker::spawn(&bed.config, &["cutover", "--column", "processed_at"]);
     let mut output = BufReader::new(cutover.stdout.take().unwrap());
     let mut said = String::new();
-    while !said.contains("1 events are left to the pollers") {
+    while !said.contains("1 event is still to be delivered") {
         assert!(output.read_line(&mut said).unwrap() > 0, "{said}");
     }
-    // The worker may not even look into the schema: it waits for the command.
+    // The worker's role has no access to the schema, so the worker waits for the command to finish.
     let owner = bed.settings.url.clone();
     bed.log_in_as_tailer();
     let mut worker = bed.start();
-    worker.says("pollers finish what is theirs");
+    worker.says("lacks the privilege to read the ownership column");
     bed.sql("UPDATE sales.events SET processed_at = now()");
     output.read_to_string(&mut said).unwrap();
     assert!(cutover.wait().unwrap().success(), "{said}");
     bed.sql("INSERT INTO sales.events (order_id) VALUES (2)");
     assert_eq!(bed.topic.wait_for_count(1)[0].key(), "2");
     worker.stop();
-    // What was named once is on record.
+    // The column name is recorded, so a rerun does not need --column.
     let again = bed.run(&["--database-url", &owner, "cutover"]);
     assert_eq!(again.code, Some(0), "{again:#?}");
 }

@@ -1,10 +1,11 @@
-//! `handover`: the stream ends on one server and goes on on another one, with nothing lost between them.
+//! `handover`: streaming stops on one server and resumes on another without losing events.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::cutover::sessions_started;
 use crate::prune::{partitioned, watermark_passed};
 use crate::recover::{PARTITIONED, forget_messages, stored};
 use crate::refusals::insert_large;
@@ -15,13 +16,14 @@ use crate::support::oracle;
 use crate::support::servers::{self, Postgres};
 use crate::support::worker::{self, Ended, Worker};
 
-/// A worker that streams under load. Its server is stopped and left: no slot of the test's own can be kept.
+/// Starts a worker and streams under load. The server will be replaced, so the test cannot keep an
+/// observer slot on it.
 fn streaming(version: &str, tables: &str) -> (Bed, Worker) {
-    // An analyze behind the seal would be one more commit that the slot has not confirmed.
+    // An auto-analyze after the seal would add a commit that the slot has not confirmed.
     let server = Postgres::start_version(version, &["autovacuum=off"]);
     let mut bed = Bed::with(Arc::new(server), servers::shared_kafka(), tables, &[]);
-    bed.exempt(EVENTS, "the tables say at the end what was committed");
-    bed.exempt(POSITIONS, "there are two logs");
+    bed.exempt(EVENTS, "the test compares the topic with the table at the end");
+    bed.exempt(POSITIONS, "the two servers have unrelated LSNs");
     bed.settings.worker = "idle_interval_ms = 100".to_owned();
     bed.write_config();
     let made = bed.run(&["init"]);
@@ -39,14 +41,15 @@ fn hands_over(bed: &Bed, arguments: &[&str]) -> Ended {
 
 fn seals(bed: &Bed, worker: &mut Worker) {
     let sealed = hands_over(bed, &["--seal"]);
-    assert!(sealed.stdout.contains("everything is delivered"), "{}", sealed.stdout);
+    assert!(sealed.stdout.contains("every event is published"), "{}", sealed.stdout);
     assert!(worker.refuses("sealed").contains("handover --accept"));
     bed.postgres.stop("fast");
 }
 
-/// On the new server, to which producers write already; the worker goes on by itself.
+/// Accepts the handover while the application is already writing to the new server, and checks that
+/// the worker resumes by itself.
 fn goes_on(bed: &mut Bed, worker: &mut Worker, says: &str) {
-    let (before, streams) = (bed.topic.count(), worker.logged("streaming").len() + 1);
+    let (before, streams) = (bed.topic.count(), sessions_started(worker) + 1);
     let load = Load::start_writers(bed, 3..6, Duration::from_millis(2));
     let rows = "SELECT count(*) FROM outbox_event WHERE order_id >= 300";
     eventually("events are written", || (bed.value::<i64>(rows) > 100).then_some(()));
@@ -61,14 +64,14 @@ fn goes_on(bed: &mut Bed, worker: &mut Worker, says: &str) {
     let messages = bed.topic.wait_for(committed.ids());
     let verdict = oracle::check(&committed, &messages);
     assert_eq!(verdict.repeats, 0);
-    // What is known of the rows of partitions is known on.
+    // The partitions are still recorded as fully streamed.
     let traced = "SELECT coalesce(bool_and((leaf->>'traced')::bool), true)
                   FROM outbox_tailer.position, jsonb_each(descriptor->'leaves') AS leaves(name, leaf)";
     assert!(bed.value::<bool>(traced));
     worker.stop();
 }
 
-/// A new server with what `pg_dump` gives of the database.
+/// Starts a new server and restores a `pg_dump` of the database into it.
 pub fn restored(bed: &Bed, options: &str) -> Postgres {
     let new = Postgres::start(&[]);
     let script =
@@ -85,7 +88,7 @@ pub fn restored(bed: &Bed, options: &str) -> Postgres {
 
 #[apply(test)]
 #[before_release]
-fn a_logical_copy_goes_on_once_nothing_is_replicated_to_it() {
+fn a_logical_replica_is_accepted_once_its_subscription_is_disabled() {
     let (mut bed, mut worker) = streaming("18", OUTBOX);
     let new = restored(&bed, "--create --schema-only");
     bed.sql("CREATE PUBLICATION copy FOR ALL TABLES");
@@ -103,21 +106,21 @@ fn a_logical_copy_goes_on_once_nothing_is_replicated_to_it() {
     eventually("the seal is copied", || (copy.query(sealed, &[]).unwrap().len() == 1).then_some(()));
     bed.move_to(Arc::new(new));
     let early = bed.run(&["handover", "--accept"]);
-    assert!(early.code == Some(2) && early.line().contains("subscription copy still"), "{early:#?}");
+    assert!(early.code == Some(2) && early.line().contains("subscription copy is still"), "{early:#?}");
     assert!(bed.run(&["check", "--json"]).stdout.contains("\"subscription\""));
     bed.sql("ALTER SUBSCRIPTION copy DISABLE"); // its server is gone
     let mut worker = bed.start();
     worker.refuses("sealed");
-    goes_on(&mut bed, &mut worker, "made slot ");
+    goes_on(&mut bed, &mut worker, "created replication slot ");
 }
 
 #[apply(test)]
-fn an_upgrade_that_keeps_the_slot_goes_on_with_it() {
+fn an_upgrade_that_keeps_the_slot_resumes_from_it() {
     let (mut bed, mut worker) = streaming("18", PARTITIONED);
     seals(&bed, &mut worker);
     let upgraded = Postgres::upgraded(&bed.postgres, &["autovacuum=off"]);
     bed.move_to(Arc::new(upgraded));
-    goes_on(&mut bed, &mut worker, "brings everything since the seal");
+    goes_on(&mut bed, &mut worker, "holds every event written since the seal");
 }
 
 #[apply(test)]
@@ -127,32 +130,33 @@ fn an_upgrade_from_17_keeps_the_slot_too() {
     seals(&bed, &mut worker);
     let upgraded = Postgres::upgraded(&bed.postgres, &["autovacuum=off"]);
     bed.move_to(Arc::new(upgraded));
-    goes_on(&mut bed, &mut worker, "brings everything since the seal");
+    goes_on(&mut bed, &mut worker, "holds every event written since the seal");
 }
 
 #[apply(test)]
 #[before_release]
-fn an_upgrade_from_15_goes_on_with_a_new_slot() {
+fn an_upgrade_from_15_resumes_with_a_new_slot() {
     let (mut bed, mut worker) = streaming("15", PARTITIONED);
     seals(&bed, &mut worker);
     let upgraded = Postgres::upgraded(&bed.postgres, &[]);
     bed.move_to(Arc::new(upgraded));
-    goes_on(&mut bed, &mut worker, "made slot ");
+    goes_on(&mut bed, &mut worker, "created replication slot ");
 }
 
 #[apply(test)]
 #[before_release]
-fn a_restored_dump_of_15_goes_on_with_a_new_slot() {
+fn a_restored_dump_of_15_resumes_with_a_new_slot() {
     let (mut bed, mut worker) = streaming("15", OUTBOX);
     let sealed = hands_over(&bed, &["--seal"]);
-    assert!(sealed.stdout.contains("sealed slot"), "{}", sealed.stdout);
+    assert!(sealed.stdout.contains("sealed replication slot"), "{}", sealed.stdout);
     worker.refuses("sealed");
     let new = restored(&bed, "--create");
     worker.stop();
     bed.move_to(Arc::new(new));
     let mut worker = bed.start();
     worker.refuses("sealed");
-    // The topic does not tell any more that they are delivered; the seal does, while all of them are there.
+    // The topic no longer proves that these events were published. The seal does, as long as no row
+    // is missing.
     forget_messages(&bed, 1);
     let left: Vec<String> = bed.topic.read().iter().map(|message| message.id()).collect();
     bed.given_up = stored(&mut bed).ids().filter(|id| !left.contains(id)).cloned().collect();
@@ -164,18 +168,18 @@ fn a_restored_dump_of_15_goes_on_with_a_new_slot() {
     bed.sql("INSERT INTO outbox_event SELECT * FROM taken; DROP TABLE taken");
     let dry = hands_over(&bed, &["--accept", "--dry-run"]);
     assert!(dry.stdout.contains("would publish 0 events"), "{}", dry.stdout);
-    goes_on(&mut bed, &mut worker, "made slot ");
+    goes_on(&mut bed, &mut worker, "created replication slot ");
 }
 
 #[apply(test)]
-fn a_seal_is_broken_by_late_events_and_accepted_where_nothing_has_moved() {
+fn late_events_remove_the_seal_and_the_same_server_can_accept_it() {
     let (mut bed, mut worker) = streaming("18", OUTBOX);
     hands_over(&bed, &["--seal"]);
     worker.refuses("sealed");
     bed.insert(900, 5);
     let late = bed.run(&["handover", "--seal"]);
     assert_eq!(late.code, Some(2), "{late:#?}");
-    assert!(late.line().contains("5 events came after"), "{}", late.line());
+    assert!(late.line().contains("5 events were written"), "{}", late.line());
     worker.streams_again(2);
     eventually("they are published", || {
         (bed.topic.read().iter().filter(|message| message.key() == "900").count() == 5).then_some(())
@@ -184,19 +188,19 @@ fn a_seal_is_broken_by_late_events_and_accepted_where_nothing_has_moved() {
     bed.insert(901, 5);
     let status = bed.run(&["status"]);
     assert!(status.stdout.contains("handover --accept"), "{}", status.stdout);
-    // Two at once do not disturb each other.
+    // Two concurrent runs do not interfere.
     let two = [(); 2].map(|()| worker::spawn(&bed.config, &["handover", "--accept"]));
     let two = two.map(|accepting| accepting.wait_with_output().unwrap());
     assert!(two.iter().all(|ended| ended.status.success()), "{two:#?}");
     let mut said = two.map(|ended| String::from_utf8(ended.stdout).unwrap());
     said.sort_unstable();
     assert!(said[0].starts_with("nothing to accept"), "{said:#?}");
-    assert!(said[1].contains("brings everything since the seal"), "{said:#?}");
+    assert!(said[1].contains("holds every event written since the seal"), "{said:#?}");
     worker.streams_again(3);
 
     worker.signal("STOP");
     kill_behind_the_seal(&mut bed, |_| worker.signal("CONT"));
-    // An update makes a delivered row look new.
+    // An UPDATE gives a published row a new xmin.
     bed.sql("UPDATE outbox_event SET payload = '[]' WHERE order_id = 900");
     let mistaken = bed.run(&["recover"]);
     assert!(mistaken.code == Some(3) && mistaken.line().contains("is being sealed"), "{mistaken:#?}");
@@ -210,11 +214,11 @@ fn a_seal_is_broken_by_late_events_and_accepted_where_nothing_has_moved() {
 
 #[apply(test)]
 #[before_release]
-fn a_seal_that_did_not_come_to_its_end_is_refused_on_another_server() {
+fn an_incomplete_seal_is_refused_on_another_server() {
     let (mut bed, mut worker) = streaming("18", OUTBOX);
     worker.stop();
     kill_behind_the_seal(&mut bed, |bed| {
-        // The stream comes just so far as the seal waits for; then there is one more event.
+        // The position reaches exactly the LSN that the seal waits for, and one more event follows.
         let mut other = bed.connect();
         let delivered: String =
             other.query_one("SELECT pg_current_wal_insert_lsn()::text", &[]).unwrap().get(0);
@@ -228,14 +232,14 @@ fn a_seal_that_did_not_come_to_its_end_is_refused_on_another_server() {
     bed.move_to(new.clone());
     bed.mistakes(
         &["handover", "--accept"],
-        &["is not complete", "`outbox-tailer handover --seal` on the old server"],
+        &["is incomplete", "`outbox-tailer handover --seal`"],
     );
     let recovered = bed.run(&["recover", "--accept-identity"]);
-    assert!(recovered.stdout.contains("published 1 events"), "{recovered:#?}");
+    assert!(recovered.stdout.contains("published 1 event "), "{recovered:#?}");
     let mut worker = bed.streaming();
 
     bed.move_to(old);
-    bed.mistakes(&["handover", "--accept"], &["goes on already, on the server with system identifier"]);
+    bed.mistakes(&["handover", "--accept"], &["already handed over to the server with system identifier"]);
     bed.move_to(new);
     bed.insert(900, 5);
     let committed = stored(&mut bed);
@@ -244,9 +248,9 @@ fn a_seal_that_did_not_come_to_its_end_is_refused_on_another_server() {
     worker.stop();
 }
 
-/// Elsewhere nobody can tell that a partition was attached with rows in it.
+/// The new server's catalogs cannot show that a partition already had rows when it was attached.
 #[apply(test)]
-fn what_was_never_streamed_is_on_record_when_the_stream_is_sealed() {
+fn sealing_records_the_rows_that_were_never_streamed() {
     let mut bed = partitioned();
     bed.exempt(POSITIONS, "a seal confirms its own last commit");
     bed.init();
@@ -265,26 +269,28 @@ fn what_was_never_streamed_is_on_record_when_the_stream_is_sealed() {
     worker.stop();
 }
 
-/// Ends `handover --seal` before its last step. `deliver` is to bring the stream to where it waits for it.
+/// Kills `handover --seal` before its last step. `deliver` must advance the position to the LSN
+/// that the command waits for.
 fn kill_behind_the_seal(bed: &mut Bed, deliver: impl FnOnce(&Bed)) {
     let mut sealing = worker::spawn(&bed.config, &["handover", "--seal"]);
     let mut notes = BufReader::new(sealing.stderr.take().unwrap()).lines().map_while(Result::ok);
-    assert!(notes.any(|note| note.contains("waiting for the stream")));
+    assert!(notes.any(|note| note.contains("waiting for the worker to publish")));
     bed.sql("BEGIN; LOCK TABLE outbox_event IN ROW EXCLUSIVE MODE");
     deliver(bed);
-    assert!(notes.any(|note| note.contains("waiting for the outbox table")));
+    assert!(notes.any(|note| note.contains("waiting for a lock on the outbox table")));
     sealing.kill().unwrap();
     sealing.wait().unwrap();
     bed.sql("ROLLBACK");
 }
 
-/// It lies in the database, and so it moves along.
+/// Checks that parked events, which are stored in the database, move to the new server and are
+/// delivered there.
 fn delivers_what_was_parked(moved: impl FnOnce(&Bed) -> Postgres) {
     let server = Arc::new(Postgres::start(&["autovacuum=off"]));
     let limit = [("max.message.bytes", "100000")];
     let mut bed = Bed::with(server, servers::shared_kafka(), OUTBOX, &limit);
-    bed.exempt(EVENTS, "the tables say at the end what was committed");
-    bed.exempt(POSITIONS, "there are two logs");
+    bed.exempt(EVENTS, "the test compares the topic with the table at the end");
+    bed.exempt(POSITIONS, "the two servers have unrelated LSNs");
     sets_aside(&mut bed, "park_key");
     assert_eq!(bed.run(&["init"]).code, Some(0));
     let mut worker = bed.streaming();
@@ -295,7 +301,7 @@ fn delivers_what_was_parked(moved: impl FnOnce(&Bed) -> Postgres) {
         (bed.run(&["parked", "--json"]).stdout.lines().count() == 4).then_some(())
     });
     let sealed = hands_over(&bed, &["--seal"]);
-    assert!(sealed.stdout.contains("everything is delivered"), "{}", sealed.stdout);
+    assert!(sealed.stdout.contains("every event is published"), "{}", sealed.stdout);
     worker.refuses("sealed");
     worker.stop();
     let new = moved(&bed);
@@ -304,10 +310,10 @@ fn delivers_what_was_parked(moved: impl FnOnce(&Bed) -> Postgres) {
     let mut worker = bed.streaming();
     let listed = bed.run(&["parked", "--json"]).stdout;
     assert!(listed.lines().count() == 4 && listed.contains(&id), "{listed}");
-    bed.insert(2, 1); // behind them
+    bed.insert(2, 1); // parked behind the others
     bed.topic.set("max.message.bytes", "1000000");
     eventually("they are delivered", || {
-        bed.run(&["parked", "--retry"]).stdout.contains("nothing is set aside").then_some(())
+        bed.run(&["parked", "--retry"]).stdout.contains("no events are parked").then_some(())
     });
     let committed = stored(&mut bed);
     let messages = bed.topic.wait_for(committed.ids());
@@ -317,7 +323,7 @@ fn delivers_what_was_parked(moved: impl FnOnce(&Bed) -> Postgres) {
 
 #[apply(test)]
 #[before_release]
-fn what_is_parked_moves_with_an_upgrade() {
+fn parked_events_survive_an_upgrade() {
     delivers_what_was_parked(|bed| {
         bed.postgres.stop("fast");
         Postgres::upgraded(&bed.postgres, &["autovacuum=off"])
@@ -326,7 +332,7 @@ fn what_is_parked_moves_with_an_upgrade() {
 
 #[apply(test)]
 #[before_release]
-fn what_is_parked_moves_with_a_dump() {
+fn parked_events_survive_a_dump() {
     delivers_what_was_parked(|bed| {
         let new = restored(bed, "--create");
         bed.postgres.stop("fast");

@@ -1,4 +1,4 @@
-//! `prune` deletes what is in Kafka for certain, and nothing else.
+//! `prune` deletes only rows whose events are proven to be in Kafka.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +11,8 @@ use crate::support::servers::{self, Postgres};
 use crate::support::worker::{Ended, Worker};
 use crate::support::{eventually, within};
 
-/// Takes a watermark with each write of the position, and follows foreign WAL at once.
+/// Worker settings that record a watermark with every position update, and follow unrelated WAL
+/// immediately.
 pub const EAGER: &str = "watermark_interval_ms = 0\nidle_interval_ms = 20";
 
 pub fn eager(mut bed: Bed) -> Bed {
@@ -20,7 +21,7 @@ pub fn eager(mut bed: Bed) -> Bed {
     bed
 }
 
-/// For most of these tests.
+/// Returns an environment with [`EAGER`] settings, on a server without long-running transactions.
 pub fn calm() -> Bed {
     eager(Bed::on(servers::calm_postgres(), servers::shared_kafka()))
 }
@@ -31,7 +32,7 @@ pub fn watermark_passed(bed: &mut Bed) {
     watermark_after(bed, &format!("pg_snapshot_xmin(w.snapshot)::text::bigint >= {next}"));
 }
 
-/// Waits until the slot has confirmed a watermark for which this holds.
+/// Waits until the slot has confirmed a watermark `w` that matches an SQL condition.
 fn watermark_after(bed: &mut Bed, condition: &str) {
     let passed = format!(
         "SELECT EXISTS (SELECT FROM outbox_tailer.watermark w JOIN pg_replication_slots s ON s.slot_name = w.slot
@@ -39,7 +40,7 @@ fn watermark_after(bed: &mut Bed, condition: &str) {
         bed.slot
     );
     eventually("a watermark is passed", || {
-        // Foreign WAL, which the position follows.
+        // Write unrelated WAL, so that the position advances.
         bed.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))");
         bed.value::<bool>(&passed).then_some(())
     });
@@ -62,14 +63,14 @@ pub fn stored(bed: &mut Bed) -> BTreeSet<String> {
     rows.iter().map(|row| row.get(0)).collect()
 }
 
-/// The events of a key.
+/// Returns the ids of a key's rows.
 fn of_key(bed: &mut Bed, key: i64) -> BTreeSet<String> {
     let rows =
         bed.client.query("SELECT event_id::text FROM outbox_event WHERE order_id = $1", &[&key]).unwrap();
     rows.iter().map(|row| row.get(0)).collect()
 }
 
-/// A worker that streams, and has delivered so many events of key 1 behind a watermark.
+/// Starts a worker, publishes `events` events of key 1, and waits for a watermark after them.
 fn delivered(bed: &mut Bed, events: i64) -> Worker {
     bed.init();
     let worker = bed.streaming();
@@ -80,7 +81,7 @@ fn delivered(bed: &mut Bed, events: i64) -> Worker {
 }
 
 #[apply(test)]
-fn delivered_events_go_and_others_stay() {
+fn delivered_events_are_deleted_and_others_are_kept() {
     let mut bed = calm();
     let mut worker = delivered(&mut bed, 1000);
     worker.stop();
@@ -88,7 +89,7 @@ fn delivered_events_go_and_others_stay() {
     let undelivered = of_key(&mut bed, 2);
 
     let some = prune(&bed, &["--max-rows", "300", "--batch-rows", "70"]);
-    assert!(some.stdout.starts_with("deleted 300 events delivered and older than "), "{}", some.stdout);
+    assert!(some.stdout.starts_with("deleted 300 delivered events committed before "), "{}", some.stdout);
     assert_eq!(stored(&mut bed).len(), 710);
     let rest = prune(&bed, &["--json"]);
     let report: serde_json::Value = serde_json::from_str(&rest.stdout).unwrap();
@@ -105,7 +106,7 @@ fn delivered_events_go_and_others_stay() {
         .map(|row| row.get(0))
         .collect();
     assert_eq!(audited, [300, 700]);
-    assert!(prune(&bed, &[]).stdout.starts_with("deleted 0 events"));
+    assert!(prune(&bed, &[]).stdout.starts_with("deleted 0 delivered events"));
 
     let mut worker = bed.streaming();
     bed.arrived();
@@ -129,19 +130,20 @@ fn the_retention_counts_from_the_watermark_and_a_wrong_clock_deletes_nothing() {
         assert_eq!(stored(bed).len(), 5);
     };
     keeps(&mut bed, "1h");
-    // While the clock was a day behind: what a young watermark comes before is young, too.
+    // The clock was a day behind for the last watermark. It follows a recent one, so it counts as
+    // recent too.
     bed.sql(
         "UPDATE outbox_tailer.watermark SET taken_at = taken_at - interval '1 day'
          WHERE lsn = (SELECT max(lsn) FROM outbox_tailer.watermark)",
     );
     keeps(&mut bed, "1h");
-    // While it was a year ahead: as if it had not been taken.
+    // Watermarks recorded while the clock was a year ahead are ignored.
     bed.sql("UPDATE outbox_tailer.watermark SET taken_at = now() + interval '1 year'");
     keeps(&mut bed, "0s");
     bed.sql("UPDATE outbox_tailer.watermark SET taken_at = now() - interval '2 hours'");
     keeps(&mut bed, "3h");
     let ended = bed.run(&["prune", "--retention", "1h"]);
-    assert!(ended.stdout.starts_with("deleted 5 events"), "{ended:#?}");
+    assert!(ended.stdout.starts_with("deleted 5 delivered events"), "{ended:#?}");
     let mistake = bed.run(&["prune", "--retention", "1 hour"]);
     assert_eq!(mistake.code, Some(2), "{}", mistake.stderr);
 }
@@ -154,12 +156,12 @@ fn a_dry_run_counts_and_deletes_nothing() {
     bed.insert(2, 10);
     let before = (bed.inventory(), stored(&mut bed));
     let dry = prune(&bed, &["--dry-run"]);
-    assert!(dry.stdout.starts_with("would delete 100 events"), "{}", dry.stdout);
+    assert!(dry.stdout.starts_with("would delete 100 delivered events"), "{}", dry.stdout);
     assert_eq!((bed.inventory(), stored(&mut bed)), before);
 }
 
 #[apply(test)]
-fn rows_that_were_never_streamed_stay_whatever_is_done_to_them() {
+fn rows_that_were_never_streamed_are_kept_after_updates_and_rewrites() {
     let mut bed = calm();
     bed.insert(7, 20);
     let before_the_slot = of_key(&mut bed, 7);
@@ -167,7 +169,7 @@ fn rows_that_were_never_streamed_stay_whatever_is_done_to_them() {
     let mut worker = bed.streaming();
     bed.insert(1, 20);
     bed.arrived();
-    // New xmins for old rows.
+    // Give the old rows new xmins.
     bed.sql("UPDATE outbox_event SET event_type = 'Corrected' WHERE revision % 2 = 0");
     bed.sql("ALTER TABLE outbox_event ADD COLUMN noise double precision DEFAULT random()");
     bed.sql("VACUUM FULL outbox_event");
@@ -179,7 +181,7 @@ fn rows_that_were_never_streamed_stay_whatever_is_done_to_them() {
 }
 
 #[apply(test)]
-fn a_skipped_event_stays() {
+fn a_skipped_event_is_kept() {
     let table = OUTBOX.replace("order_id bigint NOT NULL", "order_id bigint");
     let mut bed = eager(Bed::with(servers::calm_postgres(), servers::shared_kafka(), &table, &[]));
     let mut worker = delivered(&mut bed, 5);
@@ -187,7 +189,7 @@ fn a_skipped_event_stays() {
         "INSERT INTO outbox_event (revision, event_type, payload) VALUES (1, 'OrderPaid', '{}') RETURNING event_id::text",
     );
     worker.refuses("poison");
-    // What comes before the refused event is delivered all the same.
+    // Events before the unpublishable one are still published and pruned.
     prune(&bed, &[]);
     assert_eq!(stored(&mut bed), BTreeSet::from([id.clone()]));
     eventually("the refusal is recorded", || (bed.run(&["skip", &id]).code == Some(0)).then_some(()));
@@ -200,9 +202,10 @@ fn a_skipped_event_stays() {
     worker.stop();
 }
 
-/// A snapshot lists no subtransactions: `pg_visible_in_snapshot` says that it had ended.
+/// A snapshot lists no subtransactions, so `pg_visible_in_snapshot` reports an open one as
+/// finished.
 #[apply(test)]
-fn a_subtransaction_that_was_open_at_the_watermark_is_not_taken_for_ended() {
+fn a_subtransaction_that_was_open_at_the_watermark_is_not_treated_as_finished() {
     let mut bed = calm();
     let mut worker = delivered(&mut bed, 5);
     let insert =
@@ -217,7 +220,7 @@ fn a_subtransaction_that_was_open_at_the_watermark_is_not_taken_for_ended() {
     worker.stop();
     open.batch_execute("COMMIT").unwrap(); // not published
     let naive = format!("SELECT bool_or({ended}) FROM outbox_tailer.watermark w");
-    assert!(bed.value::<bool>(&naive), "the trap is not there");
+    assert!(bed.value::<bool>(&naive), "the test did not reproduce the misleading snapshot");
     prune(&bed, &[]);
     assert_eq!(stored(&mut bed), of_key(&mut bed, 5));
     assert_eq!(stored(&mut bed).len(), 1);
@@ -239,17 +242,17 @@ fn a_changed_type_of_the_id_column_is_refused() {
         "ALTER TABLE outbox_event ALTER event_id DROP DEFAULT, ALTER event_id TYPE uuid USING event_id::uuid",
     );
     watermark_passed(&mut bed);
-    refused(&bed, "is of type uuid now");
+    refused(&bed, "now has type uuid");
     assert_eq!(stored(&mut bed).len(), 6);
     worker.stop();
-    bed.exempt(&[Rule::Topic, Rule::PositionBehindTopic], "the ids are written in another way now");
+    bed.exempt(&[Rule::Topic, Rule::PositionBehindTopic], "the ids have a different text format now");
 }
 
 #[apply(test)]
-fn what_another_slot_has_not_delivered_stays() {
+fn rows_that_another_slot_has_not_delivered_are_kept() {
     let mut bed = calm();
     let mut worker = delivered(&mut bed, 5);
-    // Another worker's, with the same table.
+    // Set up a second slot for the same table.
     let mut arguments = vec!["init", "--from-now", "--slot"];
     let other = format!("{}_other", bed.slot);
     arguments.push(&other);
@@ -260,7 +263,8 @@ fn what_another_slot_has_not_delivered_stays() {
     watermark_passed(&mut bed);
     let second = of_key(&mut bed, 2);
     let first = of_key(&mut bed, 1);
-    // The first five are on record for the other slot, and it has not confirmed the rest.
+    // For the other slot, the first five rows are listed in not_streamed and the rest are
+    // unconfirmed.
     prune(&bed, &[]);
     assert_eq!(stored(&mut bed), &first | &second);
     let dropped = bed.run(&["drop", "--slot", &other, "--give-up-undelivered", &other]);
@@ -271,10 +275,10 @@ fn what_another_slot_has_not_delivered_stays() {
 }
 
 #[apply(test)]
-fn it_refuses_where_it_is_in_doubt_what_was_delivered() {
+fn prune_refuses_when_delivery_is_uncertain() {
     let mut bed = calm();
-    bed.exempt(EVENTS, "the test takes slot and publication away");
-    bed.exempt(POSITIONS, "and moves them");
+    bed.exempt(EVENTS, "the test drops the slot and alters the publication");
+    bed.exempt(POSITIONS, "the test advances the slot");
     let not_set_up = bed.run(&["prune"]);
     assert_eq!(not_set_up.code, Some(2), "{}", not_set_up.stderr);
     let mut worker = delivered(&mut bed, 5);
@@ -290,9 +294,9 @@ fn it_refuses_where_it_is_in_doubt_what_was_delivered() {
 
     bed.insert(2, 5);
     bed.sql(&format!("SELECT pg_replication_slot_advance('{slot}', pg_current_wal_lsn())"));
-    refused(&bed, "somebody advanced the slot");
+    refused(&bed, "was advanced");
     bed.sql(&format!("SELECT pg_drop_replication_slot('{slot}')"));
-    refused(&bed, "is gone");
+    refused(&bed, "does not exist");
     assert_eq!(stored(&mut bed).len(), 10);
 }
 
@@ -322,17 +326,17 @@ fn a_partition_that_was_attached_with_rows_is_left_alone() {
     bed.sql("CREATE TABLE old (LIKE outbox_event INCLUDING ALL)");
     bed.sql("INSERT INTO old (order_id, revision, event_type, payload, at) VALUES (8, 1, 'Never', '{}', '2019-06-01')");
     bed.sql("ALTER TABLE outbox_event ATTACH PARTITION old FOR VALUES FROM ('2019-01-01') TO ('2020-01-01')");
-    // One that is empty when it is seen is known from then on.
+    // A partition that is empty when the worker first sees it can be pruned.
     bed.sql("CREATE TABLE early PARTITION OF outbox_event FOR VALUES FROM ('2018-01-01') TO ('2019-01-01')");
     watermark_passed(&mut bed);
     worker.says("new partitions");
-    insert_past(&mut bed, 0, "2019-07-01"); // streamed, and nobody can tell that from the others
+    insert_past(&mut bed, 0, "2019-07-01"); // streamed, but indistinguishable from the attached row
     insert_past(&mut bed, 5, "2018-07-01");
     bed.arrived();
     watermark_passed(&mut bed);
     let ended = prune(&bed, &[]);
     assert!(
-        ended.stdout.contains("left public.old: it held rows when it was first seen"),
+        ended.stdout.contains("public.old: cannot determine which rows were delivered"),
         "{}",
         ended.stdout
     );
@@ -342,33 +346,33 @@ fn a_partition_that_was_attached_with_rows_is_left_alone() {
 }
 
 #[apply(test)]
-fn a_partition_whose_time_is_over_goes_as_a_whole() {
+fn an_expired_partition_is_dropped() {
     let mut bed = partitioned();
     let mut worker = delivered(&mut bed, 5);
     insert_past(&mut bed, 0, "2020-06-01");
     bed.arrived();
     watermark_passed(&mut bed);
     worker.stop();
-    // Not while one row of it is not delivered.
+    // The partition is kept while any of its rows is undelivered.
     insert_past(&mut bed, 5, "2020-06-01");
     let there = "SELECT to_regclass('past') IS NOT NULL";
     let ended = prune(&bed, &[]);
-    assert!(ended.stdout.starts_with("deleted 10 events") && bed.value::<bool>(there), "{}", ended.stdout);
+    assert!(ended.stdout.starts_with("deleted 10 delivered events") && bed.value::<bool>(there), "{}", ended.stdout);
     assert_eq!(bed.value::<i64>("SELECT count(*) FROM past"), 5);
     let mut worker = bed.streaming();
     bed.arrived();
     watermark_passed(&mut bed);
     let dry = prune(&bed, &["--dry-run"]);
-    assert!(dry.stdout.contains("would be dropped as a whole: public.past"), "{}", dry.stdout);
-    // A reader holds it.
+    assert!(dry.stdout.contains("would drop 1 partition: public.past"), "{}", dry.stdout);
+    // A reader's lock prevents the drop.
     let mut reader = bed.connect();
     reader.batch_execute("BEGIN; SELECT FROM past").unwrap();
     let busy = prune(&bed, &[]);
-    assert!(busy.stdout.contains("left public.past: it is in use"), "{}", busy.stdout);
+    assert!(busy.stdout.contains("public.past: the partition is locked"), "{}", busy.stdout);
     assert!(bed.value::<bool>(there));
     reader.batch_execute("ROLLBACK").unwrap();
     let ended = prune(&bed, &[]);
-    assert!(ended.stdout.contains("dropped as a whole: public.past\n"), "{}", ended.stdout);
+    assert!(ended.stdout.contains("dropped 1 partition: public.past\n"), "{}", ended.stdout);
     assert!(!bed.value::<bool>(there));
     assert!(bed.value::<bool>("SELECT to_regclass('present') IS NOT NULL"), "writers need it");
     bed.insert(1, 5);
@@ -376,10 +380,10 @@ fn a_partition_whose_time_is_over_goes_as_a_whole() {
     worker.stop();
 }
 
-/// A row has 32 bits for the number of its transaction. The server is taken to where they begin anew.
+/// A row's xmin has only 32 bits, so this test moves the server to a transaction id wraparound.
 #[apply(test)]
 #[before_release]
-fn numbers_of_transactions_that_begin_anew_are_told_from_old_ones() {
+fn transaction_ids_after_a_wraparound_are_not_treated_as_old() {
     let server = Arc::new(Postgres::start(&[]));
     for next in [60_000, 120_000, 131_071] {
         server.skip_transactions(next * 32_768);
@@ -400,7 +404,7 @@ fn numbers_of_transactions_that_begin_anew_are_told_from_old_ones() {
     bed.insert(3, 3); // not published
     let newest = "SELECT max(xmin::text::bigint) FROM outbox_event WHERE order_id = 3";
     let oldest = "SELECT min(xmin::text::bigint) FROM outbox_event WHERE order_id = 1";
-    assert!(bed.value::<i64>(newest) < bed.value::<i64>(oldest), "the trap is not there");
+    assert!(bed.value::<i64>(newest) < bed.value::<i64>(oldest), "the transaction ids did not wrap around");
     bed.sql("VACUUM FREEZE outbox_event");
     prune(&bed, &[]);
     assert_eq!(stored(&mut bed), of_key(&mut bed, 3));
@@ -408,17 +412,17 @@ fn numbers_of_transactions_that_begin_anew_are_told_from_old_ones() {
 }
 
 #[apply(test)]
-fn locked_rows_are_left_for_the_next_time() {
+fn locked_rows_are_left_for_the_next_pass() {
     let mut bed = calm();
     let mut worker = delivered(&mut bed, 5);
     let mut reader = bed.connect();
     reader.batch_execute("BEGIN; SELECT FROM outbox_event WHERE revision = 3 FOR UPDATE").unwrap();
     let began = Instant::now();
     let ended = prune(&bed, &[]);
-    assert!(ended.stdout.contains("some rows were locked by others"), "{}", ended.stdout);
+    assert!(ended.stdout.contains("some rows were locked by other sessions"), "{}", ended.stdout);
     in_time(began.elapsed(), Duration::from_secs(100));
     worker.stop(); // no newer watermark
-    // A row that is changed under its hands is judged as it is then.
+    // A row that is updated while prune waits for it is checked again.
     let mut writer = bed.connect();
     writer.batch_execute("BEGIN; UPDATE outbox_event SET event_type = 'x' WHERE revision = 4").unwrap();
     reader.batch_execute("ROLLBACK").unwrap();
@@ -433,14 +437,14 @@ fn locked_rows_are_left_for_the_next_time() {
     writer.batch_execute("COMMIT").unwrap();
     let ended = pruning.join().unwrap();
     assert_eq!(ended.code, Some(0));
-    if ended.stdout.contains("some rows were locked by others") {
-        prune(&bed, &[]); // it waits for two seconds only
+    if ended.stdout.contains("some rows were locked by other sessions") {
+        prune(&bed, &[]); // the lock timeout is only two seconds
     }
     assert_eq!(bed.value::<String>("SELECT string_agg(event_type, ' ') FROM outbox_event"), "x");
 }
 
 #[apply(test)]
-fn it_prunes_by_itself_while_the_worker_runs() {
+fn the_worker_prunes_in_the_background() {
     let mut bed = calm();
     bed.settings.worker.push_str("\n[prune]\nretention = '0s'");
     bed.write_config();
@@ -448,18 +452,18 @@ fn it_prunes_by_itself_while_the_worker_runs() {
     let mut worker = bed.streaming();
     for round in 1..=3 {
         bed.insert(round, 50);
-        eventually("everything delivered goes", || {
+        eventually("every delivered row is deleted", || {
             bed.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))");
             stored(&mut bed).is_empty().then_some(())
         });
     }
     bed.arrived();
-    worker.says("pruned");
+    worker.says("pruned delivered events");
     assert_eq!(bed.value::<i64>("SELECT count(*) FROM outbox_tailer.audit WHERE action = 'prune'"), 0);
     worker.stop();
 }
 
-/// Those of the README: for the worker, and for pruning.
+/// Uses the documented privileges for the worker and for pruning.
 #[apply(test)]
 fn the_least_privileges_are_enough() {
     let mut bed = calm();
@@ -506,7 +510,7 @@ fn a_large_outbox_is_pruned_in_little_memory_and_leaves_writers_alone() {
         peak >> 10,
         began.elapsed()
     );
-    assert!(said.starts_with(&format!("deleted {rows} events")), "{said}");
+    assert!(said.starts_with(&format!("deleted {rows} delivered events")), "{said}");
     assert!(peak < 64 << 20, "prune took {peak} bytes");
 }
 

@@ -1,7 +1,8 @@
-//! Random histories of an outbox, in which `prune` comes at any time: a row may go only if its event is in
-//! the topic, and in the end nothing stays without a reason.
+//! Random outbox histories in which `prune` runs at arbitrary times. A row may be deleted only if
+//! its event is in the topic, and at the end every remaining row must have a recorded reason.
 //!
-//! `OUTBOX_SEED` repeats the choices of a run, `OUTBOX_PRUNE_HISTORIES` makes more than two of them.
+//! `OUTBOX_SEED` reproduces a run, and `OUTBOX_PRUNE_HISTORIES` sets the number of histories
+//! (default 2).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,11 +22,11 @@ const STEPS: usize = 80;
 const COLUMNS: &str =
     "event_id uuid NOT NULL, order_id bigint, revision bigint NOT NULL, event_type text NOT NULL,
     payload jsonb NOT NULL DEFAULT '{}', part int NOT NULL, PRIMARY KEY (event_id, part)";
-/// Partitions that are there from the beginning.
+/// The number of partitions at the start of a history.
 const PARTS: u64 = 3;
 
 #[apply(test)]
-fn a_row_goes_only_if_its_event_is_in_the_topic() {
+fn a_row_is_deleted_only_if_its_event_is_in_the_topic() {
     let histories = number("OUTBOX_PRUNE_HISTORIES", 2);
     let server = Arc::new(Postgres::start(&["autovacuum=off"]));
     let first = number("OUTBOX_SEED", fastrand::u64(..));
@@ -54,15 +55,15 @@ struct History {
     is_partitioned: bool,
     worker: Option<Worker>,
     open: Vec<Open>,
-    /// Inserted so far.
+    /// The number of events inserted so far.
     events: u64,
-    /// Committed, and not seen to be gone.
+    /// The ids of committed rows that have not been seen to be deleted.
     present: BTreeSet<String>,
-    /// Partitions, and whether they are attached.
+    /// Each partition's number, and whether it is attached.
     parts: Vec<(u64, bool)>,
-    /// Rows that were seen to go before the end.
+    /// The number of rows seen to be deleted so far.
     pruned: usize,
-    /// Prunes that came to their end, and others.
+    /// The numbers of successful and unsuccessful prune runs.
     prunes: (u32, u32),
     told: Vec<String>,
 }
@@ -82,9 +83,9 @@ impl History {
         }
         let mut bed = Bed::with(server, servers::shared_kafka(), &table, &[]);
         bed.exempt(EVENTS, "gaps are accepted, and events skipped");
-        bed.exempt(POSITIONS, "the slot is moved by hand");
+        bed.exempt(POSITIONS, "the slot is moved manually");
         bed.settings.worker = EAGER.to_owned();
-        bed.settings.witness = "kind = 'none'".to_owned(); // a start takes half the time
+        bed.settings.witness = "kind = 'none'".to_owned(); // halves the worker's startup time
         bed.write_config();
         let mut history = History {
             bed,
@@ -153,7 +154,8 @@ impl History {
         (id, sql)
     }
 
-    /// Runs a statement that may meet a lock, or a partition that is not there; gives whether it was done.
+    /// Runs a statement that may hit a lock timeout or a missing partition. Returns whether it
+    /// succeeded.
     fn attempt(&mut self, sql: &str) -> bool {
         let done = self.bed.client.batch_execute(sql);
         let outcome = done.as_ref().err().and_then(|e| e.as_db_error()).map(|e| e.message().to_owned());
@@ -162,7 +164,7 @@ impl History {
         done.is_ok()
     }
 
-    /// Beside others that may hold a lock for a moment.
+    /// Retries a statement until it succeeds, because other sessions may briefly hold a lock.
     fn succeed(&mut self, sql: &str) {
         self.tell(sql.to_owned());
         eventually(sql, || self.bed.client.batch_execute(sql).ok());
@@ -207,7 +209,7 @@ impl History {
         let open = &mut self.open[at];
         let depth = open.frames.len();
         let sql = match choice {
-            // The row has the number of a subtransaction.
+            // The row's xmin is a subtransaction id.
             0 | 1 => format!("SAVEPOINT s{depth}; {insert}"),
             2 => insert,
             _ if depth > 1 => format!("ROLLBACK TO s{}", depth - 1),
@@ -238,7 +240,7 @@ impl History {
         self.tell(format!("transaction {at}: {sql}"));
     }
 
-    /// Old rows get new numbers of transactions, and other places.
+    /// Gives existing rows new xmins and ctids.
     fn change_rows(&mut self) {
         let part = self.attached();
         let sql = match self.random.u32(0..8) {
@@ -252,7 +254,7 @@ impl History {
         self.attempt(&sql);
     }
 
-    /// The position follows, and so it passes watermarks.
+    /// Writes unrelated WAL, so that the position advances past watermarks.
     fn noise(&mut self) {
         self.attempt("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))");
     }
@@ -292,7 +294,7 @@ impl History {
         }
     }
 
-    /// Rows that no stream carries.
+    /// Inserts a row into a detached partition, which is never streamed.
     fn insert_detached(&mut self, part: u64) {
         let (id, sql) = self.insert_into(&format!("e{part}"), part, "8");
         if self.attempt(&sql) {
@@ -300,23 +302,23 @@ impl History {
         }
     }
 
-    /// Starts one if there is none, decides what it asks for, and gives it a moment.
+    /// Starts a worker if none is running, resolves its refusal, and lets it run briefly.
     fn let_the_worker_run(&mut self) {
         if self.worker.is_none() {
             let mut worker = self.bed.start();
-            worker.says("outbox-tailer starts"); // from then on it can be asked to stop
+            worker.says("outbox-tailer is starting"); // it handles stop signals from then on
             self.worker = Some(worker);
             self.tell("the worker starts");
         }
         self.decide();
-        // What was left out may be published after all, and is like any other event then.
+        // Rows in not_streamed can be published later, and are then prunable like any other.
         if self.random.u32(0..6) == 0 {
             let ended = self.bed.run(&["backfill", "--not-streamed", "--wait", "1"]);
             self.tell(format!("backfill: {:?} {}{}", ended.code, ended.stdout, ended.stderr));
         }
         for _ in 0..self.random.u32(0..10) {
             self.noise();
-            std::thread::sleep(Duration::from_millis(50)); // how far it gets is what is random
+            std::thread::sleep(Duration::from_millis(50)); // randomizes the worker's progress
         }
     }
 
@@ -355,7 +357,7 @@ impl History {
         }
     }
 
-    /// Does what the worker's refusal asks for; gives whether there was something to decide.
+    /// Runs the command that clears the worker's refusal. Returns whether there was a refusal.
     fn decide(&mut self) -> bool {
         let refusal = "SELECT coalesce(refusal->>'kind', ''), coalesce(refusal->'detail'->>'event_id', '') FROM outbox_tailer.position";
         let row = self.bed.client.query_one(refusal, &[]).unwrap();
@@ -367,13 +369,14 @@ impl History {
         };
         let ended = self.bed.run(&arguments);
         self.tell(format!("{kind}: {arguments:?}: {:?} {}{}", ended.code, ended.stdout, ended.stderr));
-        // An open writer is in the way; the worker has gone on by itself.
+        // Exit code 4: an open writer blocks the command. Exit code 2: the worker has already
+        // resumed.
         assert!([Some(0), Some(2), Some(4)].contains(&ended.code), "{ended:#?}");
         true
     }
 
     fn prune(&mut self) {
-        // What is committed now is not published.
+        // Stop the worker, so that the following commits are not published.
         if self.random.u32(0..3) > 0 {
             self.end_the_worker();
             for _ in 0..self.random.u32(0..3) {
@@ -407,7 +410,8 @@ impl History {
             text(&output.stdout),
             text(&output.stderr)
         ));
-        // Killed; done; not set up as the configuration says; in doubt; something was locked for too long.
+        // The run was killed, succeeded, refused because delivery is uncertain, or timed out on a
+        // lock.
         assert!([None, Some(0), Some(3), Some(4)].contains(&output.status.code()), "{:#?}", self.last());
         if output.status.success() {
             self.prunes.0 += 1;
@@ -417,7 +421,7 @@ impl History {
         self.look();
     }
 
-    /// What is gone since the last look is in the topic.
+    /// Asserts that every row deleted since the last check is in the topic.
     fn look(&mut self) {
         let now = self.stored();
         let gone: BTreeSet<String> = self.present.difference(&now).cloned().collect();
@@ -450,7 +454,8 @@ impl History {
         self.bed.topic.read().iter().map(|message| message.id()).collect()
     }
 
-    /// All comes to rest: what is not in the topic is known to be so, and nothing else is left.
+    /// Lets the system settle, then asserts that every unpublished row is recorded as such and
+    /// every other row is pruned.
     fn end(mut self) {
         while !self.open.is_empty() {
             self.end_a_transaction();
@@ -468,16 +473,17 @@ impl History {
         }
         let pruned = self.pruned;
         self.let_the_worker_run();
-        eventually("the worker streams and nothing is to be decided", || {
+        eventually("the worker streams and has no refusal", || {
             let worker = self.worker.as_ref().unwrap();
-            let state = |text: &str| {
-                worker.log().iter().rposition(|l| l["message"].as_str().is_some_and(|m| m.contains(text)))
+            let last_line = |matches: fn(&str) -> bool| {
+                worker.log().iter().rposition(|l| l["message"].as_str().is_some_and(matches))
             };
-            let (streams, refuses) = (state("streaming"), state("refused: "));
+            let streams = last_line(|m| m == "streaming" || m.starts_with("streaming: "));
+            let refuses = last_line(|m| m.contains("refused: "));
             if self.decide() || streams <= refuses {
                 return None;
             }
-            // Whatever is committed by now comes before this.
+            // Every commit so far precedes this LSN.
             let last = "SELECT pg_current_wal_insert_lsn()";
             let last: postgres::types::PgLsn = self.bed.value(last);
             self.noise();

@@ -1,4 +1,4 @@
-//! `init`: what it makes, keeps and refuses, whatever interrupts it or stands in its way.
+//! `init`: the objects that it creates, keeps and rejects, also when it is interrupted or blocked.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _};
@@ -16,15 +16,15 @@ use crate::support::servers::{Postgres, ROOT, shared_kafka, shared_postgres};
 use crate::support::worker::{self, Worker};
 
 #[apply(test)]
-fn init_prints_what_it_made_and_changes_nothing_the_second_time() {
+fn init_prints_what_it_created_and_changes_nothing_the_second_time() {
     let mut bed = Bed::new();
     let (slot, publication) = (bed.slot.clone(), bed.publication.clone());
     let made = bed.run(&["init"]);
     assert_eq!(made.code, Some(0), "{}", made.stderr);
     let lines = [
-        "made schema outbox_tailer, version 2".to_owned(),
-        format!("made publication {publication} for \"public\".\"outbox_event\""),
-        format!("made slot {slot}, position "),
+        "created schema outbox_tailer, version 2".to_owned(),
+        format!("created publication {publication} for \"public\".\"outbox_event\""),
+        format!("created replication slot {slot}, position "),
     ];
     for line in &lines {
         assert!(made.stdout.contains(line.as_str()), "{line}: {}", made.stdout);
@@ -32,22 +32,22 @@ fn init_prints_what_it_made_and_changes_nothing_the_second_time() {
     let failover: bool =
         bed.value(&format!("SELECT failover FROM pg_replication_slots WHERE slot_name = '{slot}'"));
     assert!(failover);
-    // With unconfirmed data in the slot, which must not go.
+    // A second init must keep the unconfirmed events in the slot.
     bed.insert(1, 3);
     let before = bed.inventory();
     let kept = bed.run(&["init"]);
     assert_eq!(kept.code, Some(0), "{}", kept.stderr);
-    assert!(kept.stdout.contains(&format!("kept publication {publication}, slot {slot}")), "{}", kept.stdout);
+    assert!(kept.stdout.contains(&format!("kept publication {publication}, replication slot {slot}")), "{}", kept.stdout);
     assert_eq!(bed.inventory(), before);
     let _worker = bed.streaming();
     assert_eq!(bed.topic.wait_for_count(3).len(), 3);
-    // Also while the worker runs.
+    // init also succeeds while the worker runs.
     let kept = bed.run(&["init"]);
     assert_eq!(kept.code, Some(0), "{}", kept.stderr);
 }
 
 #[apply(test)]
-fn half_a_set_up_is_refused_and_not_repaired_silently() {
+fn an_incomplete_setup_is_refused_and_not_repaired_silently() {
     let mut bed = Bed::new();
     bed.init();
     let (slot, publication) = (bed.slot.clone(), bed.publication.clone());
@@ -56,7 +56,7 @@ fn half_a_set_up_is_refused_and_not_repaired_silently() {
     let ended = bed.run(&["init"]);
     assert_eq!(ended.code, Some(3), "{ended:#?}");
     assert!(
-        ended.line().contains(&format!("publication {publication} does not exist any more")),
+        ended.line().contains(&format!("publication {publication} no longer exists")),
         "{}",
         ended.line()
     );
@@ -65,9 +65,9 @@ fn half_a_set_up_is_refused_and_not_repaired_silently() {
     let mut bed = Bed::new();
     bed.init();
     bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot.clone()));
-    bed.mistakes(&["init"], &[&format!("slot {} is gone", bed.slot.clone()), "--start-over"]);
+    bed.mistakes(&["init"], &[&format!("slot {} does not exist", bed.slot.clone()), "--start-over"]);
     assert_ne!(slot, bed.slot);
-    // The way that the message names.
+    // Follow the error's hint.
     let again = bed.run(&["init", "--start-over", "--from-now"]);
     assert_eq!(again.code, Some(0), "{}", again.stderr);
     let _worker = bed.streaming();
@@ -132,7 +132,7 @@ fn a_dry_run_prints_each_statement_and_changes_nothing() {
 }
 
 #[apply(test)]
-fn a_publication_made_by_a_dba_to_the_same_description_is_kept() {
+fn an_equivalent_existing_publication_is_kept() {
     let mut bed = Bed::new();
     let publication = bed.publication.clone();
     bed.sql(&format!("CREATE PUBLICATION {publication} FOR TABLE outbox_event WITH (publish = 'insert', publish_via_partition_root = true)"));
@@ -163,7 +163,7 @@ fn a_publication_that_would_leave_rows_out_is_refused() {
     ];
     for (definition, says) in cases {
         bed.sql(&format!("CREATE PUBLICATION {publication} {definition}"));
-        bed.mistakes(&["init"], &[&publication, says, "left alone"]);
+        bed.mistakes(&["init"], &[&publication, says, "does not alter"]);
         bed.sql(&format!("DROP PUBLICATION {publication}"));
     }
 }
@@ -213,11 +213,11 @@ fn a_publication_for_all_tables_is_accepted_with_a_note() {
 fn rows_that_exist_are_refused_or_recorded_and_never_published() {
     let mut bed = Bed::new();
     bed.insert(1, 3);
-    bed.mistakes(&["init"], &["table public.outbox_event holds rows", "--from-now", "delete them"]);
+    bed.mistakes(&["init"], &["table public.outbox_event already contains rows", "--from-now", "delete them"]);
     let made = bed.run(&["init", "--from-now"]);
     assert_eq!(made.code, Some(0), "{}", made.stderr);
     assert!(
-        made.stdout.contains("3 rows that are in the outbox already will not be published"),
+        made.stdout.contains("3 rows already in the outbox table will not be published"),
         "{}",
         made.stdout
     );
@@ -237,7 +237,7 @@ fn rows_that_exist_are_refused_or_recorded_and_never_published() {
 #[apply(test)]
 fn init_killed_at_any_moment_can_be_run_again() {
     let mut bed = Bed::new();
-    bed.exempt(EVENTS, "the publication goes and comes, and no other slot must be there");
+    bed.exempt(EVENTS, "the publication is dropped and recreated, and no other slot may exist");
     let seed = std::env::var("OUTBOX_TESTS_SEED")
         .ok()
         .and_then(|s| s.parse().ok())
@@ -251,7 +251,7 @@ fn init_killed_at_any_moment_can_be_run_again() {
         let mut init = worker::spawn(&bed.config, &["init"]);
         if round > 0 {
             let moment = whole.mul_f64(random.f64());
-            std::thread::sleep(moment); // the moment is what is random
+            std::thread::sleep(moment); // randomizes the time of the kill
             let _ = init.kill();
         }
         init.wait().unwrap();
@@ -271,14 +271,14 @@ fn init_killed_at_any_moment_can_be_run_again() {
         bed.topic.wait_for_count(usize::try_from(round).unwrap() + 1);
         worker.stop();
         let active = format!("SELECT active FROM pg_replication_slots WHERE slot_name = '{slot}'");
-        crate::support::eventually("nobody holds the slot", || (!bed.value::<bool>(&active)).then_some(()));
+        crate::support::eventually("the slot is inactive", || (!bed.value::<bool>(&active)).then_some(()));
         bed.sql(&format!(
             "SELECT pg_drop_replication_slot('{slot}'); DROP PUBLICATION {publication}; DROP SCHEMA outbox_tailer CASCADE; TRUNCATE outbox_event"
         ));
     }
 }
 
-/// Two replicas of a deployment that start together, each with `init` before `run`.
+/// Simulates replicas of a deployment that start together, each running `init` before `run`.
 #[apply(test)]
 fn several_inits_at_once_do_not_disturb_each_other() {
     for round in 0..5 {
@@ -303,11 +303,12 @@ fn several_inits_at_once_do_not_disturb_each_other() {
 }
 
 #[apply(test)]
-fn init_killed_before_it_marked_the_slot_for_failover_makes_up_for_it() {
+fn init_enables_failover_if_an_earlier_run_was_killed_before_that() {
     let mut bed = Bed::new();
     bed.init();
     let slot = bed.slot.clone();
-    // The state after such a kill: a copy is never marked, and the last record is missing.
+    // Recreate the state after such a kill: a copied slot has failover off, and the last audit
+    // record is missing.
     bed.sql(&format!(
         "SELECT pg_drop_replication_slot('{slot}');
          SELECT pg_copy_logical_replication_slot('observer_{}', '{slot}');
@@ -324,14 +325,14 @@ fn init_killed_before_it_marked_the_slot_for_failover_makes_up_for_it() {
     bed.arrived();
 }
 
-/// Nothing of an `init` that gave up: the worker's schema may stay, it holds nothing.
+/// Asserts that a failed `init` left nothing behind, except possibly the worker's empty schema.
 fn nothing_is_left(bed: &mut Bed, before: &[String]) {
     let walsenders = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND backend_type = 'walsender'";
     crate::support::eventually("no walsender is left", || (bed.value::<i64>(walsenders) == 0).then_some(()));
     assert_eq!(bed.inventory(), before);
 }
 
-/// `init --wait 3` gives up in time, with exit code 4, and names the PID.
+/// Asserts that `init --wait 3` times out promptly with exit code 4, and reports the PID.
 fn gives_up(bed: &mut Bed, pid: i32) {
     let (before, began) = (bed.inventory(), Instant::now());
     let ended = bed.run(&["init", "--wait", "3"]);
@@ -339,7 +340,7 @@ fn gives_up(bed: &mut Bed, pid: i32) {
     in_time(began.elapsed(), Duration::from_secs(100));
     let last = ended.stderr.lines().last().unwrap();
     assert!(last.contains(&format!("PID {pid} (postgres")), "{}", ended.stderr);
-    // Told while it waits, and not each second anew.
+    // The command also reports the blocker while it waits.
     assert!(ended.stderr.lines().next().unwrap().starts_with("waiting for "), "{}", ended.stderr);
     nothing_is_left(bed, &before);
 }
@@ -366,7 +367,7 @@ fn an_open_transaction_elsewhere_is_waited_for_and_named() {
     let mut bed = Bed::with(shared_postgres(), shared_kafka(), &tables, &[]);
     let database = bed.database.clone();
     let mut writer = bed.connect();
-    // Shorter than the wait.
+    // This timeout is shorter than the command's wait.
     bed.sql(&format!("ALTER DATABASE {database} SET statement_timeout = '1s'"));
     writer.batch_execute("BEGIN; INSERT INTO noise VALUES (1)").unwrap();
     let named = format!("PID {} (postgres", pid(&mut writer));
@@ -377,14 +378,14 @@ fn an_open_transaction_elsewhere_is_waited_for_and_named() {
 }
 
 #[apply(test)]
-fn a_right_that_is_lacking_is_found_before_anything_is_made() {
+fn a_missing_privilege_is_reported_before_anything_is_created() {
     let mut bed = Bed::new();
     let (role, database) = (format!("low_{}", bed.database), bed.database.clone());
     bed.sql(&format!("CREATE ROLE {role} LOGIN REPLICATION; GRANT ALL ON outbox_event TO {role}"));
     bed.log_in_as(&role);
     for (grant, lacks) in [
         ("SELECT", "GRANT CREATE ON DATABASE"),
-        (&*format!("GRANT CREATE ON DATABASE {database} TO {role}"), "belongs to postgres"),
+        (&*format!("GRANT CREATE ON DATABASE {database} TO {role}"), "is owned by postgres"),
     ] {
         bed.sql(grant);
         bed.mistakes(&["init", "--dry-run"], &[lacks]);
@@ -394,7 +395,7 @@ fn a_right_that_is_lacking_is_found_before_anything_is_made() {
     bed.init();
 }
 
-/// A role that owns the outbox, and may do what `init` needs but not see what others do.
+/// Logs in as a role that owns the outbox and can run `init`, but lacks `pg_read_all_stats`.
 fn owner(bed: &mut Bed) -> String {
     let (name, database) = (format!("owner_{}", bed.database), bed.database.clone());
     bed.sql(&format!(
@@ -405,7 +406,7 @@ fn owner(bed: &mut Bed) -> String {
 }
 
 #[apply(test)]
-fn a_role_without_insight_waits_for_an_open_transaction_too_and_is_told_that_it_may_have_to() {
+fn a_role_without_pg_read_all_stats_is_warned_of_open_transactions_and_waits_for_them() {
     let tables = format!("{OUTBOX}; CREATE TABLE noise (n int)");
     let mut bed = Bed::with(shared_postgres(), shared_kafka(), &tables, &[]);
     owner(&mut bed);
@@ -423,7 +424,7 @@ fn a_role_without_insight_waits_for_an_open_transaction_too_and_is_told_that_it_
 }
 
 #[apply(test)]
-fn an_autovacuum_makes_way_also_where_the_role_may_not_see_what_others_do() {
+fn autovacuum_is_cancelled_even_for_a_role_without_pg_read_all_stats() {
     let slow =
         ["autovacuum_naptime=1s", "autovacuum_vacuum_cost_delay=100ms", "autovacuum_vacuum_cost_limit=1"];
     let mut bed = Bed::on(std::sync::Arc::new(Postgres::start(&slow)), shared_kafka());
@@ -432,19 +433,19 @@ fn an_autovacuum_makes_way_also_where_the_role_may_not_see_what_others_do() {
     bed.sql("DELETE FROM outbox_event");
     let vacuums =
         "SELECT EXISTS (SELECT FROM pg_stat_progress_vacuum WHERE relid = 'outbox_event'::regclass)";
-    crate::support::eventually("autovacuum is at it", || bed.value::<bool>(vacuums).then_some(()));
+    crate::support::eventually("autovacuum is running", || bed.value::<bool>(vacuums).then_some(()));
     let init = bed.does(&["init", "--wait", "20"]);
     assert!(init.stderr.contains("(autovacuum)"), "{}", init.stderr);
 }
 
-/// Reads what a running command says, until it says this.
+/// Reads a running command's stderr until a line contains `text`.
 fn says(child: &mut Child, text: &str) {
     let stderr = child.stderr.take().unwrap();
     let mut lines = BufReader::new(stderr);
     let mut seen = String::new();
     loop {
         let at = seen.len();
-        assert!(lines.read_line(&mut seen).unwrap() > 0, "it ended and did not say {text:?}: {seen}");
+        assert!(lines.read_line(&mut seen).unwrap() > 0, "the command exited without printing {text:?}: {seen}");
         if seen[at..].contains(text) {
             break;
         }
@@ -454,7 +455,7 @@ fn says(child: &mut Child, text: &str) {
 }
 
 #[apply(test)]
-fn a_command_goes_on_where_nobody_reads_what_it_prints() {
+fn a_command_continues_after_its_stdout_is_closed() {
     let bed = Bed::new();
     let mut init = worker::spawn(&bed.config, &["init", "--wait", "100"]);
     drop(init.stdout.take()); // as `| head -1` does
@@ -487,7 +488,7 @@ fn is_interrupted(signal: &str) {
 }
 
 #[apply(test)]
-fn who_interrupts_a_command_that_waits_for_writers_is_told_that_it_can_go_on() {
+fn a_command_interrupted_while_waiting_for_writers_says_that_it_can_be_rerun() {
     let mut bed = Bed::new();
     bed.init();
     let mut writer = bed.connect();
@@ -497,11 +498,11 @@ fn who_interrupts_a_command_that_waits_for_writers_is_told_that_it_can_go_on() {
         let mut child = worker::spawn(&bed.config, &[command, "--wait", "600"]);
         let mut told = BufReader::new(child.stderr.take().unwrap()).lines();
         let waits = told.next().unwrap().unwrap();
-        assert!(waits.starts_with("waiting for the outbox table"), "{command}: {waits}");
+        assert!(waits.starts_with("waiting for a lock on the outbox table"), "{command}: {waits}");
         let pid = child.id().to_string();
         assert!(std::process::Command::new("kill").args(["-s", signal, &pid]).status().unwrap().success());
         assert_eq!(child.wait().unwrap().code(), Some(code), "{command}");
-        assert_eq!(told.last().unwrap().unwrap(), "outbox-tailer: interrupted; run it again to go on");
+        assert_eq!(told.last().unwrap().unwrap(), "outbox-tailer: interrupted; run the command again to resume");
         assert_eq!(bed.inventory(), before, "{command}");
     }
     writer.batch_execute("ROLLBACK").unwrap();
@@ -509,18 +510,18 @@ fn who_interrupts_a_command_that_waits_for_writers_is_told_that_it_can_go_on() {
 }
 
 #[apply(test)]
-fn a_slot_made_by_others_is_taken_over_only_when_asked() {
+fn an_existing_slot_is_adopted_only_on_request() {
     let mut bed = Bed::new();
     let (slot, publication) = (bed.slot.clone(), bed.publication.clone());
     let made = format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')");
     bed.sql(&made);
-    // Without the publication, what the slot holds could never be decoded.
+    // Without the publication, the slot's WAL could never be decoded.
     bed.mistakes(&["init", "--adopt-slot", &slot], &[&format!("publication {publication} does not")]);
     bed.sql(&format!("SELECT pg_drop_replication_slot('{slot}'); CREATE PUBLICATION {publication} FOR TABLE outbox_event WITH (publish = 'insert')"));
     bed.sql(&made);
-    bed.mistakes(&["init"], &[&format!("slot {slot} exists"), &format!("--adopt-slot {slot}")]);
-    bed.mistakes(&["init", "--adopt-slot", "another"], &["the configured slot is", &slot]);
-    bed.insert(1, 3); // since the slot was made: must arrive
+    bed.mistakes(&["init"], &[&format!("slot {slot} already exists"), &format!("--adopt-slot {slot}")]);
+    bed.mistakes(&["init", "--adopt-slot", "another"], &["does not match the configured", &slot]);
+    bed.insert(1, 3); // committed after the slot was created, so it must arrive
     bed.observe();
     let adopted = bed.run(&["init", "--adopt-slot", &slot]);
     assert_eq!(adopted.code, Some(0), "{}", adopted.stderr);
@@ -531,7 +532,7 @@ fn a_slot_made_by_others_is_taken_over_only_when_asked() {
     worker.stop();
 }
 
-/// `[[outbox]]` for tables with the order columns.
+/// Configures one `[[outbox]]` section for each table, all with the sample columns.
 fn configure(bed: &mut Bed, tables: &[&str]) {
     let entry = |table: &&str| format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n", bed.topic.name);
     bed.settings.outbox = tables.iter().map(entry).collect();
@@ -543,7 +544,7 @@ fn insert_extra(client: &mut postgres::Client, key: i64) {
     client.execute(sql, &[&key]).unwrap();
 }
 
-/// A worker that streams the order outbox, and a second table that is not configured yet.
+/// Sets up the order outbox, and creates a second table that is not configured yet.
 fn bed_with_extra() -> Bed {
     let extra = OUTBOX.replace("outbox_event (", "extra (").replace("outbox_order_revision_key", "extra_key");
     let mut bed = Bed::with(shared_postgres(), shared_kafka(), &format!("{OUTBOX}; {extra}"), &[]);
@@ -565,12 +566,12 @@ fn a_table_is_added_without_losing_what_is_committed_meanwhile() {
     let mut init = worker::spawn(&bed.config, &["init"]);
     says(&mut init, &format!("PID {}", pid(&mut writer)));
     writer.batch_execute("COMMIT").unwrap();
-    // The writer's row would never be streamed: that needs a decision.
+    // The writer's row would never be streamed, so --from-now is required.
     assert_eq!(init.wait().unwrap().code(), Some(2));
     bed.insert(1, 1);
     bed.arrived();
     let mut init = worker::spawn(&bed.config, &["init", "--from-now"]);
-    // Writers that go on all the time: each row is either recorded or streamed.
+    // With concurrent writes, each row is either recorded or streamed.
     for key in 101..120 {
         insert_extra(&mut bed.client, key);
     }
@@ -580,11 +581,9 @@ fn a_table_is_added_without_losing_what_is_committed_meanwhile() {
     }
     bed.insert(1, 1);
     let said = old.refuses("publication");
-    assert!(
-        said.contains("table public.extra is published but not in this worker's configuration"),
-        "{said}"
-    );
-    // What one configuration refuses is nothing to the other, although it stands in the row.
+    assert!(said.contains("table public.extra is set up for this"), "{said}");
+    // The old configuration's refusal is stored in the position row, but does not halt a worker
+    // with the new one.
     crate::support::eventually("the refusal is in the row", || {
         bed.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position").then_some(())
     });
@@ -613,7 +612,7 @@ fn a_table_is_added_without_losing_what_is_committed_meanwhile() {
     let left = "SELECT array_agg(event_id::text ORDER BY event_id::text) FROM (SELECT event_id FROM extra UNION ALL SELECT event_id FROM outbox_event) e";
     let mut recorded = recorded;
     recorded.sort();
-    assert_eq!(bed.value::<Vec<String>>(left), recorded, "what was never streamed stays, and nothing else");
+    assert_eq!(bed.value::<Vec<String>>(left), recorded, "only the rows that were never streamed are kept");
 }
 
 #[apply(test)]
@@ -627,14 +626,14 @@ fn a_table_is_removed_once_its_events_are_delivered() {
     configure(&mut bed, &["outbox_event"]);
     bed.mistakes(
         &["init"],
-        &["table public.extra is to be removed", "1 of its events are not published yet"],
+        &["cannot remove table public.extra", "1 unpublished event"],
     );
     configure(&mut bed, &["outbox_event", "extra"]);
     let mut worker = bed.streaming();
     bed.arrived();
     bed.confirmed();
     configure(&mut bed, &["outbox_event"]);
-    bed.mistakes(&["init"], &["table public.extra is to be removed", "in use"]);
+    bed.mistakes(&["init"], &["cannot remove table public.extra", "in use"]);
     worker.stop();
     bed.released();
     let removed = bed.run(&["init"]);
@@ -661,12 +660,12 @@ fn a_table_that_was_dropped_can_be_removed() {
     bed.sql("DROP TABLE extra");
     configure(&mut bed, &["outbox_event"]);
     // Its event is still in the slot.
-    bed.exempt(EVENTS, "an event is given up with its table");
+    bed.exempt(EVENTS, "an event is abandoned with its table");
     bed.mistakes(
         &["init"],
-        &["table public.extra was dropped", "1 of its events are not published yet", "--start-over"],
+        &["table public.extra was dropped", "1 event that can no longer be published", "--start-over"],
     );
-    // Nobody can publish it any more, except by a decision: going on behind it.
+    // The event can never be published, so the operator must start over.
     let again = bed.run(&["init", "--start-over", "--from-now"]);
     assert_eq!(again.code, Some(0), "{}", again.stderr);
     let mut worker = bed.streaming();
@@ -702,7 +701,7 @@ fn a_least_privileged_role_runs_the_worker() {
     ];
     bed.sql(&format!("CREATE ROLE {name} LOGIN REPLICATION"));
     bed.log_in_as(&name);
-    // Each is needed, and without it the role is told at the start.
+    // Each privilege is required, and a missing one is reported at startup.
     for missing in 0..grants.len() {
         for (n, grant) in grants.iter().enumerate() {
             let statement = if n == missing {
@@ -715,7 +714,7 @@ fn a_least_privileged_role_runs_the_worker() {
         bed.mistakes(&["run"], &["permission denied", "SQLSTATE 42501"]);
     }
     bed.sql(&format!("GRANT {}", grants.last().unwrap()));
-    // No SELECT on the outbox: the slot carries its rows.
+    // The worker needs no SELECT on the outbox, because the rows come from the slot.
     let mut worker = bed.delivering(3);
     // A refusal is recorded with the same privileges.
     bed.sql("ALTER TABLE outbox_event RENAME payload TO body");
@@ -727,7 +726,7 @@ fn a_least_privileged_role_runs_the_worker() {
     worker.stop();
 }
 
-/// What `docker/compose.yaml` does, without the containers.
+/// Reproduces the setup of `docker/compose.yaml` without containers.
 #[apply(test)]
 fn the_roles_of_the_container_stack_are_enough() {
     let server = server_with_passwords("18", &[]);
@@ -767,9 +766,10 @@ fn the_roles_of_the_container_stack_are_enough() {
     worker.stop();
 }
 
-/// It goes by them when it applies what is missing, and refuses a file with another checksum.
+/// The first release uses this history to find missing migrations, and rejects a file with a
+/// different checksum.
 #[apply(test)]
-fn the_first_release_finds_the_record_of_applied_files_that_it_would_have_written() {
+fn the_migration_history_matches_that_of_the_first_release() {
     let mut bed = Bed::with(shared_postgres(), shared_kafka(), "", &[]);
     bed.init_with(&["--sample"]);
     bed.does(&["init", "--sample"]);
@@ -795,7 +795,7 @@ fn a_newer_schema_version_is_refused() {
     let before = bed.inventory();
     let mut worker = bed.start();
     let said = worker.refuses("schema");
-    assert!(said.contains("version 99") && said.contains("install the newer outbox-tailer"), "{said}");
+    assert!(said.contains("version 99") && said.contains("upgrade outbox-tailer"), "{said}");
     worker.stop();
     for arguments in [&["init"][..], &["run", "--exit-on-refusal"]] {
         let ended = bed.run(arguments);
@@ -847,7 +847,7 @@ fn postgresql_17_works() {
     works_on("17");
 }
 
-/// The outbox pattern itself: the change and its event in one statement.
+/// Pays an order and inserts its event in one statement, as the outbox pattern requires.
 const PAY: &str = "WITH paid AS (
     UPDATE sales_order SET state = 'paid', revision = revision + 1
     WHERE order_id = $1 AND state = 'pending' RETURNING order_id, revision)
@@ -865,7 +865,7 @@ fn a_paid_order_of_the_sample_has_its_event_in_the_same_transaction() {
     let [paid] = bed.client.query(PAY, &[&1_i64]).unwrap().try_into().unwrap();
     let (id, revision): (String, i64) = (paid.get(0), paid.get(1));
     assert_eq!(revision, 1);
-    // It is paid already: no row returned is how the service learns it.
+    // The order is already paid, which the application sees as an empty result.
     assert!(bed.client.query(PAY, &[&1_i64]).unwrap().is_empty());
     assert!(bed.client.query(PAY, &[&3_i64]).unwrap().is_empty());
 
@@ -883,7 +883,7 @@ fn a_paid_order_of_the_sample_has_its_event_in_the_same_transaction() {
     let error = error.as_db_error().unwrap();
     assert_eq!((error.code().code(), error.constraint()), ("23505", Some("outbox_order_revision_key")));
 
-    // A later commit shows that nothing of the rolled-back one is still to come.
+    // Once a later commit has arrived, no event of the rolled-back transaction can still follow.
     bed.sql("UPDATE sales_order SET state = 'shipped', revision = 2 WHERE order_id = 1;
              INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 2, 'OrderShipped', '{}')");
     let (messages, _) = bed.arrived();

@@ -1,4 +1,4 @@
-//! Several slots share the work: the publication of each has a row filter by the key.
+//! Several slots split one outbox, each with a publication that has a row filter on the key.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::support::eventually;
 use crate::support::servers::ROOT;
 use crate::support::worker::{self, Ended, Worker};
 
-/// One of the two workers.
+/// The slot and configuration file of one of the two workers.
 struct Share {
     slot: String,
     config: PathBuf,
@@ -41,7 +41,7 @@ impl Share {
     }
 }
 
-/// The statements of the manual's page, with the test's own names.
+/// Returns the SQL blocks of `docs/scaling.md`, with the test's object names substituted.
 fn statements(bed: &Bed) -> Vec<String> {
     let manual = std::fs::read_to_string(format!("{ROOT}/docs/scaling.md")).unwrap();
     let blocks = manual.split("```sql\n").skip(1).map(|block| block.split("```").next().unwrap());
@@ -55,7 +55,7 @@ fn statements(bed: &Bed) -> Vec<String> {
     blocks.map(names).collect()
 }
 
-/// Events of 20 keys, which the two share.
+/// Inserts events for 20 keys, which are spread over both workers.
 fn insert(bed: &mut Bed) {
     (1000..1020).for_each(|key| bed.insert(key, 2));
 }
@@ -79,7 +79,7 @@ fn two_workers_take_over_from_one_under_load_as_the_manual_says() {
     });
     bed.sql(wait);
     alone.stop();
-    eventually("the slot is let go", || bed.client.batch_execute(copy).ok());
+    eventually("the slot is released", || bed.client.batch_execute(copy).ok());
     let shares = [0, 1].map(|number| Share::new(&bed, number));
     for share in &shares {
         share.run(&["init", "--adopt-slot", &share.slot]);
@@ -93,7 +93,7 @@ fn two_workers_take_over_from_one_under_load_as_the_manual_says() {
     load.stop();
     assert_eq!(bed.arrived().1.repeats, 0);
 
-    // What both have delivered may go, old events too; what one of them has not reached stays.
+    // Rows are pruned once both slots have passed them, including rows from before the split.
     bed.slot.clone_from(&shares[0].slot);
     watermark_passed(&mut bed);
     eventually("everything is pruned", || {
@@ -111,20 +111,20 @@ fn two_workers_take_over_from_one_under_load_as_the_manual_says() {
     prune(&shares[0]);
     assert_eq!(stored(&mut bed).len(), 40);
 
-    // Without its slot, the first recovers its own events and no others.
+    // After losing its slot, the first worker recovers only its own events.
     first.stop();
     insert(&mut bed);
     let drop = format!("SELECT pg_drop_replication_slot('{}')", shares[0].slot);
-    eventually("the slot can be dropped", || bed.client.batch_execute(&drop).ok()); // the server lets it go
+    eventually("the slot can be dropped", || bed.client.batch_execute(&drop).ok()); // once the server has released it
     let recovered = shares[0].run(&["recover"]);
     assert!(recovered.stdout.contains(&format!("published {ours} events")), "{}", recovered.stdout);
     let [mut first, mut second] = shares.each_ref().map(Share::streaming);
     assert_eq!(bed.arrived().1.repeats, 0);
 
-    // A part that nobody has is found.
+    // check reports rows that no remaining row filter covers.
     second.stop();
     let active = format!("SELECT active FROM pg_replication_slots WHERE slot_name = '{}'", shares[1].slot);
-    eventually("nobody holds the slot", || (!bed.value::<bool>(&active)).then_some(()));
+    eventually("the slot is inactive", || (!bed.value::<bool>(&active)).then_some(()));
     shares[1].run(&["drop", "--give-up-undelivered", &shares[1].slot]);
     let found = worker::run(&shares[0].config, &["check"]);
     assert!(found.stdout.contains("row_filter_gap"), "{}", found.stdout);
@@ -132,20 +132,20 @@ fn two_workers_take_over_from_one_under_load_as_the_manual_says() {
 }
 
 #[apply(test)]
-fn a_row_filter_is_accepted_only_where_it_is_meant_and_every_event_has_a_key() {
+fn a_row_filter_is_accepted_only_if_configured_and_every_event_has_a_key() {
     let mut bed = Bed::new();
     let publication = bed.publication.clone();
     let make = |filter: &str| format!("CREATE PUBLICATION {publication} FOR TABLE outbox_event {filter}");
     bed.sql(&make("WHERE (hashint8(order_id) & 1 = 0)"));
-    bed.mistakes(&["init"], &["has a row filter on public.outbox_event", "postgres.row_filter"]);
+    bed.mistakes(&["init"], &["has a row filter on table public.outbox_event", "postgres.row_filter"]);
     bed.settings.postgres = "row_filter = true".to_owned();
     bed.write_config();
     bed.sql(&format!("DROP PUBLICATION {publication}"));
-    bed.mistakes(&["init"], &["does not exist", "made by hand"]);
+    bed.mistakes(&["init"], &["does not exist", "create it yourself"]);
     bed.sql(&make(""));
-    bed.mistakes(&["init"], &["has no row filter on public.outbox_event"]);
+    bed.mistakes(&["init"], &["has no row filter on table public.outbox_event"]);
     bed.sql("ALTER TABLE outbox_event ALTER order_id DROP NOT NULL");
-    let said = bed.mistakes(&["init"], &["column order_id of table public.outbox_event may be NULL"]);
+    let said = bed.mistakes(&["init"], &["column order_id of table public.outbox_event allows NULL"]);
     bed.sql(said.line().split('`').nth(1).expect("a statement"));
     bed.sql(&format!("DROP PUBLICATION {publication}; {}", make("WHERE (hashint8(order_id) & 1 = 0)")));
     let made = bed.run(&["init"]);

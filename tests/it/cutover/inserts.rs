@@ -1,4 +1,5 @@
-//! A cutover never breaks the application's INSERTs, and its dry run refuses what the real run refuses.
+//! A cutover never breaks the application's INSERTs, and its dry run fails wherever the real run
+//! would.
 
 use crate::support::bed::Bed;
 use crate::support::servers;
@@ -70,7 +71,7 @@ fn a_flag_that_would_make_inserts_fail_is_refused() {
         bed.sql(INSERT);
     }
     recreate(&mut bed, statuses);
-    both_refuse(&mut bed, FLAG, "try again while one is pending");
+    both_refuse(&mut bed, FLAG, "try again while an event is pending");
     recreate(&mut bed, "; ALTER TABLE outbox_event ADD status varchar(4) DEFAULT 'NEW'");
     let too_long = ["cutover", "--flag", "status", "--pending", "NEW", "--delivered", "DELIVERED"];
     both_refuse(&mut bed, &too_long, "value too long");
@@ -106,8 +107,8 @@ fn a_cutover_and_its_dry_run_refuse_before_anything_is_created() {
     let after_id = ["cutover", "--after-id", "0"];
     bed.settings.outbox = outbox("key = 'order_id'\nheaders = []");
     bed.write_config();
-    both_refuse(&mut bed, FLAG, "the order in which the events of a key were written");
-    both_refuse(&mut bed, &after_id, "the order in which the events of a key were written");
+    both_refuse(&mut bed, FLAG, "could not determine the order");
+    both_refuse(&mut bed, &after_id, "could not determine the order");
     bed.settings.outbox = outbox("key = 'missing'\nheaders = []");
     bed.write_config();
     both_refuse(&mut bed, &after_id, "missing");
