@@ -18,5 +18,3 @@ pub(crate) mod topic;
 pub(crate) mod topic_events;
 pub(crate) mod topics;
 pub(crate) mod unproven;
-
-pub(crate) use slot_changes as coming;

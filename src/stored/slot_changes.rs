@@ -32,8 +32,6 @@ SET LOCAL enable_mergejoin = off;
 CREATE TEMPORARY TABLE stored (table_oid oid, event_id text) ON COMMIT DROP;
 CREATE TEMPORARY TABLE coming (table_oid oid, event_id text) ON COMMIT DROP";
 
-pub(crate) use crate::stored::catch_up::wait_until_published;
-
 /// An event that the slot has yet to deliver: its table's OID and its id, as pgoutput prints it.
 pub(crate) type Coming = (u32, String);
 

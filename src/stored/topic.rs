@@ -25,7 +25,6 @@ const BATCH_TOPICS: usize = 100;
 const LIST_ALL_ABOVE: usize = 10;
 /// Reading a topic fails if nothing arrives for this long.
 const SILENCE: Duration = Duration::from_secs(70);
-pub(crate) use crate::state::forks::CLOCK_SKEW as CLOCKS;
 
 /// Where the read of a topic starts.
 #[derive(Debug, Clone, Copy)]
