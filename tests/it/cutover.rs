@@ -500,7 +500,7 @@ fn an_event_that_bypassed_the_trigger_halts_the_worker_until_another_cutover() {
     bed.released();
     bed.mistakes(&["drop"], &["outbox-tailer handback"]);
     bed.does(&["cutover", "--for-good"]);
-    bed.mistakes(&["--for-good"], &["for good"]);
+    bed.mistakes(&["handback"], &["--for-good"]);
     bed.sql("ALTER TABLE outbox_event DROP COLUMN published_at");
     let insert =
         "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (50, 1, 'x', '{}')";
