@@ -1,5 +1,5 @@
-//! The topic after a run: what arrived, and when. Topics of the benchmark take the broker's time of
-//! appending, so that nobody has to read along while a contender runs.
+//! Reads the topics after a run to find which records arrived, and when. Benchmark topics use
+//! `LogAppendTime`, so no consumer has to run while a contender is measured.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use crate::support::tally::Tally;
 
 pub const PARTITIONS: i32 = 6;
 
-/// Without a wait for more: a message can be read as soon as it is there.
+/// Creates a consumer that fetches each record as soon as it is available.
 pub fn consumer(topics: &[Topic]) -> BaseConsumer {
     let consumer: BaseConsumer = ClientConfig::new()
         .set("bootstrap.servers", &topics[0].brokers)
@@ -48,7 +48,7 @@ pub fn create_topics(brokers: &str, names: &[String], partitions: i32) -> Vec<To
     Topic::create_all(brokers, names, partitions, &settings)
 }
 
-/// Gives the number of the event.
+/// Adds a record to the tally, and returns its event number.
 pub fn take(tally: &mut Tally, message: &BorrowedMessage<'_>) -> Option<u64> {
     let header = |name| message.headers()?.iter().find(|h| h.key == name)?.value;
     tally.take(
@@ -59,7 +59,8 @@ pub fn take(tally: &mut Tally, message: &BorrowedMessage<'_>) -> Option<u64> {
     )
 }
 
-/// Counts the messages of topics while others work: one connection, and one question for all.
+/// Counts the records in topics during a run, with one connection and one request for all
+/// partitions.
 pub struct Counter {
     consumer: BaseConsumer,
     ends: TopicPartitionList,
@@ -70,7 +71,7 @@ impl Counter {
         Counter { consumer: oracle::consumer(&topics[0].brokers), ends: partitions(topics, Offset::End) }
     }
 
-    /// `None` when the broker does not answer in time.
+    /// Returns the total number of records, or `None` if the broker does not respond in time.
     pub fn count(&self) -> Option<u64> {
         let found = self.consumer.offsets_for_times(self.ends.clone(), Duration::from_secs(10)).ok()?;
         let end = |partition: &TopicPartitionListElem<'_>| u64::try_from(partition.offset().to_raw()?).ok();
@@ -78,12 +79,12 @@ impl Counter {
     }
 }
 
-/// How many messages were appended in each millisecond.
+/// The number of records that were appended in each millisecond.
 #[derive(Debug, Default)]
 pub struct Arrivals(BTreeMap<i64, u64>);
 
 impl Arrivals {
-    /// Reads all of the topics into the tally.
+    /// Reads the topics completely, and adds their records to the tally.
     pub fn read(topics: &[Topic], tally: &mut Tally) -> Self {
         let (consumer, counter) = (consumer(topics), Counter::new(topics));
         let mut arrivals = Arrivals::default();
@@ -98,9 +99,9 @@ impl Arrivals {
                     open -= 1;
                     last_progress = Instant::now();
                 }
-                // The ends of transactions take offsets, too.
+                // Transaction markers also occupy offsets, so the count might never be reached.
                 _ if last_progress.elapsed() > Duration::from_secs(1) && tally.counts().lost == 0 => break,
-                // The oracle tells what is missing.
+                // Give up. The tally reports the missing events.
                 _ if last_progress.elapsed() > Duration::from_secs(30) => break,
                 _ => {}
             }
@@ -108,7 +109,7 @@ impl Arrivals {
         arrivals
     }
 
-    /// When the `n`th message was appended, in milliseconds since 1970.
+    /// Returns the time at which the `n`th record was appended, in milliseconds since 1970.
     pub fn nth_ms(&self, n: u64) -> Option<i64> {
         let mut count = 0;
         self.0.iter().find_map(|(ms, more)| {

@@ -1,4 +1,5 @@
-//! A server with a backlog in its log, loaded once; every contender drains a copy of the same slot.
+//! A PostgreSQL server with a backlog in its WAL, loaded once. Every contender drains a copy of the
+//! same slot.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -15,7 +16,7 @@ use crate::support::{bed, tally};
 
 pub const PUBLICATION: &str = "outbox";
 const DATABASE: &str = "bench";
-/// The slot that is only ever copied.
+/// The slot that each run copies. Nothing ever consumes it.
 const BASE: &str = "base";
 
 #[derive(Debug, Clone, Copy)]
@@ -24,14 +25,14 @@ pub struct Workload {
     pub says: &'static str,
     pub events: u64,
     pub transaction_events: u64,
-    /// Of random text in the payload. 214 bytes make a row of 330 bytes in the stream.
+    /// The bytes of random text in the payload. 214 bytes yield a 330-byte row in the stream.
     pub fill_bytes: usize,
-    /// So many types of events, each order has one.
+    /// The number of event types. All events of an order have the same type.
     pub types: u64,
 }
 
 impl Workload {
-    /// Orders that are worked on in turn.
+    /// Returns the number of keys (orders) over which the events are spread round-robin.
     pub fn keys(&self) -> u64 {
         self.events.clamp(1, 10_000)
     }
@@ -42,12 +43,13 @@ pub struct Backlog {
     pub workload: Workload,
     pub socket: PathBuf,
     pub client: Client,
-    /// Where the last commit ends.
+    /// The end LSN of the last commit.
     pub end: PgLsn,
     copies: u32,
 }
 
-/// No checkpoint and no vacuum may come in between; commits wait for the disk, as they do where it counts.
+/// Server settings that keep checkpoints and vacuum out of the measurement, and that make commits
+/// wait for the disk as in production.
 const SETTINGS: [&str; 8] = [
     "fsync=on",
     "shared_buffers=512MB",
@@ -60,7 +62,7 @@ const SETTINGS: [&str; 8] = [
 ];
 
 impl Backlog {
-    /// A server with an empty outbox and the base slot.
+    /// Creates an empty outbox and the base slot on `server`.
     pub fn empty(server: Postgres, workload: Workload) -> Self {
         server.connect("postgres").batch_execute(&format!("CREATE DATABASE {DATABASE}")).unwrap();
         let mut client = server.connect(DATABASE);
@@ -105,14 +107,15 @@ impl Backlog {
             ))
             .unwrap();
         backlog.end = client.query_one("SELECT pg_current_wal_insert_lsn()", &[]).unwrap().get(0);
-        // As an outbox that is pruned: the log has it all, and adopting the slot need not look at the rows.
+        // Imitate a pruned outbox: the WAL has all events, and adopting the slot does not have to
+        // read the rows.
         client.batch_execute("TRUNCATE outbox_event").unwrap();
         client.batch_execute("CHECKPOINT").unwrap();
         println!("loaded {events} events ({}) in {:.0} s", workload.says, began.elapsed().as_secs_f64());
         backlog
     }
 
-    /// A slot of its own for one run, at the start of the backlog.
+    /// Copies the base slot for one run. The copy starts at the beginning of the backlog.
     pub fn copy_slot(&mut self) -> String {
         self.copies += 1;
         let slot = format!("run_{}", self.copies);
@@ -126,7 +129,7 @@ impl Backlog {
         crate::support::eventually("the slot is dropped", || self.client.execute(drop, &[&slot]).ok());
     }
 
-    /// The walsender that serves the slot.
+    /// Returns the PID of the walsender that is using the slot.
     pub fn walsender(&mut self, slot: &str) -> Option<i32> {
         let sql = "SELECT active_pid FROM pg_replication_slots WHERE slot_name = $1";
         self.client.query_opt(sql, &[&slot]).unwrap()?.get(0)
@@ -147,7 +150,8 @@ impl Backlog {
     }
 }
 
-/// A server for a backlog, that the other namespace can reach, too.
+/// Starts a server for a backlog. With `veth`, it is also reachable from the other network
+/// namespace.
 pub fn server(veth: Option<&Veth>) -> Postgres {
     let Some(veth) = veth else { return Postgres::start(&SETTINGS) };
     let listen = format!("listen_addresses=127.0.0.1,{}", veth.address);
@@ -157,7 +161,7 @@ pub fn server(veth: Option<&Veth>) -> Postgres {
     server
 }
 
-/// The build that has TLS, and a certificate that nobody verifies.
+/// Starts a server with TLS and a self-signed certificate, which clients do not verify.
 pub fn tls_server() -> Postgres {
     let server = Postgres::stopped("18", &[&SETTINGS[..], &["ssl=on"]].concat());
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();

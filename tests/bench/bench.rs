@@ -1,7 +1,9 @@
-//! `make bench`: every contender drains the same log, in turn, several times; then latency, start-up, an
-//! outage of Kafka, and growth. Writes `target/bench/results.json`, `benchmarks.md` and charts.
+//! `make bench`: each contender drains the same WAL several times. Further experiments measure
+//! latency, startup, a Kafka outage and growth. The results go to `target/bench/results.json`,
+//! `benchmarks.md` and charts.
 //!
-//! Run by `cargo test` it is the check that it still works: a small backlog, two contenders.
+//! Under `cargo test`, it only checks that the harness works, with a small backlog and two
+//! contenders.
 
 mod arrivals;
 mod backlog;
@@ -40,20 +42,21 @@ fn main() -> ExitCode {
         ["mock-broker", topic] => mock::serve(topic),
         ["worker-for-the-mock-broker", config] => mock::work(Path::new(config)),
         ["poller", url, brokers, topic] => poll::work(url, brokers, topic),
-        // `cargo bench` says so; `cargo test` does not.
+        // `cargo bench` passes this flag, and `cargo test` does not.
         _ if words.contains(&"--bench") => return bench(&Plan::from_environment()),
         _ => return check(),
     }
     ExitCode::SUCCESS
 }
 
-/// What was asked for.
+/// The benchmark selection and sizes, from the environment.
 struct Plan {
     quick: bool,
     rounds: u64,
-    /// Of the workloads with small events.
+    /// The number of events in the workloads with small events.
     events: u64,
-    /// Paths such as `drain/tcp/single/outbox-tailer`; one selects all that begins so, `*` is any part.
+    /// Path prefixes that select runs, such as `drain/tcp/single/outbox-tailer`. `*` matches any
+    /// one segment.
     only: Vec<String>,
     output: PathBuf,
     command: String,
@@ -114,7 +117,7 @@ impl Plan {
         ]
     }
 
-    /// Who drains this workload, and how it is reached.
+    /// Returns the transports and contenders with which to drain this workload.
     fn drains(&self, workload: &Workload, site: &Site) -> Vec<(Transport, Contender)> {
         use Contender::{Debezium, Floor, Tailer, TailerMock, TailerOnce, TailerScraped, TailerTopics};
         let of_small = ["single", "batched"].contains(&workload.name);
@@ -142,7 +145,8 @@ fn path(experiment: &str, transport: Transport, workload: &Workload, contender: 
     format!("{experiment}/{}/{}/{}", transport.name(), workload.name, contender.name())
 }
 
-/// Figures as they come; written after each, so that a run that is broken off leaves what it has.
+/// The results so far. They are written after each run, so that an interrupted benchmark keeps
+/// them.
 struct Report<'a> {
     plan: &'a Plan,
     about: Vec<String>,
@@ -159,7 +163,7 @@ impl Report<'_> {
 
 fn bench(plan: &Plan) -> ExitCode {
     if let Some(reason) = servers::missing() {
-        eprintln!("no benchmark here: {reason}");
+        eprintln!("cannot run the benchmark: {reason}");
         return ExitCode::FAILURE;
     }
     site::stop_servers_on_signals();
@@ -239,7 +243,8 @@ fn bench(plan: &Plan) -> ExitCode {
             }
         }
     }
-    // Loading ten million events takes long: never in a quick run that did not ask for it.
+    // Loading ten million events is slow, so a quick run skips this unless it was selected
+    // explicitly.
     if plan.wants("growth") && !(plan.quick && plan.only.iter().all(String::is_empty)) {
         for (name, events) in [("batched-short", plan.events / 2), ("batched-long", plan.events * 5)] {
             let workload = Workload {
@@ -257,7 +262,7 @@ fn bench(plan: &Plan) -> ExitCode {
     finish(&report)
 }
 
-/// Every contender in turn, several times.
+/// Runs every contender in turn, for the planned number of rounds.
 fn rounds(
     report: &mut Report<'_>,
     drains: &[(Transport, Contender)],
@@ -283,7 +288,8 @@ fn rounds(
             figure.events = backlog.workload.events;
             round.push(figure);
         }
-        // Debezium may come after what is compared with it.
+        // Compute the ratios again, because Debezium can run after the contenders that are compared
+        // with it.
         for at in 0..round.len() {
             let mut figure = round[at].clone();
             figure.compare(&round);
@@ -296,23 +302,23 @@ fn rounds(
         .for_each(|rounds| report.add(Figure::of_rounds(rounds)));
 }
 
-/// The broker is compiled while it works, on the processors that the contenders share with it. That is no
-/// contender's fault, so it works until there is little left to compile.
+/// Drains the backlog until the broker's JIT compiler is mostly idle. The compiler would otherwise
+/// take CPU time from the first contenders.
 fn warm_up(plan: &Plan, backlog: &mut Backlog, site: &Site) {
     let compiler_cpu_s = || processes::threads_cpu_s(site.kafka.pid(), "C2 CompilerThre");
     for _ in 0..if plan.quick { 1 } else { 10 } {
         let (began, before) = (Instant::now(), compiler_cpu_s());
         drain::drain(Contender::Tailer, Transport::Tcp, backlog, site);
         let compiling = (compiler_cpu_s() - before) / began.elapsed().as_secs_f64();
-        println!("warming up: the broker's compiler takes {:.0} % of a processor", compiling * 100.0);
+        println!("warming up: the broker's JIT compiler uses {:.0} % of a CPU", compiling * 100.0);
         if compiling < 0.05 {
             return;
         }
     }
 }
 
-/// Other guests of the machine's host are no contender's fault either: a run from which they took more than this
-/// is made again, a few times at most, and the calmest counts.
+/// The largest acceptable share of CPU steal time. A run above it is repeated, up to `TRIES` runs
+/// in total, and the one with the least steal time counts.
 const STOLEN_SHARE_MAX: f64 = 0.03;
 const TRIES: usize = 3;
 
@@ -331,7 +337,7 @@ fn calmest(plan: &Plan, path: &str, run: &mut dyn FnMut() -> Figure) -> Figure {
     best
 }
 
-/// A run that fails must not take the others with it.
+/// Runs one experiment, and turns a panic into a failed result so that the other runs continue.
 fn attempt(path: &str, run: impl FnOnce() -> Figure) -> Figure {
     let figure = catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
@@ -349,13 +355,13 @@ fn attempt(path: &str, run: impl FnOnce() -> Figure) -> Figure {
 fn finish(report: &Report<'_>) -> ExitCode {
     let failed: Vec<&Figure> = report.figures.iter().filter(|f| f.failed.is_some()).collect();
     for figure in &failed {
-        eprintln!("does not count: {}", figure.line());
+        eprintln!("failed: {}", figure.line());
     }
-    println!("{} figures in {}", report.figures.len(), report.plan.output.display());
+    println!("wrote the results to {1} (runs: {0})", report.figures.len(), report.plan.output.display());
     if failed.is_empty() && !report.figures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// The harness still works: it runs to the end, and `results.json` has what it must have.
+/// Checks that the harness runs to the end and that `results.json` has the required fields.
 fn check() -> ExitCode {
     let plan = Plan {
         quick: true,
@@ -394,7 +400,7 @@ fn check() -> ExitCode {
         }
     }
     assert!(figures[4]["ratio_to_one_topic"].is_number(), "{text}");
-    // A run that loses anything fails the whole benchmark.
+    // A run that loses an event fails the whole benchmark.
     let mut lossy = Figure::default();
     lossy.count(Counts { lost: 1, ..Counts::default() });
     let report = Report { plan: &plan, about: Vec::new(), figures: vec![lossy], warm: true };

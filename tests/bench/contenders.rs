@@ -1,4 +1,4 @@
-//! The programs that drain, each started as its users start it.
+//! The programs under comparison, each started as its users would start it.
 
 use std::fmt::Write as _;
 use std::fs::File;
@@ -16,16 +16,18 @@ use crate::support::{within, worker};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Contender {
-    /// `pg_recvlogical` to /dev/null: the server decodes and sends, and nothing is done with it.
+    /// `pg_recvlogical` writing to /dev/null, which measures only the server's decoding and
+    /// sending.
     Floor,
     Tailer,
-    /// The same, with its metrics read once a second.
+    /// The worker, with its metrics scraped once a second.
     TailerScraped,
-    /// Each type of events to a topic of its own.
+    /// The worker, with one topic for each event type.
     TailerTopics,
-    /// With `delivery = "exactly_once"`.
+    /// The worker with `delivery = "exactly_once"`.
     TailerOnce,
-    /// The worker into librdkafka's mock broker: what is left when no real Kafka takes processor time.
+    /// The worker publishing to librdkafka's mock broker, so that no real broker competes for CPU
+    /// time.
     TailerMock,
     Debezium,
 }
@@ -49,7 +51,8 @@ impl Contender {
 pub enum Transport {
     Tcp,
     Unix,
-    /// From a network namespace of its own, to PostgreSQL and to Kafka.
+    /// The contender runs in its own network namespace, and reaches PostgreSQL and Kafka over a
+    /// veth pair.
     Veth,
     /// Loopback, with a server that has TLS.
     Tls,
@@ -69,21 +72,21 @@ impl Transport {
     }
 }
 
-/// What a contender reads and where it writes.
+/// The source slot and the destination topic of one run.
 pub struct Job<'a> {
     pub site: &'a Site,
     pub backlog: &'a Backlog,
     pub transport: Transport,
     pub slot: &'a str,
     pub brokers: &'a str,
-    /// Of those that a column completes: their beginning.
+    /// The topic, or the common prefix of the topics if a column completes the name.
     pub topic: &'a str,
-    /// Debezium's producer waits so long for more; the worker's setting is its own.
+    /// The `linger.ms` of Debezium's producer. The worker uses its default.
     pub linger_ms: u32,
 }
 
 impl Job<'_> {
-    /// Everything that an operator would have done before; then the command that is measured.
+    /// Performs the setup that an operator would do beforehand, and returns the command to measure.
     pub fn prepare(&self, contender: Contender, folder: &Path) -> Command {
         let command = match contender {
             Contender::Floor => self.pg_recvlogical(),
@@ -113,7 +116,7 @@ impl Job<'_> {
         }
     }
 
-    /// Ends by itself at the end of the backlog.
+    /// Returns a command that exits by itself at the end of the backlog.
     fn pg_recvlogical(&self) -> Command {
         let mut command = Command::new(Postgres::programs().join("pg_recvlogical"));
         command
@@ -136,8 +139,8 @@ impl Job<'_> {
         command
     }
 
-    /// Writes the worker's configuration and takes the slot over. Nothing is tuned; the mock broker cannot
-    /// hold a witness.
+    /// Writes the worker's configuration, with no tuning, and adopts the slot. `witness` must be
+    /// "none" for the mock broker, which cannot hold a witness topic.
     fn adopt(&self, folder: &Path, witness: &str, topic: &str) -> PathBuf {
         let config = folder.join("outbox-tailer.toml");
         let mut text = String::new();
@@ -154,7 +157,7 @@ impl Job<'_> {
         writeln!(text, "[witness]\nkind = {witness:?}\n[observe]\nlisten = '127.0.0.1:0'").unwrap();
         writeln!(text, "[[outbox]]\ntable = 'public.outbox_event'\ntopic = {topic:?}").unwrap();
         std::fs::write(&config, text).unwrap();
-        // Once for each slot: a later start finds its row.
+        // Only the first call for a slot adopts it. Later calls find its position row.
         let init = worker::program(&config, &["init", "--adopt-slot", slot]);
         let mut init = match (self.transport, &self.site.veth) {
             (Transport::Veth, Ok(veth)) => veth.enter(&init),
@@ -165,10 +168,10 @@ impl Job<'_> {
         config
     }
 
-    /// Kafka Connect, standalone, with Debezium's outbox event router: the settings that were found to
-    /// be the fastest without loss of safety.
+    /// Returns the command for standalone Kafka Connect with Debezium's outbox event router, using
+    /// the fastest settings found that lose no safety.
     fn connect(&self, folder: &Path) -> Command {
-        let fetched = self.site.connect.as_ref().expect("only planned where there is one");
+        let fetched = self.site.connect.as_ref().expect("Debezium is planned only if Kafka Connect is available");
         let worker = format!(
             "key.converter=org.apache.kafka.connect.storage.StringConverter
 value.converter=org.apache.kafka.connect.storage.StringConverter
@@ -227,7 +230,7 @@ transforms.outbox.route.topic.replacement={topic}
         .command()
     }
 
-    /// Host for libpq, for the worker and for JDBC.
+    /// Returns the PostgreSQL host in a format that libpq, the worker and JDBC accept.
     fn host(&self) -> String {
         match (self.transport, &self.site.veth) {
             (Transport::Unix, _) => self.backlog.socket.to_str().unwrap().to_owned(),
@@ -237,7 +240,7 @@ transforms.outbox.route.topic.replacement={topic}
     }
 }
 
-/// A process that was started here, with its output in a file; killed when dropped.
+/// A child process whose output goes to a file. It is killed when dropped.
 pub struct Running {
     child: Child,
     log: PathBuf,
@@ -255,12 +258,13 @@ impl Running {
         self.child.id().cast_signed()
     }
 
-    /// Without asking for its exit status, so that /proc still has its times.
+    /// Returns whether the process has exited, without reaping it, so that /proc keeps its CPU
+    /// times.
     pub fn has_ended(&self) -> bool {
         processes::has_ended(self.pid())
     }
 
-    /// Waits until it has ended well; being ended by our own signal is well.
+    /// Waits for the process to exit. Success and termination by SIGTERM are both accepted.
     pub fn wait(&mut self) -> Result<(), String> {
         let limit = Duration::from_secs(60);
         let status = within(limit, "the process ends", &mut || self.child.try_wait().unwrap());
@@ -292,7 +296,7 @@ impl Drop for Running {
     }
 }
 
-/// The versions that the figures are of.
+/// Describes the versions of the measured programs.
 pub fn versions(site: &Site) -> String {
     let first_line = |command: &mut Command| {
         let output = command.output().map(|o| o.stdout).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Draining a backlog: how fast, at what cost, and is everything there.
+//! Measures the throughput, cost and completeness of draining a backlog.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -16,10 +16,10 @@ use crate::support::servers::{self, Kafka};
 use crate::support::tally::Tally;
 use crate::support::within;
 
-/// A drain that makes no progress for so long has failed.
+/// A drain fails if it makes no progress for this long.
 const PATIENCE: Duration = Duration::from_secs(120);
 const REMOTE_ROUND_TRIP: Duration = Duration::from_millis(5);
-/// The part of a drain that is shown apart where a contender starts cold.
+/// The number of initial events whose rate is reported separately, to show a cold start.
 const COLD_EVENTS: u64 = 100_000;
 
 pub fn drain(contender: Contender, transport: Transport, backlog: &mut Backlog, site: &Site) -> Figure {
@@ -51,7 +51,7 @@ pub fn drain(contender: Contender, transport: Transport, backlog: &mut Backlog, 
             let streaming = publish(&mut figure, backlog, &slot, &topics, mock.pid(), || {
                 Running::start(command, &folder)
             });
-            // It keeps only the newest messages, so they can be counted, not read.
+            // The mock broker keeps only the newest records, so they can be counted but not read.
             let count = topic.count().cast_unsigned();
             figure.events_per_s = Some(figure.events as f64 / streaming.all_there.as_secs_f64());
             figure.lost = Some(figure.events.saturating_sub(count));
@@ -68,7 +68,7 @@ pub fn drain(contender: Contender, transport: Transport, backlog: &mut Backlog, 
                 let names: Vec<String> = (0..types).map(|n| format!("{topic}.Order{n:04}")).collect();
                 arrivals::create_topics(&plain, &names, 1)
             } else {
-                // As many partitions in all.
+                // Use as many partitions as the separate topics have in total.
                 let partitions = arrivals::PARTITIONS.max(types.try_into().unwrap());
                 arrivals::create_topics(&plain, std::slice::from_ref(&topic), partitions)
             };
@@ -105,7 +105,7 @@ pub fn drain(contender: Contender, transport: Transport, backlog: &mut Backlog, 
     figure
 }
 
-/// Reads to the end of the backlog and ends; nothing arrives anywhere.
+/// Measures `pg_recvlogical`, which reads to the end of the backlog and exits without publishing.
 fn floor(figure: &mut Figure, backlog: &mut Backlog, slot: &str, start: impl FnOnce() -> Running) {
     let postmaster = backlog.postmaster();
     let children_cpu_s = || processes::usage(postmaster).map_or(0.0, |u| u.children_cpu_s);
@@ -125,14 +125,14 @@ fn floor(figure: &mut Figure, backlog: &mut Backlog, slot: &str, start: impl FnO
     if let Err(e) = process.wait() {
         figure.fail(&e);
     }
-    // Its times are added to the postmaster's when it has been reaped.
+    // The walsender's CPU time is added to the postmaster's children once it has been reaped.
     crate::support::eventually("the walsender ends", || {
         processes::usage(streaming.walsender).is_none().then_some(())
     });
     figure.walsender_cpu_us_per_event = Some((children_cpu_s() - children_before) * 1e6 / events);
 }
 
-/// Publishes to the end of the backlog, and is stopped then.
+/// Measures a contender until it has published the whole backlog, and then stops it.
 pub fn publish(
     figure: &mut Figure,
     backlog: &mut Backlog,
@@ -166,7 +166,7 @@ pub fn publish(
     figure.cpu_us_per_event = per_event(process.pid(), 0.0);
     figure.walsender_cpu_us_per_event = per_event(streaming.walsender, 0.0);
     if figure.walsender_cpu_us_per_event.is_none() {
-        figure.fail("it lost its connection on the way");
+        figure.fail("it lost its replication connection during the run");
     }
     figure.broker_cpu_us_per_event = per_event(broker, broker_before);
     figure.rss_peak_bytes = processes::rss_peak_bytes(process.pid());
@@ -182,7 +182,8 @@ pub fn publish(
     streaming
 }
 
-/// The broker goes away in the middle of a drain and comes back: what is held then, and that it goes on.
+/// Stops the broker in the middle of a drain and restarts it. Measures the worker's memory, and
+/// checks that it resumes.
 pub fn outage(backlog: &mut Backlog, site: &Site, seconds: u64) -> Figure {
     let kafka = Kafka::start_for_load(&[]);
     let (contender, transport, slot) = (Contender::Tailer, Transport::Tcp, backlog.copy_slot());
@@ -215,7 +216,7 @@ pub fn outage(backlog: &mut Backlog, site: &Site, seconds: u64) -> Figure {
     reaches(&process, figure.events);
     figure.cpu_us_per_event = processes::usage(process.pid()).map(|u| u.cpu_s * 1e6 / figure.events as f64);
     figure.rss_peak_bytes = processes::rss_peak_bytes(process.pid());
-    // With repeats there are as many messages as events before all events are there.
+    // Duplicates let the record count reach the event count before all events have arrived.
     within(Duration::from_secs(60), "the slot is confirmed to the end", &mut || {
         (backlog.confirmed(&slot) >= backlog.end).then_some(())
     });
@@ -227,7 +228,8 @@ pub fn outage(backlog: &mut Backlog, site: &Site, seconds: u64) -> Figure {
     figure
 }
 
-/// Reads what arrived and when, and what the promise says to it.
+/// Reads the topics, checks for lost and reordered events, and computes the rates from the append
+/// times.
 pub fn check(figure: &mut Figure, backlog: &Backlog, topics: &[Topic], since_ms: Option<i64>) {
     let mut tally = Tally::new(backlog.workload.events, backlog.workload.keys());
     let arrived = Arrivals::read(topics, &mut tally);
@@ -239,15 +241,16 @@ pub fn check(figure: &mut Figure, backlog: &Backlog, topics: &[Topic], since_ms:
     }
 }
 
-/// The moment the contender has the slot: the same for all, and before the server decodes anything.
+/// The start of a measurement: the moment when the contender acquires the slot, before the server
+/// decodes anything.
 pub struct Streaming {
     walsender: i32,
     since: Instant,
     pub since_ms: i64,
     host: Host,
-    /// The process was started.
+    /// The time from starting the process to acquiring the slot.
     after: Duration,
-    /// The topic has as many messages as there are events.
+    /// The time from acquiring the slot until the topic has as many records as there are events.
     pub all_there: Duration,
 }
 

@@ -1,10 +1,10 @@
-//! What is written down of a run, and how rounds become one figure.
+//! The result of a run, and the aggregation of several rounds into one result.
 
 use serde::Serialize;
 
 use crate::support::tally::Counts;
 
-/// One line of `results.json`. What a contender does not have is null.
+/// One entry of `results.json`. A measurement that does not apply to the contender is null.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Figure {
     pub experiment: String,
@@ -13,42 +13,44 @@ pub struct Figure {
     pub workload: String,
     pub events: u64,
     pub rounds: usize,
-    /// From the moment the contender has the slot to its last event.
+    /// The rate from acquiring the slot to the last event.
     pub events_per_s: Option<f64>,
     pub events_per_s_of_each_round: Vec<f64>,
-    /// Of the same round; the median of these.
+    /// The throughput relative to `pg_recvlogical` in the same round, as the median over all
+    /// rounds.
     pub ratio_to_floor: Option<f64>,
     pub ratio_to_debezium: Option<f64>,
-    /// To the same worker with one topic that has as many partitions as all of these.
+    /// The throughput relative to the worker with one topic that has the same total number of
+    /// partitions.
     pub ratio_to_one_topic: Option<f64>,
     pub first_100_000_events_per_s: Option<f64>,
-    /// Start of the process until it has the slot.
+    /// The time from starting the process to acquiring the slot.
     pub slot_after_ms: Option<f64>,
-    /// User and system time of the contender's process, its start included.
+    /// The user and system time of the contender's process, including its startup.
     pub cpu_us_per_event: Option<f64>,
     pub cpu_ratio_to_walsender: Option<f64>,
     pub cpu_ratio_to_debezium: Option<f64>,
     pub walsender_cpu_us_per_event: Option<f64>,
     pub broker_cpu_us_per_event: Option<f64>,
     pub rss_peak_bytes: Option<u64>,
-    /// Of the machine's processor time, what its host gave to other guests while this ran.
+    /// The share of the machine's CPU time that the hypervisor gave to other guests during the run.
     pub stolen_share: Option<f64>,
     pub lost: Option<u64>,
     pub inverted: Option<u64>,
     pub repeats: Option<u64>,
-    /// Messages that are no event of ours.
+    /// The number of records that match no inserted event.
     pub foreign: Option<u64>,
     /// Commits per second while latency was measured.
     pub rate_per_s: Option<f64>,
-    /// Latency: COMMIT has returned to the writer, until a consumer has the message. Start-up: the
-    /// process is started, until a consumer has its first message.
+    /// For latency, the time from the return of COMMIT until a consumer has the record. For
+    /// startup, the time from starting the process until a consumer has its first record.
     pub p50_ms: Option<f64>,
     pub p99_ms: Option<f64>,
     pub max_ms: Option<f64>,
-    /// The same from the moment the INSERT was sent.
+    /// The latency measured from the moment when the INSERT was sent.
     pub p50_from_send_ms: Option<f64>,
     pub p99_from_send_ms: Option<f64>,
-    /// Why it does not count.
+    /// The reason why the run is invalid, if it is.
     pub failed: Option<String>,
 }
 
@@ -63,7 +65,7 @@ impl Figure {
         }
     }
 
-    /// The first reason stays.
+    /// Marks the run as failed. Only the first reason is kept.
     pub fn fail(&mut self, why: &str) {
         self.failed.get_or_insert_with(|| why.to_owned());
     }
@@ -78,7 +80,8 @@ impl Figure {
         }
     }
 
-    /// Sets the ratios to what drained the same in the same round, and to its own walsender.
+    /// Sets the ratios to the other contenders on the same workload in `round`, and to this run's
+    /// walsender.
     pub fn compare(&mut self, round: &[Figure]) {
         let other = |contender: &str, transport: &str| {
             let same = |f: &&Figure| {
@@ -98,7 +101,7 @@ impl Figure {
         self.cpu_ratio_to_walsender = ratio(self.cpu_us_per_event, self.walsender_cpu_us_per_event);
     }
 
-    /// One line for who watches.
+    /// Formats the result as one line of progress output.
     pub fn line(&self) -> String {
         let mut line = format!("{:<44}", self.key());
         let mut add = |what: &str, number: Option<f64>, unit: &str| {
@@ -128,7 +131,8 @@ impl Figure {
         format!("{}/{}/{}/{}", self.experiment, self.transport, self.workload, self.contender)
     }
 
-    /// The median of each number; of what must be 0, and of memory, the worst.
+    /// Combines rounds into one result: the maximum for error counts and memory, and the median for
+    /// everything else.
     pub fn of_rounds(rounds: &[Figure]) -> Figure {
         let numbers = |get: fn(&Figure) -> Option<f64>| -> Option<f64> {
             median(&rounds.iter().filter_map(get).collect::<Vec<_>>())

@@ -1,4 +1,5 @@
-//! How long consumers wait after a kill: from the signal until one has an event that was committed later.
+//! Measures the interruption after a kill: the time from the signal until a consumer has an event
+//! that was committed after it.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -10,7 +11,8 @@ use crate::site::Site;
 use crate::steady::{Bench, KEYS, Timetable};
 use crate::support::tally::Tally;
 
-/// Who goes on: one that is started at once, or one that waits for the slot already.
+/// The two kinds of successor: a worker started right after the kill, or a standby worker that
+/// already waits for the slot.
 pub const NEXT: [(bool, &str); 2] = [(false, "next_start"), (true, "standby")];
 
 const RATE_PER_S: u64 = 1_000;
@@ -28,7 +30,7 @@ pub fn kills(contender: Contender, (standby, workload): (bool, &str), times: u32
     let mut waiting = standby.then(&mut start);
 
     let consumer = arrivals::consumer(std::slice::from_ref(&bench.topic));
-    let _ = consumer.poll(Duration::from_secs(1)); // it knows its partitions then
+    let _ = consumer.poll(Duration::from_secs(1)); // lets the consumer fetch its metadata
     let mut tally = Tally::new(events, KEYS);
     let mut readable = vec![-1_i64; events as usize];
     let mut killed = Vec::new();
@@ -44,7 +46,8 @@ pub fn kills(contender: Contender, (standby, workload): (bool, &str), times: u32
                 working = waiting.take().unwrap_or_else(&mut start);
                 next_kill += BETWEEN;
             }
-            // Later than the one that waits has the slot, so that it does not come before it.
+            // Start the next standby only after the previous one has the slot, so that they do not
+            // race.
             if standby && waiting.is_none() && Instant::now() + BETWEEN / 4 > next_kill {
                 waiting = Some(start());
             }
@@ -69,7 +72,7 @@ pub fn kills(contender: Contender, (standby, workload): (bool, &str), times: u32
     figure.max_ms = waited.iter().copied().reduce(f64::max);
     figure.count(tally.counts());
     if contender == Contender::TailerOnce && figure.repeats != Some(0) {
-        figure.fail("an event came twice");
+        figure.fail("an event was duplicated");
     }
     drop(waiting);
     bench.end(working, &mut figure);

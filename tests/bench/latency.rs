@@ -1,9 +1,9 @@
-//! From COMMIT to a message that a consumer has, at a fixed rate of single-event transactions, and from
-//! the start of the process to its first message.
+//! Measures the time from COMMIT until a consumer has the record, at a fixed rate of single-event
+//! transactions, and the time from process start to the first record.
 //!
-//! The writers keep a timetable: one that is late does not put off the next event, and the time it was
-//! late is not in the figures, because the clock of an event starts when its COMMIT has returned. With
-//! `synchronous_commit = on` that is about when the server may send it.
+//! The writers follow a fixed schedule, so a late write does not postpone the next one. Its
+//! lateness is not measured, because an event's clock starts when its COMMIT returns. With
+//! `synchronous_commit = on`, that is about when the server can send it.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use crate::site::Site;
 use crate::steady::{Bench, KEYS, Timetable, insert};
 use crate::support::tally::Tally;
 
-/// Names of the workloads.
+/// The workload name of the startup experiment.
 pub const FIRST_MESSAGE: &str = "first_message";
 pub const RATES_PER_S: [(u64, &str); 3] = [(100, "100_per_s"), (1_000, "1000_per_s"), (5_000, "5000_per_s")];
 
@@ -37,7 +37,7 @@ pub fn latency(
     let mut readable = vec![-1_i64; events as usize];
     let consumer = arrivals::consumer(std::slice::from_ref(&bench.topic));
     let mut tally = Tally::new(events, KEYS);
-    let _ = consumer.poll(Duration::from_secs(1)); // it knows its partitions then
+    let _ = consumer.poll(Duration::from_secs(1)); // lets the consumer fetch its metadata
     let times = Timetable::new(events, rate_per_s);
     std::thread::scope(|scope| {
         times.write(scope, &bench.backlog);
@@ -83,7 +83,8 @@ pub fn latency(
     figure
 }
 
-/// An event is waiting; the process is started; a consumer that is already there has the message.
+/// Measures the time from process start until a connected consumer has an event that was already
+/// waiting.
 pub fn start_up(contender: Contender, times: u64, site: &Site) -> Figure {
     let mut figure = Figure::new("startup", contender.name(), Transport::Tcp.name(), FIRST_MESSAGE);
     figure.events = times;

@@ -1,5 +1,5 @@
-//! librdkafka's mock broker in a process of its own, and the worker with what that broker cannot do
-//! switched off: this program, started again with another first argument.
+//! Runs librdkafka's mock broker in a separate process, and a worker with the features that this
+//! broker lacks turned off. Both are this program, started with a different first argument.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::Path;
@@ -12,7 +12,7 @@ use rdkafka::producer::DefaultProducerContext;
 
 use crate::arrivals::PARTITIONS;
 
-/// Killed when dropped.
+/// The mock broker's process, which is killed when this is dropped.
 pub struct MockBroker {
     child: Child,
     pub brokers: String,
@@ -43,7 +43,7 @@ impl Drop for MockBroker {
     }
 }
 
-/// The process of the broker: until its standard input ends.
+/// Runs the mock broker until standard input is closed.
 pub fn serve(topic: &str) {
     let cluster: MockCluster<'static, DefaultProducerContext> = MockCluster::new(1).unwrap();
     cluster.create_topic(topic, PARTITIONS, 1).unwrap();
@@ -51,7 +51,7 @@ pub fn serve(topic: &str) {
     let _ = std::io::stdin().read(&mut [0]);
 }
 
-/// The process of the worker: until it is killed.
+/// Runs the worker until it is killed.
 pub fn work(config_file: &Path) {
     let mut config = config::load(Some(config_file), std::iter::empty(), &Overrides::default()).unwrap();
     config.kafka.knows_limits = false;

@@ -1,4 +1,4 @@
-//! The reference poller, four at once, in a process of its own (this program, started again).
+//! Measures four concurrent reference pollers, which run in a second process of this program.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use crate::{drain, processes};
 
 const AT_ONCE: usize = 4;
 
-/// The process: until it is killed.
+/// Runs the pollers until the process is killed.
 pub fn work(url: &str, brokers: &str, topic: &str) {
     let _poller = Poller::start(url, brokers, topic, AT_ONCE);
     loop {

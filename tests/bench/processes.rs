@@ -1,4 +1,5 @@
-//! What a process has used, from /proc: read from outside, and the same for every contender.
+//! Reads a process's resource usage from /proc, so that every contender is measured in the same
+//! way.
 
 use std::fs;
 
@@ -7,27 +8,27 @@ const TICKS_PER_S: f64 = 100.0;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Usage {
-    /// User and system time of all threads.
+    /// The user and system time of all threads.
     pub cpu_s: f64,
-    /// Of children that have ended.
+    /// The user and system time of the children that have been reaped.
     pub children_cpu_s: f64,
 }
 
-/// `None` once the process has been reaped; a zombie still has its times.
+/// Returns a process's CPU times, or `None` once it has been reaped. A zombie still has its times.
 pub fn usage(pid: i32) -> Option<Usage> {
     let fields = stat(pid)?;
     let time = |at: usize| fields.get(at)?.parse::<f64>().ok();
-    // Counted from the state, which is field 3 of proc(5).
+    // `fields` starts at the state, which is field 3 in proc(5).
     let sum = |a: usize, b: usize| Some((time(a - 3)? + time(b - 3)?) / TICKS_PER_S);
     Some(Usage { cpu_s: sum(14, 15)?, children_cpu_s: sum(16, 17)? })
 }
 
-/// Has it ended, though nobody may have asked for its exit status yet?
+/// Returns whether the process has exited, even if it has not been reaped yet.
 pub fn has_ended(pid: i32) -> bool {
     stat(pid).is_none_or(|fields| fields.first().is_some_and(|state| state == "Z"))
 }
 
-/// Processor time of the threads whose name begins so.
+/// Returns the CPU time of the threads whose name starts with `name`.
 pub fn threads_cpu_s(pid: i32, name: &str) -> f64 {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let ticks = threads.filter_map(|thread| {
@@ -39,7 +40,7 @@ pub fn threads_cpu_s(pid: i32, name: &str) -> f64 {
     ticks.sum::<f64>() / TICKS_PER_S
 }
 
-/// What the machine's processors had to do, and what its host gave to other guests meanwhile.
+/// The machine's total CPU time, and the steal time that the hypervisor gave to other guests.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Host {
     all: f64,
@@ -47,7 +48,7 @@ pub struct Host {
 }
 
 impl Host {
-    /// Since the start of the machine.
+    /// Reads the totals since boot.
     pub fn now() -> Self {
         let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
         let line = stat.lines().next().unwrap_or_default();
@@ -57,27 +58,27 @@ impl Host {
         Host { all: times.iter().sum(), stolen: times.get(7).copied().unwrap_or_default() }
     }
 
-    /// The share that was stolen since then.
+    /// Returns the share of steal time since this reading.
     pub fn stolen_since(self) -> f64 {
         let now = Host::now();
         (now.stolen - self.stolen) / (now.all - self.all).max(1.0)
     }
 }
 
-/// Peak resident size; `None` once the process has ended.
+/// Returns the peak resident set size, or `None` once the process has exited.
 pub fn rss_peak_bytes(pid: i32) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find(|l| l.starts_with("VmHWM:"))?;
     Some(line.split_whitespace().nth(1)?.parse::<u64>().ok()? * 1024)
 }
 
-/// The fields after the name, which may hold anything.
+/// Returns the fields of /proc/PID/stat after the process name, which can contain any character.
 fn stat(pid: i32) -> Option<Vec<String>> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     Some(text.rsplit_once(')')?.1.split_whitespace().map(str::to_owned).collect())
 }
 
-/// What the tables are to say about the machine.
+/// Describes the machine for the report.
 pub fn machine() -> String {
     let cpus = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = cpus.lines().find(|l| l.starts_with("model name")).and_then(|l| l.split_once(": "));

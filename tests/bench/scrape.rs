@@ -1,4 +1,5 @@
-//! Reads the worker's metrics once a second while it drains, as Prometheus would at its most eager.
+//! Scrapes the worker's metrics once a second during a drain, like an aggressively configured
+//! Prometheus.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -13,7 +14,7 @@ pub struct Scraper {
 }
 
 impl Scraper {
-    /// `log`: where the worker says on which address it listens.
+    /// Starts scraping. `log` is the worker's log file, which contains its listen address.
     pub fn start(log: &Path) -> Self {
         let (stop, stopped) = channel();
         let log = log.to_owned();
@@ -27,7 +28,7 @@ impl Scraper {
         Scraper { stop, thread }
     }
 
-    /// How often it was answered.
+    /// Stops scraping, and returns the number of successful scrapes.
     pub fn stop(self) -> u64 {
         drop(self.stop);
         self.thread.join().unwrap()

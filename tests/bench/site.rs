@@ -1,5 +1,5 @@
-//! What all runs share: the broker, Debezium, a second network namespace. What is not to be had here is
-//! left out, and said.
+//! The resources that all runs share: the broker, Debezium and a second network namespace.
+//! Unavailable ones are skipped and reported.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,16 +11,16 @@ use crate::support::servers::{self, Kafka};
 
 pub struct Site {
     pub kafka: Kafka,
-    /// The broker as the other namespace sees it.
+    /// The broker's address as seen from the other namespace.
     pub brokers_for_veth: Option<String>,
     pub veth: Result<Veth, String>,
-    /// Kafka Connect's jars and Debezium's.
+    /// The directory with the jars of Kafka Connect and Debezium.
     pub connect: Result<PathBuf, String>,
 }
 
 impl Site {
     pub fn new(wants_veth: bool, wants_connect: bool) -> Self {
-        let unwanted = || "not asked for".to_owned();
+        let unwanted = || "not requested".to_owned();
         let veth = if wants_veth { Veth::new() } else { Err(unwanted()) };
         let connect = if wants_connect { debezium::fetch() } else { Err(unwanted()) };
         let port = servers::free_port();
@@ -37,7 +37,7 @@ impl Site {
     }
 }
 
-/// Servers outlive whoever started them: when told to stop, stop them, too.
+/// Stops this process's servers on SIGTERM or SIGINT, because they would otherwise outlive it.
 pub fn stop_servers_on_signals() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     std::thread::spawn(move || {
@@ -70,10 +70,10 @@ fn namespace() -> String {
     format!("obx{}", std::process::id())
 }
 
-/// A network namespace, joined to ours by a veth pair; removed when dropped.
+/// A network namespace that is connected to this one by a veth pair. It is removed when dropped.
 pub struct Veth {
     namespace: String,
-    /// Our end of the pair, where the servers listen.
+    /// The address of the local end of the pair, on which the servers listen.
     pub address: String,
 }
 
@@ -81,7 +81,7 @@ impl Veth {
     fn new() -> Result<Self, String> {
         let number = std::process::id();
         let namespace = namespace();
-        // Of the range that is set aside for benchmarks (RFC 2544).
+        // This range is reserved for benchmarks (RFC 2544).
         let net = format!("198.18.{}", number % 256);
         let veth = Veth { namespace: namespace.clone(), address: format!("{net}.1") };
         let (near, far) = (format!("{namespace}a"), format!("{namespace}b"));
@@ -95,7 +95,8 @@ impl Veth {
         Ok(veth)
     }
 
-    /// The same command in the namespace; `ip` becomes the program, so that its pid is the program's.
+    /// Wraps a command to run in the namespace. `ip` execs the program, so the PID is the
+    /// program's.
     pub fn enter(&self, command: &Command) -> Command {
         let mut entered = Command::new("ip");
         entered.args(["netns", "exec", &self.namespace]).arg(command.get_program()).args(command.get_args());

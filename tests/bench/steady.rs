@@ -1,4 +1,5 @@
-//! Latency is measured under a steady load: single-event transactions on a timetable.
+//! Generates the steady load for latency measurements: single-event transactions on a fixed
+//! schedule.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -16,10 +17,11 @@ use crate::support::servers;
 use crate::support::tally::NUMBERED;
 
 const WRITERS: u64 = 8;
-/// Writers must share no key, so that each key's events are committed in the order of their numbers.
+/// The number of keys. Writers must not share a key, so that each key's events are committed in the
+/// order of their numbers.
 pub const KEYS: u64 = WRITERS * 100;
 
-/// Event `$1`.
+/// Returns the statement that inserts event number `$1`.
 pub fn insert() -> String {
     format!(
         "INSERT INTO outbox_event (event_id, order_id, revision, event_type, payload)
@@ -28,7 +30,8 @@ pub fn insert() -> String {
     )
 }
 
-/// Microseconds since the first event was due; -1: not yet.
+/// The send and commit time of each event, in microseconds since the first event was due, or -1 if
+/// it has not happened yet.
 pub struct Timetable {
     began: Instant,
     rate_per_s: u64,
@@ -37,7 +40,7 @@ pub struct Timetable {
 }
 
 impl Timetable {
-    /// Begins in a moment.
+    /// Creates a schedule that starts in 100 ms.
     pub fn new(events: u64, rate_per_s: u64) -> Self {
         let none = || (0..events).map(|_| AtomicI64::new(-1)).collect();
         let began = Instant::now() + Duration::from_millis(100);
@@ -66,12 +69,12 @@ impl Timetable {
     }
 }
 
-/// A server with an empty outbox, a slot, a topic.
+/// A server with an empty outbox, a slot and a topic.
 pub struct Bench {
     pub backlog: Backlog,
     slot: String,
     pub topic: Topic,
-    /// What an operator does before the start takes no part in the start-up time.
+    /// The duration of the operator's setup, which is excluded from the startup time.
     pub prepared_in: Duration,
 }
 
@@ -129,7 +132,7 @@ impl Bench {
     }
 }
 
-/// What is left to do is to start it.
+/// A contender that is set up and ready to start.
 pub struct Ready {
     command: Command,
     folder: PathBuf,

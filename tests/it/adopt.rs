@@ -1,6 +1,7 @@
-//! `adopt`: Debezium's slot becomes ours, and goes back.
+//! Tests `adopt`: taking over Debezium's replication slot, and handing it back.
 //!
-//! Where the steps are tried, `pg_recvlogical` stands for Debezium: it has the slot and confirms.
+//! In the tests of individual steps, `pg_recvlogical` stands in for Debezium: it holds the slot and
+//! confirms WAL.
 
 use std::fmt::Write as _;
 use std::io::{BufRead as _, BufReader};
@@ -21,12 +22,13 @@ use crate::support::oracle::Message;
 use crate::support::servers::{self, Postgres, ROOT, free_port};
 use crate::support::worker::{self, Ended};
 
-/// Why Debezium cannot run here.
+/// Returns the reason why Debezium cannot run on this machine, if any.
 fn missing() -> Option<String> {
     connect().err()
 }
 
-/// Where Debezium's own plugin for PostgreSQL 15 is, which Debian 12 has, and the library that it needs.
+/// Returns the directories of Debian 12's decoderbufs plugin for PostgreSQL 15 and of the library
+/// that it needs.
 fn decoderbufs() -> Result<[PathBuf; 2], String> {
     let plugin = servers::of_debian("postgresql-15-decoderbufs")?.join("usr/lib/postgresql/15/lib");
     let library = format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH);
@@ -37,7 +39,7 @@ fn no_decoderbufs() -> Option<String> {
     missing().or_else(|| decoderbufs().err())
 }
 
-/// Where Kafka Connect and the connector are.
+/// Returns the directory that contains Kafka Connect and the connector.
 fn connect() -> Result<PathBuf, String> {
     let script = format!("{ROOT}/scripts/connect.sh");
     let output = Command::new(script).arg("fetch").stdin(Stdio::null()).output().unwrap();
@@ -45,7 +47,7 @@ fn connect() -> Result<PathBuf, String> {
     if output.status.success() { Ok(text(&output.stdout).into()) } else { Err(text(&output.stderr)) }
 }
 
-/// Debezium's publication and slot, its connector's configuration, and ours for the same slot.
+/// Creates Debezium's publication and slot, and writes its connector file. Returns the file's path.
 fn with_connector(bed: &mut Bed) -> String {
     bed.observe_apart();
     let (slot, database) = (bed.slot.clone(), bed.database.clone());
@@ -83,7 +85,7 @@ fn with_connector(bed: &mut Bed) -> String {
     file.to_str().unwrap().to_owned()
 }
 
-/// `adopt` on its way, with what it prints.
+/// A running `adopt` process and its standard output.
 struct Adopting {
     process: Child,
     output: BufReader<ChildStdout>,
@@ -96,7 +98,7 @@ impl Adopting {
         Adopting { process, output }
     }
 
-    /// Reads until it has said this.
+    /// Reads standard output until it contains `text`.
     fn says(&mut self, text: &str) {
         let mut all = String::new();
         while !all.contains(text) {
@@ -122,16 +124,17 @@ impl Adopting {
     }
 }
 
-/// The whole way, with nothing in it.
+/// Runs a complete takeover without any events.
 fn take_over(bed: &mut Bed, connector: &str) {
     let stand_in = StandIn::start(bed);
     let mut adopting = Adopting::start(bed, connector);
-    adopting.says("stop Debezium's connector shop now");
+    adopting.says("connector shop now");
     drop(stand_in);
     adopting.ends_well();
 }
 
-/// Has the slot, and confirms what it has read.
+/// A `pg_recvlogical` process that stands in for Debezium: it holds the slot and confirms the WAL
+/// that it reads.
 struct StandIn(Child);
 
 impl StandIn {
@@ -145,7 +148,7 @@ impl StandIn {
             .spawn()
             .unwrap();
         let active = format!("SELECT active FROM pg_replication_slots WHERE slot_name = '{}'", bed.slot);
-        eventually("it has the slot", || bed.value::<bool>(&active).then_some(()));
+        eventually("pg_recvlogical holds the slot", || bed.value::<bool>(&active).then_some(()));
         StandIn(child)
     }
 
@@ -162,14 +165,14 @@ impl Drop for StandIn {
     }
 }
 
-/// What a connector becomes, as it is printed.
+/// Runs `adopt` on a connector file with this content, without a configuration file.
 fn becomes(connector: &str) -> Ended {
     let file = servers::folder("connector").join("connector");
     std::fs::write(&file, connector).unwrap();
     worker::run_in(&[], &["--brokers", "kafka:9092", "adopt", file.to_str().unwrap()])
 }
 
-/// A connector whose topic depends on the event, with one setting more or changed.
+/// Translates a connector whose topic depends on the event, with one setting added or replaced.
 fn changed(name: &str, value: &str) -> Ended {
     let mut settings = json!({
         "connector.class": "io.debezium.connector.postgresql.PostgresConnector", "plugin.name": "pgoutput",
@@ -187,7 +190,7 @@ fn changed(name: &str, value: &str) -> Ended {
 }
 
 #[apply(test)]
-fn what_changes_messages_and_has_no_counterpart_is_named() {
+fn unsupported_settings_that_change_records_are_marked() {
     let names = |printed: &Ended| -> Vec<String> {
         let marked = printed.stdout.lines().filter_map(|line| line.strip_prefix("! "));
         marked.map(|line| line.split(':').next().unwrap().to_owned()).collect()
@@ -217,11 +220,11 @@ fn what_changes_messages_and_has_no_counterpart_is_named() {
 }
 
 #[apply(test)]
-fn what_cannot_be_taken_over_is_refused() {
+fn an_unsupported_connector_is_a_configuration_error() {
     for (name, value, says) in [
         ("slot.drop.on.stop", "true", "set it to false"),
-        ("transforms", "", "no transform is"),
-        // There is no database to ask.
+        ("transforms", "", "has no io.debezium.transforms.outbox.EventRouter"),
+        // No database is reachable to resolve the pattern.
         ("table.include.list", "public.*", "replace the pattern"),
         ("connector.class", "io.debezium.connector.mysql.MySqlConnector", "connector.class is not"),
     ] {
@@ -232,14 +235,14 @@ fn what_cannot_be_taken_over_is_refused() {
 }
 
 #[apply(test)]
-fn properties_are_read_as_java_does() {
+fn properties_are_parsed_as_in_java() {
     let printed = becomes(
         "# a comment\n! another\nname=shop\nconnector.class = io.debezium.connector.postgresql.PostgresConnector\n\
          plugin.name : pgoutput\nslot.name shop_\\\n    outbox\ntable.include.list=public.outbox_event\ntransforms=o\n\
          transforms.o.type=io.debezium.transforms.outbox.EventRouter\ntransforms.o.route.topic.replacement=a\\=b\n",
     );
     assert_eq!(printed.code, Some(0), "{}", printed.stderr);
-    assert!(printed.stdout.contains("slot.name = shop_outbox: postgres.slot"), "{}", printed.stdout);
+    assert!(printed.stdout.contains("slot.name = shop_outbox: becomes postgres.slot"), "{}", printed.stdout);
     assert!(printed.stdout.contains("topic = \"a=b\""), "{}", printed.stdout);
 }
 
@@ -251,14 +254,14 @@ fn a_connector_becomes_a_configuration_file() {
     let write = ["--brokers", &bed.brokers, "adopt", &connector, "--write", file.to_str().unwrap()];
     let made = worker::run_in(&[], &write);
     assert_eq!(made.code, Some(0), "{}", made.stderr);
-    assert!(made.stdout.contains(&format!("slot.name = {}: postgres.slot", bed.slot)), "{}", made.stdout);
+    assert!(made.stdout.contains(&format!("slot.name = {}: becomes postgres.slot", bed.slot)), "{}", made.stdout);
     let text = std::fs::read_to_string(&file).unwrap();
     assert!(!made.stdout.contains("S3cr3t") && !text.contains("S3cr3t"));
     let again = worker::run_in(&[], &write);
     assert_eq!(again.code, Some(2), "{}", again.stderr);
     assert_eq!(std::fs::read_to_string(&file).unwrap(), text);
 
-    // It is complete: the slot can be taken over with it.
+    // The generated file is complete enough to take over the slot.
     bed.config = file;
     let before = bed.inventory();
     let dry = bed.run(&["adopt", &connector, "--dry-run"]);
@@ -269,41 +272,41 @@ fn a_connector_becomes_a_configuration_file() {
     bed.mistakes(&["--slot", "another", "adopt", &connector], &["postgres.slot is another"]);
     let text = std::fs::read_to_string(&connector).unwrap();
     std::fs::write(&connector, text.replace("dbz_publication", "of_another")).unwrap();
-    bed.mistakes(&["adopt", &connector], &["outbox_event is not in publication of_another"]);
+    bed.mistakes(&["adopt", &connector], &["outbox_event is not in the connector's publication of_another"]);
 }
 
 #[apply(test)]
-fn beside_a_slot_of_another_plugin_the_worker_gets_one_of_its_own() {
+fn a_slot_with_another_plugin_requires_a_second_slot() {
     let mut bed = calm();
     let connector = with_connector(&mut bed);
     let text = std::fs::read_to_string(&connector).unwrap();
     std::fs::write(&connector, text.replace("\"pgoutput\"", "\"decoderbufs\"")).unwrap();
-    bed.mistakes(&["adopt", &connector], &["of plugin decoderbufs", "`outbox-tailer init --from-now`"]);
+    bed.mistakes(&["adopt", &connector], &["output plugin decoderbufs", "init --from-now"]);
     let file = bed.config.with_file_name("made.toml");
     let write = ["--brokers", &bed.brokers, "adopt", &connector, "--write", file.to_str().unwrap()];
     let made = worker::run_in(&[], &write);
-    assert!(made.stdout.contains("stop the connector for good and start the worker"), "{made:#?}");
+    assert!(made.stdout.contains("stop the connector permanently and start the worker"), "{made:#?}");
     let text = std::fs::read_to_string(&file).unwrap();
     assert!(text.contains("[[outbox]]") && !text.contains("slot = "), "{text}");
 }
 
 #[apply(test)]
-fn what_consumers_would_notice_has_to_be_accepted() {
+fn differences_visible_to_consumers_must_be_accepted() {
     let mut bed = calm();
     let connector = with_connector(&mut bed);
     let text = std::fs::read_to_string(&connector).unwrap();
     for (from, to, says) in [
-        ("\"order_id\"", "\"revision\"", "because of outbox.key:"),
-        (":header:eventType", ":header:type", "because of outbox.headers:"),
+        ("\"order_id\"", "\"revision\"", "because of outbox.key;"),
+        (":header:eventType", ":header:type", "because of outbox.headers;"),
         (
             "\"public.outbox_event\"",
             "\"public.outbox_event,public.returns\"",
-            "because of table.include.list:",
+            "because of table.include.list;",
         ),
         (
             &format!("\"database.dbname\":\"{}\"", bed.database),
             "\"database.dbname\":\"elsewhere\"",
-            "the connector reads elsewhere",
+            "the connector reads database elsewhere",
         ),
     ] {
         assert!(text.contains(from));
@@ -312,19 +315,19 @@ fn what_consumers_would_notice_has_to_be_accepted() {
     }
     std::fs::write(&connector, text).unwrap();
     bed.sql("ALTER TABLE outbox_event ALTER order_id DROP NOT NULL, ALTER revision TYPE numeric");
-    let differs = "because of public.outbox_event.order_id, public.outbox_event.revision:";
+    let differs = "because of public.outbox_event.order_id, public.outbox_event.revision;";
     let refused = bed.mistakes(&["adopt", &connector], &[differs]);
-    assert!(refused.stdout.contains("! public.outbox_event.order_id: the key may be NULL"), "{refused:#?}");
+    assert!(refused.stdout.contains("! public.outbox_event.order_id: the key column allows NULL"), "{refused:#?}");
     let accepted = bed.run(&["adopt", &connector, "--accept-differences", "--dry-run"]);
     assert_eq!(accepted.code, Some(0), "{}", accepted.stderr);
     bed.sql("ALTER TABLE outbox_event ALTER order_id SET NOT NULL, ALTER revision TYPE int");
     bed.sql(
         "CREATE TYPE kind AS ENUM ('a'); ALTER TABLE outbox_event ALTER event_type TYPE kind[] USING NULL",
     );
-    let refused = bed.mistakes(&["adopt", &connector], &["because of public.outbox_event.event_type:"]);
-    assert!(refused.stdout.contains("[] in another way, for which there is no format"), "{refused:#?}");
+    let refused = bed.mistakes(&["adopt", &connector], &["because of public.outbox_event.event_type;"]);
+    assert!(refused.stdout.contains("[] in a way that no outbox-tailer format reproduces"), "{refused:#?}");
 
-    // Bytes are what they are.
+    // A byte converter writes a bytea key unchanged, so there is no difference.
     bed.sql("ALTER TABLE outbox_event ALTER event_type TYPE text USING NULL, ALTER order_id TYPE bytea USING NULL");
     let text = std::fs::read_to_string(&connector).unwrap();
     let strings = "\"key.converter\":\"org.apache.kafka.connect.storage.StringConverter\"";
@@ -336,7 +339,7 @@ fn what_consumers_would_notice_has_to_be_accepted() {
 }
 
 #[apply(test)]
-fn the_connectors_database_tells_what_its_file_does_not() {
+fn the_connectors_database_reveals_differences_that_its_file_does_not() {
     let mut bed = calm();
     let connector = with_connector(&mut bed);
     let text = std::fs::read_to_string(&connector).unwrap();
@@ -349,14 +352,14 @@ fn the_connectors_database_tells_what_its_file_does_not() {
         (made, marked)
     };
     assert_eq!(made(&text).1, Vec::<String>::new());
-    // Debezium takes names in any case.
+    // Debezium ignores the case of table names.
     let (other_case, marked) = made(&text.replace("\"public.outbox_event\"", "\"public.Outbox_Event\""));
     assert!(
         marked.is_empty() && other_case.stdout.contains("table = \"public.outbox_event\""),
         "{other_case:#?}"
     );
 
-    // PostgreSQL 14 has no publications of parts.
+    // PostgreSQL 14 has no row filters or column lists.
     if bed.value::<i32>("SELECT current_setting('server_version_num')::int") >= 150_000 {
         bed.sql("ALTER PUBLICATION dbz_publication SET TABLE outbox_event WHERE (order_id <> 7)");
         let (_, marked) = made(&text);
@@ -367,21 +370,21 @@ fn the_connectors_database_tells_what_its_file_does_not() {
         bed.mistakes(&["adopt", &connector], &["because of publication.name"]);
         bed.sql("ALTER PUBLICATION dbz_publication SET TABLE outbox_event (event_id, order_id, event_type, payload)");
         let (_, marked) = made(&text);
-        assert!(marked.len() == 1 && marked[0].contains("leaves out column \"revision\""), "{marked:?}");
+        assert!(marked.len() == 1 && marked[0].contains("omits column \"revision\""), "{marked:?}");
         bed.sql("ALTER PUBLICATION dbz_publication SET TABLE outbox_event");
     }
     bed.sql("ALTER TABLE outbox_event ADD place point");
     let more = text.replace("revision:header:revision", "revision:header:revision,place:header");
     let (_, marked) = made(&more);
     assert!(marked.iter().any(|line| line.starts_with("public.outbox_event.place: ")), "{marked:?}");
-    // `numeric` without a scale has no text there.
+    // StringConverter does not write a `numeric` without a scale as a number.
     bed.sql("ALTER TABLE outbox_event ADD price numeric");
     let strings =
         "\"header.converter\":\"org.apache.kafka.connect.storage.StringConverter\",\"key.converter\"";
     let priced = text.replace("revision:header:revision", "revision:header:revision,price:header");
     let (_, marked) = made(&priced.replace("\"key.converter\"", strings));
     assert!(marked.len() == 1 && marked[0].contains("decimals = \"string\""), "{marked:?}");
-    // Debezium reads what the server prints, in the database's own style.
+    // Debezium parses the server's text output, which follows the database's `intervalstyle`.
     bed.sql("ALTER TABLE outbox_event ADD lasts interval");
     let lasting = text.replace("revision:header:revision", "revision:header:revision,lasts:header");
     let (_, before) = made(&lasting);
@@ -390,10 +393,10 @@ fn the_connectors_database_tells_what_its_file_does_not() {
     let new: Vec<&String> = marked.iter().filter(|line| !before.contains(line)).collect();
     assert!(new.len() == 1 && new[0].starts_with("intervalstyle: "), "{marked:?}");
     let (away, _) = made(&text.replace("127.0.0.1", "${env:DB_HOST}"));
-    assert!(away.stdout.contains("was not asked (database.hostname is filled in elsewhere)"), "{away:#?}");
+    assert!(away.stdout.contains("could not be queried (database.hostname contains a ${...} placeholder"), "{away:#?}");
 }
 
-/// Writes the record of the newest event as Debezium does, with this value.
+/// Publishes the newest event as Debezium would, with `value` instead of the payload if given.
 fn publish_as_debezium(bed: &mut Bed, value: Option<&str>) {
     let row =
         "SELECT event_id::text, order_id::text, event_type, revision::text, payload::text FROM outbox_event
@@ -421,13 +424,13 @@ fn publish_as_debezium(bed: &mut Bed, value: Option<&str>) {
 }
 
 #[apply(test)]
-fn the_last_word_compares_the_newest_records_with_what_the_worker_would_write() {
+fn the_last_line_compares_debeziums_newest_records_with_the_workers() {
     let mut bed = calm();
     let connector = with_connector(&mut bed);
     let text = std::fs::read_to_string(&connector).unwrap();
     let settings: serde_json::Value = serde_json::from_str(&text).unwrap();
     let mut unset = settings.clone();
-    // The Connect worker decides, and the records tell what.
+    // Without converters in the file, the Connect worker's apply, and only the records reveal them.
     unset["config"]
         .as_object_mut()
         .unwrap()
@@ -436,7 +439,7 @@ fn the_last_word_compares_the_newest_records_with_what_the_worker_would_write() 
 
     let none = bed.run(&["adopt", &connector, "--dry-run"]);
     assert_eq!(none.code, Some(0), "{}", none.stderr);
-    assert!(last(&none).starts_with("compared no record: the outbox holds no rows"), "{}", none.stdout);
+    assert!(last(&none).starts_with("compared no records: the outbox has no rows"), "{}", none.stdout);
     for revision in 1..=3 {
         bed.sql(&format!(
             "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (7, {revision}, 'A', '{{\"a\": 1.50}}')"
@@ -444,7 +447,7 @@ fn the_last_word_compares_the_newest_records_with_what_the_worker_would_write() 
         if revision == 1 {
             let none = bed.run(&["adopt", &connector, "--dry-run"]);
             assert!(
-                last(&none).starts_with("compared no record: of the 1 newest rows none is"),
+                last(&none).starts_with("compared no records: ") && last(&none).ends_with("newest 1 outbox row"),
                 "{}",
                 none.stdout
             );
@@ -457,32 +460,29 @@ fn the_last_word_compares_the_newest_records_with_what_the_worker_would_write() 
         std::fs::write(&connector, settings.to_string()).unwrap();
         let equal = bed.run(&["adopt", &connector, "--dry-run"]);
         assert_eq!(equal.code, Some(0), "{}{}", equal.stdout, equal.stderr);
-        let word = format!(
-            "compared 3 of the newest records in {} with what the worker writes for the same rows: all are equal",
-            bed.topic.name
-        );
-        assert!(last(&equal).starts_with(&word), "{}", equal.stdout);
+        let compared = format!("compared 3 of Debezium's newest records in {} ", bed.topic.name);
+        assert!(last(&equal).starts_with(&compared) && last(&equal).contains("all are equal"), "{}", equal.stdout);
     }
 
     bed.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (7, 4, 'B', '{\"a\": 1.50}')");
     publish_as_debezium(&mut bed, Some("{\"a\":1.5}"));
     let refused = bed.mistakes(&["adopt", &connector], &["because of event "]);
     assert!(
-        refused.stdout.contains("its value is {\"a\":1.5}, the worker's {\"a\": 1.50}"),
+        refused.stdout.contains("the value {\"a\":1.5}, but outbox-tailer would write {\"a\": 1.50}"),
         "{}",
         refused.stdout
     );
     let accepted = bed.run(&["adopt", &connector, "--dry-run", "--accept-differences"]);
     assert_eq!(accepted.code, Some(0), "{}", accepted.stderr);
     assert!(
-        last(&accepted).starts_with("compared 4 ") && last(&accepted).ends_with(": 1 differ"),
+        last(&accepted).starts_with("compared 4 ") && last(&accepted).ends_with(": 1 differs"),
         "{}",
         accepted.stdout
     );
 }
 
 #[apply(test)]
-fn tables_that_a_pattern_means_are_looked_up() {
+fn a_table_pattern_is_resolved_against_the_database() {
     let mut bed = calm();
     let connector = with_connector(&mut bed);
     bed.sql(
@@ -498,20 +498,20 @@ fn tables_that_a_pattern_means_are_looked_up() {
     std::fs::write(&connector, text.replace("\"public.outbox_event\"", "\"sales.*\"")).unwrap();
     let refused = worker::run_in(&[], &["adopt", &connector]);
     assert!(
-        refused.line().contains("no table that it means has columns event_id and payload"),
+        refused.line().contains("no matching table has the columns event_id and payload"),
         "{refused:#?}"
     );
 }
 
 #[apply(test)]
-fn adopt_killed_behind_any_step_can_be_run_again() {
+fn adopt_can_be_rerun_after_a_kill_at_any_step() {
     let mut bed = calm();
     let connector = with_connector(&mut bed);
     let stand_in = StandIn::start(&mut bed);
     stand_in.signal("STOP");
     bed.insert(1, 5);
     let publication = format!("publication {}", bed.publication);
-    for step in ["made schema outbox_tailer", &publication, "on a quiet outbox after two more"] {
+    for step in ["created schema outbox_tailer", &publication, "an idle outbox needs two more"] {
         Adopting::start(&bed, &connector).kill_after(step);
     }
     stand_in.signal("CONT");
@@ -523,16 +523,16 @@ fn adopt_killed_behind_any_step_can_be_run_again() {
     );
     eventually("they are confirmed", || bed.value::<bool>(&confirmed).then_some(()));
     bed.given_up.extend(delivered.ids().cloned());
-    Adopting::start(&bed, &connector).kill_after("stop Debezium's connector shop now");
+    Adopting::start(&bed, &connector).kill_after("connector shop now");
     drop(stand_in);
-    // What comes now Debezium never delivers: nobody has to wait for that.
+    // Debezium never publishes these events, so `adopt` must not wait for them.
     bed.insert(2, 5);
     let mut worker = bed.start();
-    assert!(worker.refuses("gap").contains("where it is Debezium's, `outbox-tailer adopt`"));
-    Adopting::start(&bed, &connector).kill_after("adopted slot");
+    assert!(worker.refuses("gap").contains("if it belongs to a Debezium connector"));
+    Adopting::start(&bed, &connector).kill_after("adopted replication slot");
     worker.streams();
     let again = bed.run(&["adopt", &connector]);
-    assert!(again.stdout.contains("is adopted already"), "{again:#?}");
+    assert!(again.stdout.contains("is already adopted"), "{again:#?}");
     bed.insert(2, 5);
     let mut committed = bed.committed();
     committed.events.retain(|event| !bed.given_up.contains(&event.id));
@@ -543,12 +543,12 @@ fn adopt_killed_behind_any_step_can_be_run_again() {
 fn a_slot_is_adopted_only_once_debezium_has_confirmed() {
     let mut bed = calm();
     let connector = with_connector(&mut bed);
-    // Nothing is left in the slot, and nobody has it: so it looks while Debezium is at its first snapshot.
-    Adopting::start(&bed, &connector).kill_after("nobody uses it: Debezium is stopped, or at a snapshot");
+    // The slot is inactive and has no pending changes, as it is during Debezium's first snapshot.
+    Adopting::start(&bed, &connector).kill_after("the slot is inactive");
     let stand_in = StandIn::start(&mut bed);
     let mut adopting = Adopting::start(&bed, &connector);
-    adopting.says("stop Debezium's connector shop now");
-    stand_in.signal("STOP"); // it confirms what comes
+    adopting.says("connector shop now");
+    stand_in.signal("STOP"); // otherwise it would confirm the next events
     bed.insert(1, 5);
     drop(stand_in);
     adopting.ends_well();
@@ -560,7 +560,7 @@ fn a_slot_is_adopted_only_once_debezium_has_confirmed() {
 }
 
 #[apply(test)]
-fn a_slot_that_is_still_being_made_is_not_adopted() {
+fn a_slot_that_is_still_being_created_is_not_adopted() {
     let mut bed = calm();
     let connector = with_connector(&mut bed);
     let slot = bed.slot.clone();
@@ -569,7 +569,7 @@ fn a_slot_that_is_still_being_made_is_not_adopted() {
     let mut open = client.transaction().unwrap();
     open.execute("CREATE TABLE other (n int)", &[]).unwrap();
     let (mut maker, name) = (bed.connect(), slot.clone());
-    // It waits for the open transaction.
+    // Creating the slot waits for the open transaction.
     let making = std::thread::spawn(move || {
         maker
             .execute("SELECT pg_create_logical_replication_slot($1::text::name, 'pgoutput')", &[&name])
@@ -578,31 +578,31 @@ fn a_slot_that_is_still_being_made_is_not_adopted() {
     let made = format!(
         "SELECT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = '{slot}' AND active AND confirmed_flush_lsn IS NULL)"
     );
-    eventually("the slot is being made", || bed.value::<bool>(&made).then_some(()));
+    eventually("the slot is being created", || bed.value::<bool>(&made).then_some(()));
     let ended = bed.run(&["adopt", &connector]);
     open.commit().unwrap();
     making.join().unwrap();
-    assert!(ended.code == Some(4) && ended.line().contains("is still being made"), "{ended:#?}");
+    assert!(ended.code == Some(4) && ended.line().contains("is still being created"), "{ended:#?}");
 }
 
 #[apply(test)]
-fn a_slot_made_anew_between_two_runs_is_not_adopted_during_its_snapshot() {
+fn a_slot_recreated_between_two_runs_is_not_adopted_during_its_snapshot() {
     let mut bed = calm();
     let connector = with_connector(&mut bed);
     let stand_in = StandIn::start(&mut bed);
     bed.insert(1, 5);
-    Adopting::start(&bed, &connector).kill_after("stop Debezium's connector shop now");
+    Adopting::start(&bed, &connector).kill_after("connector shop now");
     drop(stand_in);
     bed.released();
     let slot = bed.slot.clone();
     bed.sql(&format!("SELECT pg_drop_replication_slot('{slot}')"));
     bed.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"));
-    // What Debezium reads in a snapshot now, no slot knows.
-    Adopting::start(&bed, &connector).kill_after("nobody uses it: Debezium is stopped, or at a snapshot");
+    // Debezium would now take a snapshot, whose rows the slot does not cover.
+    Adopting::start(&bed, &connector).kill_after("the slot is inactive");
     let stand_in = StandIn::start(&mut bed);
     bed.insert(1, 5);
     let mut adopting = Adopting::start(&bed, &connector);
-    adopting.says("stop Debezium's connector shop now");
+    adopting.says("connector shop now");
     drop(stand_in);
     adopting.ends_well();
 }
@@ -622,7 +622,7 @@ fn adopt_waits_for_transactions_that_are_older_than_its_publication() {
     let mut adopting = Adopting::start(&bed, &connector);
     adopting.says("waiting for transactions that are older than publication");
     open.into_iter().for_each(|transaction| transaction.commit().unwrap());
-    adopting.says("stop Debezium's connector shop now");
+    adopting.says("connector shop now");
     drop(stand_in);
     adopting.ends_well();
     let mut worker = bed.streaming();
@@ -632,27 +632,27 @@ fn adopt_waits_for_transactions_that_are_older_than_its_publication() {
 }
 
 #[apply(test)]
-fn a_slot_that_debezium_takes_back_is_noticed() {
+fn a_slot_that_debezium_takes_back_is_detected() {
     let mut bed = calm();
     let connector = with_connector(&mut bed);
     take_over(&mut bed, &connector);
     let says = |bed: &Bed, text: &str| {
         let ended = bed.run(&["adopt", &connector]);
         assert!(ended.code != Some(0) && ended.line().contains(text), "{ended:#?}");
-        assert!(ended.line().contains("run `outbox-tailer drop --keep-slot`; run adopt again"), "{ended:#?}");
+        assert!(ended.line().contains("drop --keep-slot") && ended.line().contains("run this command again"), "{ended:#?}");
     };
     let stand_in = StandIn::start(&mut bed);
     bed.insert(1, 5);
-    says(&bed, "is in use again, by PID");
+    says(&bed, "is in use again by PID");
     let delivered = bed.committed();
     let last = delivered.events.last().unwrap().end_lsn;
     eventually("they are confirmed", || (bed.positions().0 >= last).then_some(()));
     bed.given_up.extend(delivered.ids().cloned());
     drop(stand_in);
-    eventually("the slot is let go", || {
-        bed.run(&["adopt", &connector]).line().contains("was in use again, up to").then_some(())
+    eventually("the slot is released", || {
+        bed.run(&["adopt", &connector]).line().contains("was used by another client").then_some(())
     });
-    says(&bed, "was in use again, up to");
+    says(&bed, "was used by another client");
     assert_eq!(bed.run(&["drop", "--keep-slot"]).code, Some(0));
     take_over(&mut bed, &connector);
     let mut worker = bed.streaming();
@@ -662,10 +662,10 @@ fn a_slot_that_debezium_takes_back_is_noticed() {
 }
 
 #[apply(test)]
-fn the_way_back_needs_a_publication_that_misses_nothing() {
+fn returning_to_debezium_requires_a_complete_publication() {
     let mut bed = calm();
     assert_eq!(bed.run(&["init"]).code, Some(0));
-    bed.mistakes(&["drop", "--keep-slot"], &["was made here"]);
+    bed.mistakes(&["drop", "--keep-slot"], &["only to an adopted replication slot"]);
     assert_eq!(bed.run(&["drop"]).code, Some(0));
 
     let connector = with_connector(&mut bed);
@@ -675,16 +675,16 @@ fn the_way_back_needs_a_publication_that_misses_nothing() {
     bed.mistakes(&["drop", "--keep-slot"], &[&format!("run `{make}`")]);
     bed.sql(make);
     let early = bed.run(&["drop", "--keep-slot"]);
-    assert!(early.line().contains("was made or changed after the position"), "{early:#?}");
+    assert!(early.line().contains("was created or altered after the position"), "{early:#?}");
     let mut worker = bed.streaming();
     let passed = format!(
         "SELECT age(p.xmin) > age(s.catalog_xmin) FROM pg_publication p, pg_replication_slots s
          WHERE p.pubname = 'dbz_publication' AND s.slot_name = '{}'",
         bed.slot
     );
-    eventually("the slot is past it", || {
+    eventually("the slot is past the new publication", || {
         bed.insert(1, 1);
-        bed.sql("CHECKPOINT"); // notes which transactions are open, by which the slot goes
+        bed.sql("CHECKPOINT"); // logs the running transactions, which lets the slot's catalog_xmin advance
         bed.value::<bool>(&passed).then_some(())
     });
     worker.stop();
@@ -695,10 +695,10 @@ fn the_way_back_needs_a_publication_that_misses_nothing() {
         "SELECT (confirmed_flush_lsn - '0/0'::pg_lsn)::bigint FROM pg_replication_slots WHERE slot_name = '{}'",
         bed.slot
     ));
-    assert!(left.stdout.contains(&format!("lsn_commit of its offset to {confirmed} ")), "{}", left.stdout);
+    assert!(left.stdout.contains(&format!("lsn_commit in its offset to {confirmed} ")), "{}", left.stdout);
 }
 
-/// Kafka Connect, standalone, with the connector.
+/// A standalone Kafka Connect process that runs the connector.
 struct Debezium(Child);
 
 impl Debezium {
@@ -750,7 +750,8 @@ impl Drop for Debezium {
     }
 }
 
-/// Whoever published it, a message has the bytes that follow from its row; gives how many Debezium published.
+/// Checks that each record matches its row, whichever program published it. Returns the number that
+/// Debezium published.
 fn check_bytes(bed: &mut Bed, messages: &[Message]) -> usize {
     let sql =
         "SELECT event_id::text, order_id::text, payload::text, event_type, revision::text FROM outbox_event";
@@ -784,14 +785,14 @@ fn debezium_is_taken_over_under_load_and_gets_its_slot_back() {
     let debezium = Debezium::start(&bed, &connector);
     bed.insert(1, 5);
     eventually("Debezium publishes", || (bed.topic.count() == 5).then_some(()));
-    // The outbox is quiet: two more events are enough for it to confirm.
+    // On an idle outbox, Debezium confirms after two more events.
     let mut adopting = Adopting::start(&bed, &connector);
     adopting.says("waiting until Debezium has confirmed");
     for count in 6..=7 {
         bed.insert(1, 1);
         eventually("Debezium publishes one more", || (bed.topic.count() == count).then_some(()));
     }
-    adopting.says("stop Debezium's connector shop now");
+    adopting.says("connector shop now");
     let load = Load::start(&bed, 3, Duration::from_millis(10));
     eventually("Debezium is busy", || (bed.topic.count() > 200).then_some(()));
     debezium.stop();
@@ -799,12 +800,12 @@ fn debezium_is_taken_over_under_load_and_gets_its_slot_back() {
     adopting.ends_well();
     let before = bed.topic.count();
     let mut worker = bed.streaming();
-    eventually("we publish", || (bed.topic.count() > before + 200).then_some(()));
+    eventually("the worker publishes", || (bed.topic.count() > before + 200).then_some(()));
     let forgotten = format!(
         "SELECT restart_lsn > '{stopped_at}' FROM pg_replication_slots WHERE slot_name = '{}'",
         bed.slot
     );
-    eventually("the server has no log any more for Debezium's own offset", || {
+    eventually("the slot no longer retains WAL for Debezium's stored offset", || {
         bed.sql("CHECKPOINT");
         bed.value::<bool>(&forgotten).then_some(())
     });
@@ -820,7 +821,7 @@ fn debezium_is_taken_over_under_load_and_gets_its_slot_back() {
     std::fs::write(&connector, settings.to_string()).unwrap();
     let before = bed.topic.count();
     let debezium = Debezium::start(&bed, &connector);
-    eventually("Debezium goes on", || (bed.topic.count() > before + 200).then_some(()));
+    eventually("Debezium resumes", || (bed.topic.count() > before + 200).then_some(()));
     load.stop();
     let (messages, verdict) = bed.arrived();
     let of_debezium = check_bytes(&mut bed, &messages);
@@ -832,7 +833,7 @@ fn debezium_is_taken_over_under_load_and_gets_its_slot_back() {
 #[apply(test)]
 #[before_release]
 #[unless(no_decoderbufs)]
-fn from_debezium_with_decoderbufs_the_worker_takes_over_under_load_by_a_slot_of_its_own() {
+fn debezium_with_decoderbufs_is_replaced_under_load_using_a_second_slot() {
     let [plugin, library] = decoderbufs().unwrap();
     let path = format!("dynamic_library_path=$libdir:{}", plugin.display());
     let postgres = Postgres::stopped("15", &[&path]);
@@ -875,12 +876,12 @@ fn from_debezium_with_decoderbufs_the_worker_takes_over_under_load_by_a_slot_of_
     let made = bed.config.with_file_name("made.toml");
     let write = ["--brokers", &bed.brokers, "adopt", file, "--write", made.to_str().unwrap()];
     let written = worker::run_in(&[], &write);
-    assert!(written.stdout.contains("Slot debezium is one of plugin decoderbufs"), "{written:#?}");
+    assert!(written.stdout.contains("slot debezium uses output plugin decoderbufs"), "{written:#?}");
     let text = std::fs::read_to_string(&made).unwrap();
     std::fs::write(&made, text + "\n[observe]\nlisten = '127.0.0.1:0'\n").unwrap();
     (bed.config, bed.slot) = (made, "outbox_tailer".to_owned());
     let init = bed.does(&["init", "--from-now", "--wait", "100"]);
-    let position = init.stdout.split_once("made slot outbox_tailer, position ").unwrap().1;
+    let position = init.stdout.split_once("created replication slot outbox_tailer, position ").unwrap().1;
     let position = position.lines().next().unwrap();
     let confirmed = format!(
         "SELECT confirmed_flush_lsn > '{position}' FROM pg_replication_slots WHERE slot_name = 'debezium'"
@@ -889,7 +890,7 @@ fn from_debezium_with_decoderbufs_the_worker_takes_over_under_load_by_a_slot_of_
     debezium.stop();
     let before = bed.topic.count();
     let mut worker = bed.streaming();
-    eventually("we publish", || (bed.topic.count() > before + 200).then_some(()));
+    eventually("the worker publishes", || (bed.topic.count() > before + 200).then_some(()));
     load.stop();
     let (messages, verdict) = bed.arrived();
     let of_debezium = check_bytes(&mut bed, &messages);

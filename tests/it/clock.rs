@@ -1,4 +1,4 @@
-//! The clock on the wall jumps.
+//! Tests the worker while the wall clock jumps.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -8,26 +8,27 @@ use crate::servers_fail::{all_is_well, flows};
 use crate::support::bed::{Bed, Load};
 use crate::support::worker::Worker;
 
-/// Why these tests cannot run here.
+/// Returns the reason why these tests cannot run on this machine, if any.
 fn missing() -> Option<String> {
     library().err()
 }
 
-/// Debian puts it below a folder that is named after the processor.
+/// Finds libfaketime, which Debian installs in an architecture-specific directory.
 fn library() -> Result<PathBuf, String> {
     let folders = std::fs::read_dir(unpacked("libfaketime")?.join("usr/lib")).map_err(|e| e.to_string())?;
     let mut places = folders.flatten().map(|folder| folder.path().join("faketime/libfaketimeMT.so.1"));
     places.find(|place| place.exists()).ok_or_else(|| "Debian's libfaketime has no library".to_owned())
 }
 
-/// At once: the worker reads the file whenever it asks for the time.
+/// Sets the fake clock atomically, because the worker reads the file whenever it gets the time.
 fn set(clock: &Path, to: &str) {
     let next = clock.with_extension("next");
     std::fs::write(&next, to).unwrap();
     std::fs::rename(next, clock).unwrap();
 }
 
-/// A worker whose clock goes by a file; only the one on the wall, because the kernel's monotonic one never jumps.
+/// Starts a worker whose wall clock is controlled by a file. The monotonic clock stays real,
+/// because it never jumps.
 fn with_clock(bed: &Bed, clock: &Path) -> Worker {
     let library = library().unwrap();
     set(clock, "+0");
@@ -42,12 +43,13 @@ fn with_clock(bed: &Bed, clock: &Path) -> Worker {
     worker
 }
 
-/// Since version 4.0 it takes no record that is more than an hour ahead (`message.timestamp.after.max.ms`).
+/// Since version 4.0, Kafka rejects records that are more than an hour in the future
+/// (`message.timestamp.after.max.ms`).
 #[apply(test)]
 #[unless(missing)]
-fn a_clock_that_kafka_does_not_believe_is_waited_for() {
+fn the_worker_waits_while_kafka_rejects_its_timestamps() {
     let mut bed = Bed::new();
-    bed.settings.witness = "kind = 'none'".to_owned(); // it would be the first to fail
+    bed.settings.witness = "kind = 'none'".to_owned(); // the witness write would fail first
     bed.write_config();
     bed.init();
     let clock = bed.config.with_file_name("clock");
@@ -55,8 +57,8 @@ fn a_clock_that_kafka_does_not_believe_is_waited_for() {
     bed.insert(1, 5);
     bed.arrived();
     set(&clock, "+7200");
-    bed.insert(2, 1); // the first of its partition goes alone, so that Kafka means this one
-    worker.says("waiting: "); // for a clock that is right
+    bed.insert(2, 1); // a partition's first record is sent alone, so Kafka's error refers to this one
+    worker.says("waiting: "); // until the clock is correct
     set(&clock, "+0");
     bed.arrived();
     assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
@@ -65,7 +67,7 @@ fn a_clock_that_kafka_does_not_believe_is_waited_for() {
 
 #[apply(test)]
 #[unless(missing)]
-fn a_clock_that_jumps_by_an_hour_disturbs_nothing() {
+fn a_clock_that_jumps_by_an_hour_has_no_effect() {
     let mut bed = Bed::new();
     bed.init();
     let clock = bed.config.with_file_name("clock");

@@ -1,4 +1,5 @@
-//! Disks are full, and have room again: small file systems in memory, which only root can mount.
+//! Tests disks that fill up and are freed again. They use small tmpfs file systems, which only root
+//! can mount.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -14,7 +15,7 @@ use crate::support::oracle;
 use crate::support::servers::{self, Kafka, Postgres};
 use crate::support::worker;
 
-/// Why these tests cannot run here.
+/// Returns the reason why these tests cannot run on this machine, if any.
 fn missing() -> Option<String> {
     Disk::new(1).is_none().then(|| "a tmpfs cannot be mounted here".to_owned())
 }
@@ -31,7 +32,7 @@ impl Disk {
         mount.is_ok_and(|mount| mount.status.success()).then_some(Disk { path })
     }
 
-    /// Until nothing more can be written.
+    /// Writes a filler file until the disk is full.
     fn fill(&self) {
         let mut filler = File::options().create(true).append(true).open(self.path.join("filler")).unwrap();
         for size in [1 << 20, 4096, 1] {
@@ -53,13 +54,13 @@ impl Drop for Disk {
 
 #[apply(test)]
 #[unless(missing)]
-fn a_full_disk_of_postgresql_is_waited_for() {
+fn the_worker_survives_a_full_postgresql_disk() {
     let disk = Disk::new(160).unwrap();
     let settings = ["max_wal_size=32MB", "min_wal_size=32MB"];
     let server = Postgres::stopped_in(disk.path.clone(), "18", &settings);
     server.start_again();
     let mut bed = Bed::on(Arc::new(server), servers::shared_kafka());
-    bed.exempt(&[Rule::SlotForward], "a crash makes a slot forget what it had not saved yet");
+    bed.exempt(&[Rule::SlotForward], "a crash resets the slot to its last saved state");
     bed.init();
     let mut worker = bed.streaming();
     let load = Load::start(&bed, 2, Duration::from_millis(2));
@@ -70,7 +71,7 @@ fn a_full_disk_of_postgresql_is_waited_for() {
     eventually("PostgreSQL cannot write", || writer.batch_execute(grow).is_err().then_some(()));
     load.stop();
     disk.free();
-    // Without room for its WAL the server crashes, and may have given up.
+    // The server crashes when it cannot write WAL, and might not have restarted.
     bed.postgres.stop("immediate");
     bed.postgres.start_again();
     bed.client = bed.connect();
@@ -84,7 +85,7 @@ fn a_full_disk_of_postgresql_is_waited_for() {
 #[apply(test)]
 #[before_release]
 #[unless(missing)]
-fn a_full_disk_of_kafka_is_waited_for() {
+fn the_worker_survives_a_full_kafka_disk() {
     let disk = Disk::new(64).unwrap();
     let kafka = Kafka::start(&[&format!("log.dirs={}/data", disk.path.display())]);
     let mut bed = Bed::on(servers::shared_postgres(), Arc::new(kafka));
@@ -93,8 +94,8 @@ fn a_full_disk_of_kafka_is_waited_for() {
     let before = bed.positions();
     disk.fill();
     bed.insert_many(1, 10_000);
-    // It has no other folder to go on with.
-    eventually("the broker gives up", || bed.kafka.is_gone().then_some(()));
+    // The broker shuts down because it has no other log directory.
+    eventually("the broker shuts down", || bed.kafka.is_gone().then_some(()));
     let end = bed.committed().events.last().unwrap().end_lsn;
     assert!(bed.positions().1 < end && bed.positions() >= before);
     disk.free();
@@ -105,7 +106,7 @@ fn a_full_disk_of_kafka_is_waited_for() {
 
 #[apply(test)]
 #[unless(missing)]
-fn a_full_disk_of_the_witness_holds_up_the_confirmation_only() {
+fn a_full_witness_disk_delays_only_the_confirmation() {
     let disk = Disk::new(1).unwrap();
     let mut bed = Bed::new();
     bed.settings.witness = format!("kind = 'file'\nfile = '{}'", disk.path.join("witness.json").display());
@@ -116,9 +117,9 @@ fn a_full_disk_of_the_witness_holds_up_the_confirmation_only() {
     bed.insert(1, 10);
     bed.arrived();
     let end = bed.committed().events.last().unwrap().end_lsn;
-    let said = worker.says("witness.json cannot be written");
+    let said = worker.says("could not write witness file");
     assert_eq!(said["ready"], false);
-    assert!(bed.positions().0 < end, "the slot was told before the witness");
+    assert!(bed.positions().0 < end, "the slot was confirmed before the witness was written");
     disk.free();
     all_is_well(&mut bed);
     worker.stop();
@@ -127,9 +128,9 @@ fn a_full_disk_of_the_witness_holds_up_the_confirmation_only() {
 /// `/dev/full` is a disk that is always full.
 #[apply(test)]
 #[unless(missing)]
-fn a_log_that_cannot_be_written_disturbs_nothing() {
+fn an_unwritable_log_has_no_effect() {
     let mut bed = Bed::new();
-    bed.exempt(EVENTS, "judged here: no worker of the bed's own runs");
+    bed.exempt(EVENTS, "this test starts the worker and checks the events itself");
     bed.init();
     let full = || File::options().write(true).open("/dev/full").unwrap();
     let mut child = worker::program(&bed.config, &["run"]).stdout(full()).stderr(full()).spawn().unwrap();

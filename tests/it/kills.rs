@@ -1,5 +1,5 @@
-//! The worker is killed at each point between a commit and its confirmation. The wire holds up what
-//! would follow, so that the kill comes exactly there.
+//! Kills the worker at each point between a commit and its confirmation. A proxy holds back the
+//! next message, so that the kill happens exactly at that point.
 
 use crate::servers_fail::{all_is_well, sent};
 use crate::support::bed::Bed;
@@ -10,22 +10,24 @@ use crate::support::proxy::Way::{ToClient, ToServer};
 use crate::support::servers;
 use crate::support::worker::Worker;
 
-/// In the start-up message of the SQL session and of the walsender session.
+/// Bytes that identify the startup message of an SQL session and of a walsender session,
+/// respectively.
 pub const SQL: &str = "lock_timeout";
 pub const STREAM: &str = "replication\0database";
 
-/// The worker reaches PostgreSQL through the proxy, the test does not.
+/// Routes the worker's PostgreSQL connections, but not the test's, through a proxy.
 pub fn postgres_through_a_proxy(bed: &mut Bed) -> Proxy {
     let proxy = Proxy::start(bed.postgres.port);
     let (from, to) = (format!(":{}/", bed.postgres.port), format!(":{}/", proxy.port));
     bed.settings.url = bed.settings.url.replace(&from, &to);
-    // The sampler's session names the slot, too, by which some tests find the worker's.
+    // Turn off the metrics sampler. Its session also names the slot, which some tests use to find
+    // the worker's session.
     bed.settings.observe = "listen = 'off'".to_owned();
     bed.write_config();
     proxy
 }
 
-/// The worker reaches Kafka through the proxy, the test does not.
+/// Routes the worker's Kafka connections, but not the test's, through a proxy.
 pub fn kafka_through_a_proxy() -> (Bed, Proxy) {
     let (kafka, proxy) = servers::shared_kafka_through_a_proxy();
     let mut bed = Bed::on(servers::shared_postgres(), kafka);
@@ -41,12 +43,13 @@ pub fn insert_saying(bed: &mut Bed, key: i64, text: &str) {
     bed.client.execute(sql, &[&key, &text]).unwrap();
 }
 
-/// Streams, and has delivered and confirmed ten events.
+/// Starts a worker, and waits until it has published and confirmed ten events.
 fn delivering(bed: &mut Bed) -> Worker {
     bed.delivering(10)
 }
 
-/// Killed; what the wire has held up never arrives. The next worker must repeat so many events.
+/// Kills the worker and discards the bytes that the proxy holds. Asserts that the next worker
+/// publishes `repeats` duplicates.
 fn killed(bed: &mut Bed, proxy: &Proxy, worker: &mut Worker, repeats: usize) {
     worker.kill();
     proxy.cut_all();
@@ -67,7 +70,7 @@ fn last_end(bed: &mut Bed) -> u64 {
 }
 
 #[apply(test)]
-fn a_kill_before_kafka_has_anything_repeats_nothing() {
+fn a_kill_before_the_append_causes_no_duplicates() {
     let (mut bed, proxy) = kafka_through_a_proxy();
     let mut worker = delivering(&mut bed);
     proxy.spoil("", Hold(ToServer));
@@ -79,7 +82,7 @@ fn a_kill_before_kafka_has_anything_repeats_nothing() {
 }
 
 #[apply(test)]
-fn a_kill_between_the_append_and_its_acknowledgement_repeats_that_event() {
+fn a_kill_between_the_append_and_its_acknowledgement_duplicates_that_event() {
     let (mut bed, proxy) = kafka_through_a_proxy();
     let mut worker = delivering(&mut bed);
     proxy.when(ToServer, "a marked event", Hold(ToClient));
@@ -92,7 +95,7 @@ fn a_kill_between_the_append_and_its_acknowledgement_repeats_that_event() {
 
 /// The first event of each partition is acknowledged before the next event is sent.
 #[apply(test)]
-fn a_kill_after_some_acknowledgements_of_a_transaction_repeats_all_of_it() {
+fn a_kill_after_some_acknowledgements_of_a_transaction_duplicates_all_of_it() {
     let (mut bed, proxy) = kafka_through_a_proxy();
     let mut worker = bed.streaming();
     proxy.when(ToServer, "a marked event", Hold(ToClient));
@@ -107,13 +110,14 @@ fn a_kill_after_some_acknowledgements_of_a_transaction_repeats_all_of_it() {
 }
 
 #[apply(test)]
-fn a_kill_before_the_position_is_written_repeats_what_was_acknowledged_since() {
+fn a_kill_before_the_position_is_written_duplicates_the_acknowledged_events() {
     let mut bed = Bed::new();
     bed.init();
     let mut worker = delivering(&mut bed);
     let mut other = bed.connect();
     let mut lock = other.transaction().unwrap();
-    // Without a transaction number, for whose end every new slot of the server would wait.
+    // This lock assigns no xid. Every new slot on the shared server would wait for a transaction
+    // that has one.
     lock.batch_execute("LOCK TABLE outbox_tailer.position IN SHARE MODE").unwrap();
     bed.insert(1, 50);
     bed.arrived();
@@ -124,7 +128,7 @@ fn a_kill_before_the_position_is_written_repeats_what_was_acknowledged_since() {
     // The server would execute the statement of a dead client once the lock is free. On a busy machine `lock_timeout`
     // may have ended it already.
     bed.sql(&format!("SELECT pg_terminate_backend(pid) {waiting}"));
-    eventually("the write is given up", || (bed.value::<i64>(&waits) == 0).then_some(()));
+    eventually("the write is cancelled", || (bed.value::<i64>(&waits) == 0).then_some(()));
     lock.rollback().unwrap();
     let mut next = bed.streaming();
     assert_eq!(all_is_well(&mut bed), 50);
@@ -132,7 +136,7 @@ fn a_kill_before_the_position_is_written_repeats_what_was_acknowledged_since() {
 }
 
 #[apply(test)]
-fn a_kill_while_the_position_write_is_on_its_way_repeats_what_it_was_about() {
+fn a_kill_while_the_position_write_is_in_transit_duplicates_its_events() {
     let mut bed = Bed::new();
     bed.init();
     let proxy = postgres_through_a_proxy(&mut bed);
@@ -145,7 +149,7 @@ fn a_kill_while_the_position_write_is_on_its_way_repeats_what_it_was_about() {
 }
 
 #[apply(test)]
-fn a_kill_before_the_position_write_is_answered_repeats_nothing() {
+fn a_kill_before_the_position_write_is_answered_causes_no_duplicates() {
     let mut bed = Bed::new();
     bed.init();
     let proxy = postgres_through_a_proxy(&mut bed);
@@ -155,17 +159,17 @@ fn a_kill_before_the_position_write_is_answered_repeats_nothing() {
     let end = last_end(&mut bed);
     eventually("the position is written", || (bed.positions().1 >= end).then_some(()));
     proxy.happened(1);
-    assert!(bed.positions().0 < end, "the slot was told before the worker knew");
+    assert!(bed.positions().0 < end, "the slot was confirmed before the worker saw the result of the write");
     killed(&mut bed, &proxy, &mut worker, 0);
 }
 
 #[apply(test)]
-fn a_position_write_cut_off_on_its_way_is_made_good() {
+fn the_worker_recovers_from_a_position_write_cut_off_in_transit() {
     position_write_cut_off(Cut(ToServer, 0), 10);
 }
 
 #[apply(test)]
-fn a_position_write_whose_answer_is_cut_off_repeats_nothing() {
+fn a_position_write_whose_response_is_cut_off_causes_no_duplicates() {
     position_write_cut_off(Cut(ToClient, 0), 0);
 }
 
@@ -183,7 +187,7 @@ fn position_write_cut_off(cut: crate::support::proxy::Fault, repeats: usize) {
 }
 
 #[apply(test)]
-fn a_kill_between_the_position_write_and_the_confirmation_repeats_nothing() {
+fn a_kill_between_the_position_write_and_the_confirmation_causes_no_duplicates() {
     let mut bed = Bed::new();
     bed.init();
     let proxy = postgres_through_a_proxy(&mut bed);
@@ -198,7 +202,7 @@ fn a_kill_between_the_position_write_and_the_confirmation_repeats_nothing() {
 }
 
 #[apply(test)]
-fn a_kill_after_the_confirmation_repeats_nothing() {
+fn a_kill_after_the_confirmation_causes_no_duplicates() {
     let mut bed = Bed::new();
     bed.init();
     for _ in 0..2 {

@@ -1,4 +1,5 @@
-//! SCRAM, client certificates and OAUTHBEARER, each against a listener that demands it.
+//! Tests Kafka authentication by SCRAM, client certificate and OAUTHBEARER, each against a listener
+//! that requires it.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpListener;
@@ -21,7 +22,8 @@ struct Guarded {
     bearer: u16,
 }
 
-/// What the broker's own tool makes of a directory that has a user in it from the beginning.
+/// Formats a log directory with a SCRAM user, using Kafka's storage tool. Returns the `log.dirs`
+/// setting.
 fn formatted(folder: &Path) -> String {
     let data = folder.join("data");
     let settings = format!(
@@ -42,7 +44,7 @@ fn formatted(folder: &Path) -> String {
     format!("log.dirs={}", data.display())
 }
 
-/// One broker for all tests of this file that run at the same time.
+/// Returns the broker that all concurrently running tests of this file share.
 fn guarded_broker() -> Arc<Guarded> {
     static BROKER: Mutex<Weak<Guarded>> = Mutex::new(Weak::new());
     let mut broker = BROKER.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
@@ -69,12 +71,12 @@ fn guarded_broker() -> Arc<Guarded> {
         &format!(
             "listener.name.scram.scram-sha-512.sasl.jaas.config={module}.scram.ScramLoginModule required;"
         ),
-        // Without another handler it takes tokens that nobody has signed, but no others.
+        // The default handler accepts only unsigned tokens.
         "listener.name.bearer.sasl.enabled.mechanisms=OAUTHBEARER",
         &format!(
             "listener.name.bearer.oauthbearer.sasl.jaas.config={module}.oauthbearer.OAuthBearerLoginModule required unsecuredLoginStringClaim_sub=\"broker\";"
         ),
-        // It hangs up on who has not shown another token by then.
+        // The broker closes a connection that has not reauthenticated in time.
         "listener.name.bearer.oauthbearer.connections.max.reauth.ms=3600000",
         "listener.name.certificate.ssl.client.auth=required",
         "listener.name.certificate.ssl.keystore.type=PEM",
@@ -89,7 +91,8 @@ fn guarded_broker() -> Arc<Guarded> {
     started
 }
 
-/// Prints a token that lives for as many seconds as it is told, and leaves a line in a file.
+/// A script that prints a token valid for `$1` seconds, and appends a line to the file `$2` for
+/// each run.
 const TOKEN: &str = r#"
 encode() { printf '%s' "$1" | base64 -w 0 | tr '+/' '-_' | tr -d '='; }
 now=$(date +%s)
@@ -117,8 +120,8 @@ fn witness(bed: &Bed) -> String {
     format!("witness.{}", bed.database)
 }
 
-/// Each client of ours has its turn: `init` makes the witness, the worker publishes and writes it, the next
-/// one reads it, and `check` looks at everything.
+/// Exercises every Kafka client: `init` creates the witness topic, a worker publishes and writes
+/// the witness record, the next worker reads it, and `check` inspects the cluster.
 fn everybody_is_let_in(bed: &mut Bed) {
     bed.write_config();
     bed.init();
@@ -134,7 +137,7 @@ fn everybody_is_let_in(bed: &mut Bed) {
 
 #[apply(test)]
 #[before_release]
-fn a_password_is_proved_by_scram() {
+fn scram_authentication_works() {
     let broker = guarded_broker();
     let mut bed = broker.bed(
         broker.scram,
@@ -147,7 +150,7 @@ fn a_password_is_proved_by_scram() {
 
 #[apply(test)]
 #[before_release]
-fn a_client_certificate_is_a_login() {
+fn client_certificate_authentication_works() {
     let broker = guarded_broker();
     let file = |name: &str| broker.folder.join(name).display().to_string();
     let (ca, certificate, key) = (file("ca.crt"), file("client.crt"), file("client.key"));
@@ -190,7 +193,7 @@ fn token_endpoint(token: String) -> u16 {
 
 #[apply(test)]
 #[before_release]
-fn tokens_of_an_oidc_server_are_got_by_every_client() {
+fn every_client_fetches_tokens_from_an_oidc_server() {
     let broker = guarded_broker();
     let endpoint = token_endpoint(broker.token());
     let properties = format!(
@@ -211,21 +214,22 @@ fn witness_by_hand(bed: &Bed) -> Topic {
 
 #[apply(test)]
 #[before_release]
-fn tokens_from_a_command_are_read_anew_before_they_expire() {
+fn tokens_from_a_command_are_refreshed_before_they_expire() {
     let broker = guarded_broker();
     let mut bed = broker.bed(broker.bearer, "SASL_PLAINTEXT", "");
     let (script, runs) = (broker.folder.join("token.sh"), broker.folder.join(&bed.database));
     bed.settings.kafka = format!("oauth_token_command = ['sh', {script:?}, '14', {runs:?}]");
     bed.write_config();
     let ended = bed.run(&["init"]);
-    assert!(ended.code == Some(2) && ended.line().contains("make it by hand"), "{ended:#?}");
+    assert!(ended.code == Some(2) && ended.line().contains("create it manually"), "{ended:#?}");
     let _witness = witness_by_hand(&bed);
     everybody_is_let_in(&mut bed);
-    // The broker hangs up when a token's time is over; until then the next one is there.
+    // The broker closes the connection when a token expires, so the next token must be there before
+    // that.
     let mut worker = bed.streaming();
     let count = || std::fs::read_to_string(&runs).unwrap().lines().count();
     let before = count();
-    eventually("it was read anew", || {
+    eventually("the token was refreshed", || {
         bed.insert(1, 1);
         (count() >= before + 2).then_some(())
     });
@@ -237,16 +241,16 @@ fn tokens_from_a_command_are_read_anew_before_they_expire() {
 
 #[apply(test)]
 #[before_release]
-fn a_token_from_a_file_is_read_anew() {
+fn a_token_from_a_file_is_reread() {
     let broker = guarded_broker();
     let mut bed = broker.bed(broker.bearer, "SASL_PLAINTEXT", "");
     let file = broker.folder.join(format!("{}.token", bed.database));
-    std::fs::write(&file, "e30.eyJleHAiOjF9.").unwrap(); // has expired in 1970
+    std::fs::write(&file, "e30.eyJleHAiOjF9.").unwrap(); // expired in 1970
     bed.settings.kafka = format!("oauth_token_file = {file:?}");
     bed.write_config();
     let _witness = witness_by_hand(&bed);
     let ended = bed.run(&["init"]);
-    assert!(ended.code == Some(4) && ended.line().contains("a token that has expired"), "{ended:#?}");
+    assert!(ended.code == Some(4) && ended.line().contains("an expired token"), "{ended:#?}");
     std::fs::write(&file, broker.token() + "\n").unwrap();
     everybody_is_let_in(&mut bed);
 }

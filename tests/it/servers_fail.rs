@@ -1,4 +1,4 @@
-//! The worker, PostgreSQL and Kafka die, hang, lose each other and come back.
+//! Tests crashes, hangs, disconnections and restarts of the worker, PostgreSQL and Kafka.
 
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::support::worker::Worker;
 use crate::support::{eventually, number};
 use crate::watched::shows;
 
-/// For shutdowns: far more than they take, far less than for ever.
+/// The time after which a shutdown counts as hung. A normal shutdown takes far less.
 const HANG: Duration = Duration::from_secs(30);
 pub const RSS_LIMIT: u64 = 64 << 20;
 
@@ -29,7 +29,7 @@ fn own_kafka() -> Bed {
     Bed::on(servers::shared_postgres(), Arc::new(Kafka::start(&[])))
 }
 
-/// Everything has arrived and is confirmed; gives the number of repeats.
+/// Waits until all events are published and confirmed, and returns the number of duplicates.
 pub fn all_is_well(bed: &mut Bed) -> usize {
     let (_, verdict) = bed.arrived();
     bed.confirmed();
@@ -42,12 +42,12 @@ pub fn flows(bed: &Bed, events: i64) {
 }
 
 #[apply(test)]
-fn kills_at_random_moments_lose_and_invert_nothing() {
+fn kills_at_random_moments_lose_and_reorder_nothing() {
     let seed = number("OUTBOX_SEED", fastrand::u64(..));
     eprintln!("OUTBOX_SEED={seed}");
     let mut random = fastrand::Rng::with_seed(seed);
     let mut bed = Bed::new();
-    // Events stay in flight for a while, so that kills find some.
+    // Keep events in flight for a while, so that some kills interrupt them.
     bed.settings.properties = "\"linger.ms\" = 20".to_owned();
     bed.write_config();
     bed.init();
@@ -59,7 +59,7 @@ fn kills_at_random_moments_lose_and_invert_nothing() {
             worker.streams();
         }
         if kill % 2 == 1 {
-            flows(&bed, 20); // these come while some are in flight
+            flows(&bed, 20); // these kills happen while events are in flight
         }
         std::thread::sleep(Duration::from_millis(random.u64(0..400))); // the random moment
         worker.kill();
@@ -73,7 +73,7 @@ fn kills_at_random_moments_lose_and_invert_nothing() {
 }
 
 #[apply(test)]
-fn sigterm_while_idle_repeats_nothing() {
+fn sigterm_while_idle_causes_no_duplicates() {
     let mut bed = Bed::new();
     bed.init();
     for _ in 0..2 {
@@ -95,7 +95,7 @@ fn sigterm_under_load_loses_nothing() {
         let mut worker = bed.streaming();
         flows(&bed, 200);
         worker.stop();
-        assert!(worker.logged("stopped before").is_empty(), "Kafka was there to take it all");
+        assert!(worker.logged("stopped before").is_empty(), "Kafka was available to acknowledge everything");
     }
     load.stop();
     let mut worker = bed.streaming();
@@ -116,7 +116,7 @@ pub fn sent(bed: &mut Bed) {
 
 #[apply(test)]
 #[before_release]
-fn sigterm_while_kafka_is_down_ends_in_time_and_names_what_is_undelivered() {
+fn sigterm_while_kafka_is_down_ends_in_time_and_reports_undelivered_events() {
     const SHUTDOWN: Duration = Duration::from_millis(1500);
     let mut bed = own_kafka();
     bed.settings.worker = format!("shutdown_timeout_ms = {}", SHUTDOWN.as_millis());
@@ -129,11 +129,11 @@ fn sigterm_while_kafka_is_down_ends_in_time_and_names_what_is_undelivered() {
     worker.signal("TERM");
     let status = worker.wait_for(HANG);
     assert_eq!(status.code(), Some(0), "{:#?}", worker.log());
-    let said = worker.logged("stopped before Kafka acknowledged everything");
+    let said = worker.logged("stopped before Kafka acknowledged");
     assert_eq!(said.len(), 1, "{:#?}", worker.log());
     assert_eq!(said[0]["undelivered"], 100);
     let end = bed.committed().events.last().unwrap().end_lsn;
-    assert!(bed.positions().1 < end, "what is undelivered is not persisted");
+    assert!(bed.positions().1 < end, "the position does not pass undelivered events");
     bed.kafka.start_again();
     let mut worker = bed.streaming();
     all_is_well(&mut bed);
@@ -165,7 +165,7 @@ fn a_second_signal_forces_the_exit() {
 #[before_release]
 fn an_immediate_shutdown_of_postgresql_under_load_loses_nothing() {
     let mut bed = own_postgres(&[]);
-    bed.exempt(&[Rule::SlotForward], "a crash makes a slot forget what it had not saved yet");
+    bed.exempt(&[Rule::SlotForward], "a crash resets the slot to its last saved state");
     bed.init();
     let mut worker = bed.streaming();
     let load = Load::start(&bed, 3, Duration::from_millis(1));
@@ -184,7 +184,7 @@ fn an_immediate_shutdown_of_postgresql_under_load_loses_nothing() {
 }
 
 #[apply(test)]
-fn sessions_that_the_server_ends_are_made_again() {
+fn terminated_sessions_are_reopened() {
     let mut bed = Bed::new();
     bed.init();
     let mut worker = bed.streaming();
@@ -199,7 +199,7 @@ fn sessions_that_the_server_ends_are_made_again() {
     worker.stop();
 }
 
-/// Stops PostgreSQL as its operator would, and starts it again.
+/// Restarts PostgreSQL with a fast shutdown, and asserts that the worker does not delay it.
 fn fast_restart(bed: &mut Bed, worker: &mut Worker) {
     let asked = Instant::now();
     bed.postgres.stop("fast");
@@ -226,7 +226,7 @@ fn a_fast_shutdown_does_not_wait_for_an_idle_worker() {
 #[before_release]
 fn a_fast_shutdown_does_not_wait_for_a_backlog() {
     let mut bed = own_postgres(&[]);
-    // Slow enough for the shutdown to come in the middle.
+    // Slow the worker down, so that the shutdown happens in the middle of the backlog.
     bed.settings.properties = "\"linger.ms\" = 50".to_owned();
     bed.settings.worker = "window_events = 200".to_owned();
     bed.write_config();
@@ -260,17 +260,17 @@ fn a_fast_shutdown_does_not_wait_while_kafka_is_down() {
 
 #[apply(test)]
 #[before_release]
-fn an_outage_of_kafka_after_sigterm_is_waited_for() {
+fn the_worker_survives_a_kafka_outage_after_sigterm() {
     outage("TERM");
 }
 
 #[apply(test)]
 #[before_release]
-fn an_outage_of_kafka_after_sigkill_is_waited_for() {
+fn the_worker_survives_a_kafka_outage_after_sigkill() {
     outage("KILL");
 }
 
-/// Kafka is away for longer than every time-out in force.
+/// Stops Kafka with `signal` for longer than every configured timeout.
 fn outage(signal: &str) {
     let outage = Duration::from_secs(number("OUTBOX_OUTAGE_S", 14));
     let postgres = Postgres::start(&["wal_sender_timeout=13s"]);
@@ -307,7 +307,7 @@ fn outage(signal: &str) {
 
 #[apply(test)]
 #[before_release]
-fn a_frozen_kafka_is_waited_for() {
+fn the_worker_survives_a_frozen_broker() {
     let postgres = Postgres::start(&["wal_sender_timeout=10s"]);
     let mut bed = Bed::on(Arc::new(postgres), Arc::new(Kafka::start(&[])));
     bed.settings.properties = "\"socket.timeout.ms\" = 2000".to_owned();
@@ -327,13 +327,14 @@ fn a_frozen_kafka_is_waited_for() {
     worker.stop();
 }
 
-/// A fenced broker names none in its metadata, and librdkafka may lose it for good. This one is fenced for a second
-/// again and again, because its controller waits for less long than it takes for a heartbeat.
+/// A fenced broker lists no brokers in its metadata, and librdkafka can then lose it permanently.
+/// This broker is fenced for a second at a time, because its session timeout is shorter than its
+/// heartbeat interval.
 #[apply(test)]
 #[before_release]
-fn a_kafka_that_its_controller_has_fenced_is_waited_for() {
+fn the_worker_survives_a_fenced_broker() {
     let mut bed = own_kafka();
-    // Else librdkafka finds its way back now and then. It is to tell soon that it does not.
+    // Turn off librdkafka's occasional recovery, and make its statistics report the loss quickly.
     bed.settings.properties =
         "\"metadata.recovery.strategy\" = \"none\"\n\"statistics.interval.ms\" = 500".to_owned();
     bed.write_config();
@@ -341,9 +342,9 @@ fn a_kafka_that_its_controller_has_fenced_is_waited_for() {
     let mut worker = bed.streaming();
     let load = Load::start(&bed, 2, Duration::from_millis(2));
     flows(&bed, 100);
-    bed.kafka.stop("TERM"); // after which it is let in again at once
+    bed.kafka.stop("TERM"); // after a clean shutdown the broker can register again immediately
     start_fenced(&bed.kafka);
-    worker.says("has lost all brokers");
+    worker.says("lost all its brokers");
     the_witness_is_given_up(&bed);
     bed.kafka.stop("TERM");
     bed.kafka.start_again();
@@ -353,7 +354,7 @@ fn a_kafka_that_its_controller_has_fenced_is_waited_for() {
     worker.stop();
 }
 
-/// Such a client's statistics still list its coordinator.
+/// The statistics of a transactional client that has lost its brokers still list its coordinator.
 #[apply(test)]
 #[before_release]
 fn a_transactional_client_that_has_lost_its_brokers_is_replaced() {
@@ -370,7 +371,7 @@ fn a_transactional_client_that_has_lost_its_brokers_is_replaced() {
     bed.kafka.stop("TERM");
     start_fenced(&bed.kafka);
     eventually("the client loses its brokers", || {
-        let said = ["has lost all brokers", "still: Kafka does not answer"];
+        let said = ["lost all its brokers", "still cannot be delivered: Kafka does not answer"];
         said.iter().any(|text| !worker.logged(text).is_empty()).then_some(())
     });
     bed.kafka.stop("TERM");
@@ -381,7 +382,8 @@ fn a_transactional_client_that_has_lost_its_brokers_is_replaced() {
     worker.stop();
 }
 
-/// It has a client of its own, which the session does not see.
+/// Asserts that the witness writer detects the lost brokers too. It has its own client, which the
+/// session does not monitor.
 fn the_witness_is_given_up(bed: &Bed) {
     let config = config::load(Some(&bed.config), [].into_iter(), &config::Overrides::default()).unwrap();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
@@ -389,11 +391,11 @@ fn the_witness_is_given_up(bed: &Bed) {
         let error = loop {
             notary.requests.send(Box::new(Held { lsn: Lsn::from(1), ..Held::nothing() })).await.unwrap();
             let written = tokio::time::timeout(Duration::from_secs(60), notary.results.recv()).await;
-            if let Err(error) = written.expect("it waits for ever").unwrap() {
+            if let Err(error) = written.expect("the witness write hangs").unwrap() {
                 break error;
             }
         };
-        assert!(error.line().contains("has lost all brokers"), "{}", error.line());
+        assert!(error.line().contains("lost all its brokers"), "{}", error.line());
     });
 }
 
@@ -405,9 +407,9 @@ fn start_fenced(kafka: &Kafka) {
 }
 
 #[apply(test)]
-fn a_deleted_topic_is_waited_for_until_it_is_made_again() {
+fn the_worker_waits_until_a_deleted_topic_is_recreated() {
     let mut bed = Bed::new();
-    bed.exempt(EVENTS, "what was in the topic goes with it");
+    bed.exempt(EVENTS, "the topic's records are deleted with it");
     bed.settings.properties = "\"topic.metadata.propagation.max.ms\" = 2000".to_owned();
     bed.write_config();
     bed.init();
@@ -416,7 +418,7 @@ fn a_deleted_topic_is_waited_for_until_it_is_made_again() {
     bed.topic.delete();
     eventually("the topic is gone", || (!bed.topic.exists()).then_some(()));
     bed.insert(1, 50);
-    let said = worker.says("does not exist");
+    let said = worker.says(" exist"); // "no longer exists" or "does not exist", depending on which check runs first
     assert_eq!(said["ready"], false);
     let after =
         Committed { events: bed.committed().events.into_iter().filter(|e| e.end_lsn > confirmed).collect() };
@@ -458,9 +460,9 @@ fn a_second_worker_waits_and_takes_over() {
     active.stop();
 }
 
-/// Such as a new password of which its file does not know yet.
+/// One such login failure is a changed password that the password file does not contain yet.
 #[apply(test)]
-fn a_second_worker_outlives_what_ends_one_at_its_start() {
+fn a_standby_worker_survives_a_login_failure_that_is_fatal_at_startup() {
     let mut bed = Bed::new();
     let role = format!("{}_worker", bed.database);
     bed.sql(&format!("CREATE ROLE {role} LOGIN SUPERUSER"));
@@ -480,9 +482,9 @@ fn a_second_worker_outlives_what_ends_one_at_its_start() {
 }
 
 #[apply(test)]
-fn a_frozen_worker_that_wakes_up_after_a_takeover_moves_and_inverts_nothing() {
+fn a_frozen_worker_that_resumes_after_a_takeover_changes_neither_epoch_nor_order() {
     let mut bed = Bed::new();
-    // Much in flight, so that the frozen one has something to say when it wakes up.
+    // Keep many events in flight, so that the frozen worker has records to send when it resumes.
     bed.settings.properties = "\"linger.ms\" = 20".to_owned();
     bed.write_config();
     bed.init();
@@ -524,7 +526,7 @@ fn a_read_only_default_does_not_stop_the_confirmation() {
     bed.insert(1, 20);
     bed.arrived();
     bed.confirmed();
-    // And for sessions that begin while it is on.
+    // The same must hold for sessions that start while the setting is on.
     bed.terminate("client backend");
     worker.streams_again(2);
     bed.insert(1, 20);
@@ -533,7 +535,7 @@ fn a_read_only_default_does_not_stop_the_confirmation() {
 }
 
 #[apply(test)]
-fn synchronous_replication_to_anybody_is_no_deadlock() {
+fn a_wildcard_in_synchronous_standby_names_causes_no_deadlock() {
     let mut bed = own_postgres(&[]);
     bed.init();
     let mut worker = bed.streaming();
@@ -542,7 +544,8 @@ fn synchronous_replication_to_anybody_is_no_deadlock() {
         let sync = "SELECT coalesce((SELECT sync_state = 'sync' FROM pg_stat_replication), false)";
         bed.value::<bool>(sync).then_some(())
     });
-    // This commit waits for a standby, and the worker is one: its confirmation releases it.
+    // Each commit waits for a synchronous standby. The worker is one, so its confirmation releases
+    // the commit.
     for _ in 0..5 {
         let asked = Instant::now();
         bed.sql("SET statement_timeout = '100s'");
@@ -558,27 +561,28 @@ fn synchronous_replication_to_anybody_is_no_deadlock() {
 
 #[apply(test)]
 #[before_release]
-fn under_synchronous_replication_to_anybody_init_and_a_start_do_not_wait_for_themselves() {
+fn init_and_startup_do_not_block_on_a_wildcard_in_synchronous_standby_names() {
     let mut bed = Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     bed.sql("SET synchronous_commit = local");
     bed.reload("SET synchronous_standby_names = '*'");
     bed.init();
     let mut worker = bed.streaming();
     bed.sql("SET synchronous_commit = on; SET statement_timeout = '100s'");
-    bed.insert(1, 10); // would be cancelled
+    bed.insert(1, 10); // a blocked commit would hit the statement timeout
     bed.insert(1, 10);
-    worker.says("counts this worker as a standby");
+    worker.says("treats it as a synchronous standby");
     all_is_well(&mut bed);
     bed.sql("SET synchronous_commit = local");
     worker.stop();
     bed.reload("RESET synchronous_standby_names");
 }
 
-/// The change waits for our confirmation, and we wait until we can see it. Without a slot to spare the log
-/// does not tell how much may be confirmed: the worker leaves, so that another standby can.
+/// The ALTER waits for the worker's confirmation, and the worker waits for the ALTER to become
+/// visible. Without a spare slot the worker cannot read the WAL to find a safe LSN, so it
+/// disconnects to let another standby confirm.
 #[apply(test)]
 #[before_release]
-fn a_change_of_the_publication_and_a_worker_that_wait_for_each_other_are_named() {
+fn a_deadlock_between_a_publication_change_and_the_worker_is_reported() {
     let mut bed = own_postgres(&["max_replication_slots=2"]);
     bed.settings.worker = "idle_interval_ms = 50".to_owned();
     bed.write_config();
@@ -593,7 +597,7 @@ fn a_change_of_the_publication_and_a_worker_that_wait_for_each_other_are_named()
         bed.value::<bool>(sync).then_some(())
     });
     bed.insert(1, 10);
-    worker.says("counts this worker as a standby");
+    worker.says("treats it as a synchronous standby");
     let (mut changing, publication) = (bed.connect(), bed.publication.clone());
     let change = std::thread::spawn(move || {
         changing.batch_execute(&format!("ALTER PUBLICATION {publication} SET (publish = 'update')")).unwrap();
@@ -601,16 +605,16 @@ fn a_change_of_the_publication_and_a_worker_that_wait_for_each_other_are_named()
     let waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
     eventually("the change waits", || (bed.value::<i64>(waits) == 1).then_some(()));
     let said = worker.refuses("publication");
-    assert!(said.contains("waits for synchronous replication"), "{said}");
-    assert_eq!(worker.logged("synchronous_standby_names counts this worker").len(), 1);
+    assert!(said.contains("waiting for synchronous replication"), "{said}");
+    assert_eq!(worker.logged("treats it as a synchronous standby").len(), 1);
     bed.reload("RESET synchronous_standby_names");
     change.join().unwrap();
 }
 
 #[apply(test)]
 #[before_release]
-fn a_locked_position_row_holds_up_the_confirmation_only() {
-    let mut bed = own_postgres(&[]); // on a shared server no slot could be made meanwhile
+fn a_locked_position_row_delays_only_the_confirmation() {
+    let mut bed = own_postgres(&[]); // the lock would block slot creation on a shared server
     bed.init();
     let mut worker = bed.delivering(10);
     let before = bed.positions();
@@ -619,7 +623,7 @@ fn a_locked_position_row_holds_up_the_confirmation_only() {
     lock.execute("SELECT FROM outbox_tailer.position FOR UPDATE", &[]).unwrap();
     bed.insert(1, 100);
     bed.arrived();
-    worker.says("the position does not move");
+    worker.says("the position row cannot be updated");
     assert_eq!(bed.positions(), before);
     bed.insert(1, 100);
     bed.arrived();
@@ -629,10 +633,10 @@ fn a_locked_position_row_holds_up_the_confirmation_only() {
 }
 
 #[apply(test)]
-fn a_revoked_privilege_on_the_position_is_waited_for() {
+fn the_worker_waits_while_a_privilege_on_the_position_table_is_revoked() {
     let mut bed = Bed::new();
     bed.init();
-    bed.settings.worker = "idle_interval_ms = 600000".to_owned(); // the position stays where it is
+    bed.settings.worker = "idle_interval_ms = 600000".to_owned(); // no idle position writes
     let role = bed.log_in_as_tailer();
     let mut worker = bed.delivering(10);
     let before = bed.positions();
@@ -651,7 +655,7 @@ fn a_revoked_privilege_on_the_position_is_waited_for() {
 
 #[apply(test)]
 #[before_release]
-fn a_small_producer_queue_and_a_late_kafka_hold_up_the_stream_only() {
+fn a_small_producer_queue_and_an_unavailable_broker_only_delay_the_stream() {
     let mut bed = own_kafka();
     bed.settings.properties = "\"queue.buffering.max.messages\" = 1000".to_owned();
     bed.write_config();
@@ -667,7 +671,7 @@ fn a_small_producer_queue_and_a_late_kafka_hold_up_the_stream_only() {
     worker.says("no answer from Kafka");
     bed.kafka.start_again();
     worker.streams();
-    // Away once more, with the queue full.
+    // Stop Kafka again, this time with a full producer queue.
     eventually("some of it arrives", || (bed.topic.count() > 1000).then_some(()));
     bed.kafka.stop("KILL");
     bed.kafka.start_again();

@@ -1,4 +1,4 @@
-//! Certificates as the PostgreSQL manual makes them, and servers without TLS.
+//! Tests TLS to PostgreSQL with certificates created as in its manual, and servers without TLS.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
@@ -24,7 +24,8 @@ struct Certified {
     key: PKey<Private>,
 }
 
-/// As `openssl req -new -x509` does, or `openssl x509 -req` with an authority: that one makes version 1.
+/// Creates a self-signed certificate like `openssl req -new -x509`, or a version 1 certificate
+/// signed by a CA like `openssl x509 -req`.
 fn certify(name: &str, authority: Option<&Certified>) -> Certified {
     let key = PKey::from_rsa(Rsa::generate(2048).unwrap()).unwrap();
     let mut subject = X509Name::builder().unwrap();
@@ -57,7 +58,7 @@ impl Certified {
     }
 }
 
-/// Lets the server read its files anew, and waits until it has.
+/// Reloads the server's configuration and certificates, and waits until that has taken effect.
 fn reload(bed: &mut Bed) {
     let before: std::time::SystemTime = bed.value("SELECT pg_conf_load_time()");
     bed.sql("SELECT pg_reload_conf()");
@@ -67,7 +68,8 @@ fn reload(bed: &mut Bed) {
     });
 }
 
-/// A server with TLS whose certificates are made by the manual's second recipe, and a role with a password.
+/// Starts a TLS server with a CA-signed certificate (the manual's second recipe), and creates a
+/// role with a password.
 fn bed(authority: &Certified) -> Bed {
     let server = server_with_passwords("17", &["ssl=on", "ssl_ca_file=root.crt"]);
     std::fs::write(server.data.join("root.crt"), authority.certificate.to_pem().unwrap()).unwrap();
@@ -80,7 +82,7 @@ fn bed(authority: &Certified) -> Bed {
 
 #[apply(test)]
 #[before_release]
-fn certificates_of_the_manual_are_taken_as_psql_takes_them() {
+fn certificates_from_the_postgresql_manual_are_accepted_as_by_psql() {
     let folder = servers::folder("certificates");
     let authority = certify("root.example", None);
     authority.write(&folder, "root");
@@ -98,15 +100,16 @@ fn certificates_of_the_manual_are_taken_as_psql_takes_them() {
             .map_err(|()| ended.stderr)
     };
     let root = format!("sslrootcert={}/root.crt", folder.display());
-    // Version 1, and the name only in CN; with a password its digest is part of the log-in.
+    // The certificate is version 1 and has the name only in its CN. With a password, its digest is
+    // part of the login.
     for parameters in ["sslmode=verify-ca", "sslmode=verify-full", "channel_binding=require"] {
         connects(&mut bed, "localhost", "app:right", &format!("{parameters}&{root}")).unwrap();
     }
     let wrong_name = connects(&mut bed, "127.0.0.1", "app:right", &root).unwrap_err();
-    assert!(wrong_name.contains("is for localhost and not for 127.0.0.1"), "{wrong_name}");
+    assert!(wrong_name.contains("is for localhost, not for 127.0.0.1"), "{wrong_name}");
     connects(&mut bed, "127.0.0.1", "app:right", &format!("sslmode=verify-ca&{root}")).unwrap();
 
-    // A client's certificate of the same making, in place of a password.
+    // A client certificate from the same CA replaces the password.
     certify("app", Some(&authority)).write(&folder, "client");
     let rules = "local all all trust\nhostnossl all postgres all trust\nhostssl all app all cert\n";
     std::fs::write(bed.postgres.data.join("pg_hba.conf"), rules).unwrap();
@@ -114,11 +117,12 @@ fn certificates_of_the_manual_are_taken_as_psql_takes_them() {
     let own = format!("sslcert={0}/client.crt&sslkey={0}/client.key", folder.display());
     connects(&mut bed, "localhost", "app", &format!("{root}&{own}")).unwrap();
     connects(&mut bed, "localhost", "app", &root).unwrap_err();
-    // Whom the server lets in only without TLS.
+    // The server accepts this role only without TLS.
     connects(&mut bed, "localhost", "postgres", "sslmode=prefer").unwrap();
     connects(&mut bed, "localhost", "postgres", "sslmode=require").unwrap_err();
 
-    // The manual's first recipe: the certificate is its own authority. Also where TLS 1.2 is the newest.
+    // A self-signed certificate (the manual's first recipe) works too, also when the server is
+    // limited to TLS 1.2.
     let own = certify("localhost", None);
     own.write(&bed.postgres.data, "server");
     own.write(&folder, "own");
@@ -129,7 +133,7 @@ fn certificates_of_the_manual_are_taken_as_psql_takes_them() {
         reload(&mut bed);
         connects(&mut bed, "localhost", "app", &format!("sslrootcert={}/own.crt", folder.display())).unwrap();
         let unknown = connects(&mut bed, "localhost", "app", &root).unwrap_err();
-        assert!(unknown.contains("certificate is not trusted: self"), "{unknown}"); // -signed, or a space
+        assert!(unknown.contains("certificate is not trusted: self"), "{unknown}"); // "self-signed" or "self signed"
     }
     connects(&mut bed, "localhost", "app", "sslrootcert=system").unwrap_err();
     let weak = connects(&mut bed, "localhost", "app", "sslrootcert=system&sslmode=require").unwrap_err();
@@ -139,7 +143,7 @@ fn certificates_of_the_manual_are_taken_as_psql_takes_them() {
 
 #[apply(test)]
 #[before_release]
-fn a_server_without_tls_is_told_at_once_and_waited_for_later() {
+fn a_server_without_tls_is_fatal_at_startup_and_transient_later() {
     let mut bed = bed(&certify("root.example", None));
     bed.settings.postgres = "tls_mode = 'require'".to_owned();
     bed.settings.url = bed.settings.url.replace("postgres@", "app:right@");
@@ -151,10 +155,10 @@ fn a_server_without_tls_is_told_at_once_and_waited_for_later() {
     for arguments in [&["run"][..], &["init"], &["status"]] {
         let ended = bed.run(arguments);
         assert_eq!(ended.code, Some(2), "{arguments:?}: {ended:#?}");
-        assert!((ended.stdout + &ended.stderr).contains("has no TLS"), "{arguments:?}");
+        assert!((ended.stdout + &ended.stderr).contains("has no TLS"), "does not support TLS");
     }
     bed.terminate("walsender");
-    assert_eq!(worker.says("has no TLS")["ready"], false);
+    assert_eq!(worker.says("does not support TLS")["ready"], false);
     bed.sql("ALTER SYSTEM SET ssl = on");
     reload(&mut bed);
     worker.streams_again(2);
@@ -164,23 +168,24 @@ fn a_server_without_tls_is_told_at_once_and_waited_for_later() {
 }
 
 #[apply(test)]
-fn a_backlog_arrives_over_tls_and_a_crash_of_the_server_is_waited_for() {
+fn a_backlog_arrives_over_tls_and_the_worker_survives_a_server_crash() {
     let mut bed = bed(&certify("root.example", None));
     bed.settings.postgres = "tls_mode = 'require'".to_owned();
     bed.settings.url = bed.settings.url.replace("postgres@", "app:right@");
     bed.write_config();
     bed.init();
-    bed.exempt(&[Rule::SlotForward], "a crash makes a slot forget what it had not saved yet");
-    // Many TLS records in one read, and messages that span several records.
+    bed.exempt(&[Rule::SlotForward], "a crash resets the slot to its last saved state");
+    // Cause many TLS records in one read, and messages that span several records.
     bed.insert_many(1, 10_000);
     bed.note_bytes = 100_000;
     bed.insert_many(2, 20);
     let mut worker = bed.streaming();
     assert_eq!(bed.arrived().0.len(), 10_020);
-    // The sockets close without a close_notify alert, which is no fault of the TLS settings.
+    // The sockets close without a close_notify alert, which must not be reported as a TLS
+    // configuration error.
     bed.postgres.stop("immediate");
     let waiting = worker.says("waiting: ");
-    assert!(!waiting.to_string().contains("by TLS"), "{waiting}");
+    assert!(!waiting.to_string().contains("over TLS"), "{waiting}");
     bed.postgres.start_again();
     bed.client = bed.connect();
     worker.streams_again(2);
@@ -189,7 +194,7 @@ fn a_backlog_arrives_over_tls_and_a_crash_of_the_server_is_waited_for() {
     worker.stop();
 }
 
-/// Answers everybody so.
+/// Starts a listener that responds to every connection with `response`, and returns its port.
 fn listener(says: Vec<u8>) -> u16 {
     let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -209,7 +214,7 @@ fn refusal(code: &str, message: &str) -> Vec<u8> {
 }
 
 #[apply(test)]
-fn who_never_will_be_a_server_for_us_is_told_at_once() {
+fn permanent_connection_failures_are_distinguished_from_transient_ones() {
     let mut bed = Bed::new();
     let mut answered = |says: Vec<u8>, mode: &str| {
         bed.settings.url = format!("postgres://app@127.0.0.1:{}/shop?sslmode={mode}", listener(says));
@@ -219,10 +224,10 @@ fn who_never_will_be_a_server_for_us_is_told_at_once() {
     let http = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n".to_vec();
     let ssh = b"SSH-2.0-OpenSSH_9.2p1\r\n".to_vec();
     let cases = [
-        (http.clone(), "disable", 2, "is not PostgreSQL: it answers \"HTTP/1.1 400 Bad Request\""),
-        (http, "require", 2, "is not PostgreSQL"),
-        (ssh, "prefer", 2, "is not PostgreSQL: it answers \"SSH-2.0"),
-        // As PgBouncer says everything.
+        (http.clone(), "disable", 2, "is not a PostgreSQL server: it responded with \"HTTP/1.1 400 Bad Request\""),
+        (http, "require", 2, "is not a PostgreSQL server"),
+        (ssh, "prefer", 2, "is not a PostgreSQL server: it responded with \"SSH-2.0"),
+        // PgBouncer uses SQLSTATE 08P01 for every error.
         (
             refusal("08P01", "unsupported startup parameter in options: search_path"),
             "disable",
@@ -248,7 +253,7 @@ fn who_never_will_be_a_server_for_us_is_told_at_once() {
     }
 }
 
-/// What the replication connection meets.
+/// The destination of the replication connection.
 #[derive(Clone)]
 enum Route {
     /// The real server, which sees the connection come from this address.
@@ -257,8 +262,8 @@ enum Route {
     Mock(Vec<u8>),
 }
 
-/// Forwards the two SQL connections of `accept-gap` unchanged, and routes the third. Returns the port, and a receiver for
-/// what a mock was sent after its answer.
+/// Forwards the two SQL connections of `accept-gap` unchanged, and routes the third. Returns the
+/// port, and a receiver for the bytes that a mock received after its response.
 fn route_replication(server: u16, route: Route) -> (u16, std::sync::mpsc::Receiver<Vec<u8>>) {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -322,14 +327,14 @@ fn the_replication_connection_enforces_channel_binding() {
     let request =
         |kind: u8, data: &[u8]| [&[b'R', 0, 0, 0, 8 + data.len() as u8, 0, 0, 0, kind], data].concat();
     let cases = [
-        (Route::From("127.0.0.2"), "asks the replication connection for a cleartext password"),
-        (Route::From("127.0.0.3"), "accepts the replication connection without SCRAM"),
-        (Route::Mock(request(3, b"")), "asks the replication connection for a cleartext password"),
-        (Route::Mock(request(5, b"salt")), "asks the replication connection for an MD5 password"),
-        (Route::Mock(request(0, b"")), "accepts the replication connection without SCRAM"),
+        (Route::From("127.0.0.2"), "requested a cleartext password for the replication connection"),
+        (Route::From("127.0.0.3"), "accepted the replication connection without SCRAM"),
+        (Route::Mock(request(3, b"")), "requested a cleartext password for the replication connection"),
+        (Route::Mock(request(5, b"salt")), "requested an MD5 password for the replication connection"),
+        (Route::Mock(request(0, b"")), "accepted the replication connection without SCRAM"),
         (Route::Mock(request(10, b"SCRAM-SHA-256\0\0")), "does not offer channel binding"),
         (Route::Mock(request(10, b"SCRAM-SHA-256-PLUS\0\0")), "does not offer channel binding"),
-        (Route::Mock(b"Z\0\0\0\x05I".to_vec()), "the login was skipped"),
+        (Route::Mock(b"Z\0\0\0\x05I".to_vec()), "before authentication had finished"),
     ];
     for (route, says) in cases {
         let (port, received) = route_replication(bed.postgres.port, route);
@@ -359,7 +364,7 @@ fn verify_ca_without_a_ca_file_is_reported() {
     let checked = bed.run(&["check"]);
     assert!(checked.stdout.contains("note  tls_verify_ca"), "{checked:#?}");
     let mut worker = worker::Worker::start(&bed.config, &[]);
-    worker.says("outbox-tailer starts");
+    worker.says("outbox-tailer is starting");
     eventually("the worker has tried to connect", || {
         (worker.has_ended().is_some() || !worker.logged("waiting: ").is_empty()).then_some(())
     });

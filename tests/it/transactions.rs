@@ -1,4 +1,4 @@
-//! Transactions of every shape, and what an outbox's neighbours do to the stream.
+//! Tests transactions of every shape, and the effect of other tables and DDL on the stream.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use std::io::Write as _;
 
 const RSS_LIMIT: u64 = 64 << 20;
 
-/// What all sessions of a worker that has ended counted under this name.
+/// Sums the log field `name` over all streaming sessions of a worker that has exited.
 fn counted(worker: &Worker, name: &str) -> u64 {
     worker.logged("session ended").iter().map(|line| line[name].as_u64().unwrap_or(0)).sum()
 }
@@ -31,7 +31,7 @@ fn one_large_transaction_takes_less_than_64_mb() {
     let rows = bed.more_than_memory();
     let counted = rows > 1_000_000;
     if counted {
-        bed.exempt(EVENTS, "too many to be held in memory: they are counted");
+        bed.exempt(EVENTS, "the events do not fit in memory, so they are only counted");
     }
     bed.init();
     let mut worker = bed.streaming();
@@ -44,7 +44,7 @@ fn one_large_transaction_takes_less_than_64_mb() {
     } else {
         assert_eq!(bed.arrived().1.repeats, 0);
     }
-    bed.insert(1, 1); // the slot follows what is committed after it, too
+    bed.insert(1, 1); // the slot must also follow later commits
     eventually("the slot is confirmed past it", || (bed.positions().0 >= end.into()).then_some(()));
     eprintln!("rows={rows} peak_kb={}", worker.peak_rss_bytes() >> 10);
     assert_rss(&worker);
@@ -68,14 +68,15 @@ fn a_large_backlog_drains_in_less_than_64_mb() {
 
 #[apply(test)]
 fn long_and_short_transactions_interleave_across_restarts() {
-    // Of its own: nobody could make a slot meanwhile.
+    // Use a dedicated server, because the open transactions would block slot creation in other
+    // tests.
     let mut bed = Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     bed.init();
     let mut worker = bed.streaming();
     let (mut first, mut second) = (bed.connect(), bed.connect());
     let mut long = first.transaction().unwrap();
     let mut longer = second.transaction().unwrap();
-    // Both add to key 1 beside their own, so that commit order and statement order differ.
+    // All transactions insert events for key 1, so that commit order and statement order differ.
     let insert = "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES ($1, $2, 'OrderPaid', '{}')";
     let short = |bed: &mut Bed, revision: i64| {
         bed.client.execute(insert, &[&1i64, &revision]).unwrap();
@@ -154,7 +155,7 @@ fn insert_day(bed: &mut Bed, table: &str, day: i32, events: i64) {
 }
 
 #[apply(test)]
-fn a_partitioned_outbox_takes_new_partitions_while_running() {
+fn a_partitioned_outbox_accepts_new_partitions_while_running() {
     let mut bed = partitioned();
     let mut worker = bed.streaming();
     insert_day(&mut bed, "outbox_event", 1, 10);
@@ -163,7 +164,7 @@ fn a_partitioned_outbox_takes_new_partitions_while_running() {
     insert_day(&mut bed, "outbox_event", 3, 10);
     insert_day(&mut bed, "outbox_3", 3, 10);
     worker.says("new partitions");
-    // What is in a table before it becomes a partition is not in the stream.
+    // Rows inserted before a table becomes a partition are not streamed.
     bed.sql("CREATE TABLE outbox_4 (LIKE outbox_event INCLUDING ALL)");
     insert_day(&mut bed, "outbox_4", 4, 5);
     bed.sql("ALTER TABLE outbox_event ATTACH PARTITION outbox_4 FOR VALUES FROM (4) TO (5)");
@@ -179,7 +180,7 @@ fn a_partitioned_outbox_takes_new_partitions_while_running() {
     bed.confirmed();
     assert!(worker.logged("refused: ").is_empty());
     worker.stop();
-    // A restart finds what was accepted.
+    // The accepted partitions persist across a restart.
     worker = bed.streaming();
     insert_day(&mut bed, "outbox_event", 3, 1);
     bed.arrived();
@@ -187,7 +188,7 @@ fn a_partitioned_outbox_takes_new_partitions_while_running() {
 }
 
 #[apply(test)]
-fn a_partition_attached_again_is_refused() {
+fn a_reattached_partition_halts_the_worker() {
     let mut bed = partitioned();
     let mut worker = bed.streaming();
     insert_day(&mut bed, "outbox_event", 1, 10);
@@ -211,9 +212,10 @@ fn a_partition_attached_again_is_refused() {
     crate::support::oracle::check(&bed.committed(), &messages);
 }
 
-/// Its first half changes the partition's catalog row while it is still attached.
+/// The first phase of DETACH CONCURRENTLY updates the partition's catalog row while it is still
+/// attached.
 #[apply(test)]
-fn a_partition_detached_concurrently_is_no_change() {
+fn a_concurrent_detach_does_not_halt_the_worker() {
     let mut bed = partitioned();
     let mut worker = bed.streaming();
     insert_day(&mut bed, "outbox_event", 2, 10);
@@ -238,29 +240,29 @@ fn a_partition_detached_concurrently_is_no_change() {
 }
 
 #[apply(test)]
-fn an_unlogged_partition_is_refused() {
+fn an_unlogged_partition_halts_the_worker() {
     let mut bed = partitioned();
     let mut worker = bed.streaming();
     insert_day(&mut bed, "outbox_event", 1, 10);
     bed.arrived();
     bed.confirmed();
-    bed.sql("BEGIN"); // or it may refuse before the last event is there
+    bed.sql("BEGIN"); // otherwise the worker might halt before the last event is inserted
     bed.sql("CREATE UNLOGGED TABLE outbox_3 PARTITION OF outbox_event FOR VALUES FROM (3) TO (4)");
     insert_day(&mut bed, "outbox_event", 3, 5); // not in the WAL
     insert_day(&mut bed, "outbox_event", 1, 1);
     bed.sql("COMMIT");
     let said = worker.refuses("publication");
-    assert!(said.contains("not logged"), "{said}");
+    assert!(said.contains("not WAL-logged"), "{said}");
     worker.stop();
     let mut worker = bed.start();
     worker.refuses("publication");
     bed.arrived();
 }
 
-/// Its rows are never in the WAL. No foreign server is needed to see that.
+/// A foreign table's rows are never in the WAL. Detecting that needs no working foreign server.
 #[apply(test)]
-fn a_partition_that_is_a_foreign_table_is_refused() {
-    // A unique index allows no foreign partition.
+fn a_foreign_table_partition_halts_the_worker() {
+    // A table with a unique index cannot have a foreign partition.
     let tables = PARTITIONED.replace(", PRIMARY KEY (event_id, day)", "");
     let foreign = "CREATE FOREIGN DATA WRAPPER none; CREATE SERVER nowhere FOREIGN DATA WRAPPER none;
         CREATE FOREIGN TABLE outbox_3 PARTITION OF outbox_event FOR VALUES FROM (3) TO (4) SERVER nowhere";
@@ -271,7 +273,7 @@ fn a_partition_that_is_a_foreign_table_is_refused() {
     late.sql(&format!(
         "CREATE PUBLICATION {publication} FOR TABLE outbox_event WITH (publish_via_partition_root = true)"
     ));
-    late.mistakes(&["init"], &["partition public.outbox_event/", "is not logged"]);
+    late.mistakes(&["init"], &["partition public.outbox_event/", "is not WAL-logged"]);
 
     let mut bed = bed();
     bed.init();
@@ -282,15 +284,16 @@ fn a_partition_that_is_a_foreign_table_is_refused() {
     bed.sql(foreign);
     insert_day(&mut bed, "outbox_event", 1, 1);
     let said = worker.refuses("publication");
-    assert!(said.contains("is not logged"), "{said}");
+    assert!(said.contains("is not WAL-logged"), "{said}");
     worker.stop();
     let mut worker = bed.start();
     worker.refuses("publication");
 }
 
-/// Its rows come under the name of that table from then on, which is none of ours.
+/// After the attach, the outbox rows are published under the parent's name, which is not
+/// configured.
 #[apply(test)]
-fn an_outbox_attached_to_a_published_table_is_refused() {
+fn an_outbox_attached_to_a_published_table_halts_the_worker() {
     let root = "CREATE TABLE all_events (LIKE outbox_event) PARTITION BY RANGE (order_id)";
     let attach = "ALTER TABLE all_events ATTACH PARTITION outbox_event DEFAULT";
     let publication = |bed: &mut Bed| {
@@ -306,7 +309,8 @@ fn an_outbox_attached_to_a_published_table_is_refused() {
     late.mistakes(&["init"], &["public.outbox_event is a partition or child of another table"]);
 
     let mut bed = Bed::new();
-    // Nothing of ours comes any more: what is looked at is what others write.
+    // No more outbox rows are streamed, so only idle position writes, triggered by other WAL,
+    // detect the change.
     bed.settings.worker = "idle_interval_ms = 100".to_owned();
     bed.write_config();
     bed.sql(root);
@@ -341,7 +345,7 @@ fn columns_are_added_dropped_moved_and_renamed_under_load() {
         "ALTER TABLE outbox_event ADD COLUMN another text; ALTER TABLE outbox_event DROP COLUMN extra"
             .to_owned(),
         row(2, "dropped"),
-        // Dropped and made again, a column is the last one.
+        // A column that is dropped and added again moves to the end.
         format!(
             "BEGIN; ALTER TABLE outbox_event DROP COLUMN event_type;
              ALTER TABLE outbox_event ADD COLUMN event_type text NOT NULL DEFAULT 'none'; {} COMMIT",
@@ -370,7 +374,7 @@ fn columns_are_added_dropped_moved_and_renamed_under_load() {
     worker.stop();
 }
 
-/// A publication as PostgreSQL makes it when nobody says what to publish.
+/// Creates a publication with PostgreSQL's default, which publishes all operations.
 fn default_publication(bed: &mut Bed) {
     let make = format!(
         "ALTER TABLE outbox_event REPLICA IDENTITY FULL; CREATE PUBLICATION {} FOR TABLE outbox_event",
@@ -422,7 +426,7 @@ fn updates_and_deletes_are_ignored_and_counted() {
 }
 
 #[apply(test)]
-fn rollbacks_and_empty_transactions_make_no_message() {
+fn rollbacks_and_empty_transactions_produce_no_record() {
     let mut bed = Bed::new();
     bed.sql("CREATE TABLE other (n int)");
     bed.init();
@@ -448,8 +452,8 @@ fn truncates_are_ignored_and_counted() {
     bed.sql("CREATE TABLE other (n int)");
     default_publication(&mut bed);
     bed.init();
-    bed.exempt(EVENTS, "the same id comes twice");
-    // The first thing that this worker sees of the table is its truncation.
+    bed.exempt(EVENTS, "the same id is inserted twice");
+    // The first change that this worker sees on the table is the truncation.
     let mut worker = bed.streaming();
     bed.sql("TRUNCATE outbox_event");
     let row = |bed: &mut Bed, id: u8| {
@@ -460,7 +464,7 @@ fn truncates_are_ignored_and_counted() {
     };
     row(&mut bed, 1);
     bed.sql("TRUNCATE outbox_event, other RESTART IDENTITY CASCADE");
-    row(&mut bed, 1); // an id used before is no repeat of ours
+    row(&mut bed, 1); // a reused id is a new event, not a duplicate
     row(&mut bed, 2);
     eventually("three messages", || (bed.topic.count() >= 3).then_some(()));
     let ids: Vec<_> = bed.topic.read().iter().map(|m| m.id()).collect();
@@ -472,8 +476,8 @@ fn truncates_are_ignored_and_counted() {
 }
 
 #[apply(test)]
-fn prepared_transactions_come_when_they_are_committed() {
-    // Every new slot of the server waits for them.
+fn prepared_transactions_are_published_when_committed() {
+    // Use a dedicated server, because prepared transactions block slot creation.
     let server = Postgres::start(&["max_prepared_transactions=10"]);
     let mut bed = Bed::on(Arc::new(server), servers::shared_kafka());
     bed.init();
@@ -538,7 +542,8 @@ fn logical_messages_are_ignored() {
 fn a_copy_killed_half_way_replays_from_its_start() {
     const ROWS: i64 = 20_000;
     let mut bed = Bed::new();
-    // Slow enough to be killed half way; and only commits move the position.
+    // Slow the worker down so that it can be killed half way, and let only commits advance the
+    // position.
     bed.settings.properties = "\"linger.ms\" = 50".to_owned();
     bed.settings.worker = "window_events = 100\nidle_interval_ms = 600000".to_owned();
     bed.write_config();
@@ -594,7 +599,7 @@ fn the_order_of_a_key_is_the_order_of_commits() {
 }
 
 #[apply(test)]
-fn tables_of_others_in_the_publication_are_ignored() {
+fn other_tables_in_the_publication_are_ignored() {
     let mut bed = Bed::new();
     bed.sql("CREATE TABLE orders (order_id bigint, payload text)");
     let make = format!("CREATE PUBLICATION {} FOR ALL TABLES WITH (publish = 'insert')", bed.publication);
@@ -607,7 +612,7 @@ fn tables_of_others_in_the_publication_are_ignored() {
         bed.insert(key, 1);
         bed.sql("COMMIT; INSERT INTO orders SELECT n, repeat('x', 100) FROM generate_series(1, 2000) n");
     }
-    bed.insert(10, 1); // once it is there, all the others were counted
+    bed.insert(10, 1); // once this event arrives, all earlier rows have been counted
     let ids: Vec<String> = bed
         .client
         .query("SELECT event_id::text FROM outbox_event ORDER BY order_id", &[])
@@ -619,13 +624,13 @@ fn tables_of_others_in_the_publication_are_ignored() {
     assert_eq!((messages.len(), verdict.repeats), (ids.len(), 0));
     bed.confirmed();
     worker.stop();
-    // Our own tables are in it too.
+    // The publication also includes the worker's own tables.
     assert!(counted(&worker, "ignored_other_tables") >= 40_000);
     assert!(worker.log().len() < 20, "{:#?}", worker.log());
 }
 
 #[apply(test)]
-fn an_idle_outbox_follows_its_busy_neighbours() {
+fn the_slot_of_an_idle_outbox_advances_while_other_tables_are_busy() {
     let mut bed = Bed::new();
     bed.settings.worker = "idle_interval_ms = 500".to_owned();
     bed.write_config();
@@ -675,7 +680,7 @@ fn an_idle_database_is_not_kept_busy_by_position_writes() {
         let row = "SELECT xmin::text || ' ' || updated_at FROM outbox_tailer.position";
         let written: String = bed.value(row);
         let watched = Instant::now();
-        // Fifty idle intervals; what is watched for is that nothing happens.
+        // Check for fifty idle intervals that the row is not written.
         while watched.elapsed() < Duration::from_secs(5) {
             assert_eq!(bed.value::<String>(row), written, "PostgreSQL {version}");
             std::thread::sleep(Duration::from_millis(50));
@@ -726,7 +731,7 @@ fn the_flush_position_never_goes_back() {
 }
 
 #[apply(test)]
-fn ten_restarts_repeat_nothing() {
+fn ten_restarts_cause_no_duplicates() {
     let mut bed = Bed::new();
     bed.settings.worker = "position_interval_ms = 600000".to_owned(); // only the stop writes the position
     bed.write_config();
@@ -736,7 +741,7 @@ fn ten_restarts_repeat_nothing() {
         bed.insert(round, 50);
         eventually("all are in the topic", || (bed.topic.count() >= round * 50).then_some(()));
         worker.stop();
-        bed.confirmed(); // nobody else would do it any more
+        bed.confirmed(); // the stopped worker must have confirmed everything
     }
     let (messages, verdict) = bed.arrived();
     assert_eq!((messages.len(), verdict.repeats), (500, 0));

@@ -1,4 +1,4 @@
-//! Connections that are slow, silent, cut or wrong.
+//! Tests network connections that are slow, silent, cut or corrupted.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -12,14 +12,15 @@ use crate::support::proxy::Fault::{Corrupt, Cut, Hold};
 use crate::support::proxy::Way::{ToClient, ToServer};
 use crate::support::servers::{self, Postgres};
 
-/// The session's own `wal_sender_timeout`: how long the server waits for a silent client.
+/// Sets `wal_sender_timeout` for the worker's sessions: the time that the server waits for a silent
+/// client.
 fn wal_sender_timeout(bed: &mut Bed, seconds: u32) {
     bed.settings.url.push_str(&format!("?options=-c%20wal_sender_timeout%3D{seconds}s"));
     bed.write_config();
 }
 
 #[apply(test)]
-fn long_ways_to_both_servers_only_take_longer() {
+fn high_latency_to_both_servers_only_slows_the_worker() {
     let (mut bed, kafka) = kafka_through_a_proxy();
     let postgres = postgres_through_a_proxy(&mut bed);
     kafka.delay(Duration::from_millis(50));
@@ -34,7 +35,7 @@ fn long_ways_to_both_servers_only_take_longer() {
 
 #[apply(test)]
 #[before_release]
-fn a_slow_broker_holds_up_the_stream_and_not_the_session() {
+fn a_slow_broker_delays_the_stream_without_ending_the_session() {
     let (mut bed, proxy) = kafka_through_a_proxy();
     wal_sender_timeout(&mut bed, 10);
     let mut worker = bed.streaming();
@@ -42,7 +43,7 @@ fn a_slow_broker_holds_up_the_stream_and_not_the_session() {
     bed.arrived();
     proxy.throttle(Some(100 << 10));
     bed.insert_in_transactions(1, 30_000, 100);
-    flows(&bed, 6000); // at some 300 bytes each, it takes longer than the time-out
+    flows(&bed, 6000); // at about 300 bytes each, this takes longer than the timeout
     assert!(bed.topic.count() < 30_000, "the broker was not slow");
     proxy.heal();
     assert_eq!(all_is_well(&mut bed), 0);
@@ -52,11 +53,11 @@ fn a_slow_broker_holds_up_the_stream_and_not_the_session() {
 }
 
 #[apply(test)]
-fn an_acknowledgement_lost_after_the_append_repeats_nothing() {
+fn an_acknowledgement_lost_after_the_append_causes_no_duplicates() {
     let (mut bed, proxy) = kafka_through_a_proxy();
     let mut worker = bed.streaming();
     for round in 1..=5 {
-        // The first ones of a producer in a partition, too.
+        // Each round uses a new key, which also covers a producer's first records in a partition.
         proxy.when(ToServer, "a marked event", Cut(ToClient, 0));
         insert_saying(&mut bed, round, "a marked event");
         bed.insert(round, 10);
@@ -75,7 +76,7 @@ fn random() -> fastrand::Rng {
 }
 
 #[apply(test)]
-fn connections_to_kafka_cut_at_random_bytes_repeat_nothing() {
+fn connections_to_kafka_cut_at_random_bytes_cause_no_duplicates() {
     let mut random = random();
     let (mut bed, proxy) = kafka_through_a_proxy();
     let mut worker = bed.streaming();
@@ -117,7 +118,7 @@ fn connections_to_postgresql_cut_at_random_bytes_lose_nothing() {
     worker.stop();
 }
 
-/// The broker sees that its checksum does not fit, and librdkafka sends it again.
+/// The broker detects the checksum mismatch, and librdkafka resends the batch.
 #[apply(test)]
 fn a_batch_corrupted_on_its_way_to_kafka_is_sent_again() {
     let (mut bed, proxy) = kafka_through_a_proxy();
@@ -133,9 +134,9 @@ fn a_batch_corrupted_on_its_way_to_kafka_is_sent_again() {
     worker.stop();
 }
 
-/// An error that librdkafka does not try again after, so that the producer cannot go on.
+/// librdkafka does not retry after this error, so the producer cannot continue.
 #[apply(test)]
-fn a_fatal_error_of_the_producer_is_followed_by_a_new_one() {
+fn a_producer_is_replaced_after_a_fatal_error() {
     const INVALID_REQUEST: u8 = 42;
     let (mut bed, proxy) = kafka_through_a_proxy();
     let mut worker = bed.delivering(10);
@@ -145,19 +146,19 @@ fn a_fatal_error_of_the_producer_is_followed_by_a_new_one() {
     proxy.when(ToServer, "a marked event", Corrupt(ToClient, error as u64, INVALID_REQUEST));
     insert_saying(&mut bed, 1, "a marked event");
     proxy.happened(1);
-    assert_eq!(worker.says("Kafka did not take an event")["ready"], false);
+    assert_eq!(worker.says("could not deliver an event to Kafka")["ready"], false);
     worker.streams_again(2);
     assert_eq!(all_is_well(&mut bed), 1, "it was appended");
     worker.stop();
 }
 
 #[apply(test)]
-fn a_corrupted_replication_message_is_no_event() {
+fn a_corrupted_replication_message_is_not_published() {
     let mut bed = Bed::new();
     bed.init();
     let proxy = postgres_through_a_proxy(&mut bed);
     let mut worker = bed.streaming();
-    // The type of the message, its length, and the type of what it carries.
+    // Corrupt the message's type, its length, and the type of its content, in turn.
     for (round, byte) in [0, 1, 5].into_iter().enumerate() {
         bed.insert(1, 5);
         bed.arrived();
@@ -174,7 +175,7 @@ fn a_corrupted_replication_message_is_no_event() {
 }
 
 #[apply(test)]
-fn a_silent_wire_to_postgresql_is_left_and_made_again() {
+fn a_silent_postgresql_connection_is_closed_and_reopened() {
     let mut bed = Bed::new();
     bed.init();
     let proxy = postgres_through_a_proxy(&mut bed);
@@ -186,8 +187,8 @@ fn a_silent_wire_to_postgresql_is_left_and_made_again() {
     bed.arrived();
     proxy.black_hole();
     bed.insert(1, 10);
-    assert_eq!(worker.says("PostgreSQL has said nothing for")["ready"], false);
-    assert_eq!(worker.says("no answer in time")["ready"], false);
+    assert_eq!(worker.says("PostgreSQL has sent nothing")["ready"], false);
+    assert_eq!(worker.says(": timed out")["ready"], false);
     proxy.heal();
     worker.streams_again(2);
     all_is_well(&mut bed);
@@ -196,7 +197,7 @@ fn a_silent_wire_to_postgresql_is_left_and_made_again() {
 
 #[apply(test)]
 #[before_release]
-fn a_silent_sql_session_beside_a_living_stream_is_left() {
+fn a_silent_sql_session_is_closed_even_while_the_stream_is_alive() {
     let mut bed = Bed::new();
     bed.init();
     let proxy = postgres_through_a_proxy(&mut bed);
@@ -206,7 +207,7 @@ fn a_silent_sql_session_beside_a_living_stream_is_left() {
     proxy.spoil(SQL, Hold(ToServer));
     bed.insert(1, 10);
     bed.arrived();
-    assert_eq!(worker.says("asked to move the position")["ready"], false);
+    assert_eq!(worker.says("the connection that updates the position row")["ready"], false);
     worker.streams_again(2);
     all_is_well(&mut bed);
     worker.stop();
@@ -214,7 +215,7 @@ fn a_silent_sql_session_beside_a_living_stream_is_left() {
 
 #[apply(test)]
 #[before_release]
-fn a_slot_whose_worker_vanished_without_a_word_is_waited_for() {
+fn a_worker_waits_for_a_slot_held_by_a_dead_connection() {
     let mut bed = Bed::new();
     bed.init();
     let proxy = postgres_through_a_proxy(&mut bed);
@@ -226,25 +227,25 @@ fn a_slot_whose_worker_vanished_without_a_word_is_waited_for() {
     worker.kill();
     let mut next = bed.start();
     next.says("in use by another worker");
-    next.streams(); // the server's own time-out has ended the old session
+    next.streams(); // wal_sender_timeout has ended the old session
     bed.insert(1, 10);
     all_is_well(&mut bed);
     next.stop();
 }
 
-/// To every process of the server.
+/// Sends a signal to every process of the server.
 pub fn signal_all(postgres: &Postgres, signal: &str) {
     let postmaster = std::fs::read_to_string(postgres.data.join("postmaster.pid")).unwrap();
     let postmaster = postmaster.lines().next().unwrap();
     let children = Command::new("ps").args(["-o", "pid=", "--ppid", postmaster]).output().unwrap().stdout;
     let children = String::from_utf8(children).unwrap();
-    // Those that have ended meanwhile do not count.
+    // Ignore errors for processes that have exited in the meantime.
     let _ = Command::new("kill").args(["-s", signal, postmaster]).args(children.split_whitespace()).output();
 }
 
 #[apply(test)]
 #[before_release]
-fn a_frozen_postgresql_is_noticed_and_waited_for() {
+fn the_worker_detects_and_survives_a_frozen_postgresql() {
     let mut bed = Bed::on(Arc::new(Postgres::start(&["wal_sender_timeout=3s"])), servers::shared_kafka());
     bed.init();
     bed.settings.postgres = "silence_timeout_ms = 2000\nconnect_timeout_ms = 1000".to_owned();
@@ -253,8 +254,8 @@ fn a_frozen_postgresql_is_noticed_and_waited_for() {
     bed.insert(1, 10);
     bed.arrived();
     signal_all(&bed.postgres, "STOP");
-    assert_eq!(worker.says("PostgreSQL has said nothing for")["ready"], false);
-    worker.says("no answer");
+    assert_eq!(worker.says("PostgreSQL has sent nothing")["ready"], false);
+    worker.says(": timed out");
     signal_all(&bed.postgres, "CONT");
     worker.streams_again(2);
     bed.client = bed.connect();
@@ -264,13 +265,13 @@ fn a_frozen_postgresql_is_noticed_and_waited_for() {
 }
 
 #[apply(test)]
-fn a_silent_kafka_is_told_while_nothing_is_in_flight() {
+fn an_unresponsive_broker_is_reported_while_nothing_is_in_flight() {
     let (mut bed, proxy) = kafka_through_a_proxy();
     let mut worker = bed.delivering(10);
     proxy.black_hole();
     assert_eq!(worker.says("Kafka does not answer")["ready"], false);
     proxy.heal();
-    assert_eq!(worker.says("Kafka answers again")["ready"], true);
+    assert_eq!(worker.says("Kafka is reachable again")["ready"], true);
     bed.insert(1, 10);
     assert_eq!(all_is_well(&mut bed), 0);
     worker.stop();
