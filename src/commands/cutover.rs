@@ -145,8 +145,8 @@ async fn validate(
         init.look().await?;
     }
     for table in init.config.tables.iter().filter(|_| args.drain) {
-        if let Some(fenced) = tables.iter().find(|fenced| fenced.table == qualified(table)) {
-            preflight::stored_events(init, table, &fenced.is_pending()).await?;
+        if let Some(target) = tables.iter().find(|target| target.table == qualified(table)) {
+            preflight::stored_events(init, table, &target.is_pending()).await?;
         }
     }
     if needs_slot && args.dry_run {
@@ -321,13 +321,13 @@ async fn check_order(init: &Init<'_>, tables: &[Fenced]) -> Result<()> {
         (postgres::connect(&config.postgres).await?, postgres::connect(&config.postgres).await?);
     let transaction = looker.client.transaction().await.map_err(unreadable)?;
     slot_changes::keep(&transaction, &mut reader.client, config, &now, row.confirmed).await?;
-    for fenced in tables {
-        let Some(table) = config.tables.iter().find(|table| qualified(table) == fenced.table) else {
+    for target in tables {
+        let Some(table) = config.tables.iter().find(|table| qualified(table) == target.table) else {
             continue;
         };
         let Stored { key, id, order, from, .. } =
-            Stored::read(&transaction, &config.postgres.slot, table, fenced.oid).await?;
-        let pending = fenced.column.is_pending();
+            Stored::read(&transaction, &config.postgres.slot, table, target.oid).await?;
+        let pending = target.column.is_pending();
         // Without an ordering column, any stream-owned event of the key might precede the pending
         // row.
         let order = if order.is_empty() { String::new() } else { format!("ORDER BY {}", order.join(", ")) };
@@ -337,7 +337,7 @@ async fn check_order(init: &Init<'_>, tables: &[Fenced]) -> Result<()> {
                FROM {from} LEFT JOIN pg_temp.coming c ON c.table_oid = {} AND c.event_id = format('%s', {id}) AND NOT {pending}
                WHERE {key} IN (SELECT {key} FROM {from} WHERE {pending})) rows
              WHERE is_pending AND ours_before > 0)",
-            fenced.oid
+            target.oid
         );
         if transaction.query_one(&sql, &[]).await.map_err(unreadable)?.get(0) {
             return Err(Error::mistake(

@@ -212,15 +212,15 @@ impl Handback<'_> {
     async fn check_record(&self) -> Result<()> {
         let (client, slot) = (&self.init.sql.client, self.slot());
         let now = self.init.describe().await?;
-        for (table, fenced) in self.init.config.tables.iter().zip(&self.tables) {
+        for (table, target) in self.init.config.tables.iter().zip(&self.tables) {
             for Heap { name, id, .. } in Heap::of(client, table, &now).await? {
                 let count = format!(
                     "SELECT count(*) FROM ONLY {name} r WHERE {} AND {} AND NOT {}",
-                    fenced.column.is_ours(),
+                    target.column.is_ours(),
                     is_on_record("$1", "$2::oid", &format!("r.{id}")),
                     audit::is_skipped("$1", &format!("r.{id}"))
                 );
-                let found = client.query_one(&count, &[&slot, &fenced.oid]).await;
+                let found = client.query_one(&count, &[&slot, &target.oid]).await;
                 let left_out: i64 = found.map_err(|e| sql_error("could not read outbox_tailer.not_streamed", e))?.get(0);
                 if left_out > 0 {
                     return Err(Error::mistake(
@@ -356,7 +356,7 @@ impl Handback<'_> {
         let (client, config) = (&self.init.sql.client, self.init.config);
         let now = self.init.describe().await?;
         let mut marked = 0;
-        for (table, fenced) in config.tables.iter().zip(&self.tables) {
+        for (table, target) in config.tables.iter().zip(&self.tables) {
             for heap in Heap::of(client, table, &now).await? {
                 let what = format!("pages of {} scanned", heap.name);
                 let mut progress = Progress::new(what, Some(heap.pages.into()));
@@ -365,9 +365,9 @@ impl Handback<'_> {
                     let mark = format!(
                         "UPDATE ONLY {} r SET {} = now() WHERE {} AND {}",
                         heap.name,
-                        fenced.column.quoted(),
+                        target.column.quoted(),
                         on_pages(&pages),
-                        fenced.column.is_ours()
+                        target.column.is_ours()
                     );
                     let rows = change(client, &config.tables, self.wait(), BESIDE_UPDATE, &mark).await?;
                     marked += rows;

@@ -38,7 +38,7 @@ const POLLERS_LOOK: Duration = Duration::from_secs(1);
 pub(crate) async fn deliver(
     config: &Config,
     client: &mut Client,
-    fenced: &[Fenced],
+    targets: &[Fenced],
     ownership: &Ownership,
     total: u64,
 ) -> Result<u64> {
@@ -52,27 +52,27 @@ pub(crate) async fn deliver(
     let bound = tables(client, config, &now, &facts, &placement, producer.max_message_bytes).await?;
     let mut publisher = Publisher::new(config, bound, producer, None);
     let mut tables = Vec::new();
-    for fenced in fenced {
-        let configured = config.tables.iter().find(|table| qualified(table) == fenced.table);
+    for target in targets {
+        let configured = config.tables.iter().find(|table| qualified(table) == target.table);
         let table = configured.ok_or_else(|| Error::bug("a table with a cutover trigger is missing from the configuration"))?;
-        let stored = Stored::read(client, slot, table, fenced.oid).await?;
+        let stored = Stored::read(client, slot, table, target.oid).await?;
         let look = client.transaction().await.map_err(unreadable)?;
         without_limits(&look).await?;
-        stored.check_order(config, &look, &fenced.column.is_pending(), |_, _| true).await?;
+        stored.check_order(config, &look, &target.column.is_pending(), |_, _| true).await?;
         look.rollback().await.map_err(unreadable)?;
-        let topics = led_to(client, config, &stored.topic, &stored.from, &fenced.column.is_pending()).await?;
+        let topics = led_to(client, config, &stored.topic, &stored.from, &target.column.is_pending()).await?;
         publisher.meet(topics).await?;
-        tables.push((stored, fenced));
+        tables.push((stored, target));
     }
     sleep_until(others.looked + POLLERS_LOOK).await;
     others.look(client, ownership).await?;
     let mut progress = Progress::new("events delivered", Some(total));
-    for (stored, fenced) in tables {
+    for (stored, target) in tables {
         // A leftover poller or the application can hold a row lock for a long time, so wait without
         // a limit.
         let mut patience = Patience::new(Duration::MAX);
         loop {
-            match deliver_batch(client, &mut publisher, &stored, fenced).await? {
+            match deliver_batch(client, &mut publisher, &stored, target).await? {
                 Batch::Delivered(marked) => {
                     progress.tell(publisher.rows());
                     others.pending = others.pending.saturating_sub(marked);
@@ -129,9 +129,9 @@ async fn deliver_batch(
     client: &mut Client,
     publisher: &mut Publisher,
     table: &Stored,
-    fenced: &Fenced,
+    target: &Fenced,
 ) -> Result<Batch> {
-    let (pending, first) = (fenced.column.is_pending(), format!("LIMIT {BATCH} FOR UPDATE OF r"));
+    let (pending, first) = (target.column.is_pending(), format!("LIMIT {BATCH} FOR UPDATE OF r"));
     let select = format!("{} {first}", table.select(&pending));
     let lock = format!(
         "SET LOCAL lock_timeout = '800ms'; {} {first}; SET LOCAL lock_timeout TO DEFAULT",
@@ -139,11 +139,11 @@ async fn deliver_batch(
     );
     let mark = format!(
         "UPDATE {} r SET {} = now() WHERE {} = ANY ($1::text[]::{}[]) AND {}",
-        fenced.table,
-        fenced.column.quoted(),
+        target.table,
+        target.column.quoted(),
         table.id,
         table.id_type,
-        fenced.column.is_pending()
+        target.column.is_pending()
     );
     let transaction = client.transaction().await.map_err(unreadable)?;
     without_limits(&transaction).await?;

@@ -68,7 +68,7 @@ async fn warn_of_a_likely_flag(client: &Client, tables: &[Fenced]) -> Result<()>
 /// `r`.
 pub(crate) struct FlagValues<'a> {
     client: &'a Client,
-    fenced: &'a Fenced,
+    target: &'a Fenced,
     name: &'a str,
     flag: String,
     time: String,
@@ -78,14 +78,14 @@ pub(crate) struct FlagValues<'a> {
 
 impl<'a> FlagValues<'a> {
     pub(crate) fn of(client: &'a Client, tables: &'a [Fenced]) -> impl Iterator<Item = Self> {
-        tables.iter().filter_map(move |fenced| {
-            let Flag { column, pending, delivered } = fenced.flag.as_ref()?;
+        tables.iter().filter_map(move |target| {
+            let Flag { column, pending, delivered } = target.flag.as_ref()?;
             Some(FlagValues {
                 client,
-                fenced,
+                target,
                 name: column,
                 flag: escape_identifier(column),
-                time: fenced.column.quoted(),
+                time: target.column.quoted(),
                 pending: escape_literal(pending),
                 delivered: escape_literal(delivered),
             })
@@ -105,7 +105,7 @@ impl<'a> FlagValues<'a> {
             && let Some(found) = self.values("true").await?
         {
             return Err(Error::mistake(
-                Diagnostic::new(format!("no row of {} has {pending} or {delivered} in column {flag}", self.fenced.table))
+                Diagnostic::new(format!("no row of {} has {pending} or {delivered} in column {flag}", self.target.table))
                     .with_detail(format!("the values found are {found}"))
                     .with_hint("specify the pollers' values with --pending and --delivered"),
             ));
@@ -118,13 +118,13 @@ impl<'a> FlagValues<'a> {
     pub(crate) async fn refuse_pending_with_a_time(&self) -> Result<()> {
         let FlagValues { flag, time, pending, .. } = self;
         let which = format!("r.{time} IS NOT NULL AND r.{flag} = {pending}");
-        match self.fenced.count(self.client, &which).await? {
+        match self.target.count(self.client, &which).await? {
             0 => Ok(()),
             rows => Err(Error::mistake(
                 Diagnostic::new(format!("{} pending according to column {flag}, but delivered according to column {time}", counted_as(rows, "event is", "events are")))
                     .with_hint(format!(
                         "check whether --pending and --delivered are swapped; if not, drop any default of column {time} and run UPDATE {} r SET {time} = NULL WHERE {which}",
-                        self.fenced.table
+                        self.target.table
                     )),
             )),
         }
@@ -134,7 +134,7 @@ impl<'a> FlagValues<'a> {
     /// while it processes a row, but an abandoned row keeps that value and would prevent streaming
     /// from ever starting.
     async fn outlast_others(&self, wait: Duration) -> Result<()> {
-        let (flag, table, other) = (&self.flag, &self.fenced.table, self.is_other());
+        let (flag, table, other) = (&self.flag, &self.target.table, self.is_other());
         // Wait only for the rows that are in progress now, because the pollers keep claiming new
         // ones.
         let oldest = format!(
@@ -167,7 +167,7 @@ impl<'a> FlagValues<'a> {
 
     fn in_the_way(&self, found: &str) -> Diagnostic {
         let FlagValues { flag, time, pending, delivered, .. } = self;
-        let (table, other) = (&self.fenced.table, self.is_other());
+        let (table, other) = (&self.target.table, self.is_other());
         Diagnostic::new(format!("events are stuck with {found} in column {flag}"))
             .with_detail("that is neither the --pending nor the --delivered value, and streaming cannot start until they are resolved")
             .with_hint(format!(
@@ -182,7 +182,7 @@ impl<'a> FlagValues<'a> {
         let sql = "SELECT a.atttypid = 'bool'::regtype OR split_part(pg_get_expr(d.adbin, d.adrelid), '::', 1) IN ($3, btrim($3, '''')) IS TRUE
                    FROM pg_attribute a LEFT JOIN pg_attrdef d ON (d.adrelid, d.adnum) = (a.attrelid, a.attnum)
                    WHERE a.attrelid = $1 AND a.attname::text = $2";
-        let row = self.client.query_one(sql, &[&self.fenced.oid, &self.name, pending]).await;
+        let row = self.client.query_one(sql, &[&self.target.oid, &self.name, pending]).await;
         let is_plain: bool = row.map_err(|e| sql_error("could not read the columns of the outbox table", e))?.get(0);
         if !is_plain && self.values(&format!("r.{flag} = {pending}")).await?.is_none() {
             note(&format!(
@@ -195,7 +195,7 @@ impl<'a> FlagValues<'a> {
     /// Returns up to five distinct flag values of the rows that match `which`, or `None` if no row
     /// matches.
     async fn values(&self, which: &str) -> Result<Option<String>> {
-        let (flag, table) = (&self.flag, &self.fenced.table);
+        let (flag, table) = (&self.flag, &self.target.table);
         self.text(&format!(
             "SELECT array_to_string((array_agg(DISTINCT quote_nullable(left(value, 40))))[:5], ', ')
              FROM (SELECT r.{flag}::text AS value FROM {table} r WHERE {which} LIMIT 1000) sample"

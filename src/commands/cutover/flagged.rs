@@ -36,17 +36,17 @@ fn statement(name: &str, table: &Fenced, which: &str) -> String {
 /// Sets the delivery timestamp of rows that the pollers delivered between [`set_timestamps`] and
 /// the creation of the cutover trigger. The trigger sets it for later rows.
 pub(crate) async fn time_the_rest(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
-    for fenced in tables {
-        let Some(which) = fenced.only_flagged() else { continue };
+    for target in tables {
+        let Some(which) = target.only_flagged() else { continue };
         let mut passes = 0;
-        while let rows @ 1.. = fenced.count(&init.sql.client, &which).await? {
+        while let rows @ 1.. = target.count(&init.sql.client, &which).await? {
             if passes == PASSES {
                 return Err(Error::wait(
-                    Diagnostic::new(format!("could not set the delivery timestamp of {} in {}", counted(rows, "delivered event"), fenced.table))
+                    Diagnostic::new(format!("could not set the delivery timestamp of {} in {}", counted(rows, "delivered event"), target.table))
                         .with_hint("run this command again when nothing is rewriting the table or suppressing updates"),
                 ));
             }
-            time(init, args, std::slice::from_ref(fenced)).await?;
+            time(init, args, std::slice::from_ref(target)).await?;
             passes += 1;
         }
     }
@@ -59,15 +59,15 @@ pub(crate) async fn time(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced])
     let (client, config) = (&init.sql.client, init.config);
     let now = init.describe().await?;
     for table in &config.tables {
-        let Some(fenced) = tables.iter().find(|fenced| fenced.table == qualified(table)) else { continue };
-        let Some(which) = fenced.only_flagged() else { continue };
+        let Some(target) = tables.iter().find(|target| target.table == qualified(table)) else { continue };
+        let Some(which) = target.only_flagged() else { continue };
         for heap in Heap::of(client, table, &now).await? {
             let what = format!("pages of {} scanned", heap.name);
             let mut progress = Progress::new(what, Some(heap.pages.into()));
             for page in (0..heap.pages).step_by(PAGES as usize) {
                 let pages = on_pages(&(page..heap.pages.min(page.saturating_add(PAGES))));
                 let only = format!("ONLY {}", heap.name);
-                let time = statement(&only, fenced, &format!("{pages} AND {which}"));
+                let time = statement(&only, target, &format!("{pages} AND {which}"));
                 let wait = Duration::from_secs(args.wait);
                 let rows = change(client, &config.tables, wait, BESIDE_UPDATE, &time).await?;
                 progress.tell(page.into());

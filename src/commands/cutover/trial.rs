@@ -94,9 +94,9 @@ pub(crate) async fn create_triggers<'a>(client: &Client, tables: &'a [Fenced]) -
 }
 
 /// Tests the UPDATE that sets the delivery timestamp of rows that are flagged as delivered.
-async fn try_update(client: &Client, fenced: &Fenced) -> Result<()> {
-    let Some(delivered) = fenced.only_flagged() else { return Ok(()) };
-    let (table, time) = (&fenced.table, fenced.column.quoted());
+async fn try_update(client: &Client, target: &Fenced) -> Result<()> {
+    let Some(delivered) = target.only_flagged() else { return Ok(()) };
+    let (table, time) = (&target.table, target.column.quoted());
     let update = format!(
         "WITH one AS (SELECT tableoid, ctid FROM {table} r WHERE {delivered} LIMIT 1 FOR UPDATE SKIP LOCKED)
          UPDATE {table} r SET {time} = now() WHERE r.ctid = (SELECT ctid FROM one) AND r.tableoid = (SELECT tableoid FROM one)"
@@ -115,11 +115,11 @@ async fn try_update(client: &Client, fenced: &Fenced) -> Result<()> {
 
 /// Returns statements that successfully insert a pending copy of an existing row, or `None` if no
 /// row can be copied.
-async fn working_insert(client: &Client, fenced: &Fenced) -> Result<Option<String>> {
-    let table = &fenced.table;
-    let (columns, values) = pending_columns(client, fenced).await?;
+async fn working_insert(client: &Client, target: &Fenced) -> Result<Option<String>> {
+    let table = &target.table;
+    let (columns, values) = pending_columns(client, target).await?;
     let (pending, any) =
-        ((fenced.is_pending(), SEARCH_TIMEOUT_MS), ("true".to_owned(), STATEMENT_TIMEOUT_MS));
+        ((target.is_pending(), SEARCH_TIMEOUT_MS), ("true".to_owned(), STATEMENT_TIMEOUT_MS));
     for (condition, timeout_ms) in [&pending, &any, &any] {
         let find = format!(
             "SELECT tableoid, ctid, ROW(r.*) FROM {table} r WHERE {condition} LIMIT 1 FOR UPDATE SKIP LOCKED"
@@ -156,14 +156,14 @@ async fn working_insert(client: &Client, fenced: &Fenced) -> Result<Option<Strin
 }
 
 /// Returns the column list of an INSERT, and the values that turn row `r` into a pending event.
-async fn pending_columns(client: &Client, fenced: &Fenced) -> Result<(String, String)> {
+async fn pending_columns(client: &Client, target: &Fenced) -> Result<(String, String)> {
     let sql = "SELECT attname::text FROM pg_attribute
                WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum";
     let rows =
-        client.query(sql, &[&fenced.oid]).await.map_err(|e| sql_error("could not read the columns of the outbox table", e))?;
+        client.query(sql, &[&target.oid]).await.map_err(|e| sql_error("could not read the columns of the outbox table", e))?;
     let pair = |name: &str| {
-        let value = match &fenced.flag {
-            _ if name == fenced.column.name() => "NULL".to_owned(),
+        let value = match &target.flag {
+            _ if name == target.column.name() => "NULL".to_owned(),
             Some(flag) if flag.column == name => escape_literal(&flag.pending),
             _ => format!("r.{}", escape_identifier(name)),
         };
@@ -210,11 +210,11 @@ fn rejected(what: &str, e: &tokio_postgres::Error) -> Error {
 
 /// Checks a table on which no INSERT could be tested. Fails if the catalogs show an object that
 /// depends on the columns that the trigger writes.
-async fn check_untested(client: &Client, fenced: &Fenced) -> Result<()> {
-    let table = &fenced.table;
-    let flag = fenced.flag.as_ref().map(|flag| &*flag.column);
-    let columns: Vec<&str> = [fenced.column.name()].into_iter().chain(flag).collect();
-    if let Some(dependent) = dependents(client, fenced.oid, &columns).await?.first() {
+async fn check_untested(client: &Client, target: &Fenced) -> Result<()> {
+    let table = &target.table;
+    let flag = target.flag.as_ref().map(|flag| &*flag.column);
+    let columns: Vec<&str> = [target.column.name()].into_iter().chain(flag).collect();
+    if let Some(dependent) = dependents(client, target.oid, &columns).await?.first() {
         return Err(Error::mistake(
             Diagnostic::new(format!("could not test the cutover trigger on {table}"))
                 .with_detail(format!("{dependent}, and the table has no event with which an INSERT could be tested"))
@@ -224,7 +224,7 @@ async fn check_untested(client: &Client, fenced: &Fenced) -> Result<()> {
     // `tgtype` (pg_trigger.h): 2 is BEFORE, 4 is INSERT.
     let sql = "SELECT min(tgname::text) FROM pg_trigger WHERE NOT tgisinternal AND tgenabled <> 'D' AND tgtype & 6 = 4
                  AND tgrelid IN (SELECT $1::oid UNION SELECT relid::oid FROM pg_partition_tree($1::oid))";
-    let row = client.query_one(sql, &[&fenced.oid]).await;
+    let row = client.query_one(sql, &[&target.oid]).await;
     if let Some(trigger) =
         row.map_err(|e| sql_error("could not read the triggers of the outbox table", e))?.get::<_, Option<&str>>(0)
     {
