@@ -30,7 +30,7 @@ say "the tarball in an empty folder of Debian 11"
 mkdir "$tree/srv/empty"
 tar -xzf "$out"/*.tar.gz --strip-components=1 -C "$tree/srv/empty"
 links_with_old_systems "$tree/srv/empty/bin/outbox-tailer"
-scripts/tries.sh "$tree" nobody:nogroup /srv/empty/bin/outbox-tailer a_steady_stream_keeps_every_promise
+scripts/tries.sh "$tree" nobody:nogroup /srv/empty/bin/outbox-tailer a_steady_stream_meets_the_delivery_guarantees
 rm -r "$tree/srv/empty"
 
 say "the package in Debian 11"
@@ -51,7 +51,7 @@ bash -n "$tree/usr/share/bash-completion/completions/outbox-tailer.bash"
 MANWIDTH=80 man --local-file --warnings "$tree"/usr/share/man/man1/outbox-tailer*.1.gz 2>&1 >/dev/null | (! grep .)
 # TLS with a password, SCRAM, client certificates, OAUTHBEARER and OIDC to Kafka; TLS to PostgreSQL.
 scripts/tries.sh "$tree" outbox-tailer:outbox-tailer /usr/bin/outbox-tailer \
-    a_steady_stream_keeps_every_promise kafka_is_reached_over_tls logins:: a_rotated_certificate_and_password
+    a_steady_stream_meets_the_delivery_guarantees kafka_is_reached_over_tls logins:: a_rotated_certificate_and_password
 chroot "$tree" dpkg --purge outbox-tailer
 left=$(find "$tree" -name '*outbox-tailer*' -not -path "*/.dev/*" -not -path '*/var/log/*')
 [ -z "$left" ] || die "removing the package left files behind: $left"

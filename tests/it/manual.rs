@@ -96,6 +96,7 @@ fn every_command_in_the_manual_prints_what_the_page_shows() {
         }
     }
     stage.stop();
+    assert!(stage.mismatches.is_empty(), "{}", stage.mismatches.join("\n"));
     println!("{run} commands and scripts were run, and not: {elsewhere:?}");
     let of_pages = ELSEWHERE.iter().filter(|(page, ..)| pages.iter().any(|name| name == page));
     let known = of_pages.map(|(page, program, count)| (((*page).to_owned(), (*program).to_owned()), *count));

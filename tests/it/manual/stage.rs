@@ -32,6 +32,8 @@ pub struct Stage {
     /// Variables that a page has exported.
     exported: Vec<(String, String)>,
     workers: Vec<Child>,
+    /// Commands whose output differs from the page. They are collected so that one run reports all of them.
+    pub mismatches: Vec<String>,
 }
 
 impl Stage {
@@ -59,7 +61,7 @@ impl Stage {
         }
         std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_outbox-tailer"), folder.join("bin/outbox-tailer"))
             .unwrap();
-        Stage { postgres, kafka, folder, names, exported: Vec::new(), workers: Vec::new() }
+        Stage { postgres, kafka, folder, names, exported: Vec::new(), workers: Vec::new(), mismatches: Vec::new() }
     }
 
     pub fn connect(&self) -> Client {
@@ -234,11 +236,9 @@ impl Stage {
         });
         let printed = self.printed("output");
         let lines: Vec<&str> = printed.trim_end().lines().collect();
-        assert!(
-            agrees(&step.prints, &lines, false),
-            "{line} is shown with {:#?}\nand prints\n{printed}",
-            step.prints
-        );
+        if !agrees(&step.prints, &lines, false) {
+            self.mismatches.push(format!("{line} is shown with {:#?}\nand prints\n{printed}", step.prints));
+        }
         // `check` and `status` report their findings through the exit code.
         let tells = ["check", "status"].iter().any(|name| line.contains(&format!(" {name}")));
         assert!(status.success() || tells, "{line}: {status}");
