@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
+use crate::config::TableConfig;
 use crate::core::line::{Act, Ended, Line, Status};
 use crate::core::{Diagnostic, Lsn, Place, Poison, quote};
 use crate::error::{Error, Kind, Refusal, Result};
@@ -66,6 +67,8 @@ pub(crate) struct Session {
     /// The server's WAL end when it was last queried.
     pub server_end: Lsn,
     pub tick_interval: Duration,
+    /// The configured outbox tables, for the hints in errors about their columns.
+    pub tables: Vec<TableConfig>,
 }
 
 /// The result of a streaming session, and what the next session needs to know.

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 
 use super::{Course, Session};
+use crate::config::stream_error;
 use crate::core::driver::{Fault, IgnoreReason, Outcome, Report};
 use crate::core::progress::Seq;
 use crate::core::router::Record;
@@ -97,7 +98,8 @@ impl Session {
                     Some(encoding) => encoding.utf8(data).await?,
                     None => data,
                 };
-                let Some(outcome) = self.line.read(lsn, &message, now).map_err(stopped)? else { continue };
+                let read = self.line.read(lsn, &message, now);
+                let Some(outcome) = read.map_err(|e| stream_error(&self.tables, e))? else { continue };
                 outcome
             };
             match outcome {

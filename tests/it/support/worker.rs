@@ -150,12 +150,15 @@ impl Worker {
 
     /// Waits until the worker has started streaming for the `n`th time.
     pub fn streams_again(&mut self, n: usize) {
-        let has_started = |line: &&Value| {
-            line["message"].as_str().is_some_and(|text| text == "streaming" || text.starts_with("streaming: "))
-        };
-        self.waits("streaming", |worker| {
-            (worker.logged("streaming").iter().filter(has_started).count() >= n).then_some(())
-        });
+        self.waits("streaming", |worker| (worker.stream_starts().len() >= n).then_some(()));
+    }
+
+    /// Returns the log lines that report the start or the resumption of streaming.
+    pub fn stream_starts(&self) -> Vec<Value> {
+        let is_start = |text: &str| text == "streaming" || text.starts_with("streaming: ");
+        let mut lines = self.logged("streaming");
+        lines.retain(|line| line["message"].as_str().is_some_and(is_start));
+        lines
     }
 
     fn waits<T>(&mut self, text: &str, found: impl Fn(&Self) -> Option<T>) -> T {
