@@ -419,6 +419,7 @@ impl Start<'_> {
             untaken: memory.untaken.clone(),
             suspects_until: memory.suspects_until,
             tick_interval: (bounds.status_interval / 2).min(TICK_INTERVAL_MAX),
+            tables: config.tables.clone(),
             line,
             producer,
             keeper,
