@@ -217,7 +217,7 @@ fn rows_that_exist_are_refused_or_recorded_and_never_published() {
     let made = bed.run(&["init", "--from-now"]);
     assert_eq!(made.code, Some(0), "{}", made.stderr);
     assert!(
-        made.stdout.contains("3 rows already in the outbox table will not be published"),
+        made.stdout.contains("3 rows that are already in the outbox table will not be published"),
         "{}",
         made.stdout
     );
