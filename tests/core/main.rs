@@ -1,5 +1,6 @@
-//! Tests of the pure core from outside, without servers: real pgoutput bytes of five PostgreSQL
-//! versions, and histories of any shape against a naive model.
+//! Tests of the core through its public interface, without servers. They use pgoutput bytes
+//! captured from five PostgreSQL versions, and random histories that are compared with a simple
+//! model.
 #![allow(
     deprecated,
     reason = "the released entry points are adapters over the driver, so these tests cover both"
