@@ -17,6 +17,12 @@ pub(crate) const RECOVER: &str = "run `outbox-tailer recover`";
 pub(crate) fn without_advice_to_run(subcommand: &str, diagnostic: Diagnostic) -> Diagnostic {
 // Backticks in data are escaped, so only a suggested command can match.
     let advice = format!("`outbox-tailer {subcommand}");
+    // Some texts, such as those of earlier releases, have the advice as the last clause of the message.
+    if let Some((before, _)) = diagnostic.message().split_once(&advice)
+        && let Some(end) = before.rfind("; ").max(before.rfind(": "))
+    {
+        return Diagnostic::new(&before[..end]);
+    }
     if !diagnostic.hint().is_some_and(|hint| hint.contains(&advice)) {
         return diagnostic;
     }
@@ -128,5 +134,8 @@ mod tests {
         assert_eq!(circular.found, "could not write: timed out");
         assert!(!circular.fix.contains("check") && circular.commands.is_empty(), "{circular}");
         assert!(finding("recover").fix.contains("`outbox-tailer recover`"));
+        for text in ["it is stuck; run `outbox-tailer check` to see why", "it is stuck: see `outbox-tailer check`"] {
+            assert_eq!(Finding::of(Severity::Fault, "a", &text.into(), "").found, "it is stuck");
+        }
     }
 }
