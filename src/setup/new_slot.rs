@@ -94,7 +94,7 @@ impl Init<'_> {
             let what = if open.is_empty() { "a transaction" } else { &what };
             return Err(Error::wait(
                 Diagnostic::new(format!("could not create replication slot {slot}"))
-                    .with_detail(format!("timed out after {wait} s waiting for {what}"))
+                    .with_detail(format!("gave up after {wait} s waiting for {what}"))
                     .with_hint("end that transaction, or run this command again once it has ended"),
             ));
         }
