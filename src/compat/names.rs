@@ -11,7 +11,7 @@ use crate::core::quarantine::{Quarantine, QuarantinedEvent};
 use crate::core::relay::{Relay, Wait};
 use crate::core::router::TopicMetadata;
 use crate::core::routing::UnpublishableEvent;
-use crate::core::session_state::{Bounds, SessionState};
+use crate::core::session_state::{SessionLimits, SessionState};
 use crate::core::start_check::{self, Checkpoint, Facts, Persisted, Server, Slot, Start, StartError};
 use crate::core::startup::{Claim, Startup};
 use crate::core::topics::TopicPattern;
@@ -229,8 +229,8 @@ impl<C> Startup<C> {
     }
 
     #[deprecated(note = "renamed to `session_state`")]
-    pub fn line(&self, relay: Relay, claim: Claim, bounds: Bounds) -> SessionState {
-        self.session_state(relay, claim, bounds)
+    pub fn line(&self, relay: Relay, claim: Claim, limits: SessionLimits) -> SessionState {
+        self.session_state(relay, claim, limits)
     }
 }
 
