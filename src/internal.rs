@@ -1,6 +1,6 @@
 //! What the binary and the tests in `tests/` use beyond the library. Not a stable interface.
 
-pub use crate::catalog::descriptor::{Descriptor, Difference};
+pub use crate::catalog::descriptor::{Descriptor, DescriptorDiff};
 pub use crate::error::{Kind, Result};
 pub use crate::inspect::default_partition::default_partition;
 pub use crate::kafka::transactions::transactional_id;

@@ -96,7 +96,7 @@ pub(crate) async fn bring_back(
     let now = init.describe().await?;
     check_table_kinds(&now)?;
     if (now.publication.is_some() || now.filtered)
-        && let Some(problem) = now.unsuitable(&config.postgres.publication)
+        && let Some(problem) = now.problem_message(&config.postgres.publication)
     {
         return Err(Error::mistake(problem));
     }
@@ -141,7 +141,7 @@ pub(crate) async fn bring_back(
     let transaction = in_one_snapshot(&mut reader.client).start().await.map_err(reading::unreadable)?;
     temporary.enter(&transaction, Duration::from_secs(args.wait)).await?;
     let descriptor = position::describe(&transaction, config).await?;
-    if let Some(problem) = descriptor.unsuitable(&config.postgres.publication) {
+    if let Some(problem) = descriptor.problem_message(&config.postgres.publication) {
         return Err(Error::mistake(problem));
     }
     // The snapshot has been imported, so this command may end the transaction that exported it.
@@ -338,7 +338,7 @@ impl<'a> Recovery<'a> {
     ///
     /// A watermark proves nothing about rows that a partition held before it was attached.
     fn traced(&self, ground: &Ground, descriptor: Descriptor) -> Descriptor {
-        let mut descriptor = descriptor.trace();
+        let mut descriptor = descriptor.with_partitions_traced();
         if self.passed.is_some() {
             for (name, leaf) in &mut descriptor.leaves {
                 leaf.traced = ground.row.as_ref().is_some_and(|row| row.traces(name, leaf));

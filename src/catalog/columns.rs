@@ -45,14 +45,14 @@ pub(crate) async fn check_columns(client: &Client, tables: &[TableConfig]) -> Re
                 return Err(Error::mistake(problem));
             }
         }
-        check_time(table, &types)?;
+        check_timestamp_column(table, &types)?;
     }
     Ok(())
 }
 
 /// Checks the type of `timestamp_column`. With an unsuitable type, every record would silently get
 /// its commit time instead.
-fn check_time(table: &TableConfig, types: &BTreeMap<String, String>) -> Result<()> {
+fn check_timestamp_column(table: &TableConfig, types: &BTreeMap<String, String>) -> Result<()> {
     const TIMES: [&str; 6] = [
         "timestamp with time zone",
         "timestamp without time zone",
@@ -75,7 +75,7 @@ fn check_time(table: &TableConfig, types: &BTreeMap<String, String>) -> Result<(
 }
 
 /// Reads a table's column definitions from the catalogs, resolving each domain to its base type.
-pub(crate) async fn described(client: &impl GenericClient, table: &TableConfig) -> Result<Vec<Column>> {
+pub(crate) async fn read_columns(client: &impl GenericClient, table: &TableConfig) -> Result<Vec<Column>> {
     let sql = "WITH RECURSIVE base AS (
                  SELECT a.attname::text AS name, a.atttypid AS type, a.atttypmod AS modifier, a.attnotnull AS required,
                         pg_get_expr(d.adbin, d.adrelid) AS preset

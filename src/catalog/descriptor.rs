@@ -17,22 +17,22 @@ use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 
 mod difference;
-mod suitable;
+mod validation;
 
-pub use difference::Difference;
-pub(crate) use difference::is_made_anew;
-pub(crate) use suitable::{Problem, check_table_kinds};
+pub use difference::DescriptorDiff;
+pub(crate) use difference::is_recreated;
+pub(crate) use validation::{PublicationProblem, check_table_kinds};
 
 /// A snapshot of the catalog entries of the publication and the outbox tables. The position row
 /// stores the accepted one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Descriptor {
-    pub publication: Option<Publication>,
+    pub publication: Option<PublicationDefinition>,
     /// The outbox tables by configured name. The value is `None` if the table does not exist.
-    pub tables: BTreeMap<String, Option<Table>>,
+    pub tables: BTreeMap<String, Option<TableDefinition>>,
     /// The partitions at every level, keyed by "table/OID". A detached partition keeps its entry,
     /// so that re-attaching it is detected.
-    pub leaves: BTreeMap<String, Leaf>,
+    pub leaves: BTreeMap<String, PartitionDefinition>,
     /// Whether each table is expected to have a row filter, because other slots publish its
     /// remaining rows.
     #[serde(skip)]
@@ -40,7 +40,7 @@ pub struct Descriptor {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Publication {
+pub struct PublicationDefinition {
     pub oid: u32,
     pub xmin: String,
     pub insert: bool,
@@ -52,13 +52,13 @@ pub struct Publication {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Table {
+pub struct TableDefinition {
     pub oid: u32,
     /// `pg_class.relkind`: `r` for an ordinary table, `p` for a partitioned table.
     pub kind: String,
     /// `pg_class.relpersistence`. Only `p` (permanent) tables are WAL-logged.
     pub persistence: String,
-    pub member: Option<Member>,
+    pub member: Option<PublicationMember>,
     /// Whether the table has INHERITS children, whose rows are published under their own names.
     pub children: bool,
     /// Whether the table is itself a partition or child, so that its rows might be published under
@@ -68,7 +68,7 @@ pub struct Table {
 
 /// The table's row in `pg_publication_rel`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
+pub struct PublicationMember {
     pub oid: u32,
     pub xmin: String,
     /// The table's row filter in the publication, if any (PostgreSQL 15 and later).
@@ -83,7 +83,7 @@ pub struct Member {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Leaf {
+pub struct PartitionDefinition {
     /// `pg_class.relkind`: `r`, or `p` if the partition is itself partitioned. A foreign table is
     /// not WAL-logged.
     pub kind: String,
@@ -146,7 +146,7 @@ jsonb_build_object(
 /// not enough, because `ALTER PUBLICATION ... SET (...)` takes none on the publication. The
 /// parameters are those of [`DESCRIPTOR_SQL`]. Run it as a separate statement, before comparing
 /// descriptors.
-pub(crate) const IN_FLIGHT_SQL: &str = "
+pub(crate) const DDL_IN_PROGRESS_SQL: &str = "
 WITH RECURSIVE horizon AS (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint AS next),
 wanted AS (
   SELECT c.oid FROM unnest($2::text[], $3::text[]) AS w(schema, name)
@@ -173,17 +173,17 @@ SELECT EXISTS (SELECT FROM widened WHERE xid > 0 AND pg_xact_status(xid::text::x
 impl Descriptor {
     /// Returns whether this descriptor includes `table` with the same row filter, so that its slot
     /// has streamed all rows that `table` now publishes.
-    pub fn carries(&self, table: &Table) -> bool {
-        let filter = |table: &Table| table.member.as_ref().and_then(|member| member.filter.clone());
+    pub fn covers(&self, table: &TableDefinition) -> bool {
+        let filter = |table: &TableDefinition| table.member.as_ref().and_then(|member| member.filter.clone());
         self.tables.values().flatten().any(|was| was.oid == table.oid && filter(was) == filter(table))
     }
 
-    pub fn table(&self, name: &str) -> Option<&Table> {
+    pub fn table(&self, name: &str) -> Option<&TableDefinition> {
         self.tables.get(name)?.as_ref()
     }
 
     /// Returns the partitions of `table` at every level, as (OID, map key, definition).
-    pub fn leaves_of(&self, table: &str) -> impl Iterator<Item = (u32, &str, &Leaf)> {
+    pub fn partitions_of(&self, table: &str) -> impl Iterator<Item = (u32, &str, &PartitionDefinition)> {
         self.leaves.iter().filter_map(move |(key, leaf)| {
             let oid = key.strip_prefix(table)?.strip_prefix('/')?.parse().ok()?;
             Some((oid, key.as_str(), leaf))
@@ -192,7 +192,7 @@ impl Descriptor {
 
     /// Marks all partitions as accounted for: each row in them is published, still to be streamed,
     /// or recorded as not streamed.
-    pub fn trace(mut self) -> Self {
+    pub fn with_partitions_traced(mut self) -> Self {
         self.leaves.values_mut().for_each(|leaf| leaf.traced = true);
         self
     }
@@ -206,7 +206,7 @@ impl Descriptor {
     }
 }
 
-impl Publication {
+impl PublicationDefinition {
     fn operations(&self) -> String {
         let all = [
             ("insert", self.insert),
@@ -219,9 +219,9 @@ impl Publication {
     }
 }
 
-impl Leaf {
+impl PartitionDefinition {
     /// Returns whether `now` is the same partition and has not been detached in between.
-    pub fn is_same(&self, now: &Leaf) -> bool {
+    pub fn is_same(&self, now: &PartitionDefinition) -> bool {
         (&self.kind, &self.persistence, &self.xmin) == (&now.kind, &now.persistence, &now.xmin)
     }
 
@@ -252,7 +252,7 @@ mod tests {
     use super::*;
 
     pub(crate) fn descriptor() -> Descriptor {
-        let publication = Publication {
+        let publication = PublicationDefinition {
             oid: 1,
             xmin: "700".into(),
             insert: true,
@@ -262,8 +262,8 @@ mod tests {
             via_root: true,
             all_tables: false,
         };
-        let member = Member { oid: 2, xmin: "700".into(), filter: None, columns: None, excluded: false };
-        let table = Table {
+        let member = PublicationMember { oid: 2, xmin: "700".into(), filter: None, columns: None, excluded: false };
+        let table = TableDefinition {
             oid: 3,
             kind: "p".into(),
             persistence: "p".into(),
@@ -271,7 +271,7 @@ mod tests {
             children: false,
             child: false,
         };
-        let leaf = Leaf { kind: "r".into(), persistence: "p".into(), xmin: "690".into(), traced: true };
+        let leaf = PartitionDefinition { kind: "r".into(), persistence: "p".into(), xmin: "690".into(), traced: true };
         Descriptor {
             publication: Some(publication),
             tables: [("public.o".to_owned(), Some(table))].into(),
@@ -284,9 +284,9 @@ mod tests {
     fn a_table_with_another_filter_or_oid_is_not_covered() {
         let accepted = descriptor();
         let mut table = accepted.table("public.o").unwrap().clone();
-        assert!(accepted.carries(&table));
+        assert!(accepted.covers(&table));
         table.member.as_mut().unwrap().filter = Some("even".into());
-        assert!(!accepted.carries(&table));
-        assert!(!accepted.carries(&Table { oid: 9, ..descriptor().table("public.o").unwrap().clone() }));
+        assert!(!accepted.covers(&table));
+        assert!(!accepted.covers(&TableDefinition { oid: 9, ..descriptor().table("public.o").unwrap().clone() }));
     }
 }

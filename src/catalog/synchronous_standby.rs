@@ -13,7 +13,7 @@ use crate::core::Lsn;
 use crate::postgres::APPLICATION_NAME;
 
 /// The warning that is logged each time `synchronous_standby_names` starts to match this worker.
-pub(crate) const COUNTED: &str = "synchronous_standby_names matches this worker, so PostgreSQL treats it as a synchronous standby: every commit on the \
+pub(crate) const SYNC_STANDBY_WARNING: &str = "synchronous_standby_names matches this worker, so PostgreSQL treats it as a synchronous standby: every commit on the \
     server waits until Kafka has acknowledged all earlier events, and blocks while neither a worker nor another standby is \
     connected; list the intended standby servers by name instead of '*'";
 
@@ -34,12 +34,12 @@ FROM (SELECT pg_current_wal_insert_lsn() AS lsn OFFSET 0) wal";
 
 /// The backoff unit for position writes that might be triggered only by the worker's own WAL. The
 /// delay starts at zero, then is one unit, and then roughly doubles each time.
-const DOUBT: Duration = Duration::from_millis(100);
-const DOUBTS_MAX: u32 = 7;
+const BACKOFF_UNIT: Duration = Duration::from_millis(100);
+const BACKOFF_STEPS_MAX: u32 = 7;
 
 /// Returns whether a value of `synchronous_standby_names` contains the worker's application name or
 /// `*`.
-pub(crate) fn counts_us(names: &str) -> bool {
+pub(crate) fn matches_worker(names: &str) -> bool {
     names.split([',', '(', ')', ' ']).any(|name| {
         let name = name.trim_matches('"');
         name == "*" || name.eq_ignore_ascii_case(APPLICATION_NAME)
@@ -49,61 +49,61 @@ pub(crate) fn counts_us(names: &str) -> bool {
 /// The result of [`WAITING_SQL`]: the end of the WAL and the sessions that might be waiting to
 /// commit.
 #[derive(Debug, Clone)]
-pub(crate) struct Waiting {
+pub(crate) struct WaitingCommits {
     pub wal_end: Lsn,
-    pub who: Vec<String>,
+    pub sessions: Vec<String>,
 }
 
 /// Decides when to write the position in order to release commits that wait for synchronous
 /// replication.
 #[derive(Debug)]
-pub(crate) struct Waits {
+pub(crate) struct SyncCommitTracker {
     /// No commit is waiting for WAL up to this LSN.
-    clear: Lsn,
+    no_waiters_up_to: Lsn,
     /// The waiting commits as of just after the worker's last position write.
-    after: Waiting,
+    after_last_write: WaitingCommits,
     /// The number of position writes since another session was last known to write WAL.
-    doubts: u32,
+    backoff_steps: u32,
 }
 
-impl Default for Waits {
+impl Default for SyncCommitTracker {
     fn default() -> Self {
-        Waits { clear: Lsn::from(0), after: Waiting { wal_end: Lsn::from(0), who: vec![] }, doubts: 0 }
+        SyncCommitTracker { no_waiters_up_to: Lsn::from(0), after_last_write: WaitingCommits { wal_end: Lsn::from(0), sessions: vec![] }, backoff_steps: 0 }
     }
 }
 
-impl Waits {
+impl SyncCommitTracker {
     pub(crate) fn is_clear(&self, lsn: Lsn) -> bool {
-        lsn <= self.clear
+        lsn <= self.no_waiters_up_to
     }
 
     /// Returns whether the position should be written now to release waiting commits. `since` is
     /// the time since the last write.
-    pub(crate) fn call(&mut self, now: &Waiting, since: Duration) -> bool {
-        if now.who.is_empty() {
-            (self.clear, self.doubts) = (now.wal_end, 0);
+    pub(crate) fn should_write(&mut self, now: &WaitingCommits, since: Duration) -> bool {
+        if now.sessions.is_empty() {
+            (self.no_waiters_up_to, self.backoff_steps) = (now.wal_end, 0);
             return false;
         }
-        let is_new = |who: &String| !self.after.who.contains(who);
-        if now.wal_end > self.after.wal_end || now.who.iter().any(is_new) {
-            self.doubts = 0;
+        let is_new = |who: &String| !self.after_last_write.sessions.contains(who);
+        if now.wal_end > self.after_last_write.wal_end || now.sessions.iter().any(is_new) {
+            self.backoff_steps = 0;
             return true;
         }
         // A commit that ran concurrently with the worker's own write cannot be distinguished from
         // that write, so retry with backoff.
-        let due = since >= DOUBT * (2u32.pow(self.doubts) - 1);
+        let due = since >= BACKOFF_UNIT * (2u32.pow(self.backoff_steps) - 1);
         if due {
-            self.doubts = (self.doubts + 1).min(DOUBTS_MAX);
+            self.backoff_steps = (self.backoff_steps + 1).min(BACKOFF_STEPS_MAX);
         }
         due
     }
 
     /// Records the waiting commits as of just after a position write.
-    pub(crate) fn wrote(&mut self, after: Waiting) {
-        if after.who.is_empty() {
-            self.clear = after.wal_end;
+    pub(crate) fn record_write(&mut self, after: WaitingCommits) {
+        if after.sessions.is_empty() {
+            self.no_waiters_up_to = after.wal_end;
         }
-        self.after = after;
+        self.after_last_write = after;
     }
 }
 
@@ -113,52 +113,52 @@ mod tests {
 
     const LATER: Duration = Duration::from_secs(60);
 
-    fn waiting(wal_end: u64, who: &[&str]) -> Waiting {
-        Waiting { wal_end: Lsn::from(wal_end), who: who.iter().map(|&who| who.to_owned()).collect() }
+    fn waiting(wal_end: u64, who: &[&str]) -> WaitingCommits {
+        WaitingCommits { wal_end: Lsn::from(wal_end), sessions: who.iter().map(|&who| who.to_owned()).collect() }
     }
 
     #[test]
     fn synchronous_standby_names_can_match_the_worker() {
         for names in ["*", "\"*\"", "FIRST 1 (a, *)", "ANY 2 (a,\"Outbox-Tailer\", b)", "outbox-tailer"] {
-            assert!(counts_us(names), "{names}");
+            assert!(matches_worker(names), "{names}");
         }
         for names in ["", "a", "FIRST 1 (a, b)", "\"outbox-tailer-2\""] {
-            assert!(!counts_us(names), "{names}");
+            assert!(!matches_worker(names), "{names}");
         }
     }
 
     #[test]
     fn the_workers_own_wal_triggers_no_write() {
-        let mut waits = Waits::default();
-        assert!(waits.call(&waiting(100, &["1 7"]), LATER));
-        waits.wrote(waiting(150, &["1 7"])); // the commit is released a moment later
-        assert!(!waits.call(&waiting(150, &[]), LATER));
+        let mut waits = SyncCommitTracker::default();
+        assert!(waits.should_write(&waiting(100, &["1 7"]), LATER));
+        waits.record_write(waiting(150, &["1 7"])); // the commit is released a moment later
+        assert!(!waits.should_write(&waiting(150, &[]), LATER));
         assert!(waits.is_clear(Lsn::from(150)) && !waits.is_clear(Lsn::from(151)));
     }
 
     #[test]
     fn a_commit_concurrent_with_the_workers_write_is_not_delayed() {
-        let mut waits = Waits::default();
-        assert!(waits.call(&waiting(100, &["1 7"]), LATER));
-        waits.wrote(waiting(200, &["1 7", "2 8"]));
-        assert!(waits.call(&waiting(200, &["2 8"]), Duration::ZERO));
+        let mut waits = SyncCommitTracker::default();
+        assert!(waits.should_write(&waiting(100, &["1 7"]), LATER));
+        waits.record_write(waiting(200, &["1 7", "2 8"]));
+        assert!(waits.should_write(&waiting(200, &["2 8"]), Duration::ZERO));
     }
 
     #[test]
     fn writes_back_off_while_a_transaction_stays_open() {
-        let mut waits = Waits::default();
+        let mut waits = SyncCommitTracker::default();
         let open = |end| waiting(end, &["1 7"]);
         let (mut now, mut wrote, mut writes) = (Duration::ZERO, Duration::ZERO, 0);
         let mut end = 100;
         while now < Duration::from_secs(60) {
-            if waits.call(&open(end), now - wrote) {
+            if waits.should_write(&open(end), now - wrote) {
                 end += 50;
-                waits.wrote(open(end));
+                waits.record_write(open(end));
                 (wrote, writes) = (now, writes + 1);
             }
-            now += DOUBT;
+            now += BACKOFF_UNIT;
         }
         assert!((8..=14).contains(&writes), "{writes} writes in a minute");
-        assert!(waits.call(&open(end + 50), Duration::ZERO), "WAL from other sessions triggers a write immediately");
+        assert!(waits.should_write(&open(end + 50), Duration::ZERO), "WAL from other sessions triggers a write immediately");
     }
 }

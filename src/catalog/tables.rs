@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tokio_postgres::GenericClient;
 
-use crate::catalog::columns::described;
+use crate::catalog::columns::read_columns;
 use crate::catalog::descriptor::Descriptor;
 use crate::config::Config;
 use crate::core::router::{Limits, TopicName};
@@ -26,7 +26,7 @@ pub(crate) async fn tables(
     for table in &config.tables {
         let oid = accepted.table(&table.name()).map(|table| table.oid);
         let oid = oid.ok_or_else(|| Error::bug(format!("table {} is missing from the recorded publication definition", table.name())))?;
-        let columns = described(client, table).await?;
+        let columns = read_columns(client, table).await?;
         tables.push(Source { outbox: table.outbox.clone(), oid, shared: None, columns });
     }
     let topic = |(name, facts): (&String, &TopicFacts)| {

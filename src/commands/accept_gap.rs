@@ -17,7 +17,7 @@ use tokio_postgres::error::SqlState;
 use crate::core::Diagnostic;
 use crate::core::quote::Command;
 use crate::core::plural::counted;
-use crate::catalog::descriptor::{Descriptor, Difference, is_made_anew};
+use crate::catalog::descriptor::{Descriptor, DescriptorDiff, is_recreated};
 use crate::cli::AcceptGapArgs;
 use crate::config::Config;
 use crate::core::Lsn;
@@ -100,7 +100,7 @@ async fn accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
     let left_out =
         slot_changes::record_rest(&transaction, &mut reader.client, config, &now, gap.resume, proof.as_ref())
             .await?;
-    let mut descriptor = now.trace();
+    let mut descriptor = now.with_partitions_traced();
     for (key, leaf) in &row.descriptor.leaves {
         descriptor.leaves.entry(key.clone()).or_insert_with(|| leaf.clone()); // remember detached partitions
     }
@@ -208,17 +208,17 @@ impl Known {
             ));
         }
         let changed = match accepted.difference(now, publication) {
-            Difference::Changed(what) => Some(what.to_string()),
-            Difference::None | Difference::NewLeaves(_) => None,
+            DescriptorDiff::Changed(what) => Some(what.to_string()),
+            DescriptorDiff::None | DescriptorDiff::NewPartitions(_) => None,
         };
-        if let Some(problem) = now.unsuitable(publication) {
+        if let Some(problem) = now.problem_message(publication) {
             return Err(Error::mistake(Diagnostic::new(problem.to_string()).with_hint("fix that before accepting the gap")));
         }
         let delivered = torn.as_ref().map_or(position, |(_, delivered)| *delivered);
         let (from, timeline) = (delivered.max(self.confirmed), self.row.timeline);
         // Logical decoding uses historical catalogs, in which a recreated publication or table does
         // not exist yet.
-        let resume = (!is_made_anew(accepted, now)).then_some(from);
+        let resume = (!is_recreated(accepted, now)).then_some(from);
         if let Some(skips) = self.skips(from) {
             let resume = match skips {
                 point::Gap::Skipped(Some(at)) => resume.map(|_| at),

@@ -19,7 +19,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::catalog::columns::check_columns;
-use crate::catalog::descriptor::{Descriptor, Difference, check_table_kinds};
+use crate::catalog::descriptor::{Descriptor, DescriptorDiff, check_table_kinds};
 use crate::catalog::slot::{database, read_slot};
 use crate::cli::{AdoptArgs, Common};
 use crate::config::{self, Config, TableConfig};
@@ -323,7 +323,7 @@ impl Adoption<'_> {
         if let Some(last) = last
             && let Some(fence) = last["fence"].as_str().and_then(|fence| fence.parse().ok())
             && let Ok(accepted) = Descriptor::deserialize(&last["accepted"])
-            && !matches!(accepted.difference(&now, &init.config.postgres.publication), Difference::Changed(_))
+            && !matches!(accepted.difference(&now, &init.config.postgres.publication), DescriptorDiff::Changed(_))
             && last["publication"] == theirs
         {
             return Ok(fence);

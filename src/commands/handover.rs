@@ -300,7 +300,7 @@ async fn go_on_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> {
     let fits =
         slot.wrong_kind(name, &database(&init.sql.client).await?).is_none() && slot.lost(name).is_none();
     let (Some(confirmed), None, true) =
-        (slot.confirmed, now.unsuitable(&config.postgres.publication), fits && seal.same_files)
+        (slot.confirmed, now.problem_message(&config.postgres.publication), fits && seal.same_files)
     else {
         return Ok(false);
     };

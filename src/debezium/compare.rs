@@ -14,7 +14,7 @@ use serde_json::Value;
 use tokio_postgres::{Client, Row};
 
 use super::alike::Noticed;
-use crate::catalog::columns::described;
+use crate::catalog::columns::read_columns;
 use crate::config::{Config, Kafka, TableConfig, qualified};
 use crate::core::convert::{Column, Form};
 use crate::core::driver::Driver;
@@ -157,7 +157,7 @@ pub(crate) async fn compare(
 ) -> Result<Compared> {
     let mut read = Vec::new();
     for table in &config.tables {
-        let columns = described(client, table).await?;
+        let columns = read_columns(client, table).await?;
         let rows = newest(client, table, &columns).await?;
         let theirs = theirs(table).unwrap_or_else(|| table.topic.clone());
         read.push(Read {

@@ -1,6 +1,6 @@
 //! Checks that the publication and its tables meet the worker's requirements.
 
-use crate::catalog::descriptor::{Descriptor, Member, Problem, table_parameters};
+use crate::catalog::descriptor::{Descriptor, PublicationMember, PublicationProblem, table_parameters};
 use crate::config::{Config, TableConfig, qualified};
 use crate::core::quote;
 use crate::error::Result;
@@ -71,7 +71,7 @@ fn one_table(now: &Descriptor, table: &TableConfig, publication: &str) -> Option
         return Some(Finding::fault("table_missing", found, "every configured outbox table", fix));
     };
     let needed = "an ordinary or partitioned table that is WAL-logged";
-    if let Some(problem) = found.unsuitable(&name) {
+    if let Some(problem) = found.problem_message(&name) {
         let fix = match found.persistence.as_str() {
             "u" => format!("ALTER TABLE {quoted} SET LOGGED;"),
             _ => "configure another table in [[outbox]]".to_owned(),
@@ -82,16 +82,16 @@ fn one_table(now: &Descriptor, table: &TableConfig, publication: &str) -> Option
     let mut alone = now.clone();
     alone.tables.retain(|other, _| *other == name);
     alone.leaves.retain(|leaf, _| leaf.starts_with(&format!("{name}/")));
-    let Problem { what, fix } = alone.problem(publication)?;
+    let PublicationProblem { what, fix } = alone.problem(publication)?;
     if found.member.as_ref().is_some_and(|member| member.excluded) {
         let fix = "remove the table from the publication's EXCEPT list";
         return Some(Finding::fault("publication_except", what, "each outbox table in the publication", fix));
     }
     let (kind, needed) = match &found.member {
         None if !published.all_tables => (NOT_PUBLISHED, "every outbox table in the publication"),
-        Some(Member { filter: Some(_), .. }) if !now.filtered => ("publication_filter", "a publication without a row filter"),
-        None | Some(Member { filter: None, .. }) if now.filtered => ("publication_filter", "a publication with a row filter"),
-        Some(Member { columns: Some(_), .. }) => ("publication_columns", "a publication without a column list"),
+        Some(PublicationMember { filter: Some(_), .. }) if !now.filtered => ("publication_filter", "a publication without a row filter"),
+        None | Some(PublicationMember { filter: None, .. }) if now.filtered => ("publication_filter", "a publication with a row filter"),
+        Some(PublicationMember { columns: Some(_), .. }) => ("publication_columns", "a publication without a column list"),
         _ if found.kind == "p" && !published.via_root => {
             ("publication_root", "publish_via_partition_root, so that rows are published under the partitioned table's name")
         }

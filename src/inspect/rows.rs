@@ -1,6 +1,6 @@
 //! Checks the rows of the outbox tables: their encoding, ids, order, retention and partition.
 
-use crate::catalog::columns::described;
+use crate::catalog::columns::read_columns;
 use crate::catalog::descriptor::Descriptor;
 use crate::core::plural::counted;
 use crate::error::Result;
@@ -18,7 +18,7 @@ pub(crate) async fn look(server: &Server<'_>, now: &Descriptor, purpose: Purpose
         findings.extend(default_partition(&server.sql.client, oid).await?);
         findings.extend(deleted_at_once(server, &table.name(), oid).await?);
         // Another check reports a missing column.
-        if !table.has_ids(&described(&server.sql.client, table).await.unwrap_or_default()) {
+        if !table.has_ids(&read_columns(&server.sql.client, table).await.unwrap_or_default()) {
             findings.push(no_ids(&table.name()));
         }
         if purpose == Purpose::Recover

@@ -1,7 +1,7 @@
 //! Checks that the server's settings allow a logical replication slot to be created, streamed and
 //! retained.
 
-use crate::catalog::synchronous_standby::counts_us;
+use crate::catalog::synchronous_standby::matches_worker;
 use crate::core::plural::counted_as;
 use crate::core::start_check::Slot;
 use crate::error::Result;
@@ -106,7 +106,7 @@ impl Server<'_> {
 
     fn synchronous_standby(&self) -> Option<Finding> {
         let names = self.text("synchronous_standby_names");
-        counts_us(names).then(|| {
+        matches_worker(names).then(|| {
             Finding::warning(
                 "synchronous_standby",
                 format!("synchronous_standby_names is {names}, which also matches the worker's replication connection: commits may wait for Kafka, or be considered replicated although no standby server has them"),

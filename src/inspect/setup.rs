@@ -169,7 +169,7 @@ pub(crate) fn unreadable_row(e: &Error) -> Finding {
 async fn readable<'a>(server: &Server<'a>, now: &Descriptor) -> Result<Vec<(&'a TableConfig, u32)>> {
     let mut readable = Vec::new();
     for table in &server.config.tables {
-        let Some(found) = now.table(&table.name()).filter(|found| found.unsuitable(&table.name()).is_none())
+        let Some(found) = now.table(&table.name()).filter(|found| found.problem_message(&table.name()).is_none())
         else {
             continue;
         };

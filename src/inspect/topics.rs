@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use crate::catalog::columns::described;
+use crate::catalog::columns::read_columns;
 use crate::config::{Config, qualified};
 use crate::core::plural::counted;
 use crate::core::quote;
@@ -73,7 +73,7 @@ async fn topics_of_unskipped_rows(client: &Client, config: &Config) -> Result<Op
     let unskipped = format!("NOT {}", audit::is_skipped(&escape_literal(slot), "r.outbox_tailer_id"));
     let mut topics = BTreeSet::new();
     for table in config.tables.iter().filter(|table| table.topic.fixed().is_none()) {
-        let columns = described(client, table).await?;
+        let columns = read_columns(client, table).await?;
         let id = table.id.0.iter().find(|id| columns.iter().any(|column| column.name == **id));
         let Some(id) = id.map(|id| escape_identifier(id)) else { return Ok(None) };
         let (columns, name) = (topic_columns(table), qualified(table));

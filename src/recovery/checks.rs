@@ -6,7 +6,7 @@ use postgres_protocol::escape::escape_literal;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Transaction};
 
-use crate::catalog::descriptor::{Descriptor, is_made_anew};
+use crate::catalog::descriptor::{Descriptor, is_recreated};
 use crate::core::event::OnPoison;
 use crate::core::plural::counted_as;
 use crate::core::quote::Command;
@@ -66,7 +66,7 @@ impl Recovery<'_> {
             .is_some_and(|why| matches!(why.kind, Kind::Refusal(Refusal::Publication | Refusal::Gap)));
         // With a recreated publication, `accept-gap` would skip everything that was written before
         // it.
-        let is_anew = ground.row.as_ref().is_some_and(|row| is_made_anew(&row.descriptor, now));
+        let is_anew = ground.row.as_ref().is_some_and(|row| is_recreated(&row.descriptor, now));
         let mut diagnostic = Diagnostic::new(format!(
             "{} in replication slot {slot} but no longer in the outbox table",
             counted_as(gone, "event is", "events are")

@@ -113,7 +113,7 @@ impl Ground {
                 doubtful.push(table.oid);
             }
             let leaves =
-                now.leaves_of(name).filter(|(_, key, leaf)| !is_carried || row.was_detached(key, leaf));
+                now.partitions_of(name).filter(|(_, key, leaf)| !is_carried || row.was_detached(key, leaf));
             doubtful.extend(leaves.map(|(oid, _, _)| oid));
         }
         doubtful

@@ -36,7 +36,7 @@ impl Init<'_> {
         let failed = |e| sql_error("could not write the position row", e);
         let transaction = self.sql.client.transaction().await.map_err(failed)?;
         let descriptor = position::describe(&transaction, self.config).await?;
-        if let Some(problem) = descriptor.unsuitable(&self.config.postgres.publication) {
+        if let Some(problem) = descriptor.problem_message(&self.config.postgres.publication) {
             return Err(Error::mistake(problem));
         }
         make_row(self.config, &transaction, &system, history, &descriptor, confirmed, self.epoch).await?;

@@ -66,7 +66,7 @@ impl Init<'_> {
     pub(crate) async fn make_publication(&mut self) -> Result<bool> {
         let now = self.describe().await?;
         if now.publication.is_some() || now.filtered {
-            if let Some(problem) = now.unsuitable(self.publication()) {
+            if let Some(problem) = now.problem_message(self.publication()) {
                 return Err(Error::mistake(problem));
             }
             tell!("kept publication {}", self.publication());
@@ -120,7 +120,7 @@ impl Init<'_> {
         let transaction = transaction.start().await.map_err(failed)?;
         temporary.enter(&transaction, wait).await?;
         let descriptor = position::describe(&transaction, self.config).await?;
-        if let Some(problem) = descriptor.unsuitable(&self.config.postgres.publication) {
+        if let Some(problem) = descriptor.problem_message(&self.config.postgres.publication) {
             return Err(Error::mistake(problem));
         }
         let mut existing = 0;

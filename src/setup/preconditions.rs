@@ -68,14 +68,14 @@ impl Init<'_> {
         let now = self.describe().await?;
         if now.filtered
             && now.publication.is_none()
-            && let Some(problem) = now.unsuitable(self.publication())
+            && let Some(problem) = now.problem_message(self.publication())
         {
             return Err(Error::mistake(problem));
         }
         match (&now.publication, row) {
             // Like a first setup, `--start-over` accepts any suitable existing publication.
             (Some(_), row) if row.is_none() || self.args.start_over => {
-                if let Some(problem) = now.unsuitable(self.publication()) {
+                if let Some(problem) = now.problem_message(self.publication()) {
                     return Err(Error::mistake(format!(
                         "{problem}; outbox-tailer does not alter a publication that already exists"
                     )));

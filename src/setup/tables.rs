@@ -71,7 +71,7 @@ impl Init<'_> {
                 }
             }
             let mut descriptor = position::describe(&transaction, self.config).await?;
-            if let Some(problem) = descriptor.unsuitable(&self.config.postgres.publication) {
+            if let Some(problem) = descriptor.problem_message(&self.config.postgres.publication) {
                 return Err(Error::mistake(problem));
             }
             let mut existing = 0;
@@ -91,7 +91,7 @@ impl Init<'_> {
                     .any(|table| leaf.strip_prefix(&table.name()).is_some_and(|rest| rest.starts_with('/')))
             };
             descriptor.leaves.retain(|leaf, _| is_added(leaf));
-            let mut descriptor = descriptor.trace();
+            let mut descriptor = descriptor.with_partitions_traced();
             // Keep the entries of detached partitions, and of tables whose removal has not been
             // applied yet.
             let mut leaves = row.descriptor.leaves.clone();

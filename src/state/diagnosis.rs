@@ -2,7 +2,7 @@
 //!
 //! A starting worker reads the same facts step by step and calls the same functions.
 
-use crate::catalog::descriptor::{Descriptor, Difference, Member};
+use crate::catalog::descriptor::{Descriptor, DescriptorDiff, PublicationMember};
 use crate::config::{Config, Witness};
 use crate::core::start_check::{Facts, Held, NoStart, Server, Slot, Start, judge, judge_history};
 use crate::error::Refusal;
@@ -138,7 +138,7 @@ pub(crate) fn publication(config: &Config, row: &PositionRow, now: &Descriptor) 
         common.tables.retain(|name, _| accepted.tables.contains_key(name) && now.tables.contains_key(name));
         common
     };
-    if let Difference::Changed(what) = common(accepted).difference(&common(now), configured) {
+    if let DescriptorDiff::Changed(what) = common(accepted).difference(&common(now), configured) {
         // With a row filter, the WAL also has the rows of other slots, so counting inserts would
         // prove nothing.
         let can_settle = !config.postgres.row_filter && is_alike(accepted, now, configured);
@@ -161,9 +161,9 @@ fn is_alike(accepted: &Descriptor, now: &Descriptor, publication: &str) -> bool 
             (publication.update, publication.delete, publication.truncate) = (false, false, false);
         }
         for table in descriptor.tables.values_mut().flatten() {
-            table.member = table.member.take().map(|member| Member { oid: 0, xmin: String::new(), ..member });
+            table.member = table.member.take().map(|member| PublicationMember { oid: 0, xmin: String::new(), ..member });
         }
         descriptor
     };
-    !matches!(unmarked(accepted).difference(&unmarked(now), publication), Difference::Changed(_))
+    !matches!(unmarked(accepted).difference(&unmarked(now), publication), DescriptorDiff::Changed(_))
 }

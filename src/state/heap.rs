@@ -45,7 +45,7 @@ impl Heap {
         let mut leaves: BTreeMap<u32, Option<String>> = BTreeMap::new();
         if described.kind == "p" {
             leaves.extend(
-                now.leaves_of(&name)
+                now.partitions_of(&name)
                     .filter(|(_, _, leaf)| leaf.kind == "r")
                     .map(|(oid, key, _)| (oid, Some(key.to_owned()))),
             );

@@ -10,7 +10,7 @@ use postgres_protocol::escape::escape_literal;
 use tokio_postgres::types::Json;
 use tokio_postgres::{Client, GenericClient};
 
-use crate::catalog::descriptor::{Descriptor, Leaf};
+use crate::catalog::descriptor::{Descriptor, PartitionDefinition};
 use crate::config::Config;
 use crate::core::Lsn;
 use crate::core::start_check::System;
@@ -58,7 +58,7 @@ pub(crate) async fn insert(
                 identifier,
                 &timeline,
                 &settings.publication,
-                &Json(descriptor.clone().trace()),
+                &Json(descriptor.clone().with_partitions_traced()),
                 &confirmed,
                 &epoch,
             ],
@@ -306,7 +306,7 @@ pub(crate) async fn place(
 pub(crate) async fn accept_leaves(
     client: &Client,
     slot: &str,
-    leaves: &BTreeMap<String, Leaf>,
+    leaves: &BTreeMap<String, PartitionDefinition>,
 ) -> Result<(), tokio_postgres::Error> {
     let sql = "UPDATE outbox_tailer.position
                SET descriptor = jsonb_set(descriptor, '{leaves}', (

@@ -10,8 +10,8 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use tokio_postgres::Statement;
 
-use crate::catalog::descriptor::{DESCRIPTOR_SQL, Descriptor, IN_FLIGHT_SQL, table_parameters};
-use crate::catalog::synchronous_standby::Waits;
+use crate::catalog::descriptor::{DESCRIPTOR_SQL, Descriptor, DDL_IN_PROGRESS_SQL, table_parameters};
+use crate::catalog::synchronous_standby::SyncCommitTracker;
 use crate::config::Config;
 use crate::core::aside::{Aside, Asides};
 use crate::core::line::Advance;
@@ -182,7 +182,7 @@ struct Store {
     wal_end: Lsn,
     /// Whether `synchronous_standby_names` matches this worker.
     is_standby: bool,
-    waits: Waits,
+    waits: SyncCommitTracker,
     written: Instant,
     /// When a publication change was first seen in progress, and when to search the WAL for its
     /// commit next.
@@ -240,7 +240,7 @@ impl Store {
         let (schemas, tables) = table_parameters(&config.tables);
         let wal_end = sql.client.query_one("SELECT pg_current_wal_flush_lsn()", &[]).await;
         Ok(Store {
-            in_flight: sql.client.prepare(IN_FLIGHT_SQL).await.map_err(prepared)?,
+            in_flight: sql.client.prepare(DDL_IN_PROGRESS_SQL).await.map_err(prepared)?,
             look: sql.client.prepare(&look).await.map_err(prepared)?,
             advance: sql.client.prepare(&advance("")).await.map_err(prepared)?,
             advance_and_keep: keep.transpose().map_err(prepared)?,
@@ -258,7 +258,7 @@ impl Store {
             accepted,
             answer_timeout: STATEMENT_TIMEOUT + config.postgres.silence_timeout,
             is_standby: false,
-            waits: Waits::default(),
+            waits: SyncCommitTracker::default(),
             written: Instant::now(),
             change: None,
             held_at: None,

@@ -1,6 +1,6 @@
 //! Compares the publication with its recorded definition before a session starts.
 
-use crate::catalog::descriptor::{Descriptor, Difference};
+use crate::catalog::descriptor::{Descriptor, DescriptorDiff};
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::postgres::{Sql, sql_error};
@@ -33,13 +33,13 @@ pub(crate) async fn check(
         return Err(error); // the change was reverted, and rows written in between might be missing
     }
     match accepted.difference(&now, publication) {
-        Difference::Changed(what) => return Err(Problem::PublicationChanged(what.into()).error()),
-        Difference::NewLeaves(leaves) => {
+        DescriptorDiff::Changed(what) => return Err(Problem::PublicationChanged(what.into()).error()),
+        DescriptorDiff::NewPartitions(leaves) => {
             let failed = |e| sql_error("could not record the outbox table's new partitions", e);
             position::accept_leaves(&sql.client, &config.postgres.slot, &leaves).await.map_err(failed)?;
             accepted.leaves.extend(leaves);
         }
-        Difference::None => {}
+        DescriptorDiff::None => {}
     }
     if let Some(excess) = now.excess() {
         tracing::warn!(publication, "{excess}; the worker ignores and counts the changes that it does not need");

@@ -119,7 +119,7 @@ async fn missed(client: &Client, config: &Config, accepted: &Descriptor, now: &D
     let tables: Vec<u32> = now.tables.values().flatten().map(|table| table.oid).collect();
     // A partition might have been detached since.
     let leaves = |of: &Descriptor| -> Vec<u32> {
-        now.tables.keys().flat_map(|table| of.leaves_of(table)).map(|(oid, _, _)| oid).collect()
+        now.tables.keys().flat_map(|table| of.partitions_of(table)).map(|(oid, _, _)| oid).collect()
     };
     let heaps = [tables.clone(), leaves(accepted), leaves(now)].concat();
     let failed = |e| sql_error("could not inspect the WAL", e);

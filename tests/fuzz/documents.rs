@@ -4,7 +4,7 @@
 //!
 //! The first byte of the input says where the rest is split into two documents.
 
-use outbox_tailer::internal::{Descriptor, Difference};
+use outbox_tailer::internal::{Descriptor, DescriptorDiff};
 use outbox_tailer::internal::{Record, greater};
 
 pub fn check(input: &[u8]) {
@@ -41,20 +41,20 @@ fn descriptors(one: &[u8], other: &[u8]) {
     assert_eq!(read(&again).as_ref(), Some(&accepted));
     let _ = (accepted.excess(), now.excess());
     let difference = accepted.difference(&now, "p");
-    if accepted.unsuitable("p").is_none() {
-        assert_eq!(accepted.difference(&accepted, "p"), Difference::None);
+    if accepted.problem_message("p").is_none() {
+        assert_eq!(accepted.difference(&accepted, "p"), DescriptorDiff::None);
     }
     match difference {
-        Difference::None => {
+        DescriptorDiff::None => {
             assert_eq!(accepted.publication, now.publication);
             let suits = |d: &Descriptor| d.tables.values().all(|table| table.is_some());
             assert!(accepted.tables.keys().eq(now.tables.keys()) && suits(&now), "a changed table was not detected");
             let is_known = |(name, leaf)| accepted.leaves.get(name).is_some_and(|was| was.is_same(leaf));
             assert!(now.leaves.iter().all(is_known));
         }
-        Difference::NewLeaves(new) => {
+        DescriptorDiff::NewPartitions(new) => {
             assert!(!new.is_empty() && new.keys().all(|name| !accepted.leaves.contains_key(name)));
         }
-        Difference::Changed(what) => assert!(!what.message().is_empty()),
+        DescriptorDiff::Changed(what) => assert!(!what.message().is_empty()),
     }
 }

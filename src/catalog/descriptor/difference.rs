@@ -2,31 +2,31 @@
 
 use std::collections::BTreeMap;
 
-use crate::catalog::descriptor::{Descriptor, Leaf, Table};
+use crate::catalog::descriptor::{Descriptor, PartitionDefinition, TableDefinition};
 use crate::core::Diagnostic;
 use crate::core::quote::Command;
 
 /// The result of comparing the current publication definition with the accepted one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Difference {
+pub enum DescriptorDiff {
     None,
     /// The only change is that partitions were created. The caller accepts and reports them.
-    NewLeaves(BTreeMap<String, Leaf>),
+    NewPartitions(BTreeMap<String, PartitionDefinition>),
     /// The definition changed in a way that might have kept rows from being streamed.
     Changed(Diagnostic),
 }
 
 impl Descriptor {
     /// Compares this accepted definition with the current one, `now`.
-    pub fn difference(&self, now: &Descriptor, publication: &str) -> Difference {
+    pub fn difference(&self, now: &Descriptor, publication: &str) -> DescriptorDiff {
         if let Some(change) =
             self.publication_change(now, publication).or_else(|| self.table_change(now, publication))
         {
             // The command that clears the refusal recreates a dropped publication. The operator
             // must undo any other change.
-            let meant = Descriptor { filtered: self.has_filters(), ..now.clone() };
-            let fix = now.publication.as_ref().and_then(|_| meant.problem(publication)?.fix);
-            return Difference::Changed(match fix {
+            let expected = Descriptor { filtered: self.has_filters(), ..now.clone() };
+            let fix = now.publication.as_ref().and_then(|_| expected.problem(publication)?.fix);
+            return DescriptorDiff::Changed(match fix {
                 Some(fix) => Diagnostic::new(change).fixed_by(Command::sql(&fix)),
                 None => change.into(),
             });
@@ -35,13 +35,13 @@ impl Descriptor {
         for (leaf, found) in &now.leaves {
             match self.leaves.get(leaf) {
                 _ if !found.is_logged() => {
-                    return Difference::Changed(
+                    return DescriptorDiff::Changed(
                         format!("partition {leaf} is not WAL-logged, so its rows are not replicated").into(),
                     );
                 }
                 Some(accepted) if accepted.is_same(found) => {}
                 Some(_) => {
-                    return Difference::Changed(format!(
+                    return DescriptorDiff::Changed(format!(
                         "partition {leaf} was detached and attached again, so rows inserted while it was detached were not replicated"
                     ).into());
                 }
@@ -50,15 +50,15 @@ impl Descriptor {
                 }
             }
         }
-        if new.is_empty() { Difference::None } else { Difference::NewLeaves(new) }
+        if new.is_empty() { DescriptorDiff::None } else { DescriptorDiff::NewPartitions(new) }
     }
 
     /// Returns a message if an accepted table has been renamed and is now configured under its new
     /// name.
     pub fn renamed(&self, now: &Descriptor) -> Option<String> {
         let others = |descriptor: &Descriptor, other: &Descriptor| {
-            let is_other = |(name, _): &(&String, &Option<Table>)| !other.tables.contains_key(*name);
-            let oid = |(name, table): (&String, &Option<Table>)| Some((table.as_ref()?.oid, name.clone()));
+            let is_other = |(name, _): &(&String, &Option<TableDefinition>)| !other.tables.contains_key(*name);
+            let oid = |(name, table): (&String, &Option<TableDefinition>)| Some((table.as_ref()?.oid, name.clone()));
             descriptor.tables.iter().filter(is_other).filter_map(oid).collect::<BTreeMap<_, _>>()
         };
         let new = others(now, self);
@@ -95,7 +95,7 @@ impl Descriptor {
             if was.oid != is.oid {
                 return Some(format!("table {name} was replaced by another table of the same name (OID {}, previously {})", is.oid, was.oid));
             }
-            if let Some(problem) = is.unsuitable(name) {
+            if let Some(problem) = is.problem_message(name) {
                 return Some(problem);
             }
             match (&was.member, &is.member) {
@@ -128,7 +128,7 @@ impl Descriptor {
 }
 
 /// Returns whether the publication or a table was dropped and recreated, judging by their OIDs.
-pub(crate) fn is_made_anew(accepted: &Descriptor, now: &Descriptor) -> bool {
+pub(crate) fn is_recreated(accepted: &Descriptor, now: &Descriptor) -> bool {
     let oids = |descriptor: &Descriptor| {
         let tables = descriptor.tables.values().map(|table| table.as_ref().map(|table| table.oid));
         (descriptor.publication.as_ref().map(|publication| publication.oid), tables.collect::<Vec<_>>())
@@ -139,10 +139,10 @@ pub(crate) fn is_made_anew(accepted: &Descriptor, now: &Descriptor) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::descriptor::Member;
+    use crate::catalog::descriptor::PublicationMember;
     use crate::catalog::descriptor::tests::descriptor;
 
-    fn changed(edit: impl FnOnce(&mut Descriptor)) -> Difference {
+    fn changed(edit: impl FnOnce(&mut Descriptor)) -> DescriptorDiff {
         let mut now = descriptor();
         edit(&mut now);
         descriptor().difference(&now, "p")
@@ -150,25 +150,25 @@ mod tests {
 
     fn check(edit: impl FnOnce(&mut Descriptor), says: &str) {
         match changed(edit) {
-            Difference::Changed(what) => assert!(what.to_string().contains(says), "{what}"),
+            DescriptorDiff::Changed(what) => assert!(what.to_string().contains(says), "{what}"),
             other => panic!("{other:?} instead of {says:?}"),
         }
     }
 
     #[test]
     fn every_change_that_can_lose_rows_is_reported() {
-        assert_eq!(changed(|_| {}), Difference::None);
+        assert_eq!(changed(|_| {}), DescriptorDiff::None);
         check(|d| d.publication = None, "publication p no longer exists");
         check(|d| d.publication.as_mut().unwrap().oid = 9, "dropped and recreated");
         check(|d| d.publication.as_mut().unwrap().xmin = "701".into(), "was altered");
-        let member = |d: &mut Descriptor, m: Option<Member>| {
+        let member = |d: &mut Descriptor, m: Option<PublicationMember>| {
             d.tables.get_mut("public.o").unwrap().as_mut().unwrap().member = m
         };
         check(|d| member(d, None), "removed from publication");
-        let again = Member { oid: 5, xmin: "701".into(), filter: None, columns: None, excluded: false };
+        let again = PublicationMember { oid: 5, xmin: "701".into(), filter: None, columns: None, excluded: false };
         check(|d| member(d, Some(again)), "added again");
         let filtered =
-            Member { oid: 2, xmin: "701".into(), filter: Some("x".into()), columns: None, excluded: false };
+            PublicationMember { oid: 2, xmin: "701".into(), filter: Some("x".into()), columns: None, excluded: false };
         check(|d| member(d, Some(filtered)), "row filter");
         check(|d| d.tables.get_mut("public.o").unwrap().as_mut().unwrap().oid = 8, "replaced by another table");
         check(|d| *d.tables.get_mut("public.o").unwrap() = None, "table public.o no longer exists");
@@ -189,21 +189,21 @@ mod tests {
 
     #[test]
     fn the_traced_flag_of_a_partition_is_not_compared() {
-        assert_eq!(changed(|d| d.leaves.get_mut("public.o/4").unwrap().traced = false), Difference::None);
+        assert_eq!(changed(|d| d.leaves.get_mut("public.o/4").unwrap().traced = false), DescriptorDiff::None);
         let mut accepted = descriptor();
         accepted.leaves.get_mut("public.o/4").unwrap().traced = false;
-        assert_eq!(accepted.difference(&descriptor(), "p"), Difference::None);
-        assert_eq!(accepted.trace(), descriptor());
+        assert_eq!(accepted.difference(&descriptor(), "p"), DescriptorDiff::None);
+        assert_eq!(accepted.with_partitions_traced(), descriptor());
     }
 
     #[test]
     fn new_partitions_are_accepted_and_dropped_ones_are_ignored() {
-        let leaf = Leaf { kind: "r".into(), persistence: "p".into(), xmin: "705".into(), traced: false };
+        let leaf = PartitionDefinition { kind: "r".into(), persistence: "p".into(), xmin: "705".into(), traced: false };
         let new = leaf.clone();
         assert_eq!(
             changed(|d| drop(d.leaves.insert("public.o/9".into(), new))),
-            Difference::NewLeaves([("public.o/9".to_owned(), leaf)].into())
+            DescriptorDiff::NewPartitions([("public.o/9".to_owned(), leaf)].into())
         );
-        assert_eq!(changed(|d| d.leaves.clear()), Difference::None);
+        assert_eq!(changed(|d| d.leaves.clear()), DescriptorDiff::None);
     }
 }

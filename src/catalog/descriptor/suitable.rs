@@ -1,12 +1,12 @@
 //! Checks that the publication and its tables will stream every outbox row.
 
-use crate::catalog::descriptor::{Descriptor, Table};
+use crate::catalog::descriptor::{Descriptor, TableDefinition};
 use crate::core::quote;
 use crate::error::{Error, Result};
 
 /// A defect of a publication or its tables, with the SQL statement that fixes it if there is one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
+pub struct PublicationProblem {
     pub what: String,
     pub fix: Option<String>,
 }
@@ -14,8 +14,8 @@ pub struct Problem {
 impl Descriptor {
     /// Returns the first problem with the publication or its tables as one line that includes the
     /// fix, or `None` if there is no problem.
-    pub fn unsuitable(&self, publication: &str) -> Option<String> {
-        let Problem { what, fix } = self.problem(publication)?;
+    pub fn problem_message(&self, publication: &str) -> Option<String> {
+        let PublicationProblem { what, fix } = self.problem(publication)?;
         Some(match fix {
             Some(fix) => format!("{what}; to fix it, run `{fix}`"),
             None => what,
@@ -23,8 +23,8 @@ impl Descriptor {
     }
 
     /// Returns the first problem that could keep outbox rows from being streamed.
-    pub fn problem(&self, publication: &str) -> Option<Problem> {
-        let without_fix = |what| Some(Problem { what, fix: None });
+    pub fn problem(&self, publication: &str) -> Option<PublicationProblem> {
+        let without_fix = |what| Some(PublicationProblem { what, fix: None });
         let Some(p) = &self.publication else {
             let by_hand = "with postgres.row_filter you must create it yourself (see docs/scaling.md)";
             let by_hand = if self.filtered { format!(", and {by_hand}") } else { String::new() };
@@ -36,16 +36,16 @@ impl Descriptor {
                 "publication {publication} does not publish inserts (it publishes {})",
                 p.operations()
             );
-            return Some(Problem { what, fix: Some(format!("{alter} SET (publish = 'insert');")) });
+            return Some(PublicationProblem { what, fix: Some(format!("{alter} SET (publish = 'insert');")) });
         }
         for (name, table) in &self.tables {
             let Some(table) = table else { return without_fix(format!("table {name} does not exist")) };
-            if let Some(problem) = table.unsuitable(name) {
+            if let Some(problem) = table.problem_message(name) {
                 return without_fix(problem);
             }
             let filter = if self.filtered { " WHERE (...)" } else { "" };
             let add = format!("{alter} ADD TABLE {}{filter};", quoted(name));
-            let anew = format!("{alter} DROP TABLE {}; {add}", quoted(name));
+            let drop_and_add = format!("{alter} DROP TABLE {}; {add}", quoted(name));
             let member = table.member.as_ref();
             if member.is_some_and(|member| member.excluded) {
                 return without_fix(format!(
@@ -59,17 +59,17 @@ impl Descriptor {
                 let what = format!(
                     "publication {publication} has a row filter on table {name}, so other rows would never be published (set postgres.row_filter if other slots publish them)"
                 );
-                (what, anew)
+                (what, drop_and_add)
             } else if self.filtered && !has_filter {
                 let what = format!(
                     "publication {publication} has no row filter on table {name}, although postgres.row_filter declares that other slots publish some of its rows"
                 );
-                (what, anew)
+                (what, drop_and_add)
             } else if member.is_some_and(|member| member.columns.is_some()) {
                 let what = format!(
                     "publication {publication} has a column list on table {name}, so a required column might not be replicated"
                 );
-                (what, anew)
+                (what, drop_and_add)
             } else if table.kind == "p" && !p.via_root {
                 let what = format!(
                     "publication {publication} publishes the rows of partitioned table {name} under the names of its partitions"
@@ -78,7 +78,7 @@ impl Descriptor {
             } else {
                 continue;
             };
-            return Some(Problem { what, fix: Some(fix) });
+            return Some(PublicationProblem { what, fix: Some(fix) });
         }
         let (name, _) = self.leaves.iter().find(|(_, leaf)| !leaf.is_logged())?;
         without_fix(format!("partition {name} is not WAL-logged, so its rows are not replicated"))
@@ -102,8 +102,8 @@ impl Descriptor {
     }
 }
 
-impl Table {
-    pub fn unsuitable(&self, name: &str) -> Option<String> {
+impl TableDefinition {
+    pub fn problem_message(&self, name: &str) -> Option<String> {
         match (self.kind.as_str(), self.persistence.as_str()) {
             ("r", "p") if self.children => Some(format!(
                 "table {name} has child tables (INHERITS), whose rows are replicated under their own names and would be missed; configure them as separate outbox tables, or convert {name} to a partitioned table"
@@ -126,7 +126,7 @@ impl Table {
 /// Returns a configuration error if the rows of a configured table cannot be streamed, for example
 /// because it is unlogged.
 pub(crate) fn check_table_kinds(now: &Descriptor) -> Result<()> {
-    let problem = now.tables.iter().find_map(|(name, table)| table.as_ref()?.unsuitable(name));
+    let problem = now.tables.iter().find_map(|(name, table)| table.as_ref()?.problem_message(name));
     problem.map_or(Ok(()), |problem| Err(Error::mistake(problem)))
 }
 
@@ -148,7 +148,7 @@ mod tests {
             let mut now = Descriptor { filtered, ..descriptor() };
             let member = now.tables.get_mut("public.o").unwrap().as_mut().unwrap().member.as_mut().unwrap();
             member.filter = filter.map(str::to_owned);
-            let problem = now.unsuitable("p");
+            let problem = now.problem_message("p");
             assert_eq!(problem.is_some(), expected.is_some(), "{problem:?}");
             assert!(problem.is_none_or(|p| p.contains(expected.unwrap_or_default())));
         };

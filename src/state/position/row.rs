@@ -7,7 +7,7 @@ use serde_json::Value;
 use tokio_postgres::types::Json;
 use tokio_postgres::{Client, GenericClient};
 
-use crate::catalog::descriptor::{Descriptor, Leaf, Table};
+use crate::catalog::descriptor::{Descriptor, PartitionDefinition, TableDefinition};
 use crate::config::Config;
 use crate::core::Lsn;
 use crate::core::start_check::Persisted;
@@ -52,20 +52,20 @@ impl PositionRow {
     /// Returns whether the slot has streamed every row that the table's current definition
     /// publishes. After an upgrade only the OID is compared, because row filters are then stored
     /// differently.
-    pub(crate) fn carries(&self, now: &Table) -> bool {
+    pub(crate) fn carries(&self, now: &TableDefinition) -> bool {
         let is_upgraded = self.seal.as_ref().is_some_and(|seal| seal.same_files);
         let is_known = || self.descriptor.tables.values().flatten().any(|was| was.oid == now.oid);
-        self.descriptor.carries(now) || (is_upgraded && is_known())
+        self.descriptor.covers(now) || (is_upgraded && is_known())
     }
 
     /// Returns whether every row of a partition was streamed or is recorded as not streamed.
-    pub(crate) fn traces(&self, leaf: &str, now: &Leaf) -> bool {
+    pub(crate) fn traces(&self, leaf: &str, now: &PartitionDefinition) -> bool {
         self.descriptor.leaves.get(leaf).is_some_and(|was| was.traced) && !self.was_detached(leaf, now)
     }
 
     /// Returns whether a partition was detached and reattached. An upgrade rewrites the catalogs,
     /// which does not count.
-    pub(crate) fn was_detached(&self, leaf: &str, now: &Leaf) -> bool {
+    pub(crate) fn was_detached(&self, leaf: &str, now: &PartitionDefinition) -> bool {
         let is_upgraded = self.seal.as_ref().is_some_and(|seal| seal.same_files);
         self.descriptor.leaves.get(leaf).is_some_and(|was| !is_upgraded && !was.is_same(now))
     }

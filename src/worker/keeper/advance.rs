@@ -7,7 +7,7 @@ use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{Json, ToSql};
 
-use crate::catalog::descriptor::{Descriptor, Difference};
+use crate::catalog::descriptor::{Descriptor, DescriptorDiff};
 use crate::core::Lsn;
 use crate::core::aside::{Aside, Way};
 use crate::core::line::Advance;
@@ -199,9 +199,9 @@ impl Store {
         }
         self.accepted = accepted;
         match self.accepted.difference(&now, &self.publication) {
-            Difference::None => Ok(()), // the change was recorded between the two queries
-            Difference::Changed(what) => Err(publication_refusal(&what).into()),
-            Difference::NewLeaves(leaves) => {
+            DescriptorDiff::None => Ok(()), // the change was recorded between the two queries
+            DescriptorDiff::Changed(what) => Err(publication_refusal(&what).into()),
+            DescriptorDiff::NewPartitions(leaves) => {
                 accept_leaves(&self.sql.client, &self.slot, &leaves).await?;
                 Ok(())
             }

@@ -1,16 +1,16 @@
 //! Tracks the commits that wait for this worker because PostgreSQL treats it as a synchronous
 //! standby.
 
-use crate::catalog::synchronous_standby::{COUNTED, WAITING_SQL, Waiting, Waits, counts_us};
+use crate::catalog::synchronous_standby::{SYNC_STANDBY_WARNING, WAITING_SQL, WaitingCommits, SyncCommitTracker, matches_worker};
 use crate::core::Lsn;
 use crate::error::Result;
 use crate::worker::keeper::{AdvanceError, Store};
 
 impl Store {
     pub(super) fn note_standby(&mut self, names: &str) {
-        let was_standby = std::mem::replace(&mut self.is_standby, counts_us(names));
+        let was_standby = std::mem::replace(&mut self.is_standby, matches_worker(names));
         if self.is_standby && !was_standby {
-            tracing::warn!("{COUNTED}");
+            tracing::warn!("{SYNC_STANDBY_WARNING}");
         }
     }
 
@@ -20,7 +20,7 @@ impl Store {
             return Ok(false);
         }
         let waiting = self.who_waits().await?;
-        Ok(self.waits.call(&waiting, self.written.elapsed()))
+        Ok(self.waits.should_write(&waiting, self.written.elapsed()))
     }
 
     /// Records the waiting transactions right after a position update, so that later WAL can be
@@ -29,14 +29,14 @@ impl Store {
         if self.is_standby {
             // A connection error can be ignored here, because the next statement reports it.
             match self.who_waits().await {
-                Ok(waiting) => self.waits.wrote(waiting),
-                Err(_) => self.waits = Waits::default(),
+                Ok(waiting) => self.waits.record_write(waiting),
+                Err(_) => self.waits = SyncCommitTracker::default(),
             }
         }
     }
 
-    async fn who_waits(&self) -> Result<Waiting, AdvanceError> {
+    async fn who_waits(&self) -> Result<WaitingCommits, AdvanceError> {
         let row = self.answered(self.sql.client.query_one(WAITING_SQL, &[])).await?;
-        Ok(Waiting { wal_end: row.get(0), who: row.get(1) })
+        Ok(WaitingCommits { wal_end: row.get(0), sessions: row.get(1) })
     }
 }
