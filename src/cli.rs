@@ -18,7 +18,7 @@ use crate::setup::init::InitOptions;
 #[command(version, after_help = EXIT_CODES)]
 pub struct Cli {
     #[command(flatten)]
-    pub common: Common,
+    pub common: GlobalArgs,
     #[command(subcommand)]
     pub command: Command,
 }
@@ -32,7 +32,7 @@ Exit codes: 0 success; 1 internal error; 2 configuration or usage error (the pub
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Global options")]
-pub struct Common {
+pub struct GlobalArgs {
     /// Configuration file [default: outbox-tailer.toml in the current directory, then in
     /// /etc/outbox-tailer]
     #[arg(
@@ -71,7 +71,7 @@ pub enum LogFormat {
     Json,
 }
 
-impl Common {
+impl GlobalArgs {
     pub fn overrides(&self) -> Overrides {
         Overrides {
             url: self.database_url.clone(),
@@ -360,7 +360,7 @@ pub struct FlagArgs {
 }
 
 impl FlagArgs {
-    pub(crate) fn given(&self) -> Option<Flag> {
+    pub(crate) fn to_flag(&self) -> Option<Flag> {
         Some(Flag {
             column: self.flag.clone()?,
             pending: self.pending.clone(),

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 use crate::catalog::columns::check_columns;
 use crate::catalog::descriptor::{Descriptor, DescriptorDiff, check_table_kinds};
 use crate::catalog::slot::{database, read_slot};
-use crate::cli::{AdoptArgs, Common};
+use crate::cli::{AdoptArgs, GlobalArgs};
 use crate::config::{self, Config, TableConfig};
 use crate::core::quote::Command;
 use crate::core::start_check::{Slot, WORKER_NAME};
@@ -48,7 +48,7 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 ///
 /// A configuration error is returned before anything changes. A transient error means that Debezium
 /// did not reach the barrier LSN, or was not stopped, in time.
-pub(crate) async fn adopt(common: &Common, args: &AdoptArgs) -> Result<()> {
+pub(crate) async fn adopt(common: &GlobalArgs, args: &AdoptArgs) -> Result<()> {
     let config = common.config.as_deref().map(|path| {
         if args.write.is_some() {
             let problem = Diagnostic::new("--write cannot be combined with --config");

@@ -38,7 +38,7 @@ pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
     let scope = postgres::Scope {
         purpose: args.purpose,
         column: args.column.clone(),
-        flag: args.flag.given(),
+        flag: args.flag.to_flag(),
         open_for,
         witness,
     };

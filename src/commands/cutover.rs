@@ -165,7 +165,7 @@ async fn validate(
 async fn fenced(init: &Init<'_>, args: &CutoverArgs, column: &str) -> Result<Vec<Fenced>> {
     let now = init.describe().await?;
     check_table_kinds(&now)?;
-    Fenced::all(&init.sql.client, &init.config.tables, &now, column, args.flag.given().as_ref()).await
+    Fenced::all(&init.sql.client, &init.config.tables, &now, column, args.flag.to_flag().as_ref()).await
 }
 
 async fn make_slot(init: &mut Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {

@@ -12,7 +12,7 @@ use rdkafka::producer::DefaultProducerContext;
 use tokio::sync::{mpsc, watch};
 use tokio_postgres::Client;
 
-use crate::cli::{Common, DemoArgs};
+use crate::cli::{GlobalArgs, DemoArgs};
 use crate::commands::demo::audience::Audience;
 use crate::commands::demo::database::{NAME, remove};
 use crate::commands::demo::orders::produce;
@@ -27,7 +27,7 @@ use crate::setup::init::InitOptions;
 use crate::worker::run;
 
 /// Runs the demo. Fails if an event is lost or out of order, or a server is unreachable.
-pub(crate) async fn demo(common: &Common, args: &DemoArgs, mut stop: watch::Receiver<bool>) -> Result<()> {
+pub(crate) async fn demo(common: &GlobalArgs, args: &DemoArgs, mut stop: watch::Receiver<bool>) -> Result<()> {
     let mut overrides = common.overrides();
     let mut file = config::load(common.config.as_deref(), config::environment(), &overrides);
     let mut mock: Option<MockCluster<'static, DefaultProducerContext>> = None;

@@ -22,7 +22,7 @@ use crate::state::audit;
 /// Validates the flag options without changing anything. An error lists the values that the rows
 /// contain.
 pub(crate) async fn check(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
-    if args.flag.given().is_none() && !args.no_flag {
+    if args.flag.to_flag().is_none() && !args.no_flag {
         refuse_forgotten_flag(init).await?;
         warn_of_a_likely_flag(&init.sql.client, tables).await?;
     }
