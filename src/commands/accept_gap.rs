@@ -42,8 +42,8 @@ use crate::stored::slot_changes;
 /// A range of WAL whose events might not have been published, and the point where streaming
 /// resumes.
 #[derive(Debug)]
-struct Gap {
-    what: String,
+struct AcceptedGap {
+    cause: String,
     /// Every event committed at or before this LSN was published.
     delivered: Lsn,
     /// The LSN at which streaming resumes. `None` means the current end of the WAL.
@@ -61,15 +61,15 @@ struct Gap {
 pub(crate) async fn accept_gap(config: &Config, args: &AcceptGapArgs) -> Result<()> {
     // The worker can write its refusal into the position row after our snapshot, which causes a
     // serialization failure. Start over in that case.
-    while !accept(config, args).await? {}
+    while !try_accept(config, args).await? {}
     Ok(())
 }
 
-async fn accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
+async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
     let name = &config.postgres.slot;
     let mut sql = postgres::connect(&config.postgres).await?;
     let mut reader = postgres::connect(&config.postgres).await?;
-    let known = Known::read(config, &sql, Duration::from_secs(args.wait)).await?;
+    let known = GapEvidence::read(config, &sql, Duration::from_secs(args.wait)).await?;
     let failed = |e| sql_error("could not accept the gap", e);
     if let Some(ownership) = Ownership::read(&sql.client, name).await?
         && ownership.phase == Phase::Ours
@@ -114,7 +114,7 @@ async fn accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
         return Err(Error::wait(format!("could not accept the gap: a worker has acquired replication slot {name} in the meantime")));
     }
     let detail = json!({
-        "gap": gap.what,
+        "gap": gap.cause,
         "from": gap.delivered.to_string(),
         "to": resume.to_string(),
         "rows_not_streamed": left_out,
@@ -126,11 +126,11 @@ async fn accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
     } else {
         transaction.commit().await.map_err(failed)?;
     }
-    let text = if args.json { format!("{detail}\n") } else { text(&gap, resume, left_out, args.dry_run) };
+    let text = if args.json { format!("{detail}\n") } else { summary(&gap, resume, left_out, args.dry_run) };
     print(&text).map(|_| true)
 }
 
-fn text(gap: &Gap, resume: Lsn, left_out: u64, dry_run: bool) -> String {
+fn summary(gap: &AcceptedGap, resume: Lsn, left_out: u64, dry_run: bool) -> String {
     let (accepted, resumes, are) =
         if dry_run { ("would accept", "would resume", "would be") } else { ("accepted", "resumes", "are") };
     let rows = match left_out {
@@ -140,23 +140,23 @@ fn text(gap: &Gap, resume: Lsn, left_out: u64, dry_run: bool) -> String {
             counted(n, "event")
         ),
     };
-    format!("{accepted} the gap: {}\nstreaming {resumes} at {resume}: {rows}\n", gap.what)
+    format!("{accepted} the gap: {}\nstreaming {resumes} at {resume}: {rows}\n", gap.cause)
 }
 
 /// The state of the slot, the position row and the witness record, from which the gap is
 /// determined.
-struct Known {
+struct GapEvidence {
     server: Server,
     confirmed: Lsn,
     row: PositionRow,
     /// Why the slot and the position disagree, and the LSN up to which events are still known to be
     /// published.
-    torn: Option<(String, Lsn)>,
+    mismatch: Option<(String, Lsn)>,
     /// The result of the search for the slot's consistent point.
     search: Signal,
 }
 
-impl Known {
+impl GapEvidence {
     async fn read(config: &Config, sql: &postgres::Sql, wait: Duration) -> Result<Self> {
         let name = &config.postgres.slot;
         let mut replication = Session::connect(&config.postgres, &sql.endpoint).await?;
@@ -191,14 +191,14 @@ impl Known {
             _ => None,
         };
         let search = consistent_point::locate(config, sql, wait).await?;
-        Ok(Known { server, confirmed, row, torn, search })
+        Ok(GapEvidence { server, confirmed, row, mismatch: torn, search })
     }
 
     /// Determines the gap, given the current publication definition `now`.
-    fn gap(&self, config: &Config, now: &Descriptor) -> Result<Gap> {
+    fn gap(&self, config: &Config, now: &Descriptor) -> Result<AcceptedGap> {
         let (name, publication) = (&config.postgres.slot, &config.postgres.publication);
         let position = self.row.confirmed;
-        let torn = self.torn.clone();
+        let torn = self.mismatch.clone();
         let accepted = &self.row.descriptor;
         if !accepted.tables.keys().eq(now.tables.keys()) {
             return Err(Error::mistake(
@@ -229,7 +229,7 @@ impl Known {
             let causes =
                 [torn.map(|(what, _)| what), changed, Some(skips.why(name, from).cause().to_owned())];
             let what = causes.into_iter().flatten().collect::<Vec<_>>().join("; ");
-            return Ok(Gap { what, delivered, resume, timeline: self.server.system.timeline });
+            return Ok(AcceptedGap { cause: what, delivered, resume, timeline: self.server.system.timeline });
         }
         if torn.is_none() && changed.is_none() {
             // A table rename is visible only in the WAL. Skip just the transaction that wrote under
@@ -238,8 +238,8 @@ impl Known {
             let renamed = record.and_then(LastRefusal::renamed_at);
             if let Some(at) = renamed.filter(|at| *at >= position) {
                 let what = record.map(LastRefusal::message).unwrap_or_default().to_owned();
-                return Ok(Gap {
-                    what,
+                return Ok(AcceptedGap {
+                    cause: what,
                     delivered: position,
                     resume: Some(Lsn::from(u64::from(at) + 1)),
                     timeline,
@@ -249,7 +249,7 @@ impl Known {
         let Some(what) = torn.as_ref().map(|(what, _)| what).or(changed.as_ref()) else {
             return Err(Error::mistake(format!("replication slot {name} has no gap: a worker can resume streaming at {position}")));
         };
-        Ok(Gap { what: what.clone(), delivered, resume, timeline })
+        Ok(AcceptedGap { cause: what.clone(), delivered, resume, timeline })
     }
 
     /// Returns why the slot does not decode everything that commits at or after `from`.

@@ -41,7 +41,7 @@ use crate::signals::interruptible;
 use crate::state::audit::{self, Action};
 use crate::state::problem::Problem;
 
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Prints how a connector's settings translate. With a configuration file, it also takes over the
 /// connector's slot.
@@ -69,37 +69,37 @@ pub(crate) async fn adopt(common: &GlobalArgs, args: &AdoptArgs) -> Result<()> {
             Err(e) => Err(e),
         };
         print(&match noticed {
-            Ok(noticed) => marked(&noticed),
+            Ok(noticed) => format_differences(&noticed),
             Err(e) => format!(
                 "  column types were not checked, because the connector's database could not be queried ({}); to check them, run this command again with the generated configuration and --dry-run\n",
                 visible(&e.line())
             ),
         })?;
         print("\n")?;
-        return give_configuration(&plan, args.write.as_deref());
+        return output_configuration(&plan, args.write.as_deref());
     };
     print("\n")?;
-    interruptible(async { take_over(&config, args, &plan).await.map_err(run_again) }).await
+    interruptible(async { take_over(&config, args, &plan).await.map_err(with_rerun_hint) }).await
 }
 
 /// Formats one line, marked with `!`, for each difference that consumers would notice.
-fn marked(noticed: &[Noticed]) -> String {
+fn format_differences(noticed: &[Noticed]) -> String {
     noticed.iter().map(|(place, what)| format!("! {}: {}\n", visible(place), visible(what))).collect()
 }
 
 /// Adds the hint to rerun the command to a transient error. Completed steps are kept.
-fn run_again(e: Error) -> Error {
+fn with_rerun_hint(e: Error) -> Error {
     if e.kind == Kind::Wait { Error::wait(e.diagnostic().with_hint("run this command again to resume")) } else { e }
 }
 
-fn give_configuration(plan: &Plan, to: Option<&Path>) -> Result<()> {
+fn output_configuration(plan: &Plan, to: Option<&Path>) -> Result<()> {
     let Some(path) = to else {
         return print_verbatim(&plan.file).map(drop);
     };
     let cannot = |e| Error::mistake(format!("could not write {}", path.display())).because(e);
     let mut file = std::fs::File::create_new(path).map_err(cannot)?;
     file.write_all(plan.file.as_bytes()).map_err(cannot)?;
-    if let Some(beside) = beside(plan) {
+    if let Some(beside) = second_slot_advice(plan) {
         return print(&format!("wrote {}; review it. Note that {beside}\n", visible(&path.to_string_lossy())))
             .map(drop);
     }
@@ -113,7 +113,7 @@ fn give_configuration(plan: &Plan, to: Option<&Path>) -> Result<()> {
 
 /// Returns instructions for creating a second slot if Debezium's slot uses an output plugin other
 /// than pgoutput.
-fn beside(plan: &Plan) -> Option<String> {
+fn second_slot_advice(plan: &Plan) -> Option<String> {
     let plugin = plan.other_plugin.as_ref()?;
     Some(format!(
         "replication slot {} uses output plugin {}, which only Debezium can read, so it cannot be taken over; run `outbox-tailer init --from-now` to create a second slot, wait until the confirmed_flush_lsn of Debezium's slot has passed the position that it prints, then stop the connector permanently and start the worker",
@@ -123,7 +123,7 @@ fn beside(plan: &Plan) -> Option<String> {
 }
 
 async fn take_over(config: &Config, args: &AdoptArgs, plan: &Plan) -> Result<()> {
-    refuse_mistakes(config, plan)?;
+    check_configuration(config, plan)?;
     let mut noticed = alike::configured(&config.tables, plan);
     if plan.exactly_once && !config.kafka.exactly_once {
         let why = "Debezium delivers exactly once; unless this is set to \"exactly_once\", consumers will see duplicates after a crash";
@@ -132,9 +132,9 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &Plan) -> Result<()>
     let (unsure, sure): (Vec<String>, Vec<String>) =
         plan.differences.iter().cloned().partition(|name| plan.unsure.contains(name));
     // A dry run defers this error, so that it still compares records.
-    let mut named = refuse_differences(args, &sure, &noticed);
+    let mut settings_verdict = check_differences(args, &sure, &noticed);
     if !args.dry_run {
-        std::mem::replace(&mut named, Ok(()))?;
+        std::mem::replace(&mut settings_verdict, Ok(()))?;
     }
     let settings = InitOptions { wait: args.wait, dry_run: args.dry_run, ..InitOptions::default() };
     let sql = postgres::connect(&config.postgres).await?;
@@ -144,7 +144,7 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &Plan) -> Result<()>
     }
     let slot = adoption.slot().await?;
     if adoption.init.row().await?.is_some() {
-        adoption.refuse_other_hands().await?;
+        adoption.check_no_other_client().await?;
         return print(&format!("replication slot {} is already adopted; start the worker with `outbox-tailer run`\n", plan.slot)).map(drop);
     }
     if slot.confirmed.is_none() {
@@ -159,8 +159,8 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &Plan) -> Result<()>
     noticed.extend(compared.differences.iter().cloned());
     print(&format!("{compared}\n"))?;
     // Records that match settle the differences that the connector's file could not rule out.
-    refuse_differences(args, if compared.proves() { &[] } else { &unsure }, &noticed)?;
-    named?;
+    check_differences(args, if compared.proves() { &[] } else { &unsure }, &noticed)?;
+    settings_verdict?;
     adoption.init.prepare_witness().await?;
     adoption.init.migrate().await?;
     adoption.init.make_publication().await?;
@@ -169,12 +169,12 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &Plan) -> Result<()>
         adoption.init.adopt(&slot).await?;
         return print(&format!("{compared}\n")).map(drop);
     }
-    let fence = adoption.fence().await?;
-    adoption.wait_until_delivered(fence).await?;
+    let barrier = adoption.barrier_lsn().await?;
+    adoption.wait_until_delivered(barrier).await?;
     adoption.wait_until_stopped().await?;
     let slot = adoption.slot().await?;
     adoption.init.adopt(&slot).await?;
-    adoption.refuse_other_hands().await?;
+    adoption.check_no_other_client().await?;
     let last = adoption.compare().await;
     // Under load, the newest rows were inserted after Debezium stopped, so the last comparison
     // might find no records.
@@ -182,8 +182,8 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &Plan) -> Result<()>
     print(&format!("start the worker with `outbox-tailer run`\n{compared}\n")).map(drop)
 }
 
-fn refuse_mistakes(config: &Config, plan: &Plan) -> Result<()> {
-    if let Some(beside) = beside(plan) {
+fn check_configuration(config: &Config, plan: &Plan) -> Result<()> {
+    if let Some(beside) = second_slot_advice(plan) {
         return Err(Error::mistake(beside));
     }
     let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
@@ -203,10 +203,10 @@ fn refuse_mistakes(config: &Config, plan: &Plan) -> Result<()> {
 
 /// Prints `noticed`, and fails if there are differences and `--accept-differences` is not given.
 /// The differences in `already_printed` count too.
-fn refuse_differences(args: &AdoptArgs, told: &[String], noticed: &[Noticed]) -> Result<()> {
-    print(&marked(noticed))?;
+fn check_differences(args: &AdoptArgs, already_printed: &[String], noticed: &[Noticed]) -> Result<()> {
+    print(&format_differences(noticed))?;
     let places: Vec<&str> =
-        told.iter().chain(noticed.iter().map(|(place, _)| place)).map(String::as_str).collect();
+        already_printed.iter().chain(noticed.iter().map(|(place, _)| place)).map(String::as_str).collect();
     if places.is_empty() || args.accept_differences {
         return Ok(());
     }
@@ -217,27 +217,27 @@ fn refuse_differences(args: &AdoptArgs, told: &[String], noticed: &[Noticed]) ->
 }
 
 /// Paces a polling loop: it prints the reason for waiting once, and fails at the deadline.
-struct Waiting {
+struct PollTimer {
     deadline: Instant,
-    looks: u32,
+    polls: u32,
 }
 
-impl Waiting {
+impl PollTimer {
     fn new(args: &InitOptions) -> Self {
-        Waiting { deadline: Instant::now() + Duration::from_secs(args.wait), looks: 0 }
+        PollTimer { deadline: Instant::now() + Duration::from_secs(args.wait), polls: 0 }
     }
 
     /// Sleeps until the next poll, or fails if the deadline has passed. `what` describes the wait.
-    async fn for_what(&mut self, what: &str) -> Result<()> {
+    async fn sleep_or_time_out(&mut self, what: &str) -> Result<()> {
         if Instant::now() >= self.deadline {
             return Err(Error::wait(format!("timed out {what}; nothing has changed for Debezium")));
         }
-        self.looks += 1;
+        self.polls += 1;
         // Most waits are short, so the first poll prints nothing.
-        if self.looks == 2 {
+        if self.polls == 2 {
             print(&format!("{what}\n"))?;
         }
-        sleep(LOOK_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
         Ok(())
     }
 }
@@ -315,7 +315,7 @@ impl Adoption<'_> {
     ///
     /// The barrier of an earlier run is reused if neither publication has changed, because Debezium
     /// might be stopped by now.
-    async fn fence(&self) -> Result<Lsn> {
+    async fn barrier_lsn(&self) -> Result<Lsn> {
         let (client, init) = (&self.init.sql.client, &self.init);
         let last = audit::newest(client, &self.plan.slot, Action::Adopt).await?;
         let now = init.describe().await?;
@@ -328,7 +328,7 @@ impl Adoption<'_> {
         {
             return Ok(fence);
         }
-        let fence = self.older_transactions_end().await?;
+        let fence = self.wait_for_older_transactions().await?;
         // Committing the audit row also flushes the WAL up to the barrier.
         let detail = json!({ "fence": fence.to_string(), "accepted": now, "publication": theirs });
         Action::Adopt.record(client, &self.plan.slot, &detail).await?;
@@ -336,22 +336,22 @@ impl Adoption<'_> {
     }
 
     /// Waits until all transactions that are open now have ended, and returns the end of the WAL.
-    async fn older_transactions_end(&self) -> Result<Lsn> {
+    async fn wait_for_older_transactions(&self) -> Result<Lsn> {
         let client = &self.init.sql.client;
         let failed = |e| sql_error("could not check for open transactions", e);
         let next = client.query_one("SELECT pg_snapshot_xmax(pg_current_snapshot())::text", &[]).await;
         let next: String = next.map_err(failed)?.get(0);
-        let (began, mut waiting) = (Instant::now(), Waiting::new(self.init.args));
+        let (began, mut waiting) = (Instant::now(), PollTimer::new(self.init.args));
         loop {
-            let look = "SELECT pg_snapshot_xmin(pg_current_snapshot()) >= $1::text::xid8, pg_current_wal_insert_lsn()";
-            let row = client.query_one(look, &[&next]).await.map_err(failed)?;
+            let sql = "SELECT pg_snapshot_xmin(pg_current_snapshot()) >= $1::text::xid8, pg_current_wal_insert_lsn()";
+            let row = client.query_one(sql, &[&next]).await.map_err(failed)?;
             if row.get(0) {
                 return Ok(row.get(1));
             }
             let open = open_transactions(client, began.elapsed()).await?;
             let open: Vec<String> = open.into_iter().map(|open| open.what).collect();
             waiting
-                .for_what(&format!(
+                .sleep_or_time_out(&format!(
                     "waiting for transactions that are older than publication {}: {}",
                     self.init.config.postgres.publication,
                     open.join(", ")
@@ -363,11 +363,11 @@ impl Adoption<'_> {
     /// Waits until Debezium has confirmed the slot past `barrier`. A slot without pending changes
     /// would prove nothing, because the slot does not cover rows that a snapshot has yet to
     /// publish.
-    async fn wait_until_delivered(&self, fence: Lsn) -> Result<()> {
-        let mut waiting = Waiting::new(self.init.args);
+    async fn wait_until_delivered(&self, barrier: Lsn) -> Result<()> {
+        let mut waiting = PollTimer::new(self.init.args);
         loop {
             let slot = self.slot().await?;
-            if slot.confirmed >= Some(fence) && self.has_streamed().await? {
+            if slot.confirmed >= Some(barrier) && self.has_streamed().await? {
                 return Ok(());
             }
             let why = if slot.active_pid.is_some() {
@@ -376,8 +376,8 @@ impl Adoption<'_> {
                 "the slot is inactive: Debezium is stopped or is still taking a snapshot"
             };
             waiting
-                .for_what(&format!(
-                    "waiting until Debezium has confirmed all WAL before {fence}; replication slot {} is confirmed up to {} ({why})",
+                .sleep_or_time_out(&format!(
+                    "waiting until Debezium has confirmed all WAL before {barrier}; replication slot {} is confirmed up to {} ({why})",
                     self.plan.slot,
                     slot.confirmed.unwrap_or(Lsn::from(0))
                 ))
@@ -396,16 +396,16 @@ impl Adoption<'_> {
 
     async fn wait_until_stopped(&self) -> Result<()> {
         print(&format!("stop the Debezium connector {} now, and do not start it again\n", visible(&self.plan.connector)))?;
-        let mut waiting = Waiting::new(self.init.args);
+        let mut waiting = PollTimer::new(self.init.args);
         while let Some(holder) = self.holder(&self.slot().await?).await? {
-            waiting.for_what(&format!("waiting for replication slot {} to be released by {holder}", self.plan.slot)).await?;
+            waiting.sleep_or_time_out(&format!("waiting for replication slot {} to be released by {holder}", self.plan.slot)).await?;
         }
         Ok(())
     }
 
     /// Fails if another client, probably a restarted connector, uses or has advanced the slot since
     /// the takeover.
-    async fn refuse_other_hands(&self) -> Result<()> {
+    async fn check_no_other_client(&self) -> Result<()> {
         let slot = self.slot().await?;
         let position = self.init.row().await?.map(|row| row.confirmed);
         let holder = self.holder(&slot).await?.filter(|_| slot.holder.as_deref() != Some(WORKER_NAME));

@@ -57,7 +57,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// The command can safely be rerun after any error.
 pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()> {
-    let config = narrowed(config, args)?;
+    let config = apply_table_and_topic(config, args)?;
     let sql = postgres::connect(&config.postgres).await?;
     let (client, slot) = (&sql.client, &config.postgres.slot);
     let Some(row) = position::read(client, slot).await? else {
@@ -68,13 +68,13 @@ pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()>
     let mut selected = select(client, &config, args, &now).await?;
     let mut counts = count(client, slot, &selected).await?;
     let mut reader = postgres::connect(&config.postgres).await?;
-    let look = reader.client.transaction().await.map_err(unreadable)?;
-    without_limits(&look).await?;
+    let order_check = reader.client.transaction().await.map_err(unreadable)?;
+    without_limits(&order_check).await?;
     for part in &selected {
-        part.check_order(&config, &look).await?;
+        part.check_order(&config, &order_check).await?;
     }
-    look.rollback().await.map_err(unreadable)?;
-    check_texts(&config, &mut selected).await?;
+    order_check.rollback().await.map_err(unreadable)?;
+    check_encoding(&config, &mut selected).await?;
     if selected.iter().any(|part| !part.stored.left_out.is_empty()) {
         counts = count(client, slot, &selected).await?;
     }
@@ -97,14 +97,14 @@ pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()>
     let bound = tables(client, &marked, &now, &facts, &placement, producer.max_message_bytes).await?;
 
     if !args.not_streamed {
-        keep_rows(client, args.wait).await?; // prune never deletes rows listed in not_streamed
+        lock_out_prune(client, args.wait).await?; // prune never deletes rows listed in not_streamed
     }
     let run = Run::begin(client, slot, &selection(&config, args), args.again).await?;
     let total =
-        if go_on(&run, &mut selected) { count(client, slot, &selected).await?.events } else { counts.events };
+        if skip_published(&run, &mut selected) { count(client, slot, &selected).await?.events } else { counts.events };
     selected.iter_mut().for_each(|part| part.stored.mark(run.id.to_string()));
     let mut publisher = Publisher::new(&config, bound, producer, Some(args.rate));
-    for Part { stored, condition, .. } in &selected {
+    for TableSelection { stored, condition, .. } in &selected {
         publisher.meet(led_to(client, &config, &stored.topic, &stored.from, condition).await?).await?;
     }
     let mut backfill = Backfill {
@@ -114,7 +114,7 @@ pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()>
         client,
         publisher,
         keys: VecDeque::new(),
-        on_record: VecDeque::new(),
+        not_streamed_ids: VecDeque::new(),
         saved: Instant::now(),
         progress: Progress::new("events published", Some(total)),
         run,
@@ -129,7 +129,7 @@ async fn select(
     config: &Config,
     args: &BackfillArgs,
     now: &Descriptor,
-) -> Result<Vec<Part>> {
+) -> Result<Vec<TableSelection>> {
     let filters = RowFilters::read(client, &[&config.postgres.publication]).await?;
     let mut selected = Vec::new();
     for table in &config.tables {
@@ -155,7 +155,7 @@ async fn select(
                 selection = format!("{selection} AND {has_key}");
             }
             let stored = if keyless { stored.keyless() } else { stored };
-            selected.push(Part { stored, selection, condition, keyless, from: None });
+            selected.push(TableSelection { stored, selection, condition, keyless, from: None });
         }
     }
     Ok(selected)
@@ -163,7 +163,7 @@ async fn select(
 
 /// Removes from `selected` the rows that an interrupted run has already published. Returns whether
 /// there was a resume point.
-fn go_on(run: &Run, selected: &mut Vec<Part>) -> bool {
+fn skip_published(run: &Run, selected: &mut Vec<TableSelection>) -> bool {
     if run.goes_on {
         let from = match &run.place {
             None => "the beginning".to_owned(),
@@ -176,7 +176,7 @@ fn go_on(run: &Run, selected: &mut Vec<Part>) -> bool {
         note(&format!("backfill {} did not finish; resuming from {from} (use --again to start over)", run.id));
     }
     let Some(place) = &run.place else { return false };
-    let is_there = |part: &Part| part.stored.name == place.table && part.keyless == place.keyless;
+    let is_there = |part: &TableSelection| part.stored.name == place.table && part.keyless == place.keyless;
     let Some(at) = selected.iter().position(is_there) else { return false };
     selected.drain(..at); // the interrupted run finished these
     selected[0].from.clone_from(&place.at);
@@ -185,7 +185,7 @@ fn go_on(run: &Run, selected: &mut Vec<Part>) -> bool {
 
 /// Rejects selected rows that the server cannot convert to UTF-8. Rows that an operator has skipped
 /// are excluded instead, because the worker never published them either.
-async fn check_texts(config: &Config, selected: &mut [Part]) -> Result<()> {
+async fn check_encoding(config: &Config, selected: &mut [TableSelection]) -> Result<()> {
     let Some(encoding) = Encoding::of(&config.postgres).await? else { return Ok(()) };
     for part in selected {
         for odd in part.stored.odd(config, &encoding, &part.condition()).await? {
@@ -203,7 +203,7 @@ async fn check_texts(config: &Config, selected: &mut [Part]) -> Result<()> {
 }
 
 /// Takes a session-level advisory lock that keeps `prune` from deleting rows during the backfill.
-async fn keep_rows(client: &Client, wait: u64) -> Result<()> {
+async fn lock_out_prune(client: &Client, wait: u64) -> Result<()> {
     let waiting = Waiting::new(Duration::from_secs(wait));
     let lock = "SELECT pg_try_advisory_lock_shared(hashtextextended('outbox-tailer prune', 0))";
     while !client.query_one(lock, &[]).await.map_err(unreadable)?.get::<_, bool>(0) {
@@ -214,7 +214,7 @@ async fn keep_rows(client: &Client, wait: u64) -> Result<()> {
 }
 
 /// Returns a copy of the configuration with `--table` and `--topic` applied.
-fn narrowed(config: &Config, args: &BackfillArgs) -> Result<Config> {
+fn apply_table_and_topic(config: &Config, args: &BackfillArgs) -> Result<Config> {
     let mut config = config.clone();
     if let Some(wanted) = &args.table {
         let known: Vec<String> = config.tables.iter().map(|table| table.name()).collect();
@@ -306,7 +306,7 @@ async fn commit_time(client: &Client) -> Result<String> {
 
 /// The selected rows of one table: either those with a key, or those with a NULL key, which are
 /// published last.
-struct Part {
+struct TableSelection {
     stored: Stored,
     /// The rows that the arguments select, including those that are omitted.
     selection: String,
@@ -316,7 +316,7 @@ struct Part {
     from: Option<String>,
 }
 
-impl Part {
+impl TableSelection {
     fn condition(&self) -> String {
         self.remaining(&self.condition)
     }
@@ -336,7 +336,7 @@ impl Part {
     }
 }
 
-async fn count(client: &Client, slot: &str, selected: &[Part]) -> Result<Counts> {
+async fn count(client: &Client, slot: &str, selected: &[TableSelection]) -> Result<Counts> {
     client.batch_execute("SET statement_timeout = 0").await.map_err(unreadable)?;
     let mut counts = Counts::default();
     for part in selected {
@@ -356,14 +356,14 @@ struct Backfill<'a> {
     keys: VecDeque<(u64, String)>,
     /// With `--not-streamed`: the sequence number and id of each published event that is still
     /// listed in `outbox_tailer.not_streamed`.
-    on_record: VecDeque<(u64, String)>,
+    not_streamed_ids: VecDeque<(u64, String)>,
     run: Run,
     saved: Instant,
     progress: Progress,
 }
 
 impl Backfill<'_> {
-    async fn publish(&mut self, reader: &mut Client, selected: &mut [Part]) -> Result<()> {
+    async fn publish(&mut self, reader: &mut Client, selected: &mut [TableSelection]) -> Result<()> {
         let mut at = 0;
         // Tables share one snapshot, and one wait for the worker, until `SNAPSHOT_TIME` has passed.
         while at < selected.len() {
@@ -395,7 +395,7 @@ impl Backfill<'_> {
                     break;
                 }
                 self.publisher.settle().await?;
-                self.take_off_record(&part.stored).await?;
+                self.clear_not_streamed(&part.stored).await?;
                 self.keys.clear(); // the next table has its own keys
                 at += 1;
                 if taken.elapsed() > SNAPSHOT_TIME {
@@ -412,7 +412,7 @@ impl Backfill<'_> {
         &mut self,
         transaction: &Transaction<'_>,
         portal: &Portal,
-        part: &Part,
+        part: &TableSelection,
     ) -> Result<Option<String>> {
         let (table, began) = (&part.stored, Instant::now());
         let (mut key, mut next, mut until) = (None::<Vec<u8>>, None, None);
@@ -444,10 +444,10 @@ impl Backfill<'_> {
                 }
                 self.publisher.publish(table, &row).await?;
                 if self.args.not_streamed {
-                    self.on_record
+                    self.not_streamed_ids
                         .push_back((self.publisher.rows(), String::from_utf8_lossy(id).into_owned()));
                 }
-                self.keep_place(part).await?;
+                self.save_resume_point(part).await?;
             }
             if is_over || next.is_some() {
                 return Ok(next);
@@ -461,12 +461,12 @@ impl Backfill<'_> {
 
     /// Reports progress, and periodically stores the first key that is not fully acknowledged as
     /// the resume point.
-    async fn keep_place(&mut self, part: &Part) -> Result<()> {
+    async fn save_resume_point(&mut self, part: &TableSelection) -> Result<()> {
         self.progress.tell(self.publisher.acknowledged());
         if self.saved.elapsed() < SAVE_INTERVAL {
             return Ok(());
         }
-        self.take_off_record(&part.stored).await?;
+        self.clear_not_streamed(&part.stored).await?;
         let acknowledged = self.publisher.acknowledged();
         while self.keys.get(1).is_some_and(|(before, _)| *before <= acknowledged) {
             self.keys.pop_front();
@@ -482,13 +482,13 @@ impl Backfill<'_> {
 
     /// Removes acknowledged events from `outbox_tailer.not_streamed`, which allows `prune` to
     /// delete their rows.
-    async fn take_off_record(&mut self, table: &Stored) -> Result<()> {
+    async fn clear_not_streamed(&mut self, table: &Stored) -> Result<()> {
         let acknowledged = self.publisher.acknowledged();
-        let there = self.on_record.partition_point(|(number, _)| *number <= acknowledged);
+        let there = self.not_streamed_ids.partition_point(|(number, _)| *number <= acknowledged);
         if there == 0 {
             return Ok(());
         }
-        let ids: Vec<String> = self.on_record.drain(..there).map(|(_, id)| id).collect();
+        let ids: Vec<String> = self.not_streamed_ids.drain(..there).map(|(_, id)| id).collect();
         let taken = not_streamed::take_off_ids(self.client, self.slot, table.oid, &ids).await;
         taken.map(drop).map_err(|e| sql_error("could not remove the published events from outbox_tailer.not_streamed", e))
     }

@@ -19,12 +19,12 @@ use crate::state::problem::NOT_SET_UP;
 
 /// Runs all checks, prints the findings, and returns the exit code for the most severe one.
 pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
-    let (mut findings, mut of_kafka) = (Vec::new(), Vec::new());
-    let led = topics::led(config, &mut of_kafka).await;
-    let brokers = timeout(postgres::TIME_LIMIT, kafka::check(config, &led, args.purpose, &mut of_kafka))
+    let (mut findings, mut kafka_findings) = (Vec::new(), Vec::new());
+    let routed = topics::led(config, &mut kafka_findings).await;
+    let brokers = timeout(postgres::TIME_LIMIT, kafka::check(config, &routed, args.purpose, &mut kafka_findings))
         .await
         .unwrap_or_else(|_| {
-            of_kafka.push(kafka::silent(config, "some requests timed out"));
+            kafka_findings.push(kafka::silent(config, "some requests timed out"));
             None
         });
     let witness = match &config.witness {
@@ -48,9 +48,9 @@ pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
     if config.kafka.exactly_once && brokers.is_some() && !findings.iter().any(is_silent) {
         findings.extend(transactions::look(config).await);
     }
-    findings.extend(of_kafka);
+    findings.extend(kafka_findings);
     if let Some(brokers) = &brokers {
-        findings.extend(missing_topics::missing(config, &led, brokers, row.is_some()).await);
+        findings.extend(missing_topics::missing(config, &routed, brokers, row.is_some()).await);
         findings.extend(kafka::compare(config, &brokers.now, row.as_ref(), args.purpose).await);
         // Recorded offsets cannot be compared with those of a different cluster.
         let cluster = row.as_ref().map(|row| row.kafka_cluster.as_deref().unwrap_or_default());
@@ -98,14 +98,14 @@ fn exit_code(findings: &[Finding]) -> u8 {
     match (faults().count(), findings.len()) {
         (0, 0) => 0,
         (0, _) => 6,
-        _ if faults().all(is_silence) => 4,
+        _ if faults().all(is_unreachable) => 4,
         _ => 3,
     }
 }
 
 /// Returns whether the finding only says that a server is unreachable, which does not prove a
 /// misconfiguration.
-fn is_silence(finding: &Finding) -> bool {
+fn is_unreachable(finding: &Finding) -> bool {
     [postgres::UNREACHABLE, kafka::UNREACHABLE].contains(&finding.name)
 }
 

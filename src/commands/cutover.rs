@@ -11,10 +11,10 @@
 //!
 //! Each step checks the current state first, so an interrupted cutover can be rerun.
 
-mod after;
+mod after_id;
 pub(crate) mod drain;
 mod flag_values;
-mod flagged;
+mod delivery_timestamps;
 mod keys;
 mod preflight;
 mod publishable;
@@ -74,13 +74,13 @@ pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
     let unlimited = init.sql.client.batch_execute("SET statement_timeout = 0").await;
     unlimited.map_err(|e| sql_error("could not disable statement_timeout", e))?;
     if let Some(id) = &args.after_id {
-        return after::cutover(&mut init, args, id).await;
+        return after_id::cutover(&mut init, args, id).await;
     }
     if args.for_good {
-        return for_good(&init, args).await;
+        return make_permanent(&init, args).await;
     }
-    let mut tables = fenced(&init, args, &column).await?;
-    let begun = begun(&init, &tables).await?;
+    let mut tables = cutover_tables(&init, args, &column).await?;
+    let begun = earlier_cutover(&init, &tables).await?;
     if let Some(ownership) = &begun {
         tables.retain(|table| ownership.columns.contains_key(&table.oid)); // the other tables never had pollers
     }
@@ -91,40 +91,40 @@ pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
                 .with_hint("run the cutover, and later `outbox-tailer cutover --for-good`, with a slot and a publication that have no row filter, and only then split the outbox with row filters"),
         ));
     }
-    let fenced_before = begun.filter(|ownership| ownership.fence.is_some());
-    if fenced_before.is_none() {
+    let triggered_before = begun.filter(|ownership| ownership.fence.is_some());
+    if triggered_before.is_none() {
         flag_values::check(&init, args, &tables).await?;
     }
     let keys_move = keys::compare(config, &init.sql.client).await?;
     let mut needs_trigger = true;
-    if let Some(ownership) = &fenced_before {
-        let stands = stands(&init, ownership, &tables).await?;
+    if let Some(ownership) = &triggered_before {
+        let stands = is_trigger_intact(&init, ownership, &tables).await?;
         let is_ours = ownership.phase == Phase::Ours;
         if is_ours {
             if stands && is_done(&init, ownership).await? {
                 return Ok(());
             }
-            stream_comes_first(&init).await?;
+            require_stream_caught_up(&init).await?;
             if args.drain {
                 check_order(&init, &tables).await?;
             }
         }
         needs_trigger = !stands || is_ours;
     }
-    validate(&init, args, &tables, fenced_before.is_none(), needs_trigger).await?;
+    validate(&init, args, &tables, triggered_before.is_none(), needs_trigger).await?;
 
     // From here on, a dry run prints what a real run changes.
-    if fenced_before.is_none() {
-        make_slot(&mut init, args, &tables).await?;
+    if triggered_before.is_none() {
+        create_slot(&mut init, args, &tables).await?;
     }
     if args.dry_run {
-        return tell_plan(&init, args, &tables).await;
+        return print_plan(&init, args, &tables).await;
     }
     if needs_trigger {
-        raise(&init, args, &tables, keys_move).await?;
+        install_trigger(&init, args, &tables, keys_move).await?;
     }
-    let mut ownership = on_record(&init).await?;
-    flagged::time_the_rest(&init, args, &tables).await?;
+    let mut ownership = read_ownership(&init).await?;
+    delivery_timestamps::set_remaining_timestamps(&init, args, &tables).await?;
     interruptible(finish_pollers(&mut init, args, &ownership, &tables)).await?;
     ownership.take_over(&init.sql.client).await?;
     tell!("{}", boundary(&init, &ownership).await?);
@@ -162,19 +162,19 @@ async fn validate(
     Ok(())
 }
 
-async fn fenced(init: &Init<'_>, args: &CutoverArgs, column: &str) -> Result<Vec<Fenced>> {
+async fn cutover_tables(init: &Init<'_>, args: &CutoverArgs, column: &str) -> Result<Vec<Fenced>> {
     let now = init.describe().await?;
     check_table_kinds(&now)?;
     Fenced::all(&init.sql.client, &init.config.tables, &now, column, args.flag.to_flag().as_ref()).await
 }
 
-async fn make_slot(init: &mut Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
+async fn create_slot(init: &mut Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
     if !args.dry_run && tables.iter().any(|table| table.flag.is_some()) {
         // Update the rows before the slot exists, so that it does not have to decode these updates.
         init.prepare().await?;
-        flagged::time(init, args, tables).await?;
+        delivery_timestamps::set_timestamps(init, args, tables).await?;
         for values in FlagValues::of(&init.sql.client, tables) {
-            values.refuse_pending_with_a_time().await?; // recheck: the updates can take hours
+            values.refuse_pending_with_timestamp().await?; // recheck: the updates can take hours
         }
     }
     init.set_up().await
@@ -191,7 +191,7 @@ async fn recorded_column(client: &Client, slot: &str) -> Result<String> {
 
 /// Returns the state that an earlier run of this cutover recorded, or an error if the current state
 /// rules out a cutover.
-async fn begun(init: &Init<'_>, tables: &[Fenced]) -> Result<Option<Ownership>> {
+async fn earlier_cutover(init: &Init<'_>, tables: &[Fenced]) -> Result<Option<Ownership>> {
     let (client, name) = (&init.sql.client, &init.config.postgres.slot);
     let row = init.row().await?;
     let slot = read_slot(client, name).await?;
@@ -239,14 +239,14 @@ async fn begun(init: &Init<'_>, tables: &[Fenced]) -> Result<Option<Ownership>> 
     }
 }
 
-async fn on_record(init: &Init<'_>) -> Result<Ownership> {
+async fn read_ownership(init: &Init<'_>) -> Result<Ownership> {
     let ownership = Ownership::read(&init.sql.client, &init.config.postgres.slot).await?;
     ownership.ok_or_else(|| Error::bug("outbox_tailer.ownership has no row for this cutover"))
 }
 
 /// Returns whether the cutover trigger is enabled on every table and no row is known to have
 /// bypassed it.
-async fn stands(init: &Init<'_>, ownership: &Ownership, tables: &[Fenced]) -> Result<bool> {
+async fn is_trigger_intact(init: &Init<'_>, ownership: &Ownership, tables: &[Fenced]) -> Result<bool> {
     let client = &init.sql.client;
     let refusal = init.row().await?.and_then(|row| row.refusal);
     // Even if a poller has since delivered the row that bypassed the trigger, the worker needs a
@@ -285,7 +285,7 @@ async fn is_done(init: &Init<'_>, ownership: &Ownership) -> Result<bool> {
 
 /// Fails while the slot holds stream-owned events that precede the rows that bypassed the trigger.
 /// The worker must publish those first; it halts at the first row that bypassed the trigger.
-async fn stream_comes_first(init: &Init<'_>) -> Result<()> {
+async fn require_stream_caught_up(init: &Init<'_>) -> Result<()> {
     let (client, config) = (&init.sql.client, init.config);
     let carrier = Carrier::find(client, &config.postgres.slot).await?;
     if carrier.row.refusal.is_some_and(|refusal| refusal.is(Refusal::Fence)) {
@@ -317,9 +317,9 @@ async fn check_order(init: &Init<'_>, tables: &[Fenced]) -> Result<()> {
     let (client, config) = (&init.sql.client, init.config);
     let Some(row) = position::read(client, &config.postgres.slot).await? else { return Ok(()) };
     let now = init.describe().await?;
-    let (mut looker, mut reader) =
+    let (mut checker, mut reader) =
         (postgres::connect(&config.postgres).await?, postgres::connect(&config.postgres).await?);
-    let transaction = looker.client.transaction().await.map_err(unreadable)?;
+    let transaction = checker.client.transaction().await.map_err(unreadable)?;
     slot_changes::keep(&transaction, &mut reader.client, config, &now, row.confirmed).await?;
     for target in tables {
         let Some(table) = config.tables.iter().find(|table| qualified(table) == target.table) else {
@@ -352,7 +352,7 @@ async fn check_order(init: &Init<'_>, tables: &[Fenced]) -> Result<()> {
 }
 
 /// Creates or recreates the cutover trigger, and records the cutover LSN in the same transaction.
-async fn raise(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced], keys_move: bool) -> Result<()> {
+async fn install_trigger(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced], keys_move: bool) -> Result<()> {
     let (client, slot) = (&init.sql.client, &init.config.postgres.slot);
     let failed = |e| sql_error("could not create the cutover trigger", e);
     lock_out_writers(client, &init.config.tables, Duration::from_secs(args.wait)).await?;
@@ -406,7 +406,7 @@ async fn finish_pollers(
                 counted_as(left, "event is", "events are")
             ));
             for values in FlagValues::of(&init.sql.client, tables) {
-                if let Some(text) = values.given_up().await? {
+                if let Some(text) = values.describe_stuck_rows().await? {
                     note(&visible(&text));
                 }
             }
@@ -428,8 +428,8 @@ async fn boundary(init: &Init<'_>, ownership: &Ownership) -> Result<String> {
     ))
 }
 
-async fn tell_plan(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
-    for timing in tables.iter().filter_map(flagged::timing) {
+async fn print_plan(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
+    for timing in tables.iter().filter_map(delivery_timestamps::update_sql) {
         tell_sql!("-- in batches of pages, once before the slot is created and once after the trigger:\n{timing};");
     }
     tell_sql!("BEGIN;\n{};", crate::setup::locks::lock_command(&init.config.tables));
@@ -448,7 +448,7 @@ async fn tell_plan(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Re
 
 /// Makes the cutover permanent by removing the trigger. From then on every row is streamed
 /// regardless of its ownership column, which may already have been dropped.
-async fn for_good(init: &Init<'_>, args: &CutoverArgs) -> Result<()> {
+async fn make_permanent(init: &Init<'_>, args: &CutoverArgs) -> Result<()> {
     let (client, name) = (&init.sql.client, &init.config.postgres.slot);
     let row = position::read(client, name).await?;
     let ownership = Ownership::read(client, name).await?.filter(|ownership| ownership.phase == Phase::Ours);

@@ -2,7 +2,7 @@
 //! worker streams their events, and a consumer verifies them. The database, slot and topic are
 //! removed at the end.
 
-mod audience;
+mod verifier;
 mod database;
 mod orders;
 mod topic;
@@ -13,10 +13,10 @@ use tokio::sync::{mpsc, watch};
 use tokio_postgres::Client;
 
 use crate::cli::{GlobalArgs, DemoArgs};
-use crate::commands::demo::audience::Audience;
+use crate::commands::demo::verifier::Verifier;
 use crate::commands::demo::database::{NAME, remove};
 use crate::commands::demo::orders::produce;
-use crate::commands::demo::topic::{PARTITIONS, TOPIC, consume, delete_topic, make_topic};
+use crate::commands::demo::topic::{PARTITIONS, TOPIC, consume, delete_topic, create_topic};
 use crate::commands::init;
 use crate::config::{self, Config};
 use crate::core::topics::TopicPattern;
@@ -57,7 +57,7 @@ pub(crate) async fn demo(common: &GlobalArgs, args: &DemoArgs, mut stop: watch::
         server.version / 10_000,
         server.endpoint
     );
-    let elsewhere = config.postgres.clone();
+    let original_settings = config.postgres.clone();
     config.postgres.url.dbname(NAME);
     NAME.clone_into(&mut config.postgres.slot);
     NAME.clone_into(&mut config.postgres.publication);
@@ -71,14 +71,14 @@ pub(crate) async fn demo(common: &GlobalArgs, args: &DemoArgs, mut stop: watch::
         table.outbox.topic = TopicPattern::constant(TOPIC);
     }
     if mock.is_none() {
-        make_topic(&config).await?; // first, so that a failure leaves nothing to clean up
+        create_topic(&config).await?; // first, so that a failure leaves nothing to clean up
     }
     let result = in_database(&server.client, &config, args, &mut stop).await;
     // Clean up even if the demo has failed.
     let removed = match remove(&server.client).await {
         Ok(()) => Ok(()),
         // The connection might have been closed in the meantime, so retry on a new one.
-        Err(_) => match postgres::connect(&elsewhere).await {
+        Err(_) => match postgres::connect(&original_settings).await {
             Ok(server) => remove(&server.client).await,
             Err(e) => Err(Error::new(e.kind, format!("could not drop the demo's database {NAME}: {}", e.line()))),
         },
@@ -98,10 +98,10 @@ async fn in_database(
     remove(server).await?; // left over from an interrupted demo
     let make = format!("CREATE DATABASE {NAME}");
     server.batch_execute(&make).await.map_err(|e| sql_error("could not create the demo's database", e))?;
-    show(config, args, stop).await
+    run_pipeline(config, args, stop).await
 }
 
-async fn show(config: &Config, args: &DemoArgs, stop: &mut watch::Receiver<bool>) -> Result<()> {
+async fn run_pipeline(config: &Config, args: &DemoArgs, stop: &mut watch::Receiver<bool>) -> Result<()> {
     init::init(config, &InitOptions { sample: true, from_now: true, wait: 30, ..InitOptions::default() })
         .await?;
     let sql = postgres::connect(&config.postgres).await?;
@@ -117,8 +117,8 @@ async fn show(config: &Config, args: &DemoArgs, stop: &mut watch::Receiver<bool>
     let producer =
         tokio::spawn(async move { produce(&sql.client, limit, rate, &committed, &producer_stopped).await });
 
-    let mut audience = Audience::new(args.events, events, consumer);
-    let watched = audience
+    let mut verifier = Verifier::new(args.events, events, consumer);
+    let watched = verifier
         .watch(&sampler.client, stop, &stop_producer, || {
             worker.is_finished() || producer.is_finished() && limit.is_none()
         })
@@ -130,5 +130,5 @@ async fn show(config: &Config, args: &DemoArgs, stop: &mut watch::Receiver<bool>
     let produced = produced.map_err(|e| Error::bug("the demo's producer task failed").because(e))?;
     let worked = worked.map_err(|e| Error::bug("the demo's worker task failed").because(e))?;
     watched.and(produced).and(worked)?;
-    audience.summary()
+    verifier.summary()
 }

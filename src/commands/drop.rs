@@ -44,20 +44,20 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     let slot = read_slot(&sql.client, name).await?;
     let row = position::read(&sql.client, name).await?;
     if let Some(slot) = &slot {
-        refuse_others_slot(&sql.client, name, slot).await?;
+        refuse_foreign_slot(&sql.client, name, slot).await?;
     }
     let now = position::describe(&sql.client, config).await?;
     if slot.is_none() && row.is_none() {
         return Err(Error::mistake(format!("nothing to drop: neither replication slot {name} nor its position row exists")));
     }
-    refuse_beside_pollers(&sql.client, name, row.is_some()).await?;
+    refuse_during_cutover(&sql.client, name, row.is_some()).await?;
     let given_up = is_given_up(args, name)?;
     if !given_up {
         refuse_parked(&sql.client, name).await?;
     }
     let publication = unneeded_publication(&sql.client, config, &now).await?;
     if args.keep_slot {
-        return leave_slot(&sql.client, name, args, slot, &now, publication.as_deref()).await;
+        return keep_slot(&sql.client, name, args, slot, &now, publication.as_deref()).await;
     }
     let mut reader = postgres::connect(&config.postgres).await?;
     // An earlier run may have dropped the slot and then been interrupted.
@@ -125,7 +125,7 @@ async fn refuse_parked(client: &Client, name: &str) -> Result<()> {
     }
 }
 
-async fn refuse_others_slot(client: &Client, name: &str, slot: &Slot) -> Result<()> {
+async fn refuse_foreign_slot(client: &Client, name: &str, slot: &Slot) -> Result<()> {
     if let Some(what) = slot.wrong_kind(name, &database(client).await?) {
         return Err(Error::mistake(format!("{what}; the slot was not dropped")));
     }
@@ -135,7 +135,7 @@ async fn refuse_others_slot(client: &Client, name: &str, slot: &Slot) -> Result<
     }
 }
 
-async fn refuse_beside_pollers(client: &Client, name: &str, has_row: bool) -> Result<()> {
+async fn refuse_during_cutover(client: &Client, name: &str, has_row: bool) -> Result<()> {
     let ownership = Ownership::read(client, name).await?;
     // While the position row exists, the handback might still be holding back new events.
     if ownership.as_ref().is_some_and(|ownership| ownership.phase == Phase::Returned && has_row) {
@@ -155,7 +155,7 @@ async fn refuse_beside_pollers(client: &Client, name: &str, has_row: bool) -> Re
 
 /// Removes the worker's state but keeps an adopted slot. Its previous consumer resumes at the
 /// confirmed_flush_lsn, so no event is lost.
-async fn leave_slot(
+async fn keep_slot(
     client: &Client,
     name: &str,
     args: &DropArgs,
@@ -177,14 +177,14 @@ async fn leave_slot(
     forgotten.map_err(|e| sql_error("could not delete the position row", e))?;
     tell!("deleted the position row; kept replication slot {name}, whose confirmed_flush_lsn is {confirmed}");
     if to_debezium {
-        tell_debezium(slot.confirmed.unwrap_or(Lsn::from(0)));
+        print_debezium_steps(slot.confirmed.unwrap_or(Lsn::from(0)));
     }
     Ok(())
 }
 
 /// Prints how to make the Debezium connector resume from the slot. By default it resumes from its
 /// stored offset, whose WAL the server might have removed.
-fn tell_debezium(confirmed: Lsn) {
+fn print_debezium_steps(confirmed: Lsn) {
     tell!(
         "before you start the Debezium connector, set offset.mismatch.strategy = trust_slot in its configuration, or set lsn, lsn_proc and lsn_commit in its offset to {} (PATCH /connectors/NAME/offsets)",
         u64::from(confirmed)

@@ -45,7 +45,7 @@ use crate::stored::catch_up::nudge;
 /// How often to write WAL that prompts the worker to advance. An idle worker stores its position
 /// only periodically, and only after enough WAL was written.
 const NUDGE_INTERVAL: Duration = Duration::from_secs(5);
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause between two transactions that mark rows as delivered.
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -96,7 +96,7 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
         );
     }
     if args.dry_run {
-        return tell_plan(&init, &ownership, &tables).await;
+        return print_plan(&init, &ownership, &tables).await;
     }
     if ownership.phase == Phase::Draining && row.instance.is_some() {
         return Err(Error::mistake(
@@ -106,7 +106,7 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
         ));
     }
     let handback = Handback { init, args, tables, holds: Cell::new(false) };
-    interruptible(handback.go_on(ownership)).await.map_err(|e| match handback.holds.get() {
+    interruptible(handback.resume(ownership)).await.map_err(|e| match handback.holds.get() {
         true => Error::new(
             e.kind,
             e.diagnostic().with_hint("new events are held back until the handback finishes, so run `outbox-tailer handback` again"),
@@ -129,30 +129,30 @@ impl Handback<'_> {
     }
 
     /// Runs the remaining steps, starting from the phase that an earlier run reached.
-    async fn go_on(&self, mut ownership: Ownership) -> Result<()> {
+    async fn resume(&self, mut ownership: Ownership) -> Result<()> {
         if ownership.phase == Phase::Draining {
-            ownership = self.give_up_cutover().await?;
+            ownership = self.cancel_cutover().await?;
         }
         if matches!(ownership.phase, Phase::Ours | Phase::Returning) {
             self.check_parked().await?;
-            self.check_record().await?;
+            self.check_not_streamed().await?;
         }
         if ownership.phase == Phase::Ours {
-            self.worker_is_there().await?;
+            self.wait_for_worker().await?;
             self.hold().await?;
             ownership.phase = Phase::Returning;
         }
         self.holds.set(true);
         if ownership.phase == Phase::Returning {
-            self.stream_finishes().await?;
+            self.wait_for_stream().await?;
         }
-        self.worker_leaves().await?;
+        self.wait_for_slot_release().await?;
         self.release(&ownership).await?;
         self.holds.set(false);
         self.drop_slot().await?;
         let cleaned = async {
             self.mark_delivered().await?;
-            self.forget().await
+            self.remove_setup().await
         };
         cleaned.await.map_err(|e| {
             Error::new(
@@ -167,7 +167,7 @@ impl Handback<'_> {
 
     /// Runs statements in one transaction, under a table lock that waits for open writers and
     /// blocks new ones.
-    async fn between_writers(&self, wait: Duration, statements: &[String]) -> Result<()> {
+    async fn execute_locked(&self, wait: Duration, statements: &[String]) -> Result<()> {
         let tables = &self.init.config.tables;
         let all = format!("{};\n{}", lock_command(tables), statements.join(";\n"));
         change(&self.init.sql.client, tables, wait, BESIDE_UPDATE, &all).await.map(drop)
@@ -183,7 +183,7 @@ impl Handback<'_> {
 
     /// Cancels a cutover after which streaming has not started yet, and returns the resulting
     /// ownership.
-    async fn give_up_cutover(&self) -> Result<Ownership> {
+    async fn cancel_cutover(&self) -> Result<Ownership> {
         let (client, slot) = (&self.init.sql.client, self.slot());
         // A worker might be starting to stream right now. It updates the same row, so only one of
         // the two succeeds.
@@ -209,7 +209,7 @@ impl Handback<'_> {
 
     /// Fails if stream-owned rows are listed in `outbox_tailer.not_streamed`, as after
     /// `accept-gap`. The handback would mark them as delivered although they were never published.
-    async fn check_record(&self) -> Result<()> {
+    async fn check_not_streamed(&self) -> Result<()> {
         let (client, slot) = (&self.init.sql.client, self.slot());
         let now = self.init.describe().await?;
         for (table, target) in self.init.config.tables.iter().zip(&self.tables) {
@@ -239,7 +239,7 @@ impl Handback<'_> {
 
     /// Waits until a worker is streaming. Without one the handback could not finish, and new events
     /// would stay held.
-    async fn worker_is_there(&self) -> Result<()> {
+    async fn wait_for_worker(&self) -> Result<()> {
         let (client, slot, began) = (&self.init.sql.client, self.slot(), Instant::now());
         let mut waiting = Waiting::for_ever();
         while !has_worker(client, slot).await? {
@@ -255,7 +255,7 @@ impl Handback<'_> {
                 )));
             }
             waiting.say(&why, || format!("waiting for a worker: {why}"));
-            sleep(LOOK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -263,13 +263,13 @@ impl Handback<'_> {
     async fn hold(&self) -> Result<()> {
         let mut statements = self.each(|table| table.stamping(Stamp::Held));
         statements.push(ownership::entering(self.slot(), Phase::Ours, Phase::Returning));
-        self.between_writers(self.wait(), &statements).await?;
+        self.execute_locked(self.wait(), &statements).await?;
         tell!("new events are now held back until the pollers take over");
         Ok(())
     }
 
     /// Waits until everything that was committed before the first held row is delivered.
-    async fn stream_finishes(&self) -> Result<()> {
+    async fn wait_for_stream(&self) -> Result<()> {
         let (client, slot) = (&self.init.sql.client, self.slot());
         let failed = |e| sql_error("could not read the current WAL position", e);
         let end: Lsn =
@@ -298,7 +298,7 @@ impl Handback<'_> {
                 nudge(client).await?;
                 nudged = Some(Instant::now());
             }
-            sleep(LOOK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
         let leave = format!(
             "BEGIN; {}; {}; COMMIT",
@@ -312,7 +312,7 @@ impl Handback<'_> {
 
     /// Waits until the worker has released the slot, because it must not stream the poller-owned
     /// rows that follow.
-    async fn worker_leaves(&self) -> Result<()> {
+    async fn wait_for_slot_release(&self) -> Result<()> {
         let (mut waiting, slot) = (Waiting::for_ever(), self.slot());
         loop {
             let found = read_slot(&self.init.sql.client, slot).await?;
@@ -321,7 +321,7 @@ impl Handback<'_> {
                 note(&format!("waiting for PID {pid} to release replication slot {slot}"));
                 waiting = Waiting::for_ever();
             }
-            sleep(LOOK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -334,8 +334,8 @@ impl Handback<'_> {
             None => (Stamp::Nothing, OwnerColumn::is_ours),
         };
         let mut statements = self.each(|table| table.stamping(stamp));
-        statements.extend(self.each(|table| make_pending(table, undelivered)));
-        self.between_writers(Duration::MAX, &statements).await?;
+        statements.extend(self.each(|table| reset_to_pending_sql(table, undelivered)));
+        self.execute_locked(Duration::MAX, &statements).await?;
         tell!("the pollers deliver the outbox from now on");
         Ok(())
     }
@@ -382,7 +382,7 @@ impl Handback<'_> {
         Ok(())
     }
 
-    async fn forget(&self) -> Result<()> {
+    async fn remove_setup(&self) -> Result<()> {
         let (client, config) = (&self.init.sql.client, self.init.config);
         let removal = self.each(|table| removal(&table.table, &table.function)).join(";\n");
         change(client, &config.tables, self.wait(), BESIDE_ALTER, &removal).await?;
@@ -404,11 +404,11 @@ async fn has_worker(client: &Client, slot: &str) -> Result<bool> {
     Ok(read_slot(client, slot).await?.is_some_and(|slot| slot.active_pid.is_some()))
 }
 
-fn make_pending(table: &Fenced, which: fn(&OwnerColumn) -> String) -> String {
+fn reset_to_pending_sql(table: &Fenced, which: fn(&OwnerColumn) -> String) -> String {
     format!("UPDATE {} r SET {} = NULL WHERE {}", table.table, table.column.quoted(), which(&table.column))
 }
 
-async fn tell_plan(init: &Init<'_>, ownership: &Ownership, tables: &[Fenced]) -> Result<()> {
+async fn print_plan(init: &Init<'_>, ownership: &Ownership, tables: &[Fenced]) -> Result<()> {
     if ownership.phase == Phase::Ours && !has_worker(&init.sql.client, &ownership.slot).await? {
         tell!("-- no worker is streaming from replication slot {}; start one first", ownership.slot);
     }
@@ -416,7 +416,7 @@ async fn tell_plan(init: &Init<'_>, ownership: &Ownership, tables: &[Fenced]) ->
     tables.iter().for_each(|table| tell_sql!("{};", table.stamping(Stamp::Held)));
     tell_sql!("COMMIT;\n-- 2. wait for the worker to publish the remaining events and release replication slot {}", ownership.slot);
     tell_sql!("-- 3. release the held events to the pollers\nBEGIN;\n{};", lock_command(&init.config.tables));
-    tables.iter().for_each(|table| tell_sql!("{};", make_pending(table, OwnerColumn::is_held)));
+    tables.iter().for_each(|table| tell_sql!("{};", reset_to_pending_sql(table, OwnerColumn::is_held)));
     let ours = ownership.ours(&init.sql.client).await?;
     tell_sql!("COMMIT;\n-- 4. mark {} as delivered with the current time", counted(ours, "stream-owned event"));
     tell!("-- 5. remove the cutover trigger, the replication slot, the position row and, unless it is still needed, the publication");

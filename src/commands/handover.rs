@@ -93,12 +93,12 @@ async fn seal(config: &Config, args: &HandoverArgs) -> Result<()> {
         write_seal(&mut sql.client, config, None).await?;
     }
     match finish(&sql.client, &mut reader.client, config, &now, wait).await {
-        Ok(Finished::At(end)) => print(&format!(
+        Ok(SealOutcome::Sealed(end)) => print(&format!(
             "sealed replication slot {slot} at {end}: every event is published, and no worker will stream from it\n\
              next, stop the server and upgrade it, or move its data; then run `outbox-tailer handover --accept` against the new server\n"
         ))
         .map(drop),
-        Ok(Finished::Late(events)) => Err(Error::mistake(
+        Ok(SealOutcome::LateEvents(events)) => Err(Error::mistake(
             Diagnostic::new(format!("could not seal replication slot {slot}"))
                 .with_detail(format!("{} written to the outbox during the handover, so the worker resumes streaming", counted_as(events, "event was", "events were")))
                 .with_hint("stop the applications that write to the outbox, then run this command again"),
@@ -112,11 +112,11 @@ async fn seal(config: &Config, args: &HandoverArgs) -> Result<()> {
     }
 }
 
-enum Finished {
-    At(Lsn),
+enum SealOutcome {
+    Sealed(Lsn),
     /// This many events were written during the handover and are unpublished, so the seal was
     /// removed.
-    Late(u64),
+    LateEvents(u64),
 }
 
 /// Completes the seal if the slot holds no unpublished events, and removes the seal otherwise.
@@ -126,9 +126,9 @@ async fn finish(
     config: &Config,
     now: &Descriptor,
     wait: Duration,
-) -> Result<Finished> {
+) -> Result<SealOutcome> {
     let slot = &config.postgres.slot;
-    send_away(locker, slot, wait).await?;
+    disconnect_worker(locker, slot, wait).await?;
     // The lock prevents writes to the outbox between checking the slot and advancing it.
     lock_out_writers(locker, &config.tables, wait).await?;
     without_limits(locker).await?;
@@ -136,7 +136,7 @@ async fn finish(
     let late = slot_changes::events(reader, config, now, position, async |_| Ok(())).await?;
     if late > 0 {
         break_seal(reader, slot).await?;
-        return Ok(Finished::Late(late));
+        return Ok(SealOutcome::LateEvents(late));
     }
     write_seal(reader, config, Some(now)).await?;
     // Advance in the session that holds the lock. If that session was lost, this fails instead of
@@ -144,7 +144,7 @@ async fn finish(
     let advance =
         "SELECT end_lsn FROM pg_replication_slot_advance($1::text::name, pg_current_wal_flush_lsn())";
     let end = locker.query_one(advance, &[slot]).await;
-    Ok(Finished::At(end.map_err(|e| sql_error(&format!("could not advance replication slot {slot} to the end of the WAL"), e))?.get(0)))
+    Ok(SealOutcome::Sealed(end.map_err(|e| sql_error(&format!("could not advance replication slot {slot} to the end of the WAL"), e))?.get(0)))
 }
 
 async fn position_row(client: &Client, slot: &str) -> Result<PositionRow> {
@@ -176,7 +176,7 @@ async fn write_seal(client: &mut Client, config: &Config, delivered: Option<&Des
     let held = match delivered {
         Some(now) => {
             record_untraced(&transaction, config, now).await?;
-            Some(sums(&transaction, config, now).await?)
+            Some(checksums(&transaction, config, now).await?)
         }
         None => None,
     };
@@ -207,7 +207,7 @@ async fn record_untraced(transaction: &Transaction<'_>, config: &Config, now: &D
 }
 
 /// Returns a checksum of each outbox table's rows, by table name.
-async fn sums(
+async fn checksums(
     transaction: &Transaction<'_>,
     config: &Config,
     now: &Descriptor,
@@ -226,7 +226,7 @@ async fn sums(
 
 /// Terminates the worker's replication connection and waits until the slot is free. The worker sees
 /// the seal when it reconnects.
-async fn send_away(client: &Client, slot: &str, wait: Duration) -> Result<()> {
+async fn disconnect_worker(client: &Client, slot: &str, wait: Duration) -> Result<()> {
     let waiting = Waiting::new(wait);
     while let Some((pid, holder)) =
         read_slot(client, slot).await?.and_then(|slot| Some((slot.active_pid?, slot.holder)))
@@ -248,7 +248,7 @@ async fn break_seal(client: &Client, slot: &str) -> Result<()> {
 }
 
 async fn accept(config: &Config, args: &HandoverArgs) -> Result<()> {
-    if interruptible(go_on_with_slot(config, args)).await? {
+    if interruptible(resume_with_slot(config, args)).await? {
         return Ok(());
     }
     let rest = RecoverOptions {
@@ -264,7 +264,7 @@ async fn accept(config: &Config, args: &HandoverArgs) -> Result<()> {
 
 /// Resumes with the existing slot (kept by `pg_upgrade`, or still on the same server) if it holds
 /// every event written since the seal. Returns `false` if a recovery is needed instead.
-async fn go_on_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> {
+async fn resume_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> {
     let settings = InitOptions { wait: args.wait, ..InitOptions::default() };
     let sql = postgres::connect(&config.postgres).await?;
     let mut init = Init { config, args: &settings, sql, epoch: 0, shared: None };
@@ -288,7 +288,7 @@ async fn go_on_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> {
         ));
     };
     let now = init.describe().await?;
-    refuse_amid_move(&init, &now, &row, seal, &system.identifier).await?;
+    refuse_unfinished_move(&init, &now, &row, seal, &system.identifier).await?;
     if args.dry_run {
         return Ok(false);
     }
@@ -335,7 +335,7 @@ async fn go_on_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> {
 
 /// Fails if rows are still being replicated to this server, the seal is incomplete, or another
 /// server has already accepted the handover.
-async fn refuse_amid_move(
+async fn refuse_unfinished_move(
     init: &Init<'_>,
     now: &Descriptor,
     row: &PositionRow,
@@ -357,7 +357,7 @@ async fn refuse_amid_move(
                 .with_hint("run `outbox-tailer handover --seal` against the old server again, then move the data again; if that server is gone, run `outbox-tailer recover --accept-identity`"),
         ));
     }
-    if let Some(server) = elsewhere(init.config, row, here).await? {
+    if let Some(server) = accepted_by(init.config, row, here).await? {
         return Err(Error::mistake(
             Diagnostic::new(format!("replication slot {name} was already handed over to the server with system identifier {server}"))
                 .with_hint("to stream from this server instead, stop the worker there and run `outbox-tailer recover --accept-identity`")
@@ -369,7 +369,7 @@ async fn refuse_amid_move(
 
 /// Returns the system identifier of another server that has accepted the handover, according to the
 /// witness record.
-async fn elsewhere(config: &Config, row: &PositionRow, here: &str) -> Result<Option<String>> {
+async fn accepted_by(config: &Config, row: &PositionRow, here: &str) -> Result<Option<String>> {
     let witness = witness::read(config, &row.system_identifier).await?;
     let later = witness.filter(|witness| witness.epoch > row.epoch);
     Ok(later.map(|it| it.moved_to.unwrap_or(it.system_identifier)).filter(|server| server != here))

@@ -14,7 +14,7 @@ const NAME: &str = "outbox-tailer";
 
 /// The completion directory of each shell, relative to a directory that is laid out like
 /// `/usr/share`.
-const PLACES: [(Shell, &str); 3] = [
+const COMPLETION_DIRECTORIES: [(Shell, &str); 3] = [
     (Shell::Bash, "bash-completion/completions"),
     (Shell::Zsh, "zsh/site-functions"),
     (Shell::Fish, "fish/vendor_completions.d"),
@@ -30,13 +30,13 @@ pub(crate) fn manual(args: &ManualArgs) -> Result<()> {
 }
 
 fn write(directory: &Path) -> io::Result<()> {
-    let below = |place: &str| {
-        let place = directory.join(place);
+    let create_subdirectory = |relative: &str| {
+        let place = directory.join(relative);
         std::fs::create_dir_all(&place).map(|()| place)
     };
-    clap_mangen::generate_to(Cli::command(), below("man/man1")?)?;
-    for (shell, place) in PLACES {
-        clap_complete::generate_to(shell, &mut Cli::command(), NAME, below(place)?)?;
+    clap_mangen::generate_to(Cli::command(), create_subdirectory("man/man1")?)?;
+    for (shell, place) in COMPLETION_DIRECTORIES {
+        clap_complete::generate_to(shell, &mut Cli::command(), NAME, create_subdirectory(place)?)?;
     }
     Ok(())
 }

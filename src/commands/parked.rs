@@ -20,7 +20,7 @@ use crate::state::audit::Action;
 use crate::state::parked::{self, Listed};
 use crate::state::{aside, position};
 
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Lists, retries or gives up parked events. Returns a usage error if the named event or key is not
 /// parked, a refusal if it stays parked, and a transient error if no worker processes the request
@@ -31,20 +31,20 @@ pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
     if position::read(&sql.client, slot).await?.is_none() {
         return Err(no_position_row(slot));
     }
-    let can_be = aside::is_there(&sql.client).await?;
+    let has_table = aside::is_there(&sql.client).await?;
     let (mut retry, mut to_give_up) = (args.retry.clone(), args.give_up.clone());
-    for argument in retry.iter_mut().flatten().chain(&mut to_give_up).filter(|_| can_be) {
+    for argument in retry.iter_mut().flatten().chain(&mut to_give_up).filter(|_| has_table) {
         unescape(&sql.client, slot, argument).await?;
     }
     match (&retry, &to_give_up) {
-        (None, None) if can_be => list(&parked::list(&sql.client, slot).await?, args.json),
+        (None, None) if has_table => list(&parked::list(&sql.client, slot).await?, args.json),
         (None, None) => print_line("no events are parked or dead-lettered", args.json),
-        (_, Some(event_id)) if can_be => {
+        (_, Some(event_id)) if has_table => {
             give_up(&mut sql.client, slot, event_id, &args.reason).await?;
-            outcome(&sql.client, slot, args.wait, Some(event_id)).await
+            report_outcome(&sql.client, slot, args.wait, Some(event_id)).await
         }
-        (Some(key), _) if can_be && parked::retry(&sql.client, slot, key.as_deref()).await? > 0 => {
-            outcome(&sql.client, slot, args.wait, key.as_deref()).await
+        (Some(key), _) if has_table && parked::retry(&sql.client, slot, key.as_deref()).await? > 0 => {
+            report_outcome(&sql.client, slot, args.wait, key.as_deref()).await
         }
         (Some(Some(key)), _) => {
             Err(Error::mistake(format!("no event with key {} is parked", quote::value(key))))
@@ -98,11 +98,11 @@ async fn give_up(client: &mut Client, slot: &str, event_id: &str, reason: &str) 
 
 /// Waits until the worker has processed the request, then lists the remaining events. Fails if an
 /// event whose key or id is `key` (any event, for `None`) is still parked.
-async fn outcome(client: &Client, slot: &str, wait: u64, key: Option<&str>) -> Result<()> {
+async fn report_outcome(client: &Client, slot: &str, wait: u64, key: Option<&str>) -> Result<()> {
     let waiting = Waiting::new(Duration::from_secs(wait));
     while parked::is_wanted(client, slot).await? {
         let late = || "no worker has processed the request yet; it stays queued for the next worker that streams".to_owned();
-        waiting.pause(LOOK_INTERVAL, late).await?;
+        waiting.pause(POLL_INTERVAL, late).await?;
     }
     let events = parked::list(client, slot).await?;
     list(&events, false)?;

@@ -41,7 +41,7 @@ use crate::state::snapshot::Snapshot;
 use crate::state::{aside, audit, position};
 
 /// After this long without a message, `peek` requests a keepalive from the server.
-const ASK_AFTER: Duration = Duration::from_secs(1);
+const KEEPALIVE_AFTER: Duration = Duration::from_secs(1);
 /// The minimum read timeout. While it decodes a large transaction, the server replies only after
 /// half of `wal_sender_timeout`.
 const SILENCE_MIN: Duration = Duration::from_secs(60);
@@ -55,7 +55,7 @@ pub(crate) async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
     let (sql, kafka) =
         tokio::join!(postgres::connect(&config.postgres), kafka::preflight(&config.kafka, topics));
     let sql = sql?;
-    let row = usable(&sql.client, config).await?;
+    let row = read_position(&sql.client, config).await?;
     let brokers = kafka.is_ok().then_some(&config.kafka);
     let mut tables = bind(&sql.client, config, &row, kafka).await?;
     if let Some(ownership) = Ownership::read(&sql.client, &config.postgres.slot).await? {
@@ -66,7 +66,7 @@ pub(crate) async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
     let options = Options { skips, check_text: encoding.is_some(), apply_on_poison: true };
     let mut relay = Relay::with_options(tables, options, true);
     relay.remember(aside::read(&sql.client, &config.postgres.slot, config.worker.set_aside).await?);
-    let (mut stream, end) = copy(&sql, config, encoding.is_some()).await?;
+    let (mut stream, end) = stream_slot_copy(&sql, config, encoding.is_some()).await?;
     let mut preview = Preview { relay, encoding, brokers, args, shown: 0 };
     let read = preview.read(&mut stream, end, config.postgres.silence_timeout.max(SILENCE_MIN)).await;
     stream.finish().await;
@@ -92,7 +92,7 @@ fn note(text: &str) {
 
 /// Returns the position row, or fails if the slot cannot be streamed. Prints a note if the worker
 /// could not publish.
-async fn usable(client: &Client, config: &Config) -> Result<position::PositionRow> {
+async fn read_position(client: &Client, config: &Config) -> Result<position::PositionRow> {
     let name = &config.postgres.slot;
     let snapshot = Snapshot::of(client, config, None).await?;
     let is_usable = |slot| diagnosis::unusable(name, slot, &snapshot.server.database).is_none();
@@ -156,7 +156,7 @@ async fn bind(
 
 /// Starts streaming a temporary copy of the slot from the persisted position. Also returns the
 /// current end of WAL.
-async fn copy(sql: &postgres::Sql, config: &Config, as_stored: bool) -> Result<(Stream, Lsn)> {
+async fn stream_slot_copy(sql: &postgres::Sql, config: &Config, as_stored: bool) -> Result<(Stream, Lsn)> {
     let name = &config.postgres.slot;
     let mut replication = replication::Session::connect(&config.postgres, &sql.endpoint).await?;
     let copy = format!("outbox_tailer_peek_{:016x}", fastrand::u64(..));
@@ -216,7 +216,7 @@ impl Preview<'_> {
                             Some(encoding) => encoding.utf8(data).await?,
                             None => data,
                         };
-                        if !self.message(&data).await? {
+                        if !self.process_message(&data).await? {
                             return Ok(true);
                         }
                     }
@@ -230,7 +230,7 @@ impl Preview<'_> {
                     }
                 }
             }
-            match timeout(ASK_AFTER, stream.fill(false)).await {
+            match timeout(KEEPALIVE_AFTER, stream.fill(false)).await {
                 Ok(filled) => {
                     filled?;
                     silence = Duration::ZERO;
@@ -240,7 +240,7 @@ impl Preview<'_> {
                     return Err(Error::wait(format!("PostgreSQL has not responded for {silence} s")));
                 }
                 Err(_) => {
-                    silence += ASK_AFTER;
+                    silence += KEEPALIVE_AFTER;
                     stream.status(nothing, nothing, true).await?;
                 }
             }
@@ -249,7 +249,7 @@ impl Preview<'_> {
 
     /// Adds a topic that has had no event yet, with its current partition count, which the worker
     /// would also use.
-    async fn meet(&mut self, name: String) {
+    async fn add_topic(&mut self, name: String) {
         let found = match self.brokers {
             Some(brokers) => {
                 kafka::found(brokers, vec![name.clone()]).await.inspect_err(|e| note(&e.line())).ok()
@@ -265,20 +265,20 @@ impl Preview<'_> {
     }
 
     /// Processes one pgoutput message and prints its record, if any. Returns whether to continue.
-    async fn message(&mut self, data: &[u8]) -> Result<bool> {
+    async fn process_message(&mut self, data: &[u8]) -> Result<bool> {
         let Some(mut outcome) = self.relay.read(data, Duration::ZERO).map_err(stopped)? else {
             return Ok(true);
         };
         while let Outcome::NeedsTopic(name) = outcome {
-            self.meet(name).await;
+            self.add_topic(name).await;
             outcome = self.relay.resume(Duration::ZERO);
         }
         if let Outcome::Parked(event) | Outcome::DeadLetter { event, .. } = &outcome {
-            note(&why_set_aside(event));
+            note(&quarantine_note(event));
         }
         let (seq, mut message) = match outcome {
             Outcome::Publish { seq, record } | Outcome::DeadLetter { seq, record, .. } => {
-                (seq, Message::new(&record))
+                (seq, PeekedRecord::new(&record))
             }
             Outcome::Ignored(IgnoreReason::Skipped(place)) => {
                 note(&format!("the event at {place} is omitted because an operator has skipped it"));
@@ -320,7 +320,7 @@ impl Preview<'_> {
     }
 }
 
-fn why_set_aside(event: &Aside) -> String {
+fn quarantine_note(event: &Aside) -> String {
     let Some(why) = event.why.clone() else {
         return "an event will be parked because an earlier event with the same key is parked".to_owned();
     };
@@ -336,7 +336,7 @@ fn why_set_aside(event: &Aside) -> String {
 
 /// A Kafka record as text. Invalid UTF-8, which only an SQL_ASCII database can send, is replaced.
 #[derive(Serialize)]
-struct Message {
+struct PeekedRecord {
     topic: String,
     partition: i32,
     /// The record key, or `None` if the event has no key.
@@ -350,13 +350,13 @@ struct Message {
     commit_lsn: String,
 }
 
-impl Message {
+impl PeekedRecord {
     fn new(record: &Record<'_>) -> Self {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let headers: Vec<_> =
             record.headers.iter().map(|(name, value)| ((*name).to_owned(), value.map(text))).collect();
         let id = headers.first().and_then(|(_, id)| id.clone());
-        Message {
+        PeekedRecord {
             topic: record.topic.to_owned(),
             partition: record.partition,
             key: record.has_key.then(|| text(record.key)),
@@ -373,12 +373,12 @@ fn in_order<S: Serializer>(headers: &[(String, Option<String>)], to: S) -> Resul
     to.collect_map(headers.iter().map(|(name, value)| (name, value)))
 }
 
-impl fmt::Display for Message {
+impl fmt::Display for PeekedRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shown = |text: &Option<String>| {
             text.as_deref().map_or("(null)".to_owned(), |text| visible(text).into_owned())
         };
-        let Message { topic, partition, commit_lsn, .. } = self;
+        let PeekedRecord { topic, partition, commit_lsn, .. } = self;
         writeln!(f, "{topic}  partition {partition}  key {}  commit {commit_lsn}", shown(&self.key))?;
         for (name, value) in &self.headers {
             writeln!(f, "  {}: {}", visible(name), shown(value))?;
@@ -391,8 +391,8 @@ impl fmt::Display for Message {
 mod tests {
     use super::*;
 
-    fn message(key: &str, value: Option<&[u8]>) -> Message {
-        Message::new(&Record {
+    fn message(key: &str, value: Option<&[u8]>) -> PeekedRecord {
+        PeekedRecord::new(&Record {
             topic: "t",
             partition: 3,
             key: key.as_bytes(),

@@ -35,6 +35,6 @@ pub(crate) async fn recover(config: &Config, args: &RecoverOptions) -> Result<()
         print(&format!("nothing to recover: replication slot {} can resume streaming from the stored position\n", config.postgres.slot))?;
         return Ok(());
     }
-    let astray = ownership.is_some_and(|ownership| ownership.phase == Phase::Ours);
-    bring_back(&mut init, args, &ground, None, astray).await
+    let is_stream_owned = ownership.is_some_and(|ownership| ownership.phase == Phase::Ours);
+    bring_back(&mut init, args, &ground, None, is_stream_owned).await
 }

@@ -3,7 +3,7 @@
 //! It queries PostgreSQL, Kafka and the worker concurrently and changes nothing. Each has a short
 //! timeout, after which it is reported as unreachable.
 
-pub(crate) mod ask;
+pub(crate) mod query;
 mod progress;
 mod screen;
 
@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
-use ask::Server;
-use progress::Progress;
+use query::PostgresStatus;
+use progress::SlotProgress;
 use tokio::time::sleep;
 
 use crate::cli::StatusArgs;
@@ -40,19 +40,19 @@ const STALLED_AFTER: Duration = Duration::from_secs(10);
 const LOST_SOON_SECONDS: f64 = 3600.0;
 /// Longer estimates are left out of the summary, because a short sample of the WAL rate cannot
 /// predict weeks.
-const WORTH_SAYING_SECONDS: f64 = 7.0 * 86_400.0;
+const ESTIMATE_MAX_SECONDS: f64 = 7.0 * 86_400.0;
 
 /// Prints the status once, or repeatedly until Ctrl-C with `--watch`. Returns the exit code.
 pub(crate) async fn status(config: &Config, args: &StatusArgs) -> Result<u8> {
     let Some(pause) = args.watch else {
-        let look = Look::take(config, args).await;
+        let look = StatusReport::collect(config, args).await;
         print_verbatim(&look.text(args.json))?;
-        return Ok(look.verdict().0.exit_code());
+        return Ok(look.summary().0.exit_code());
     };
     let in_place = !args.json && std::io::stdout().is_terminal();
     let watching = async {
         loop {
-            let mut text = Look::take(config, args).await.text(args.json);
+            let mut text = StatusReport::collect(config, args).await.text(args.json);
             if in_place {
                 // Overwrite from the top and erase the leftovers, because clearing the screen first
                 // would flicker.
@@ -72,7 +72,7 @@ pub(crate) async fn status(config: &Config, args: &StatusArgs) -> Result<u8> {
 
 /// The overall state, which is the first word of the output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Level {
+enum StatusLevel {
     Fine,
     /// Publishing has stalled or cannot be verified, but not for long yet; or the worker has yet to
     /// check an altered publication.
@@ -82,66 +82,66 @@ enum Level {
     Unreachable,
     /// The worker has halted until an operator intervenes, for example because the slot is lost.
     Refused,
-    Mistake,
+    ConfigError,
 }
 
-impl Level {
+impl StatusLevel {
     fn name(self) -> &'static str {
         match self {
-            Level::Fine => "fine",
-            Level::Waiting => "waiting",
-            Level::Lagging => "lagging",
-            Level::Unreachable => "unreachable",
-            Level::Refused => "refused",
-            Level::Mistake => "mistake",
+            StatusLevel::Fine => "fine",
+            StatusLevel::Waiting => "waiting",
+            StatusLevel::Lagging => "lagging",
+            StatusLevel::Unreachable => "unreachable",
+            StatusLevel::Refused => "refused",
+            StatusLevel::ConfigError => "mistake",
         }
     }
 
     fn exit_code(self) -> u8 {
         match self {
-            Level::Fine | Level::Waiting => 0,
-            Level::Mistake => 2,
-            Level::Refused => 3,
-            Level::Unreachable => 4,
-            Level::Lagging => 6,
+            StatusLevel::Fine | StatusLevel::Waiting => 0,
+            StatusLevel::ConfigError => 2,
+            StatusLevel::Refused => 3,
+            StatusLevel::Unreachable => 4,
+            StatusLevel::Lagging => 6,
         }
     }
 }
 
 /// The responses of PostgreSQL, Kafka and the worker, from which the status is derived.
-struct Look<'a> {
+struct StatusReport<'a> {
     config: &'a Config,
     lag_seconds_max: f64,
-    server: Result<Server>,
+    server: Result<PostgresStatus>,
     kafka: Result<Preflight>,
     worker: Result<WorkerStatus>,
     worker_is_frozen: bool,
     /// Whether the slot is advancing, or the error that prevented finding out.
-    progress: Result<Progress>,
+    progress: Result<SlotProgress>,
     /// The refusal that the worker reports over HTTP. The worker may have been unable to record it
     /// in the position row.
-    told: Option<Error>,
+    reported_refusal: Option<Error>,
     /// The standby servers on which the slot would not survive a failover.
-    dangers: Vec<Danger>,
+    failover_risks: Vec<Danger>,
     /// The witness topic, if it does not exist.
     missing_witness: Option<&'a str>,
     /// Topics that have lost acknowledged events.
     lost_topics: BTreeSet<String>,
 }
 
-impl<'a> Look<'a> {
-    async fn take(config: &'a Config, args: &StatusArgs) -> Self {
+impl<'a> StatusReport<'a> {
+    async fn collect(config: &'a Config, args: &StatusArgs) -> Self {
         let server = async {
-            let server = ask::postgres(config).await;
+            let server = query::postgres(config).await;
             let notes = server.as_ref().map(|server| server.topic_notes.clone()).unwrap_or_default();
-            (server, ask::lost_topics(config, notes).await)
+            (server, query::lost_topics(config, notes).await)
         };
         let ((server, mut lost_topics), kafka, worker, dangers, missing_witness) = tokio::join!(
             server,
-            ask::kafka(config),
+            query::kafka(config),
             inspect::worker::ask(config),
-            ask::standbys(config),
-            ask::missing_witness(config)
+            query::standbys(config),
+            query::missing_witness(config)
         );
         // Recorded offsets cannot be compared with those of a different cluster.
         if let (Ok(server), Ok(kafka)) = (&server, &kafka)
@@ -152,8 +152,8 @@ impl<'a> Look<'a> {
         let has_slot = server.as_ref().is_ok_and(|server| server.sample.slot.is_some());
         let dangers = if has_slot { dangers } else { Vec::new() };
         let lag_seconds_max = args.lag_seconds as f64;
-        let mut look = Look {
-            dangers,
+        let mut look = StatusReport {
+            failover_risks: dangers,
             missing_witness,
             lost_topics,
             ..Self::new(config, lag_seconds_max, server, kafka, worker)
@@ -162,14 +162,14 @@ impl<'a> Look<'a> {
         // up.
         let keeps_up = look.worker.as_ref().is_ok_and(|worker| worker.ready)
             && look
-                .watched()
+                .worker_slot_metrics()
                 .and_then(|slot| slot.lag_seconds)
                 .is_some_and(|lag| lag < STALLED_AFTER.as_secs_f64());
         if let Ok(server) = &look.server
             && has_slot
             && !keeps_up
             && look.refusal().is_none()
-            && look.obstacle(server).is_none()
+            && look.blocked_reason(server).is_none()
             && server.phase != Some(Phase::Draining)
         {
             look.progress = progress::probe(config, &server.sample).await;
@@ -180,13 +180,13 @@ impl<'a> Look<'a> {
     fn new(
         config: &'a Config,
         lag_seconds_max: f64,
-        server: Result<Server>,
+        server: Result<PostgresStatus>,
         kafka: Result<Preflight>,
         reply: Reply,
     ) -> Self {
         let worker = reply.status.and_then(|worker| match &server {
             // Workers of two databases may run on one machine and use the same slot name.
-            Ok(server) if worker.ready && !server.was_taken_by(&worker.instance) => {
+            Ok(server) if worker.ready && !server.was_acquired_by(&worker.instance) => {
                 Err(Error::wait("the worker at observe.listen belongs to another database"))
             }
                         _ => Ok(WorkerStatus { diagnostic: without_advice_to_run("status", worker.diagnostic), ..worker }),
@@ -195,16 +195,16 @@ impl<'a> Look<'a> {
             let refusal = Refusal::named(worker.refusal.as_ref()?).unwrap_or(Refusal::Gap);
             Some(Error::refusal(refusal, worker.diagnostic.clone()))
         });
-        Look {
+        StatusReport {
             config,
             lag_seconds_max,
             server,
             kafka,
             worker,
             worker_is_frozen: reply.is_frozen,
-            progress: Ok(Progress::Advancing),
-            told,
-            dangers: Vec::new(),
+            progress: Ok(SlotProgress::Advancing),
+            reported_refusal: told,
+            failover_risks: Vec::new(),
             missing_witness: None,
             lost_topics: BTreeSet::new(),
         }
@@ -217,7 +217,7 @@ impl<'a> Look<'a> {
     /// Returns the worker's slot metrics if they are recent. They are preferred because the worker
     /// has measured rates over time. A standby worker's are ignored, because it does not know what
     /// Kafka has acknowledged.
-    fn watched(&self) -> Option<&SlotFigures> {
+    fn worker_slot_metrics(&self) -> Option<&SlotFigures> {
         let worker = self.worker.as_ref().ok().filter(|worker| worker.state != State::Standby)?;
         let sample = worker.slot_sample.as_ref().filter(|sample| sample.age_seconds < FRESH_SECONDS)?;
         // Discard the sample if the slot was dropped or recreated after it was taken.
@@ -234,9 +234,9 @@ impl<'a> Look<'a> {
             return None;
         }
         let estimate =
-            self.watched().and_then(|slot| slot.lag_seconds).or_else(|| Some(server?.lag()?.as_secs_f64()));
+            self.worker_slot_metrics().and_then(|slot| slot.lag_seconds).or_else(|| Some(server?.lag()?.as_secs_f64()));
         match self.progress {
-            Ok(Progress::Pending(age)) => Some(age.as_secs_f64().max(estimate.unwrap_or(0.0))),
+            Ok(SlotProgress::Pending(age)) => Some(age.as_secs_f64().max(estimate.unwrap_or(0.0))),
             _ => estimate,
         }
     }
@@ -244,12 +244,12 @@ impl<'a> Look<'a> {
     /// Estimates the time until the slot's WAL headroom is used up. Returns `None` if there is no
     /// risk or no reliable estimate.
     fn seconds_until_lost(&self) -> Option<f64> {
-        let at_a_glance = || {
+        let from_checkpoint = || {
             let server = self.server.as_ref().ok()?;
             // This estimate assumes that the slot stands still.
             let advances = server.sample.is_active()
-                && matches!(self.progress, Ok(Progress::Advancing))
-                && self.obstacle(server).is_none()
+                && matches!(self.progress, Ok(SlotProgress::Advancing))
+                && self.blocked_reason(server).is_none()
                 && self.refusal().is_none();
             let left = server.until_lost(self.config.observe.wal_budget_bytes);
             let left = left.filter(|left| !advances || left.is_zero())?;
@@ -258,8 +258,8 @@ impl<'a> Look<'a> {
         // Ignore the worker's report of exhausted headroom if the slot has headroom again.
         let budget = self.config.observe.wal_budget_bytes;
         let headroom = self.server.as_ref().ok().and_then(|server| server.sample.headroom_bytes(budget));
-        let is_over = |seconds: &f64| *seconds > 0.0 || headroom.is_none_or(|bytes| bytes == 0);
-        self.watched().and_then(|slot| slot.seconds_until_lost).filter(is_over).or_else(at_a_glance)
+        let is_current = |seconds: &f64| *seconds > 0.0 || headroom.is_none_or(|bytes| bytes == 0);
+        self.worker_slot_metrics().and_then(|slot| slot.seconds_until_lost).filter(is_current).or_else(from_checkpoint)
     }
 
     fn refusal(&self) -> Option<&Error> {
@@ -268,7 +268,7 @@ impl<'a> Look<'a> {
             // After a handback, the worker may still report a refusal until it notices that it is
             // on standby.
             Ok(server) if server.phase == Some(Phase::Returned) => None,
-            Ok(server) if !server.sample.is_active() => self.told.as_ref(),
+            Ok(server) if !server.sample.is_active() => self.reported_refusal.as_ref(),
             Ok(_) => None, // another worker is publishing
             Err(e) => matches!(e.kind, Kind::Refusal(_)).then_some(e),
         }
@@ -276,15 +276,15 @@ impl<'a> Look<'a> {
 
     /// Describes what happens when the headroom is used up. Without a server-side limit, only the
     /// configured budget is exceeded.
-    fn end(&self) -> &'static str {
+    fn limit_description(&self) -> &'static str {
         let slot = self.server.as_ref().ok().and_then(|server| server.sample.slot.as_ref());
         let has_limit = slot.is_none_or(|slot| slot.safe_wal_bytes.is_some());
                 if has_limit { "the slot is invalidated" } else { "observe.wal_budget_bytes is exceeded" }
     }
 
     /// Returns the level and the summary for the first line of the output.
-    fn verdict(&self) -> (Level, String) {
-        let (level, mut line) = self.flow();
+    fn summary(&self) -> (StatusLevel, String) {
+        let (level, mut line) = self.publishing_summary();
         if let Some(topic) = self.lost_topics.first() {
             let more = self.lost_topics.len() - 1;
             let which = if more == 0 { "has".to_owned() } else { format!("and {more} more have") };
@@ -294,34 +294,34 @@ impl<'a> Look<'a> {
     }
 
     /// Returns the level and a summary of whether events are being published, and if not, why.
-    fn flow(&self) -> (Level, String) {
+    fn publishing_summary(&self) -> (StatusLevel, String) {
         if let Some(refusal) = self.refusal() {
             let streams = self.server.as_ref().is_ok_and(|server| server.sample.is_active());
                         let what = if streams { "the worker will halt at its next check" } else { "publishing is halted" };
-                        return (Level::Refused, format!("{what}: {}", without_advice_to_run("status", refusal.diagnostic())));
+                        return (StatusLevel::Refused, format!("{what}: {}", without_advice_to_run("status", refusal.diagnostic())));
         }
-        let lost = self.seconds_until_lost().filter(|left| *left < WORTH_SAYING_SECONDS);
-                let lost = lost.map_or(String::new(), |s| format!(", {} until {} at the current WAL rate", seconds(s), self.end()));
+        let lost = self.seconds_until_lost().filter(|left| *left < ESTIMATE_MAX_SECONDS);
+                let lost = lost.map_or(String::new(), |s| format!(", {} until {} at the current WAL rate", seconds(s), self.limit_description()));
         let server = match (&self.server, &self.kafka) {
-            (Err(e), _) | (_, Err(e)) if e.kind == Kind::Mistake => return (Level::Mistake, e.line()),
+            (Err(e), _) | (_, Err(e)) if e.kind == Kind::Mistake => return (StatusLevel::ConfigError, e.line()),
             // The error's causes are printed in the details below the summary.
             (Err(e), _) | (_, Err(e)) => {
-                return (Level::Unreachable, format!("{}; events are delayed{lost}", visible(&e.to_string())));
+                return (StatusLevel::Unreachable, format!("{}; events are delayed{lost}", visible(&e.to_string())));
             }
             (Ok(server), Ok(_)) => server,
         };
         let sample = &server.sample;
         if server.phase == Some(Phase::Returned) && sample.slot.is_none() {
-            return (Level::Fine, "pollers deliver the outbox events: it was handed back to them, so no replication slot is needed".to_owned());
+            return (StatusLevel::Fine, "pollers deliver the outbox events: it was handed back to them, so no replication slot is needed".to_owned());
         }
-        match self.obstacle(server) {
-            Some(obstacle) => (Level::Unreachable, format!("{obstacle}; events are delayed{lost}")),
-            None => self.pace(server, &lost),
+        match self.blocked_reason(server) {
+            Some(obstacle) => (StatusLevel::Unreachable, format!("{obstacle}; events are delayed{lost}")),
+            None => self.lag_summary(server, &lost),
         }
     }
 
     /// Returns why publishing is blocked although PostgreSQL and Kafka both respond.
-    fn obstacle(&self, server: &Server) -> Option<String> {
+    fn blocked_reason(&self, server: &PostgresStatus) -> Option<String> {
         if let Some(topic) = self.missing_witness {
             return Some(format!("witness topic {topic} does not exist; run `outbox-tailer init`"));
         }
@@ -329,7 +329,7 @@ impl<'a> Look<'a> {
         if let Ok(worker) = &self.worker
             && (worker.state == State::Blocked
                 || (worker.state == State::Disconnected
-                    && (!sample.is_active() || server.was_taken_by(&worker.instance))))
+                    && (!sample.is_active() || server.was_acquired_by(&worker.instance))))
         {
             return Some(visible(&worker.diagnostic.to_string()).into_owned());
         }
@@ -338,25 +338,25 @@ impl<'a> Look<'a> {
 
     /// Returns the level and summary based on lag and on the slot's limits. `lost` is the formatted
     /// time to invalidation.
-    fn pace(&self, server: &Server, lost: &str) -> (Level, String) {
+    fn lag_summary(&self, server: &PostgresStatus, lost: &str) -> (StatusLevel, String) {
         let sample = &server.sample;
-        let away = server.away();
+        let inactivity = server.inactivity();
         let stalled = self.stalled(server);
         let holder = stalled.as_deref().unwrap_or("streaming");
         let lag = self.lag_seconds();
         let behind =
             lag.map_or("lag unknown".to_owned(), |lag| format!("{} behind", seconds(lag)));
         if matches!(server.phase, Some(Phase::Returning | Phase::Returned)) {
-            return (Level::Lagging, format!("{HELD_BACK}; {behind}, {holder}"));
+            return (StatusLevel::Lagging, format!("{HELD_BACK}; {behind}, {holder}"));
         }
         if sample.wal_status() == Some("unreserved") {
             let why = "the slot has exceeded max_slot_wal_keep_size, and the next checkpoint may remove WAL that it still needs";
-            return (Level::Lagging, format!("{why}; {behind}, {holder}"));
+            return (StatusLevel::Lagging, format!("{why}; {behind}, {holder}"));
         }
         if let Some(left) = self.seconds_until_lost().filter(|left| *left < LOST_SOON_SECONDS) {
             return (
-                Level::Lagging,
-                                format!("{} until {} at the current WAL rate; {behind}, {holder}", seconds(left), self.end()),
+                StatusLevel::Lagging,
+                                format!("{} until {} at the current WAL rate; {behind}, {holder}", seconds(left), self.limit_description()),
             );
         }
         // Every worker restart leaves the slot inactive briefly, so warn only after half of the
@@ -371,29 +371,29 @@ impl<'a> Look<'a> {
                 "at its next checkpoint".to_owned()
             };
             let why = "because it is inactive (idle_replication_slot_timeout)";
-            return (Level::Lagging, format!("PostgreSQL will invalidate the slot {when} {why}; start a worker"));
+            return (StatusLevel::Lagging, format!("PostgreSQL will invalidate the slot {when} {why}; start a worker"));
         }
         // Without a worker, the lag stays zero until WAL is written, so the time of inactivity
         // counts too.
         let late = |seconds: f64| seconds >= self.lag_seconds_max;
-        if lag.is_none_or(late) || away.is_some_and(|away| !away.at_most && late(away.since.as_secs_f64())) {
+        if lag.is_none_or(late) || inactivity.is_some_and(|away| !away.at_most && late(away.since.as_secs_f64())) {
             let left = bytes(sample.unconfirmed_bytes().unwrap_or(0));
-            return (Level::Lagging, format!("{behind}, {left} of WAL unconfirmed, {holder}{lost}"));
+            return (StatusLevel::Lagging, format!("{behind}, {left} of WAL unconfirmed, {holder}{lost}"));
         }
         if let Some(altered) = &server.altered {
-            return (Level::Waiting, altered.line());
+            return (StatusLevel::Waiting, altered.line());
         }
         match (&stalled, &self.progress) {
-            (None, _) => (Level::Fine, format!("{holder}, {behind}{}", self.remarks(server))),
-            (Some(_), Ok(Progress::Pending(_))) => (Level::Waiting, format!("events are pending, {holder}")),
-            (Some(_), _) => (Level::Waiting, format!("{holder}{}", self.remarks(server))),
+            (None, _) => (StatusLevel::Fine, format!("{holder}, {behind}{}", self.remarks(server))),
+            (Some(_), Ok(SlotProgress::Pending(_))) => (StatusLevel::Waiting, format!("events are pending, {holder}")),
+            (Some(_), _) => (StatusLevel::Waiting, format!("{holder}{}", self.remarks(server))),
         }
     }
 
     /// Returns why publishing has stalled or cannot be verified, or `None` if the slot is
     /// advancing.
-    fn stalled(&self, server: &Server) -> Option<String> {
-        match server.away() {
+    fn stalled(&self, server: &PostgresStatus) -> Option<String> {
+        match server.inactivity() {
             Some(_) if server.phase == Some(Phase::Draining) => {
                 return Some("the cutover is waiting for the pollers to deliver the remaining poller-owned rows".to_owned());
             }
@@ -411,11 +411,11 @@ impl<'a> Look<'a> {
             (_, Ok(state @ (State::Starting | State::Stopping))) => {
                 Some(format!("the worker is {}", state.name()))
             }
-            (Ok(Progress::Advancing), _) => None,
+            (Ok(SlotProgress::Advancing), _) => None,
             _ if self.worker_is_frozen => {
                 Some("the worker accepts HTTP connections but does not respond".to_owned())
             }
-            (Ok(Progress::Pending(age)), _) if *age >= intervals.position_interval + STALLED_AFTER => {
+            (Ok(SlotProgress::Pending(age)), _) if *age >= intervals.position_interval + STALLED_AFTER => {
                 Some(format!(
                     "a worker is connected to the slot but has left an event unconfirmed for {}",
                     seconds(age.as_secs_f64())
@@ -429,13 +429,13 @@ impl<'a> Look<'a> {
     }
 
     /// Returns notes on parked events and failover risks, to append to the summary.
-    fn remarks(&self, server: &Server) -> String {
+    fn remarks(&self, server: &PostgresStatus) -> String {
         let mut line = String::new();
         if server.parked > 0 {
                         let parked = counted_as(server.parked, "event is", "events are");
                         line.push_str(&format!("; {parked} parked, run `outbox-tailer parked` for details"));
         }
-        if let Some(danger) = self.dangers.first() {
+        if let Some(danger) = self.failover_risks.first() {
             let host = &danger.host;
             line.push_str(&format!("; a failover to {host} may lose the slot, run `outbox-tailer check` for details"));
         }
@@ -454,17 +454,17 @@ mod tests {
 
     const KEEPS_UP: u64 = 2_999_000;
 
-    fn judged(server: Server, worker: Value) -> (Level, String) {
-        probed(server, worker, Ok(Progress::Advancing))
+    fn summarize(server: PostgresStatus, worker: Value) -> (StatusLevel, String) {
+        probed(server, worker, Ok(SlotProgress::Advancing))
     }
 
-    fn probed(server: Server, worker: Value, progress: Result<Progress>) -> (Level, String) {
+    fn probed(server: PostgresStatus, worker: Value, progress: Result<SlotProgress>) -> (StatusLevel, String) {
         let status = serde_json::from_value(worker).map_err(|_| Error::wait("no worker responds"));
         let text = "postgres.url = 'postgres://u@h/d'\nkafka.brokers = 'k'";
         let config = parse(Some(text), String::new(), std::iter::empty(), &Overrides::default()).unwrap();
         let kafka = Preflight { cluster: String::new(), topics: BTreeMap::new() };
         let reply = Reply { status, is_frozen: false };
-        Look { progress, ..Look::new(&config, 60.0, Ok(server), Ok(kafka), reply) }.verdict()
+        StatusReport { progress, ..StatusReport::new(&config, 60.0, Ok(server), Ok(kafka), reply) }.summary()
     }
 
     fn sampled(state: &str, age_seconds: u32, lag_seconds: u32) -> Value {
@@ -473,54 +473,54 @@ mod tests {
 
     #[test]
     fn the_workers_lag_is_ignored_if_it_is_stale_or_from_a_standby_worker() {
-        let level = |worker| judged(ask::tests::server(KEEPS_UP, Some(1)), worker).0;
-        assert_eq!(level(sampled("streaming", 3, 61)), Level::Lagging);
-        assert_eq!(level(sampled("streaming", 60, 61)), Level::Fine);
-        assert_eq!(level(sampled("standby", 3, 61)), Level::Fine);
+        let level = |worker| summarize(query::tests::server(KEEPS_UP, Some(1)), worker).0;
+        assert_eq!(level(sampled("streaming", 3, 61)), StatusLevel::Lagging);
+        assert_eq!(level(sampled("streaming", 60, 61)), StatusLevel::Fine);
+        assert_eq!(level(sampled("standby", 3, 61)), StatusLevel::Fine);
     }
 
     #[test]
     fn the_reason_of_a_blocked_worker_is_shown() {
         let blocked = json!({ "state": "blocked", "reason": "the position row is locked" });
-        let (level, line) = judged(ask::tests::server(KEEPS_UP, Some(1)), blocked);
-        assert_eq!(level, Level::Unreachable);
+        let (level, line) = summarize(query::tests::server(KEEPS_UP, Some(1)), blocked);
+        assert_eq!(level, StatusLevel::Unreachable);
         assert!(line.starts_with("the position row is locked; events are delayed"), "{line}");
     }
 
     #[test]
     fn a_foreign_slot_consumer_is_reported_and_another_databases_worker_is_ignored() {
         let holds = |holder: &str| {
-            let mut server = ask::tests::server(KEEPS_UP, Some(1));
+            let mut server = query::tests::server(KEEPS_UP, Some(1));
             server.sample.slot.as_mut().unwrap().holder = Some(holder.to_owned());
             server
         };
-        let (level, line) = judged(holds("pg_recvlogical"), Value::Null);
-        assert!(level == Level::Unreachable && line.contains("in use by pg_recvlogical"), "{line}");
+        let (level, line) = summarize(holds("pg_recvlogical"), Value::Null);
+        assert!(level == StatusLevel::Unreachable && line.contains("in use by pg_recvlogical"), "{line}");
         let mut elsewhere = sampled("streaming", 3, 600);
         elsewhere["ready"] = json!(true);
-        assert_eq!(judged(holds("outbox-tailer"), elsewhere).0, Level::Fine);
+        assert_eq!(summarize(holds("outbox-tailer"), elsewhere).0, StatusLevel::Fine);
     }
 
     #[test]
     fn a_slot_close_to_invalidation_is_lagging() {
         let mut soon = sampled("streaming", 3, 0);
         soon["slot_sample"]["seconds_until_lost"] = json!(52.0);
-        let (level, line) = judged(ask::tests::server(KEEPS_UP, Some(1)), soon);
-        assert!(level == Level::Lagging && line.starts_with("52 s until the slot is invalidated"), "{line}");
+        let (level, line) = summarize(query::tests::server(KEEPS_UP, Some(1)), soon);
+        assert!(level == StatusLevel::Lagging && line.starts_with("52 s until the slot is invalidated"), "{line}");
     }
 
     #[test]
     fn the_wal_rate_predicts_invalidation_only_for_a_slot_that_stands_still() {
-        let line = |progress| probed(ask::tests::server(500_000, Some(1)), Value::Null, Ok(progress)).1;
-        assert!(line(Progress::Pending(Duration::from_secs(100))).contains("invalidated"));
-        assert!(!line(Progress::Advancing).contains("invalidated"));
+        let line = |progress| probed(query::tests::server(500_000, Some(1)), Value::Null, Ok(progress)).1;
+        assert!(line(SlotProgress::Pending(Duration::from_secs(100))).contains("invalidated"));
+        assert!(!line(SlotProgress::Advancing).contains("invalidated"));
     }
 
     #[test]
     fn the_workers_advice_to_run_status_is_not_shown() {
         let hint = "see `outbox-tailer status`";
         let blocked = json!({ "state": "blocked", "reason": format!("stuck; {hint}"), "message": "stuck", "hint": hint });
-        let (_, line) = judged(ask::tests::server(KEEPS_UP, Some(1)), blocked);
+        let (_, line) = summarize(query::tests::server(KEEPS_UP, Some(1)), blocked);
         assert!(line.starts_with("stuck") && !line.contains(hint), "{line}");
     }
 
@@ -529,42 +529,42 @@ mod tests {
         let mut before = sampled("streaming", 3, 600);
         before["slot_sample"]["wal_status"] = json!("missing");
         before["slot_sample"]["seconds_until_lost"] = json!(0.0);
-        assert_eq!(judged(ask::tests::server(KEEPS_UP, Some(1)), before).0, Level::Fine);
+        assert_eq!(summarize(query::tests::server(KEEPS_UP, Some(1)), before).0, StatusLevel::Fine);
         // The old slot had exhausted the WAL budget, but the new one has headroom.
         let mut before = sampled("streaming", 3, 0);
         before["slot_sample"]["wal_status"] = json!("reserved");
         before["slot_sample"]["seconds_until_lost"] = json!(0.0);
-        assert_eq!(judged(ask::tests::server(KEEPS_UP, Some(1)), before).0, Level::Fine);
+        assert_eq!(summarize(query::tests::server(KEEPS_UP, Some(1)), before).0, StatusLevel::Fine);
     }
 
     #[test]
     fn a_missing_slot_is_fine_after_a_handback() {
-        let mut server = ask::tests::server(KEEPS_UP, None);
+        let mut server = query::tests::server(KEEPS_UP, None);
         (server.sample.slot, server.phase) = (None, Some(Phase::Returned));
         let refused = json!({ "state": "refused", "refusal": "gap", "reason": "the slot is gone" });
-        let (level, line) = judged(server, refused);
-        assert!(level == Level::Fine && line.starts_with("pollers deliver the outbox"), "{line}");
+        let (level, line) = summarize(server, refused);
+        assert!(level == StatusLevel::Fine && line.starts_with("pollers deliver the outbox"), "{line}");
     }
 
     #[test]
     fn the_status_is_fine_only_while_events_are_published() {
-        let level = |pid, worker, progress| probed(ask::tests::server(KEEPS_UP, pid), worker, progress).0;
-        let pending = |age| Ok(Progress::Pending(Duration::from_secs(age)));
-        assert_eq!(level(None, Value::Null, Ok(Progress::Idle)), Level::Waiting);
-        assert_eq!(level(Some(1), json!({ "state": "starting" }), Ok(Progress::Idle)), Level::Waiting);
+        let level = |pid, worker, progress| probed(query::tests::server(KEEPS_UP, pid), worker, progress).0;
+        let pending = |age| Ok(SlotProgress::Pending(Duration::from_secs(age)));
+        assert_eq!(level(None, Value::Null, Ok(SlotProgress::Idle)), StatusLevel::Waiting);
+        assert_eq!(level(Some(1), json!({ "state": "starting" }), Ok(SlotProgress::Idle)), StatusLevel::Waiting);
         let levels = [1, 11, 61].map(|age| level(Some(1), Value::Null, pending(age)));
-        assert_eq!(levels, [Level::Fine, Level::Waiting, Level::Lagging]);
-        let mut unconfirmed = ask::tests::server(KEEPS_UP, Some(1));
+        assert_eq!(levels, [StatusLevel::Fine, StatusLevel::Waiting, StatusLevel::Lagging]);
+        let mut unconfirmed = query::tests::server(KEEPS_UP, Some(1));
         unconfirmed.sample.row.as_mut().unwrap().confirmed = (KEEPS_UP + 1).into();
-        assert_eq!(probed(unconfirmed, Value::Null, Err(Error::wait("no free slot"))).0, Level::Waiting);
+        assert_eq!(probed(unconfirmed, Value::Null, Err(Error::wait("no free slot"))).0, StatusLevel::Waiting);
     }
 
     #[test]
     fn a_refusal_counts_unless_another_worker_streams() {
         let refused = json!({ "state": "refused", "refusal": "identity", "reason": "another server" });
-        let (level, line) = judged(ask::tests::server(KEEPS_UP, None), refused.clone());
-        assert_eq!(level, Level::Refused);
+        let (level, line) = summarize(query::tests::server(KEEPS_UP, None), refused.clone());
+        assert_eq!(level, StatusLevel::Refused);
         assert!(line.ends_with("another server"), "{line}");
-        assert_eq!(judged(ask::tests::server(KEEPS_UP, Some(1)), refused).0, Level::Fine);
+        assert_eq!(summarize(query::tests::server(KEEPS_UP, Some(1)), refused).0, StatusLevel::Fine);
     }
 }

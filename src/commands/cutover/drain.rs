@@ -30,7 +30,7 @@ use crate::stored::topics::led_to;
 /// The number of events per transaction, which bounds the duplicates after an interrupted run.
 const BATCH: usize = 1000;
 /// How long to watch for running pollers before publishing. Most pollers poll at least this often.
-const POLLERS_LOOK: Duration = Duration::from_secs(1);
+const POLLER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Publishes all `total` pending rows and marks them as delivered. Returns the number published.
 ///
@@ -42,7 +42,7 @@ pub(crate) async fn deliver(
     ownership: &Ownership,
     total: u64,
 ) -> Result<u64> {
-    let mut others = Others { pending: total, looked: Instant::now(), took: Duration::ZERO };
+    let mut others = PollerDetector { pending: total, checked_at: Instant::now(), count_duration: Duration::ZERO };
     let slot = &config.postgres.slot;
     let row = position::read(client, slot).await?;
     let row = row.ok_or_else(|| Error::wait(format!("the position row of replication slot {slot} was deleted during the cutover")))?;
@@ -56,51 +56,51 @@ pub(crate) async fn deliver(
         let configured = config.tables.iter().find(|table| qualified(table) == target.table);
         let table = configured.ok_or_else(|| Error::bug("a table with a cutover trigger is missing from the configuration"))?;
         let stored = Stored::read(client, slot, table, target.oid).await?;
-        let look = client.transaction().await.map_err(unreadable)?;
-        without_limits(&look).await?;
-        stored.check_order(config, &look, &target.column.is_pending(), |_, _| true).await?;
-        look.rollback().await.map_err(unreadable)?;
+        let order_check = client.transaction().await.map_err(unreadable)?;
+        without_limits(&order_check).await?;
+        stored.check_order(config, &order_check, &target.column.is_pending(), |_, _| true).await?;
+        order_check.rollback().await.map_err(unreadable)?;
         let topics = led_to(client, config, &stored.topic, &stored.from, &target.column.is_pending()).await?;
         publisher.meet(topics).await?;
         tables.push((stored, target));
     }
-    sleep_until(others.looked + POLLERS_LOOK).await;
-    others.look(client, ownership).await?;
+    sleep_until(others.checked_at + POLLER_INTERVAL).await;
+    others.check(client, ownership).await?;
     let mut progress = Progress::new("events delivered", Some(total));
     for (stored, target) in tables {
         // A leftover poller or the application can hold a row lock for a long time, so wait without
         // a limit.
-        let mut patience = Patience::new(Duration::MAX);
+        let mut retry = Patience::new(Duration::MAX);
         loop {
             match deliver_batch(client, &mut publisher, &stored, target).await? {
-                Batch::Delivered(marked) => {
+                DrainOutcome::Delivered(marked) => {
                     progress.tell(publisher.rows());
                     others.pending = others.pending.saturating_sub(marked);
-                    others.look(client, ownership).await?;
+                    others.check(client, ownership).await?;
                 }
-                Batch::Blocked(e) => patience.blocked(client, &config.tables, BESIDE_UPDATE, e).await?,
-                Batch::Empty => break,
+                DrainOutcome::Blocked(e) => retry.blocked(client, &config.tables, BESIDE_UPDATE, e).await?,
+                DrainOutcome::Empty => break,
             }
         }
     }
-    others.took = Duration::ZERO;
-    others.look(client, ownership).await?;
+    others.count_duration = Duration::ZERO;
+    others.check(client, ownership).await?;
     Ok(publisher.rows())
 }
 
 /// Detects a poller that is still running. No new pending rows appear after the cutover LSN, so if
 /// the pending count drops by more than this command has marked, another session has marked rows.
-struct Others {
+struct PollerDetector {
     pending: u64,
-    looked: Instant,
+    checked_at: Instant,
     /// How long the last count took. Without an index it scans the whole table, so counts are
     /// spaced out.
-    took: Duration,
+    count_duration: Duration,
 }
 
-impl Others {
-    async fn look(&mut self, client: &Client, ownership: &Ownership) -> Result<()> {
-        if self.looked.elapsed() < self.took * 10 {
+impl PollerDetector {
+    async fn check(&mut self, client: &Client, ownership: &Ownership) -> Result<()> {
+        if self.checked_at.elapsed() < self.count_duration * 10 {
             return Ok(());
         }
         let began = Instant::now();
@@ -112,12 +112,12 @@ impl Others {
                     .with_hint("stop all pollers and run this command again"),
             ));
         }
-        *self = Others { pending, looked: Instant::now(), took: began.elapsed() };
+        *self = PollerDetector { pending, checked_at: Instant::now(), count_duration: began.elapsed() };
         Ok(())
     }
 }
 
-enum Batch {
+enum DrainOutcome {
     /// This many rows were published and marked as delivered.
     Delivered(u64),
     /// Another session has locked some of the rows, so nothing was published.
@@ -130,7 +130,7 @@ async fn deliver_batch(
     publisher: &mut Publisher,
     table: &Stored,
     target: &Fenced,
-) -> Result<Batch> {
+) -> Result<DrainOutcome> {
     let (pending, first) = (target.column.is_pending(), format!("LIMIT {BATCH} FOR UPDATE OF r"));
     let select = format!("{} {first}", table.select(&pending));
     let lock = format!(
@@ -152,7 +152,7 @@ async fn deliver_batch(
     if let Err(e) = transaction.batch_execute(&lock).await {
         transaction.rollback().await.map_err(unreadable)?;
         return if e.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) {
-            Ok(Batch::Blocked(e))
+            Ok(DrainOutcome::Blocked(e))
         } else {
             Err(unreadable(e))
         };
@@ -172,5 +172,5 @@ async fn deliver_batch(
     if marked == 0 && !ids.is_empty() {
         return Err(Error::bug("could not mark the published events as delivered: no row matches their ids"));
     }
-    Ok(if ids.is_empty() { Batch::Empty } else { Batch::Delivered(marked) })
+    Ok(if ids.is_empty() { DrainOutcome::Empty } else { DrainOutcome::Delivered(marked) })
 }

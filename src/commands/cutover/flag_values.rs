@@ -94,8 +94,8 @@ impl<'a> FlagValues<'a> {
 
     async fn check(&self, wait: Duration) -> Result<()> {
         self.refuse_unknown().await?;
-        self.refuse_pending_with_a_time().await?;
-        self.outlast_others(wait).await?;
+        self.refuse_pending_with_timestamp().await?;
+        self.wait_for_rows_in_progress(wait).await?;
         self.warn_of_unseen_pending().await
     }
 
@@ -115,7 +115,7 @@ impl<'a> FlagValues<'a> {
 
     /// Fails if a row is pending by its flag but has a delivery timestamp, because the cutover
     /// would treat it as delivered. The error includes the statement that clears the timestamps.
-    pub(crate) async fn refuse_pending_with_a_time(&self) -> Result<()> {
+    pub(crate) async fn refuse_pending_with_timestamp(&self) -> Result<()> {
         let FlagValues { flag, time, pending, .. } = self;
         let which = format!("r.{time} IS NOT NULL AND r.{flag} = {pending}");
         match self.target.count(self.client, &which).await? {
@@ -133,8 +133,8 @@ impl<'a> FlagValues<'a> {
     /// Waits for rows whose flag is neither pending nor delivered. A poller may use a third value
     /// while it processes a row, but an abandoned row keeps that value and would prevent streaming
     /// from ever starting.
-    async fn outlast_others(&self, wait: Duration) -> Result<()> {
-        let (flag, table, other) = (&self.flag, &self.target.table, self.is_other());
+    async fn wait_for_rows_in_progress(&self, wait: Duration) -> Result<()> {
+        let (flag, table, other) = (&self.flag, &self.target.table, self.has_other_value());
         // Wait only for the rows that are in progress now, because the pollers keep claiming new
         // ones.
         let oldest = format!(
@@ -145,7 +145,7 @@ impl<'a> FlagValues<'a> {
         let mut waiting = Waiting::new(wait);
         while let Some(found) = self.values(&unchanged).await? {
             if waiting.is_over() {
-                return Err(Error::mistake(self.in_the_way(&found)));
+                return Err(Error::mistake(self.stuck_rows(&found)));
             }
             waiting.say("", || {
                 format!("waiting for the pollers to finish the events whose {flag} is {}", visible(&found))
@@ -156,18 +156,18 @@ impl<'a> FlagValues<'a> {
     }
 
     /// Describes the rows whose flag is neither pending nor delivered, if there are any.
-    pub(crate) async fn given_up(&self) -> Result<Option<String>> {
-        Ok(self.values(&self.is_other()).await?.map(|found| self.in_the_way(&found).to_string()))
+    pub(crate) async fn describe_stuck_rows(&self) -> Result<Option<String>> {
+        Ok(self.values(&self.has_other_value()).await?.map(|found| self.stuck_rows(&found).to_string()))
     }
 
-    fn is_other(&self) -> String {
+    fn has_other_value(&self) -> String {
         let FlagValues { flag, time, pending, delivered, .. } = self;
         format!("r.{time} IS NULL AND (r.{flag} IN ({pending}, {delivered})) IS NOT TRUE")
     }
 
-    fn in_the_way(&self, found: &str) -> Diagnostic {
+    fn stuck_rows(&self, found: &str) -> Diagnostic {
         let FlagValues { flag, time, pending, delivered, .. } = self;
-        let (table, other) = (&self.target.table, self.is_other());
+        let (table, other) = (&self.target.table, self.has_other_value());
         Diagnostic::new(format!("events are stuck with {found} in column {flag}"))
             .with_detail("that is neither the --pending nor the --delivered value, and streaming cannot start until they are resolved")
             .with_hint(format!(

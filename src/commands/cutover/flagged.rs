@@ -25,7 +25,7 @@ const PASSES: usize = 3;
 
 /// Returns the UPDATE that sets the delivery timestamps of a whole table, or `None` if its pollers
 /// use no flag.
-pub(crate) fn timing(table: &Fenced) -> Option<String> {
+pub(crate) fn update_sql(table: &Fenced) -> Option<String> {
     Some(statement(&table.table, table, &table.only_flagged()?))
 }
 
@@ -35,7 +35,7 @@ fn statement(name: &str, table: &Fenced, which: &str) -> String {
 
 /// Sets the delivery timestamp of rows that the pollers delivered between [`set_timestamps`] and
 /// the creation of the cutover trigger. The trigger sets it for later rows.
-pub(crate) async fn time_the_rest(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
+pub(crate) async fn set_remaining_timestamps(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
     for target in tables {
         let Some(which) = target.only_flagged() else { continue };
         let mut passes = 0;
@@ -46,7 +46,7 @@ pub(crate) async fn time_the_rest(init: &Init<'_>, args: &CutoverArgs, tables: &
                         .with_hint("run this command again when nothing is rewriting the table or suppressing updates"),
                 ));
             }
-            time(init, args, std::slice::from_ref(target)).await?;
+            set_timestamps(init, args, std::slice::from_ref(target)).await?;
             passes += 1;
         }
     }
@@ -55,7 +55,7 @@ pub(crate) async fn time_the_rest(init: &Init<'_>, args: &CutoverArgs, tables: &
 
 /// Sets the delivery timestamp of rows that are flagged as delivered, a range of pages at a time,
 /// so that the application and the pollers can keep running.
-pub(crate) async fn time(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
+pub(crate) async fn set_timestamps(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
     let (client, config) = (&init.sql.client, init.config);
     let now = init.describe().await?;
     for table in &config.tables {

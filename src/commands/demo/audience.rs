@@ -8,40 +8,40 @@ use tokio_postgres::Client;
 use uuid::Uuid;
 
 use crate::commands::demo::database::NAME;
-use crate::commands::demo::topic::Seen;
+use crate::commands::demo::topic::ConsumedEvent;
 use crate::error::{Error, Result};
 use crate::output::tell;
 use crate::postgres::sql_error;
 
 /// The demo fails if no message arrives for this long.
-const PATIENCE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) struct Audience {
+pub(crate) struct Verifier {
     expected: Option<u64>,
     events: mpsc::UnboundedReceiver<Uuid>,
-    messages: mpsc::Receiver<Seen>,
+    messages: mpsc::Receiver<ConsumedEvent>,
     committed: HashSet<String>,
     seen: HashSet<String>,
     revisions: HashMap<String, u64>,
-    repeats: u64,
+    duplicates: u64,
     inverted: u64,
     last: Vec<String>,
 }
 
-impl Audience {
+impl Verifier {
     pub(crate) fn new(
         expected: Option<u64>,
         events: mpsc::UnboundedReceiver<Uuid>,
-        messages: mpsc::Receiver<Seen>,
+        messages: mpsc::Receiver<ConsumedEvent>,
     ) -> Self {
-        Audience {
+        Verifier {
             expected,
             events,
             messages,
             committed: HashSet::new(),
             seen: HashSet::new(),
             revisions: HashMap::new(),
-            repeats: 0,
+            duplicates: 0,
             inverted: 0,
             last: Vec::new(),
         }
@@ -83,15 +83,15 @@ impl Audience {
             if all && enough {
                 return Ok(());
             }
-            if failed() && !stopping || last_progress.elapsed() > PATIENCE {
+            if failed() && !stopping || last_progress.elapsed() > IDLE_TIMEOUT {
                 return Ok(()); // `summary` reports the failure
             }
         }
     }
 
-    fn take(&mut self, message: Seen) {
+    fn take(&mut self, message: ConsumedEvent) {
         if !self.seen.insert(message.id) {
-            self.repeats += 1;
+            self.duplicates += 1;
             return;
         }
         let newest = self.revisions.entry(message.key).or_insert(0);
@@ -117,7 +117,7 @@ impl Audience {
             self.seen.len(),
             kib(0),
             kib(1),
-            self.repeats
+            self.duplicates
         );
         let tail = self.last.len().saturating_sub(2);
         self.last.drain(..).skip(tail).for_each(|line| tell!("         {line}"));
@@ -135,7 +135,7 @@ impl Audience {
             self.committed.len(),
             self.seen.len(),
             self.inverted,
-            self.repeats
+            self.duplicates
         );
         let short = self.expected.is_some_and(|n| (self.committed.len() as u64) < n);
         if lost + invented > 0 || self.inverted > 0 || short {

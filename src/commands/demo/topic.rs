@@ -19,7 +19,7 @@ pub(crate) const TOPIC: &str = "demo.outbox.event.order";
 pub(crate) const PARTITIONS: i32 = 6;
 
 /// The fields of one Kafka message that the demo verifies and prints.
-pub(crate) struct Seen {
+pub(crate) struct ConsumedEvent {
     pub id: String,
     pub key: String,
     pub revision: u64,
@@ -27,7 +27,7 @@ pub(crate) struct Seen {
 }
 
 /// Consumes the topic from its beginning on a separate thread.
-pub(crate) fn consume(config: &Config) -> Result<mpsc::Receiver<Seen>> {
+pub(crate) fn consume(config: &Config) -> Result<mpsc::Receiver<ConsumedEvent>> {
     let failed = |e| Error::wait("could not start the demo's consumer").because(e);
     let consumer = kafka::consumer(&config.kafka, &[("group.id", NAME)])?;
     let mut from = TopicPartitionList::new();
@@ -52,7 +52,7 @@ pub(crate) fn consume(config: &Config) -> Result<mpsc::Receiver<Seen>> {
                 header("eventType").unwrap_or_default(),
                 text(message.payload())
             );
-            let seen = Seen {
+            let seen = ConsumedEvent {
                 id: header("id").unwrap_or_default(),
                 revision: header("revision").and_then(|r| r.parse().ok()).unwrap_or(0),
                 key,
@@ -66,7 +66,7 @@ pub(crate) fn consume(config: &Config) -> Result<mpsc::Receiver<Seen>> {
     Ok(receiver)
 }
 
-pub(crate) async fn make_topic(config: &Config) -> Result<()> {
+pub(crate) async fn create_topic(config: &Config) -> Result<()> {
     // Unlike the admin client, this request reports why no broker responds.
     let silent = |e: Error| Error::new(e.kind, format!("could not create the demo's topic: {}", e.line()));
     kafka::found(&config.kafka, Vec::new()).await.map_err(silent)?;

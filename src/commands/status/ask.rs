@@ -29,7 +29,7 @@ const KAFKA_LIMIT: Duration = Duration::from_secs(4);
 const KAFKA_ASK_LIMIT: Duration = Duration::from_secs(3);
 
 /// The state of the slot and of the worker's tables, as read from PostgreSQL.
-pub(crate) struct Server {
+pub(crate) struct PostgresStatus {
     pub sample: Sample,
     /// The time and redo LSN of the last checkpoint.
     pub checkpoint: Option<(SystemTime, Lsn)>,
@@ -38,7 +38,7 @@ pub(crate) struct Server {
     /// The number of events in `outbox_tailer.not_streamed`, or `None` if counting failed.
     pub not_streamed: Option<not_streamed::Count>,
     /// The partition count that the partitioner uses for each topic.
-    pub placed: BTreeMap<String, i32>,
+    pub partition_counts: BTreeMap<String, i32>,
     /// The id of the Kafka cluster that is recorded in the position row.
     pub cluster: Option<String>,
     pub topic_notes: TopicNotes,
@@ -53,19 +53,19 @@ pub(crate) struct Server {
 /// How long the slot has been inactive. Before PostgreSQL 17 only an upper bound is known: the time
 /// since the last position write.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Away {
+pub(crate) struct Inactivity {
     pub since: Duration,
     pub at_most: bool,
 }
 
-impl std::fmt::Display for Away {
+impl std::fmt::Display for Inactivity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let at_most = if self.at_most { "at most " } else { "" };
         write!(f, "{at_most}{}", seconds(self.since.as_secs_f64()))
     }
 }
 
-impl Server {
+impl PostgresStatus {
     /// Estimates the lag in time from a single sample.
     ///
     /// The age of the position row is not enough, because a worker also updates it while it is
@@ -84,17 +84,17 @@ impl Server {
     }
 
     /// Returns whether the worker named `instance` was the last one to acquire the slot.
-    pub(crate) fn was_taken_by(&self, instance: &str) -> bool {
+    pub(crate) fn was_acquired_by(&self, instance: &str) -> bool {
         let last = self.sample.row.as_ref().and_then(|row| row.instance.as_deref()).unwrap_or_default();
         last.strip_prefix(instance).is_some_and(|rest| rest.starts_with('/'))
     }
 
     /// Returns how long the slot has been inactive, or `None` while it is active.
-    pub(crate) fn away(&self) -> Option<Away> {
+    pub(crate) fn inactivity(&self) -> Option<Inactivity> {
         let written = || self.sample.at.duration_since(self.sample.row.as_ref()?.updated_at).ok();
         let inactive = self.sample.slot.as_ref().and_then(|slot| slot.inactive);
         let since =
-            || Away { since: inactive.or_else(written).unwrap_or_default(), at_most: inactive.is_none() };
+            || Inactivity { since: inactive.or_else(written).unwrap_or_default(), at_most: inactive.is_none() };
         (!self.sample.is_active()).then(since)
     }
 
@@ -117,7 +117,7 @@ impl Server {
 
 /// Reads the state from PostgreSQL. Fails with a configuration error if `init` has not been run or
 /// the configuration is wrong, and with a transient error on timeout.
-pub(crate) async fn postgres(config: &Config) -> Result<Server> {
+pub(crate) async fn postgres(config: &Config) -> Result<PostgresStatus> {
     let mut settings = config.postgres.clone();
     // Divide the timeout, so that one unreachable host leaves time for the others.
     let hosts = u32::try_from(settings.url.get_hosts().len()).unwrap_or(u32::MAX).max(1);
@@ -130,7 +130,7 @@ pub(crate) async fn postgres(config: &Config) -> Result<Server> {
         let checkpoint = "SELECT checkpoint_time, redo_lsn FROM pg_control_checkpoint()";
         let checkpoint = client.query_one(checkpoint, &[]).await.ok();
         let phase = snapshot.phase;
-        let mut server = Server {
+        let mut server = PostgresStatus {
             sample,
             checkpoint: checkpoint.map(|row| (row.get(0), row.get(1))),
             refusal: None,
@@ -138,7 +138,7 @@ pub(crate) async fn postgres(config: &Config) -> Result<Server> {
             phase,
             parked: aside::waiting(client, name).await.unwrap_or_default(),
             not_streamed: not_streamed::count(client, name).await.ok(),
-            placed: BTreeMap::new(),
+            partition_counts: BTreeMap::new(),
             cluster: None,
             topic_notes: TopicNotes::read(client, config, name).await.unwrap_or_default(),
         };
@@ -154,7 +154,7 @@ pub(crate) async fn postgres(config: &Config) -> Result<Server> {
             },
         }
         let Some(row) = snapshot.row else { return Ok(server) };
-        (server.placed, server.cluster) = (row.partitions, row.kafka_cluster);
+        (server.partition_counts, server.cluster) = (row.partitions, row.kafka_cluster);
         Ok(server)
     };
     let silent = |_| Error::wait(format!("PostgreSQL did not respond within {} s", POSTGRES_LIMIT.as_secs()));
@@ -198,7 +198,7 @@ pub(crate) mod tests {
 
     /// Returns a server with a checkpoint 100 s ago at 1 MB, the end of WAL at 3 MB, and a position
     /// written a second ago.
-    pub(crate) fn server(confirmed: u64, active_pid: Option<i32>) -> Server {
+    pub(crate) fn server(confirmed: u64, active_pid: Option<i32>) -> PostgresStatus {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
         let confirmed = Lsn::from(confirmed);
         let slot = slot::Slot {
@@ -227,12 +227,12 @@ pub(crate) mod tests {
             row: Some(row),
         };
         let checkpoint = Some((now - 100 * Duration::from_secs(1), Lsn::from(1_000_000)));
-        Server {
+        PostgresStatus {
             sample,
             checkpoint,
             parked: 0,
             not_streamed: None,
-            placed: BTreeMap::new(),
+            partition_counts: BTreeMap::new(),
             cluster: None,
             topic_notes: TopicNotes::default(),
             refusal: None,

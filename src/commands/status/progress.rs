@@ -25,7 +25,7 @@ const WATCH_FOR: Duration = Duration::from_millis(300);
 const MESSAGES_MAX: i32 = 1000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Progress {
+pub(super) enum SlotProgress {
     /// The slot has advanced just now, or its worker reports that it streams.
     Advancing,
     /// The slot has confirmed every event.
@@ -35,7 +35,7 @@ pub(super) enum Progress {
 }
 
 /// Waits briefly for the slot to advance. If it does not, searches it for unconfirmed events.
-pub(super) async fn probe(config: &Config, before: &Sample) -> Result<Progress> {
+pub(super) async fn probe(config: &Config, before: &Sample) -> Result<SlotProgress> {
     let confirmed = |sample: &Sample| sample.slot.as_ref().and_then(|slot| slot.confirmed);
     let probed = async {
         let sql = postgres::connect(&config.postgres).await?;
@@ -47,17 +47,17 @@ pub(super) async fn probe(config: &Config, before: &Sample) -> Result<Progress> 
             sleep(WATCH_FOR).await;
         }
         if has_advanced().await {
-            return Ok(Progress::Advancing);
+            return Ok(SlotProgress::Advancing);
         }
         let pending = oldest_event(&sql.client, config).await;
-        if has_advanced().await { Ok(Progress::Advancing) } else { pending }
+        if has_advanced().await { Ok(SlotProgress::Advancing) } else { pending }
     };
     timeout(TIME_LIMIT, probed).await.map_err(|_| Error::wait("timed out while checking the slot for pending events"))?
 }
 
 /// Finds the oldest unconfirmed event by decoding a temporary copy of the slot, so that the slot
 /// itself stays available.
-async fn oldest_event(client: &Client, config: &Config) -> Result<Progress> {
+async fn oldest_event(client: &Client, config: &Config) -> Result<SlotProgress> {
     let failed = |e| sql_error("could not read a temporary copy of the replication slot", e);
     let copy = format!("outbox_tailer_status_{:016x}", fastrand::u64(..));
     let limit = format!("SET statement_timeout = {}", DECODE_LIMIT.as_millis());
@@ -83,9 +83,9 @@ async fn oldest_event(client: &Client, config: &Config) -> Result<Progress> {
     match row.get::<_, Option<&[u8]>>(2).map(pgoutput::decode) {
         Some(Ok(Message::Commit(commit))) => {
             let age = row.get::<_, SystemTime>(1).duration_since(system_time(commit.commit_time_micros));
-            Ok(Progress::Pending(age.unwrap_or_default()))
+            Ok(SlotProgress::Pending(age.unwrap_or_default()))
         }
-        None if row.get(0) => Ok(Progress::Idle),
+        None if row.get(0) => Ok(SlotProgress::Idle),
         _ => Err(Error::wait(format!("the first {MESSAGES_MAX} messages in the replication slot contain no outbox event"))),
     }
 }

@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::{Map, Value, json};
 
-use super::ask::Server;
-use super::{Level, Look};
+use super::query::PostgresStatus;
+use super::{StatusLevel, StatusReport};
 use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, Kind};
 use crate::inspect::standbys::Danger;
@@ -17,11 +17,11 @@ use crate::output::{bytes, seconds, visible};
 use crate::state::{lost_topics, not_streamed};
 
 /// The maximum number of names listed for topics that column values have selected.
-const MET_SHOWN: usize = 5;
+const ROUTED_TOPICS_SHOWN: usize = 5;
 
-impl Look<'_> {
+impl StatusReport<'_> {
     pub(super) fn document(&self) -> Value {
-        let (level, summary) = self.verdict();
+        let (level, summary) = self.summary();
         let sample = self.server.as_ref().ok().map(|server| &server.sample);
         let budget = self.config.observe.wal_budget_bytes;
         let slot = sample.map(|sample| {
@@ -65,7 +65,7 @@ impl Look<'_> {
         }
         let danger =
             |danger: &Danger| json!({ "host": danger.host, "found": danger.what, "fix": danger.fix });
-        let dangers: Vec<Value> = self.dangers.iter().map(danger).collect();
+        let dangers: Vec<Value> = self.failover_risks.iter().map(danger).collect();
         let not_streamed = self.server.as_ref().ok().and_then(|server| server.not_streamed);
         let error = |error: Option<&Error>| error.map(Error::line);
         json!({
@@ -92,7 +92,7 @@ impl Look<'_> {
     /// Returns each topic's name, its current partition count, and the count that the partitioner
     /// uses.
     fn topics<'a>(&'a self, kafka: &'a Preflight) -> impl Iterator<Item = (&'a str, i32, i32)> {
-        let placed = self.server.as_ref().ok().map(|server| &server.placed);
+        let placed = self.server.as_ref().ok().map(|server| &server.partition_counts);
         kafka.topics.iter().map(move |(name, facts)| {
             let placed = placed.and_then(|placed| placed.get(name)).copied();
             (name.as_str(), facts.partitions, placed.unwrap_or(facts.partitions))
@@ -100,8 +100,8 @@ impl Look<'_> {
     }
 
     pub(super) fn screen(&self) -> String {
-        let (level, summary) = self.verdict();
-        let mut screen = Screen(format!("{}: {}\n\n", painted(level), visible(&summary)));
+        let (level, summary) = self.summary();
+        let mut screen = Screen(format!("{}: {}\n\n", colored(level), visible(&summary)));
         // A refusal recorded by an earlier release has no hint, so print its commands separately.
         if let Some(refusal) =
             self.refusal().map(Error::diagnostic).filter(|refusal| refusal.hint().is_none())
@@ -123,19 +123,19 @@ impl Look<'_> {
             Ok(worker) => show_worker(worker, &mut screen),
             Err(e) => screen.line("worker", e.line()),
         }
-        for danger in &self.dangers {
+        for danger in &self.failover_risks {
             screen.line("standby", format!("{}: {}", danger.host, danger.what));
             screen.line("", &danger.fix);
         }
         screen.0
     }
 
-    fn show_server(&self, server: &Server, screen: &mut Screen) {
+    fn show_server(&self, server: &PostgresStatus, screen: &mut Screen) {
         let sample = &server.sample;
         let Some(wal_status) = sample.wal_status() else {
             return screen.line("slot", "none (not needed while pollers deliver the outbox events)");
         };
-        let holder = match (sample.slot.as_ref().and_then(|slot| slot.active_pid), server.away()) {
+        let holder = match (sample.slot.as_ref().and_then(|slot| slot.active_pid), server.inactivity()) {
             (Some(pid), _) => format!("active (walsender PID {pid})"),
             (None, away) => {
                 format!("inactive for {}", away.map_or("?".to_owned(), |away| away.to_string()))
@@ -165,7 +165,7 @@ impl Look<'_> {
     }
 
     /// Adds the lines about lag, retained WAL and headroom.
-    fn show_retained(&self, server: &Server, screen: &mut Screen) {
+    fn show_retained(&self, server: &PostgresStatus, screen: &mut Screen) {
         let sample = &server.sample;
         let size = |n: Option<u64>| n.map_or("?".to_owned(), bytes);
         let lag = self
@@ -179,7 +179,7 @@ impl Look<'_> {
             Some(left) => {
                 let lost = self.seconds_until_lost();
                 let lost = lost.map_or(String::new(), |s| format!(", {} at the current WAL rate", seconds(s)));
-                screen.line("", format!("{left} more WAL until {}{lost}", self.end()));
+                screen.line("", format!("{left} more WAL until {}{lost}", self.limit_description()));
             }
         }
         if let Some(left) = sample.until_idle_timeout() {
@@ -195,12 +195,12 @@ impl Look<'_> {
                         screen.line("kafka", format!("topic {name}, {}{grown}", counted(partitions, "partition")));
         }
         let Ok(server) = &self.server else { return };
-        let met: Vec<&str> =
-            server.placed.keys().filter(|topic| !kafka.topics.contains_key(*topic)).map(|t| &**t).collect();
-        if !met.is_empty() {
-            let more = if met.len() > MET_SHOWN { ", ..." } else { "" };
-            let names = met.iter().take(MET_SHOWN).copied().collect::<Vec<_>>().join(", ");
-            screen.line("kafka", format!("topics chosen by column values so far: {} ({names}{more})", met.len()));
+        let routed: Vec<&str> =
+            server.partition_counts.keys().filter(|topic| !kafka.topics.contains_key(*topic)).map(|t| &**t).collect();
+        if !routed.is_empty() {
+            let more = if routed.len() > ROUTED_TOPICS_SHOWN { ", ..." } else { "" };
+            let names = routed.iter().take(ROUTED_TOPICS_SHOWN).copied().collect::<Vec<_>>().join(", ");
+            screen.line("kafka", format!("topics chosen by column values so far: {} ({names}{more})", routed.len()));
         }
     }
 }
@@ -249,12 +249,12 @@ impl Screen {
     }
 }
 
-fn painted(level: Level) -> String {
+fn colored(level: StatusLevel) -> String {
     let word = level.name().to_uppercase();
     let colour = match level {
-        Level::Fine => 32,
-        Level::Waiting | Level::Lagging => 33,
-        Level::Unreachable | Level::Refused | Level::Mistake => 31,
+        StatusLevel::Fine => 32,
+        StatusLevel::Waiting | StatusLevel::Lagging => 33,
+        StatusLevel::Unreachable | StatusLevel::Refused | StatusLevel::ConfigError => 31,
     };
     let paints = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     if paints { format!("\x1b[1;{colour}m{word}\x1b[0m") } else { word }
