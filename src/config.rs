@@ -10,7 +10,7 @@ mod environment;
 mod file;
 mod kafka;
 mod layers;
-mod limits;
+mod validation;
 mod logs;
 mod messages;
 mod outbox;
@@ -34,28 +34,28 @@ use crate::core::event::{OnPoison, Time};
 use crate::error::{Error, Result};
 
 use messages::usage_error;
-pub(crate) use file::{FOLDERS, file_in};
-pub(crate) use kafka::Kafka;
+pub(crate) use file::{SEARCH_DIRECTORIES, find_config_file};
+pub(crate) use kafka::KafkaConfig;
 pub use layers::Overrides;
 pub(crate) use layers::environment;
 pub(crate) use logs::log_filter;
 pub(crate) use outbox::{TableConfig, qualified, split_name, stream_error};
-pub(crate) use postgres::{Postgres, Tls};
+pub(crate) use postgres::{PostgresConfig, TlsConfig};
 pub(crate) use size::{check_size, read_limited};
 pub(crate) use text::decode;
 pub use tls_mode::TlsMode;
-pub(crate) use witness::Witness;
-pub(crate) use worker::{Observe, Prune, Worker, duration};
+pub(crate) use witness::WitnessConfig;
+pub(crate) use worker::{ObserveConfig, PruneConfig, WorkerConfig, duration};
 
 #[derive(Debug, Clone)]
 pub struct Config {
-    pub postgres: Postgres,
-    pub kafka: Kafka,
+    pub postgres: PostgresConfig,
+    pub kafka: KafkaConfig,
     pub tables: Vec<TableConfig>,
-    pub witness: Witness,
-    pub worker: Worker,
-    pub observe: Observe,
-    pub prune: Prune,
+    pub witness: WitnessConfig,
+    pub worker: WorkerConfig,
+    pub observe: ObserveConfig,
+    pub prune: PruneConfig,
 }
 
 impl Config {
@@ -64,12 +64,12 @@ impl Config {
     pub fn topics(&self) -> Vec<String> {
         let named =
             self.tables.iter().flat_map(|table| table.topic.fixed().into_iter().chain(table.topic.allowed()));
-        let named: BTreeSet<&str> = named.chain(self.dead_letters()).collect();
+        let named: BTreeSet<&str> = named.chain(self.dead_letter_topics()).collect();
         named.into_iter().map(str::to_owned).collect()
     }
 
     /// Returns the dead-letter topics.
-    pub fn dead_letters(&self) -> impl Iterator<Item = &str> {
+    pub fn dead_letter_topics(&self) -> impl Iterator<Item = &str> {
         self.tables.iter().filter_map(|table| match &table.on_poison {
             OnPoison::DeadLetter(topic) => Some(topic.as_str()),
             OnPoison::Stop | OnPoison::ParkKey => None,
@@ -77,19 +77,19 @@ impl Config {
     }
 
     /// Returns whether any table parks or dead-letters its unpublishable events.
-    pub fn sets_aside(&self) -> bool {
+    pub fn uses_quarantine(&self) -> bool {
         self.tables.iter().any(|table| table.on_poison != OnPoison::Stop)
     }
 }
 
 #[derive(Debug, Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]
-struct Raw {
-    postgres: postgres::Raw,
-    kafka: kafka::Raw,
+struct RawConfig {
+    postgres: postgres::RawPostgres,
+    kafka: kafka::RawKafka,
     outbox: Vec<outbox::RawTable>,
-    witness: witness::Raw,
-    worker: worker::Raw,
+    witness: witness::RawWitness,
+    worker: worker::RawWorker,
     observe: worker::RawObserve,
     prune: worker::RawPrune,
 }
@@ -102,8 +102,8 @@ pub fn load(
     flags: &Overrides,
 ) -> Result<Config> {
     let text = file.map(|path| text::read(path, "configuration file")).transpose()?;
-    let place = file.map_or("configuration".to_owned(), |path| path.display().to_string());
-    let config = parse(text.as_deref(), place, env, flags)?;
+    let source_name = file.map_or("configuration".to_owned(), |path| path.display().to_string());
+    let config = parse(text.as_deref(), source_name, env, flags)?;
     certificates::check(&config.postgres)?;
     certificates::check_sizes(&config.kafka)?;
     Ok(config)
@@ -113,7 +113,7 @@ pub fn load(
 /// Errors refer to the file as `source_name`.
 pub fn parse(
     file: Option<&str>,
-    place: String,
+    source_name: String,
     env: impl Iterator<Item = (String, String)>,
     flags: &Overrides,
 ) -> Result<Config> {
@@ -122,12 +122,12 @@ pub fn parse(
         let before = text.bytes().take(e.span().map_or(0, |span| span.start));
         let line = 1 + before.filter(|b| *b == b'\n').count();
         let hint = messages::typography_hint(text.lines().nth(line - 1).unwrap_or_default());
-        usage_error(format!("{place}, line {line}: {}", e.message()), hint)
+        usage_error(format!("{source_name}, line {line}: {}", e.message()), hint)
     })?;
-    let by_environment = layers::lay_environment(&mut table, env)?;
-    layers::lay_flags(&mut table, flags);
+    let by_environment = layers::apply_environment(&mut table, env)?;
+    layers::apply_flags(&mut table, flags);
     layers::join_property_names(&mut table)?;
-    let raw = Raw::deserialize(table).map_err(|e: toml::de::Error| {
+    let raw = RawConfig::deserialize(table).map_err(|e: toml::de::Error| {
         // The last line of the error's text names the key.
         let text = e.to_string();
         let key = text.lines().find_map(|line| line.strip_prefix("in `")).unwrap_or_default();
@@ -135,20 +135,20 @@ pub fn parse(
         let is_there = |name: &String| name == key || key.starts_with(&format!("{name}."));
         let by_environment =
             by_environment.iter().any(is_there) || (file.is_none() && !by_environment.is_empty());
-        let place = if by_environment { "environment" } else { &place };
+        let origin = if by_environment { "environment" } else { &source_name };
         let shown = if key.is_empty() { String::new() } else { format!(", key `{key}`") };
         let (problem, hint) = messages::explain(key, e.message());
-                usage_error(format!("{place}{shown}: {problem}"), hint)
+                usage_error(format!("{origin}{shown}: {problem}"), hint)
     })?;
     validate(raw, file.is_some())
 }
 
 /// Returns the configuration of the outbox table that `init --sample` creates.
 pub(crate) fn sample_table() -> Result<TableConfig> {
-    outbox::table(outbox::RawTable::order("public.outbox_event"))
+    outbox::validate_table(outbox::RawTable::with_order_preset("public.outbox_event"))
 }
 
-fn validate(raw: Raw, has_file: bool) -> Result<Config> {
+fn validate(raw: RawConfig, has_file: bool) -> Result<Config> {
     let mut config = Config {
         worker: worker::validate(&raw.worker)?,
         postgres: postgres::validate(raw.postgres, has_file)?,
@@ -159,22 +159,22 @@ fn validate(raw: Raw, has_file: bool) -> Result<Config> {
         tables: if raw.outbox.is_empty() {
             vec![sample_table()?]
         } else {
-            raw.outbox.into_iter().map(outbox::table).collect::<Result<_>>()?
+            raw.outbox.into_iter().map(outbox::validate_table).collect::<Result<_>>()?
         },
     };
-    if config.kafka.exactly_once && !matches!(config.witness, Witness::Kafka { .. }) {
+    if config.kafka.exactly_once && !matches!(config.witness, WitnessConfig::Kafka { .. }) {
         return Err(Error::mistake(
             "kafka.delivery = \"exactly_once\" requires witness.kind = \"kafka\": the witness record is written in the same Kafka transaction as the events",
         ));
     }
-    config.kafka.meets_topics = config.tables.iter().any(|table| table.topic.fixed().is_none());
-    config.kafka.times_from_rows =
+    config.kafka.has_dynamic_topics = config.tables.iter().any(|table| table.topic.fixed().is_none());
+    config.kafka.has_column_timestamps =
         config.tables.iter().any(|table| matches!(table.timestamp, Time::Column(..)));
-    for letters in config.dead_letters() {
-        let is_witness = matches!(&config.witness, Witness::Kafka { topic } if topic == letters);
-        if is_witness || config.tables.iter().any(|table| table.topic.fixed() == Some(letters)) {
+    for dead_letter_topic in config.dead_letter_topics() {
+        let is_witness = matches!(&config.witness, WitnessConfig::Kafka { topic } if topic == dead_letter_topic);
+        if is_witness || config.tables.iter().any(|table| table.topic.fixed() == Some(dead_letter_topic)) {
             return Err(usage_error(
-                            format!("dead_letter_topic {letters} is already used for events or witness records"),
+                            format!("dead_letter_topic {dead_letter_topic} is already used for events or witness records"),
                             "choose a different topic",
                         ));
         }
@@ -188,7 +188,7 @@ fn validate(raw: Raw, has_file: bool) -> Result<Config> {
 }
 
 #[cfg(test)]
-mod page;
+mod reference_tests;
 
 #[cfg(test)]
 pub(crate) mod tests {
@@ -210,22 +210,22 @@ pub(crate) mod tests {
     pub(crate) const BASE: &str =
         "[postgres]\nurl = 'postgres://u:p@localhost/db'\n[kafka]\nbrokers = 'b:9092'\n";
 
-    pub(crate) fn refused(file: &str, env: &[(&str, &str)]) -> String {
+    pub(crate) fn error_of(file: &str, env: &[(&str, &str)]) -> String {
         with(file, env).expect_err("the configuration should be invalid").line()
     }
 
     #[test]
     fn an_unknown_key_is_rejected_with_a_suggestion() {
         let file = BASE.replace("url =", "publicaton = 'x'\nurl =");
-        assert!(refused(&file, &[]).contains("did you mean `publication`?"), "{}", refused(&file, &[]));
-        let text = refused(BASE, &[("OUTBOX_TAILER_POSTGRES_SLOTT", "x")]);
+        assert!(error_of(&file, &[]).contains("did you mean `publication`?"), "{}", error_of(&file, &[]));
+        let text = error_of(BASE, &[("OUTBOX_TAILER_POSTGRES_SLOTT", "x")]);
         assert!(text.contains("did you mean `OUTBOX_TAILER_POSTGRES_SLOT`?"), "{text}");
     }
 
     #[test]
     fn slot_names_that_the_server_would_reject_or_truncate_are_invalid() {
         for slot in ["MySlot", "orders-cdc", "", &"a".repeat(64)] {
-            let text = refused(BASE, &[("OUTBOX_TAILER_POSTGRES_SLOT", slot)]);
+            let text = error_of(BASE, &[("OUTBOX_TAILER_POSTGRES_SLOT", slot)]);
             assert!(text.contains("1 to 63 characters" ), "{text}");
         }
         assert!(with(BASE, &[("OUTBOX_TAILER_POSTGRES_SLOT", "1234")]).is_ok());
@@ -251,7 +251,7 @@ pub(crate) mod tests {
             ("[postgres]\nslot =\u{a0}'s'", "replace the typographic quotes or spaces"),
             ("[Postgres]\nslot = 's'", "did you mean `postgres`?"),
         ] {
-            let said = refused(file, &[]);
+            let said = error_of(file, &[]);
             assert!(said.contains(says), "{file}: {said}");
         }
     }

@@ -126,7 +126,7 @@ fn configuration_file(cli: &Cli, overrides: &Overrides) -> Result<Option<PathBuf
         return Ok(Some(named.clone()));
     }
     let environment: Vec<_> = config::environment().collect();
-    let found = config::file_in(&config::FOLDERS, &environment, overrides)?;
+    let found = config::find_config_file(&config::SEARCH_DIRECTORIES, &environment, overrides)?;
     if let Some(path) = &found {
         let line = match path.strip_prefix(".") {
             Ok(name) => format!("using configuration file {} in the current directory", name.display()),

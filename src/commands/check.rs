@@ -7,7 +7,7 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use crate::cli::CheckArgs;
-use crate::config::{Config, Witness};
+use crate::config::{Config, WitnessConfig};
 use crate::error::Result;
 use crate::core::plural::counted;
 use crate::inspect::{
@@ -28,9 +28,9 @@ pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
             None
         });
     let witness = match &config.witness {
-        Witness::None => false,
-        Witness::File(_) => true,
-        Witness::Kafka { topic } => {
+        WitnessConfig::None => false,
+        WitnessConfig::File(_) => true,
+        WitnessConfig::Kafka { topic } => {
             brokers.as_ref().is_some_and(|brokers| brokers.now.topics.contains_key(topic))
         }
     };

@@ -48,8 +48,8 @@ pub(crate) async fn demo(common: &GlobalArgs, args: &DemoArgs, mut stop: watch::
         }
         None => tell!("broker: Kafka at {}", config.kafka.brokers),
     }
-    config.kafka.knows_limits = mock.is_none();
-    config.witness = config::Witness::None; // its topic would be left behind
+    config.kafka.brokers_report_limits = mock.is_none();
+    config.witness = config::WitnessConfig::None; // its topic would be left behind
     config.kafka.exactly_once = false; // requires a witness topic
     let server = postgres::connect(&config.postgres).await?;
     tell!(

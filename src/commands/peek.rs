@@ -17,7 +17,7 @@ use tokio_postgres::Client;
 use crate::catalog::slot::read_slot;
 use crate::catalog::tables::tables;
 use crate::cli::PeekArgs;
-use crate::config::{Config, Kafka};
+use crate::config::{Config, KafkaConfig};
 use crate::core::aside::Aside;
 use crate::core::driver::{IgnoreReason, Outcome, Report};
 use crate::core::pgoutput::texts;
@@ -65,7 +65,7 @@ pub(crate) async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
     let skips = audit::skips(&sql.client, &config.postgres.slot).await?;
     let options = Options { skips, check_text: encoding.is_some(), apply_on_poison: true };
     let mut relay = Relay::with_options(tables, options, true);
-    relay.remember(aside::read(&sql.client, &config.postgres.slot, config.worker.set_aside).await?);
+    relay.remember(aside::read(&sql.client, &config.postgres.slot, config.worker.quarantine_limit).await?);
     let (mut stream, end) = stream_slot_copy(&sql, config, encoding.is_some()).await?;
     let mut preview = Preview { relay, encoding, brokers, args, shown: 0 };
     let read = preview.read(&mut stream, end, config.postgres.silence_timeout.max(SILENCE_MIN)).await;
@@ -195,7 +195,7 @@ struct Preview<'a> {
     /// Converts text to UTF-8 if the server sends it in the database's own encoding.
     encoding: Option<Encoding>,
     /// The Kafka settings, or `None` if the brokers are unreachable.
-    brokers: Option<&'a Kafka>,
+    brokers: Option<&'a KafkaConfig>,
     args: &'a PeekArgs,
     shown: u64,
 }

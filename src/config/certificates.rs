@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use super::kafka::Kafka;
+use super::kafka::KafkaConfig;
 use super::messages::usage_error;
-use super::postgres::Postgres;
+use super::postgres::PostgresConfig;
 use super::size::{check_size, read_limited};
 use super::tls_mode::TlsMode;
 use crate::core::quote;
@@ -12,22 +12,22 @@ use crate::error::{Error, Result};
 
 /// Checks that the TLS files that the PostgreSQL connection will use are readable, unencrypted PEM
 /// files.
-pub(super) fn check(settings: &Postgres) -> Result<()> {
+pub(super) fn check(settings: &PostgresConfig) -> Result<()> {
     let tls = &settings.tls;
     let by_tcp = |host: &tokio_postgres::config::Host| matches!(host, tokio_postgres::config::Host::Tcp(_));
     if !settings.url.get_hosts().iter().any(by_tcp) || tls.mode == Some(TlsMode::Disable) {
         return Ok(());
     }
     let verifies = tls.mode != Some(TlsMode::Prefer);
-    let authorities = tls.ca_file.as_ref().filter(|file| verifies && file.as_os_str() != "system");
-    pem(authorities, "tls_ca_file", "CERTIFICATE-----", "x509")?;
-    pem(tls.certificate_file.as_ref(), "tls_certificate_file", "CERTIFICATE-----", "x509")?;
-    pem(tls.key_file.as_ref(), "tls_key_file", "PRIVATE KEY-----", "pkey")
+    let ca_file = tls.ca_file.as_ref().filter(|file| verifies && file.as_os_str() != "system");
+    check_pem(ca_file, "tls_ca_file", "CERTIFICATE-----", "x509")?;
+    check_pem(tls.certificate_file.as_ref(), "tls_certificate_file", "CERTIFICATE-----", "x509")?;
+    check_pem(tls.key_file.as_ref(), "tls_key_file", "PRIVATE KEY-----", "pkey")
 }
 
 /// Applies the size limit to the files that librdkafka reads. The names of those properties end in `.location` or `.file`
 /// (its CONFIGURATION.md).
-pub(super) fn check_sizes(kafka: &Kafka) -> Result<()> {
+pub(super) fn check_sizes(kafka: &KafkaConfig) -> Result<()> {
     let files =
         kafka.properties.iter().filter(|(name, _)| name.ends_with(".location") || name.ends_with(".file"));
     // An OpenSSL engine is a shared library.
@@ -39,7 +39,7 @@ pub(super) fn check_sizes(kafka: &Kafka) -> Result<()> {
     Ok(())
 }
 
-fn pem(file: Option<&PathBuf>, key: &str, label: &str, command: &str) -> Result<()> {
+fn check_pem(file: Option<&PathBuf>, key: &str, label: &str, command: &str) -> Result<()> {
     let Some(file) = file else { return Ok(()) };
     let shown = Path::new(file).display();
     let read = read_limited(file);
@@ -64,7 +64,7 @@ fn pem(file: Option<&PathBuf>, key: &str, label: &str, command: &str) -> Result<
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{BASE, refused, with};
+    use super::super::tests::{BASE, error_of, with};
 
     #[test]
     fn an_unusable_certificate_file_is_reported_with_a_fix() {
@@ -96,7 +96,7 @@ mod tests {
                 "is encrypted; decrypt it",
             ),
         ] {
-            let said = refused(&config(&settings), &[]);
+            let said = error_of(&config(&settings), &[]);
             assert!(said.contains(says), "{settings}: {said}");
         }
         std::fs::remove_dir_all(&folder).unwrap();

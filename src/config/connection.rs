@@ -18,7 +18,7 @@ pub(super) fn url_problem(problem: impl std::fmt::Display) -> Diagnostic {
 /// The parameters of a connection string in their original order, under libpq's names where those
 /// exist.
 #[derive(Default)]
-pub(super) struct Given {
+pub(super) struct ParsedConnectionString {
     pub parameters: Vec<Parameter>,
     /// Whether the string is a JDBC URL. JDBC drivers ignore unknown parameters.
     pub jdbc: bool,
@@ -29,10 +29,10 @@ pub(super) struct Parameter {
     /// The value as bytes, because a password need not be UTF-8.
     pub value: Vec<u8>,
     /// Whether a message may show the name. This is false if the name might be part of a password.
-    pub nameable: bool,
+    pub is_name_printable: bool,
 }
 
-impl Given {
+impl ParsedConnectionString {
     /// Returns the last value of a parameter, which is the one that libpq uses.
     pub(crate) fn last(&self, name: &str) -> Option<&[u8]> {
         let found = self.parameters.iter().rev().find(|parameter| parameter.name == name)?;
@@ -44,26 +44,26 @@ impl Given {
         let follows_password = self.parameters.last().is_some_and(|last| last.name == "password");
         let word = |c: char| c.is_ascii_alphabetic() || matches!(c, '-' | '_' | '.');
         let nameable = !follows_password && name.len() <= 40 && name.chars().all(word);
-        self.parameters.push(Parameter { name: name.to_owned(), value: value.into(), nameable });
+        self.parameters.push(Parameter { name: name.to_owned(), value: value.into(), is_name_printable: nameable });
     }
 }
 
 /// Parses a connection string in URL or `key=value` format.
-pub(super) fn read(text: &str) -> Result<Given, Diagnostic> {
+pub(super) fn parse(text: &str) -> Result<ParsedConnectionString, Diagnostic> {
     // Secrets in files and variables often end with a line break.
     let text = text.trim();
     if text.starts_with(['"', '\'']) {
         return Err(url_problem("the connection string starts with a quote").with_hint("remove the surrounding quotes"));
     }
-    match url(text)? {
-        Some((rest, jdbc)) => read_url(rest, jdbc),
-        None => read_pairs(text),
+    match strip_scheme(text)? {
+        Some((rest, jdbc)) => parse_url(rest, jdbc),
+        None => parse_pairs(text),
     }
 }
 
 /// Returns the text after `postgres://` or a driver's variant of that scheme, and whether the URL
 /// is a JDBC URL. Returns `None` if the text is not a URL.
-fn url(text: &str) -> Result<Option<(&str, bool)>, Diagnostic> {
+fn strip_scheme(text: &str) -> Result<Option<(&str, bool)>, Diagnostic> {
     let plain = text.get(..5).filter(|start| start.eq_ignore_ascii_case("jdbc:")).map(|_| &text[5..]);
     let jdbc = plain.is_some();
     let is_scheme = |scheme: &str| {
@@ -83,16 +83,16 @@ fn url(text: &str) -> Result<Option<(&str, bool)>, Diagnostic> {
     }
 }
 
-fn read_url(rest: &str, jdbc: bool) -> Result<Given, Diagnostic> {
-    let mut given = Given { jdbc, ..Given::default() };
-    let (login, rest) = split_login(rest);
+fn parse_url(rest: &str, jdbc: bool) -> Result<ParsedConnectionString, Diagnostic> {
+    let mut given = ParsedConnectionString { jdbc, ..ParsedConnectionString::default() };
+    let (login, rest) = split_credentials(rest);
     let decoded = |text: &str| percent_decode_str(text).collect::<Vec<u8>>();
     let (user, password) = login.map_or((None, None), |login| match login.split_once(':') {
         Some((user, password)) => (Some(user), Some(password)),
         None => (Some(login), None),
     });
-    let (place, query) = rest.split_once('?').unwrap_or((rest, ""));
-    let (hosts, database) = place.split_once('/').unwrap_or((place, ""));
+    let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
+    let (hosts, database) = location.split_once('/').unwrap_or((location, ""));
     if password.is_some() && database.contains('@') {
         // The apparent host is really part of the password.
         return Err(url_problem("the URL has an @ after the host").with_hint(ENCODE));
@@ -130,7 +130,7 @@ fn read_url(rest: &str, jdbc: bool) -> Result<Given, Diagnostic> {
     }
     if query.contains('@') {
         // This @ might precede the real host, in which case the text before it is a password.
-        given.parameters.iter_mut().for_each(|parameter| parameter.nameable = false);
+        given.parameters.iter_mut().for_each(|parameter| parameter.is_name_printable = false);
     }
     if let Some(password) = password.filter(|_| given.last("password").is_none()) {
         given.push("password", decoded(password));
@@ -141,7 +141,7 @@ fn read_url(rest: &str, jdbc: bool) -> Result<Given, Diagnostic> {
 /// Splits `user:password@` off the rest of a URL. If the password contains an @, the last @ before
 /// the end of the host is the separator, as in most URL libraries. A password without an @ may
 /// contain / or ?.
-fn split_login(rest: &str) -> (Option<&str>, &str) {
+fn split_credentials(rest: &str) -> (Option<&str>, &str) {
     let end = rest.find(['/', '?']).unwrap_or(rest.len());
     if let Some(at) = rest[..end].rfind('@') {
         return (Some(&rest[..at]), &rest[at + 1..]);
@@ -160,8 +160,8 @@ fn split_login(rest: &str) -> (Option<&str>, &str) {
 
 /// Parses `key=value` pairs. A value with spaces is in single quotes, and a backslash escapes ' and
 /// \.
-fn read_pairs(text: &str) -> Result<Given, Diagnostic> {
-    let mut given = Given::default();
+fn parse_pairs(text: &str) -> Result<ParsedConnectionString, Diagnostic> {
+    let mut given = ParsedConnectionString::default();
     let mut chars = text.chars().peekable();
     loop {
         while chars.next_if(|c| c.is_whitespace()).is_some() {}

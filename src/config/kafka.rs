@@ -9,26 +9,26 @@ use serde::Deserialize;
 use super::environment::EnvType;
 use super::messages::usage_error;
 use super::secret::{Secret, if_empty, read_secret};
-use crate::config::token::{Source, Tokens};
+use crate::config::token::{TokenSource, TokenProvider};
 use crate::error::{Error, Result};
 
 #[derive(Debug, Clone)]
-pub struct Kafka {
+pub struct KafkaConfig {
     pub brokers: String,
     /// The librdkafka properties that the operator set. They never include those that the delivery
     /// guarantees depend on.
     pub properties: BTreeMap<String, String>,
     /// Whether the brokers can report their limits. librdkafka's mock broker cannot.
-    pub knows_limits: bool,
+    pub brokers_report_limits: bool,
     /// The provider of OAUTHBEARER tokens, if they come from a file or a command.
-    pub tokens: Option<Arc<Tokens>>,
+    pub tokens: Option<Arc<TokenProvider>>,
     /// Whether events are published in Kafka transactions, so that `read_committed` consumers see
     /// no duplicates.
     pub exactly_once: bool,
     /// Whether any topic name depends on row values, so that topics are discovered at run time.
-    pub meets_topics: bool,
+    pub has_dynamic_topics: bool,
     /// Whether any table takes the record timestamp from a column.
-    pub times_from_rows: bool,
+    pub has_column_timestamps: bool,
     /// The maximum number of discovered topics, in addition to those that the configuration names.
     pub topics_max: usize,
     /// The settings for creating a missing topic. With `None`, the worker waits until the topic
@@ -59,7 +59,7 @@ fn brokers_default() -> i32 {
 /// routing by an ID column would create.
 const TOPICS_MAX: usize = 1000;
 
-impl Kafka {
+impl KafkaConfig {
     /// Returns the SASL password. The password file is reread on each call, so that a new producer
     /// picks up a rotated password.
     pub fn sasl_password(&self) -> Result<Option<Secret>> {
@@ -122,7 +122,7 @@ enum Delivery {
 
 #[derive(Debug, Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]
-pub(super) struct Raw {
+pub(super) struct RawKafka {
     brokers: Option<String>,
     delivery: Delivery,
     sasl_password: Option<Secret>,
@@ -148,7 +148,7 @@ pub(super) const ENVIRONMENT: &[(&str, &str, EnvType)] = &[
     ("kafka", "new_topics", EnvType::Literal),
 ];
 
-pub(super) fn validate(raw: Raw) -> Result<Kafka> {
+pub(super) fn validate(raw: RawKafka) -> Result<KafkaConfig> {
     let brokers = raw.brokers.unwrap_or_default();
     if brokers.trim().is_empty() {
         return Err(usage_error(
@@ -194,9 +194,9 @@ pub(super) fn validate(raw: Raw) -> Result<Kafka> {
             "kafka.properties: max.in.flight.requests.per.connection = {value}: an idempotent producer allows 1 to 5 requests in flight"
         )));
     }
-    let is_none = |count: i32| count < 1 && count != brokers_default();
+    let is_invalid = |count: i32| count < 1 && count != brokers_default();
     if let Some(new) =
-        raw.new_topics.as_ref().filter(|new| is_none(new.partitions) || is_none(new.replication_factor))
+        raw.new_topics.as_ref().filter(|new| is_invalid(new.partitions) || is_invalid(new.replication_factor))
     {
         return Err(Error::mistake(format!(
             "kafka.new_topics: partitions ({}) and replication_factor ({}) must be at least 1, or -1 for the broker default",
@@ -205,16 +205,16 @@ pub(super) fn validate(raw: Raw) -> Result<Kafka> {
     }
     let tokens = tokens(raw.oauth_token_file, raw.oauth_token_command, &mut properties)?;
     check_protocol(&properties, &schemes, tokens.is_some() || raw.sasl_password.is_some())?;
-    Ok(Kafka {
+    Ok(KafkaConfig {
         brokers,
         properties,
         tokens,
         exactly_once: raw.delivery == Delivery::ExactlyOnce,
-        meets_topics: false,
-        times_from_rows: false,
+        has_dynamic_topics: false,
+        has_column_timestamps: false,
         topics_max: raw.topics_max.unwrap_or(TOPICS_MAX),
         new_topics: raw.new_topics,
-        knows_limits: true,
+        brokers_report_limits: true,
         sasl_password: raw.sasl_password,
         sasl_password_file: raw.sasl_password_file,
     })
@@ -272,7 +272,7 @@ fn tokens(
     file: Option<PathBuf>,
     command: Option<Vec<String>>,
     properties: &mut BTreeMap<String, String>,
-) -> Result<Option<Arc<Tokens>>> {
+) -> Result<Option<Arc<TokenProvider>>> {
     const MECHANISM: &str = "sasl.mechanism";
     const METHOD: &str = "sasl.oauthbearer.method";
     let is = |name: &str, value: &str| properties.get(name).is_some_and(|v| v.eq_ignore_ascii_case(value));
@@ -290,8 +290,8 @@ fn tokens(
                             "write a list such as [\"get-token\", \"--for\", \"kafka\"]",
                         ));
         }
-        (Some(file), None) => Some(Source::File(file)),
-        (None, command) => command.map(Source::Command),
+        (Some(file), None) => Some(TokenSource::File(file)),
+        (None, command) => command.map(TokenSource::Command),
     };
     let Some(source) = source else {
         if is_oidc && !cfg!(feature = "oidc") {
@@ -321,19 +321,19 @@ fn tokens(
                 ));
     }
     properties.insert(MECHANISM.to_owned(), "OAUTHBEARER".to_owned());
-    Ok(Some(Tokens::new(source)))
+    Ok(Some(TokenProvider::new(source)))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{BASE, refused, with};
+    use super::super::tests::{BASE, error_of, with};
 
     #[test]
     fn properties_that_delivery_guarantees_depend_on_cannot_be_set() {
         let file = format!("{BASE}[kafka.properties]\n\"enable.idempotence\" = false\n");
-        assert!(refused(&file, &[]).contains("enable.idempotence cannot be set"));
+        assert!(error_of(&file, &[]).contains("enable.idempotence cannot be set"));
         let file = format!("{BASE}[kafka.properties]\n\"max.in.flight\" = 6\n");
-        assert!(refused(&file, &[]).contains("1 to 5"));
+        assert!(error_of(&file, &[]).contains("1 to 5"));
         let file = format!("{BASE}[kafka.properties]\n\"linger.ms\" = 5\n");
         assert_eq!(with(&file, &[]).unwrap().kafka.properties["linger.ms"], "5");
     }
@@ -371,7 +371,7 @@ mod tests {
         let bearer = "[kafka.properties]\n\"sasl.mechanism\" = \"OAUTHBEARER\"\n";
         let oidc = format!("{bearer}\"sasl.oauthbearer.method\" = \"oidc\"\n");
         assert!(
-            refused(&format!("{BASE}{bearer}"), &[]).contains("token source; set kafka.oauth_token_file")
+            error_of(&format!("{BASE}{bearer}"), &[]).contains("token source; set kafka.oauth_token_file")
         );
         match with(&format!("{BASE}{oidc}"), &[]) {
             Ok(config) => assert!(cfg!(feature = "oidc") && config.kafka.tokens.is_none()),
@@ -385,12 +385,12 @@ mod tests {
             let kafka = with(BASE, &[given]).unwrap().kafka;
             assert!(kafka.tokens.is_some() && kafka.properties["sasl.mechanism"] == "OAUTHBEARER");
         }
-        assert!(refused(BASE, &[file, command]).contains("both set"));
+        assert!(error_of(BASE, &[file, command]).contains("both set"));
         assert!(
-            refused(BASE, &[("OUTBOX_TAILER_KAFKA_OAUTH_TOKEN_COMMAND", "[]")]).contains("does not name a program")
+            error_of(BASE, &[("OUTBOX_TAILER_KAFKA_OAUTH_TOKEN_COMMAND", "[]")]).contains("does not name a program")
         );
         let scram = bearer.replace("OAUTHBEARER", "SCRAM-SHA-256");
-        assert!(refused(&format!("{BASE}{scram}"), &[file]).contains("does not use OAuth tokens"));
-        assert!(refused(&format!("{BASE}{oidc}"), &[file]).contains("fetches its own tokens"));
+        assert!(error_of(&format!("{BASE}{scram}"), &[file]).contains("does not use OAuth tokens"));
+        assert!(error_of(&format!("{BASE}{oidc}"), &[file]).contains("fetches its own tokens"));
     }
 }

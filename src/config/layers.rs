@@ -102,11 +102,11 @@ pub(super) fn env_name(section: &str, key: &str) -> String {
 type Setting = (&'static str, &'static str, Value);
 
 /// Applies the environment variables to `table`, and returns the keys that they set.
-pub(super) fn lay_environment(
+pub(super) fn apply_environment(
     table: &mut Table,
     env: impl Iterator<Item = (String, String)>,
 ) -> Result<Vec<String>> {
-    let mut under_flags_names: Vec<Setting> = Vec::new();
+    let mut flag_aliases: Vec<Setting> = Vec::new();
     let mut settings: Vec<Setting> = Vec::new();
     for (name, value) in env {
         let Some(rest) = name.strip_prefix(ENV_PREFIX) else { continue };
@@ -116,7 +116,7 @@ pub(super) fn lay_environment(
             None => env_name(section, key) == rest,
         });
         let Some((section, key, kind)) = known else {
-            pass_over(&name, rest, &value)?;
+            check_unknown_variable(&name, rest, &value)?;
             continue;
         };
         if value.contains(char::REPLACEMENT_CHARACTER) {
@@ -126,19 +126,19 @@ pub(super) fn lay_environment(
         if value.is_empty() && (key.ends_with("_file") || *key == "tls_mode") {
             continue;
         }
-        let layer = if flag.is_some() { &mut under_flags_names } else { &mut settings };
-        layer.push((section, key, read(&name, value, *kind)?));
+        let layer = if flag.is_some() { &mut flag_aliases } else { &mut settings };
+        layer.push((section, key, parse_value(&name, value, *kind)?));
     }
-    under_flags_names.retain(|(section, key, _)| !settings.iter().any(|(s, k, _)| (s, k) == (section, key)));
-    settings.extend(under_flags_names);
+    flag_aliases.retain(|(section, key, _)| !settings.iter().any(|(s, k, _)| (s, k) == (section, key)));
+    settings.extend(flag_aliases);
     let names =
         settings.iter().map(|(section, key, _)| [*section, *key].join(".").trim_matches('.').to_owned());
     let names = names.collect();
-    lay(table, settings);
+    apply_layer(table, settings);
     Ok(names)
 }
 
-pub(super) fn lay_flags(table: &mut Table, flags: &Overrides) {
+pub(super) fn apply_flags(table: &mut Table, flags: &Overrides) {
     let text = |value: &Option<String>| value.clone().map(Value::String);
     let settings = [
         ("postgres", "url", text(&flags.url)),
@@ -148,12 +148,12 @@ pub(super) fn lay_flags(table: &mut Table, flags: &Overrides) {
         ("worker", "exit_on_refusal", flags.exit_on_refusal.then_some(Value::Boolean(true))),
     ];
     let given = settings.into_iter().filter_map(|(section, key, value)| Some((section, key, value?)));
-    lay(table, given.collect());
+    apply_layer(table, given.collect());
 }
 
 /// Returns whether the environment and the flags specify both PostgreSQL and Kafka, so that no file
 /// is needed.
-pub(super) fn names_servers(env: impl Iterator<Item = (String, String)>, flags: &Overrides) -> bool {
+pub(super) fn specifies_both_servers(env: impl Iterator<Item = (String, String)>, flags: &Overrides) -> bool {
     let (mut url, mut brokers) = (flags.url.is_some(), flags.brokers.is_some());
     for (name, value) in env.filter(|(_, value)| !value.is_empty()) {
         match name.strip_prefix(ENV_PREFIX) {
@@ -165,7 +165,7 @@ pub(super) fn names_servers(env: impl Iterator<Item = (String, String)>, flags: 
     url && brokers
 }
 
-fn read(name: &str, value: String, kind: EnvType) -> Result<Value> {
+fn parse_value(name: &str, value: String, kind: EnvType) -> Result<Value> {
     let literal = match kind {
         EnvType::Text => return Ok(Value::String(value)),
         EnvType::Literal => format!("value = {value}").parse::<Table>().ok(),
@@ -180,15 +180,15 @@ fn read(name: &str, value: String, kind: EnvType) -> Result<Value> {
 
 /// Handles an unknown variable. It is an error if its name starts with a section name, because that
 /// is probably a typo. Otherwise it is ignored.
-fn pass_over(name: &str, rest: &str, value: &str) -> Result<()> {
-    if of_a_service(rest, value) || COMMAND_LINE.contains(&rest) {
+fn check_unknown_variable(name: &str, rest: &str, value: &str) -> Result<()> {
+    if is_kubernetes_service_variable(rest, value) || COMMAND_LINE.contains(&rest) {
         return Ok(());
     }
-    let of_a_section = SECTIONS.iter().any(|section| rest.starts_with(section));
+    let has_section_prefix = SECTIONS.iter().any(|section| rest.starts_with(section));
     let names = variables().map(|(section, key, _)| env_name(section, key));
     let known: Vec<String> = names.map(|name| format!("{ENV_PREFIX}{name}")).collect();
     let unknown = format!("unknown environment variable {}", shortened(name));
-    if of_a_section {
+    if has_section_prefix {
         return Err(usage_error(unknown, did_you_mean(name, &known)));
     }
     tracing::warn!("ignoring {unknown}");
@@ -199,10 +199,10 @@ fn pass_over(name: &str, rest: &str, value: &str) -> Result<()> {
 /// namespace (Kubernetes documentation, "Service", "Environment variables"): `..._SERVICE_HOST`,
 /// `..._SERVICE_PORT`, `..._SERVICE_PORT_<NAME>`, `..._PORT`, and `..._PORT_<NUMBER>_TCP` with an
 /// optional `_PROTO`, `_PORT` or `_ADDR`.
-fn of_a_service(rest: &str, value: &str) -> bool {
+fn is_kubernetes_service_variable(rest: &str, value: &str) -> bool {
     let protocol = |text: &str| ["TCP", "UDP", "SCTP"].contains(&text);
-    let of_a_port = |behind: &str| {
-        let mut parts = behind.split('_');
+    let is_port_suffix = |suffix: &str| {
+        let mut parts = suffix.split('_');
         let number = parts.next().is_some_and(|number| number.parse::<u16>().is_ok());
         number
             && parts.next().is_some_and(protocol)
@@ -214,19 +214,19 @@ fn of_a_service(rest: &str, value: &str) -> bool {
         || format!("_{rest}_").contains("_SERVICE_PORT_")
         // Kubernetes sets `..._PORT` to a URL. A plain number means that a user set it.
         || (format!("_{rest}").ends_with("_PORT") && value.contains("://"))
-        || format!("_{rest}").match_indices("_PORT_").any(|(at, found)| of_a_port(&rest[at + found.len() - 1..]))
+        || format!("_{rest}").match_indices("_PORT_").any(|(at, found)| is_port_suffix(&rest[at + found.len() - 1..]))
 }
 
-fn lay(table: &mut Table, layer: Vec<Setting>) {
-    let says = |section: &str, keys: &[&str]| {
+fn apply_layer(table: &mut Table, layer: Vec<Setting>) {
+    let sets_any = |section: &str, keys: &[&str]| {
         layer.iter().any(|(of, key, value)| {
             let text = value.as_str().unwrap_or_default();
-            let brings =
-                |key: &str| keys.contains(&key) || (key == "url" && parameters::gives_password(text));
-            *of == section && value.as_str() != Some("") && brings(key)
+            let provides =
+                |key: &str| keys.contains(&key) || (key == "url" && parameters::has_password(text));
+            *of == section && value.as_str() != Some("") && provides(key)
         })
     };
-    for (section, keys) in SECRETS.iter().filter(|(section, keys)| says(section, keys)) {
+    for (section, keys) in SECRETS.iter().filter(|(section, keys)| sets_any(section, keys)) {
         if let Some(lower) = table.get_mut(*section).and_then(Value::as_table_mut) {
             lower.retain(|key, _| !keys.contains(&key));
         }
@@ -277,7 +277,7 @@ pub(super) fn join_property_names(table: &mut Table) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{BASE, refused, with};
+    use super::super::tests::{BASE, error_of, with};
     use super::super::{Overrides, parse};
     use super::*;
 
@@ -345,13 +345,13 @@ mod tests {
                 ("PORT_53_UDP_ADDR", "10.0.0.7"),
             ] {
                 let name = format!("OUTBOX_TAILER_{service}{rest}");
-                assert!(of_a_service(&name[ENV_PREFIX.len()..], value), "{name}");
+                assert!(is_kubernetes_service_variable(&name[ENV_PREFIX.len()..], value), "{name}");
                 assert!(with(BASE, &[(&name, value)]).is_ok(), "{name}");
             }
         }
         // A user might set these by analogy with other programs, so they are errors.
         for name in ["KAFKA_PORT", "POSTGRES_PORT", "POSTGRES_HOST", "KAFKA_PORT_9092", "KAFKA_PORT_X_TCP"] {
-            let said = refused(BASE, &[(&format!("OUTBOX_TAILER_{name}"), "9092")]);
+            let said = error_of(BASE, &[(&format!("OUTBOX_TAILER_{name}"), "9092")]);
             assert!(said.contains("unknown environment variable"), "{said}");
         }
     }
@@ -379,16 +379,16 @@ mod tests {
     #[test]
     fn a_very_long_unknown_name_is_rejected_quickly() {
         let began = std::time::Instant::now();
-        let said = refused(BASE, &[(&format!("OUTBOX_TAILER_KAFKA_{}", "A".repeat(100_000)), "x")]);
+        let said = error_of(BASE, &[(&format!("OUTBOX_TAILER_KAFKA_{}", "A".repeat(100_000)), "x")]);
         assert!(said.contains("unknown environment variable OUTBOX_TAILER_KAFKA_AAA") && said.len() < 3000, "{said}");
-        let said = refused(&format!("{BASE}{} = 1\n", "a".repeat(100_000)), &[]);
+        let said = error_of(&format!("{BASE}{} = 1\n", "a".repeat(100_000)), &[]);
         assert!(said.contains("unknown field `aaa") && said.len() < 3000, "{said}");
         assert!(began.elapsed() < std::time::Duration::from_secs(1), "{:?}", began.elapsed());
     }
 
     #[test]
     fn a_variable_with_invalid_utf8_is_reported() {
-        let said = refused(BASE, &[("OUTBOX_TAILER_POSTGRES_PASSWORD", "p\u{fffd}")]);
+        let said = error_of(BASE, &[("OUTBOX_TAILER_POSTGRES_PASSWORD", "p\u{fffd}")]);
         assert_eq!(said, "environment variable OUTBOX_TAILER_POSTGRES_PASSWORD is not valid UTF-8");
         assert!(with(BASE, &[("OUTBOX_TAILER_THEIRS", "\u{fffd}")]).is_ok());
     }
@@ -402,6 +402,6 @@ mod tests {
         assert_eq!(properties["security.protocol"], "SSL");
         assert_eq!((properties["linger.ms"].as_str(), properties["ssl.ca.location"].as_str()), ("5", "/ca"));
         let twice = format!("{BASE}[kafka.properties]\nlinger.ms = 1\n'linger.ms' = 5\n");
-        assert!(refused(&twice, &[]).contains("linger.ms is set twice"));
+        assert!(error_of(&twice, &[]).contains("linger.ms is set twice"));
     }
 }

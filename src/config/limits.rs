@@ -12,16 +12,16 @@ pub(super) fn positive_ms(given: Option<u64>, default: u64, key: &str) -> Result
     }
 }
 
-pub(super) fn topic_name(topic: &str, place: &str) -> Result<()> {
+pub(super) fn check_topic_name(topic: &str, context: &str) -> Result<()> {
     if !is_legal(topic) {
         return Err(Error::mistake(format!(
-            "{place} {topic:?} is not a valid Kafka topic name: it must have 1 to 249 characters from a-z, A-Z, 0-9, '.', '_' and '-'"
+            "{context} {topic:?} is not a valid Kafka topic name: it must have 1 to 249 characters from a-z, A-Z, 0-9, '.', '_' and '-'"
         )));
     }
     Ok(())
 }
 
-pub(super) fn identifier(name: &str, key: &str) -> Result<()> {
+pub(super) fn check_identifier(name: &str, key: &str) -> Result<()> {
     // The limit is NAMEDATALEN - 1. The server would truncate a longer name with only a notice.
     if name.is_empty() || name.len() > 63 || name.contains('\0') {
         return Err(Error::mistake(format!("{key} = {name:?}: a PostgreSQL identifier must have 1 to 63 bytes, and no NUL character")));

@@ -6,7 +6,7 @@ use super::messages::usage_error;
 use crate::error::Result;
 
 /// Common aliases of the log levels.
-const LEVELS: &[(&str, &str)] = &[
+const LEVEL_ALIASES: &[(&str, &str)] = &[
     ("critical", "error"),
     ("disabled", "off"),
     ("err", "error"),
@@ -36,7 +36,7 @@ const TARGETS: &[&str] = &[
 
 /// Parses a log filter. Rejects a filter that `tracing` would accept but that is probably a typo.
 pub(crate) fn log_filter(given: &str) -> Result<EnvFilter> {
-    let wrong = || {
+    let invalid = || {
         usage_error(
                     format!("--log {given:?} is not a valid log filter"),
                     "use error, warn, info, debug, trace or off, or directives such as info,outbox_tailer::worker=debug",
@@ -52,14 +52,14 @@ pub(crate) fn log_filter(given: &str) -> Result<EnvFilter> {
         has_level || level || target.contains('[') || TARGETS.contains(&crate_name)
     };
     if directives.is_empty() || !directives.iter().all(is_known) {
-        return Err(wrong());
+        return Err(invalid());
     }
-    EnvFilter::try_new(directives.join(",")).map_err(|e| wrong().because(e))
+    EnvFilter::try_new(directives.join(",")).map_err(|e| invalid().because(e))
 }
 
 fn directive(given: &str) -> String {
     let level = |text: &str| {
-        let known = LEVELS.iter().find(|(name, _)| name.eq_ignore_ascii_case(text.trim()));
+        let known = LEVEL_ALIASES.iter().find(|(name, _)| name.eq_ignore_ascii_case(text.trim()));
         known.map_or(text.trim(), |(_, level)| level).to_owned()
     };
     match given.rsplit_once('=') {

@@ -5,7 +5,7 @@ use std::ops::Deref;
 use postgres_protocol::escape::escape_identifier;
 use serde::Deserialize;
 
-use super::limits::{identifier, topic_name};
+use super::validation::{check_identifier, check_topic_name};
 use super::messages::usage_error;
 use crate::core::{Diagnostic, RelayError};
 use crate::core::convert::{Decimals, EmptyArrays, Form, Nulls, Precision, Unit};
@@ -79,29 +79,29 @@ pub(super) struct RawTable {
     topic_regex: Option<String>,
     topic_replacement: Option<String>,
     topics: Option<Vec<String>>,
-    id: Option<Names>,
+    id: Option<ColumnNames>,
     id_header: Option<String>,
-    key: Option<Names>,
-    key_format: RawForm,
+    key: Option<ColumnNames>,
+    key_format: RawFormat,
     null_key: RawNullKey,
-    partition: Option<Names>,
-    payload: Option<Names>,
-    payload_format: RawForm,
-    expanded_keeps: Vec<Kept>,
+    partition: Option<ColumnNames>,
+    payload: Option<ColumnNames>,
+    payload_format: RawFormat,
+    expanded_keeps: Vec<ExpandedKeep>,
     empty_payload: EmptyPayload,
     envelope: Vec<RawHeader>,
     envelope_schema: String,
     headers: Option<Vec<RawHeader>>,
-    header_format: RawForm,
+    header_format: RawFormat,
     time_precision: RawPrecision,
     decimals: RawDecimals,
-    missing_columns: Missing,
+    missing_columns: MissingColumns,
     timestamp: RawTimestamp,
-    timestamp_column: Option<Names>,
+    timestamp_column: Option<ColumnNames>,
     timestamp_unit: RawUnit,
     on_poison: RawOnPoison,
     dead_letter_topic: Option<String>,
-    order: Option<Names>,
+    order: Option<ColumnNames>,
 }
 
 #[derive(Debug, Deserialize, Default, Clone, Copy, PartialEq, Eq)]
@@ -120,7 +120,7 @@ enum Preset {
 
 #[derive(Debug, Deserialize, Clone)]
 #[serde(untagged)]
-enum Names {
+enum ColumnNames {
     One(String),
     Several(Vec<String>),
 }
@@ -129,7 +129,7 @@ enum Names {
 #[serde(deny_unknown_fields, default)]
 struct RawHeader {
     name: String,
-    column: Option<Names>,
+    column: Option<ColumnNames>,
     value: Option<String>,
     spread: bool,
     span_context: bool,
@@ -137,7 +137,7 @@ struct RawHeader {
 
 #[derive(Debug, Deserialize, Default, Clone, Copy, PartialEq, Eq)]
 #[serde(rename_all = "kebab-case")]
-enum RawForm {
+enum RawFormat {
     #[default]
     Text,
     Bytes,
@@ -155,7 +155,7 @@ enum RawForm {
 /// The fields that an expanded payload keeps, although Debezium omits them by default.
 #[derive(Debug, Deserialize, Clone, Copy, PartialEq, Eq)]
 #[serde(rename_all = "snake_case")]
-enum Kept {
+enum ExpandedKeep {
     Nulls,
     EmptyArrays,
 }
@@ -199,7 +199,7 @@ enum EmptyPayload {
 
 #[derive(Debug, Deserialize, Default, Clone, Copy, PartialEq, Eq)]
 #[serde(rename_all = "kebab-case")]
-enum Missing {
+enum MissingColumns {
     #[default]
     Refuse,
     Ignore,
@@ -232,7 +232,7 @@ enum RawUnit {
 }
 
 impl RawTable {
-    pub(super) fn order(table: &str) -> Self {
+    pub(super) fn with_order_preset(table: &str) -> Self {
         RawTable { table: table.to_owned(), ..RawTable::default() }
     }
 /// Returns the columns that come from the preset because their key is not set, each with that key.
@@ -255,23 +255,23 @@ impl RawTable {
     }
 }
 
-impl RawForm {
-    fn form(self, precision: Precision, kept: &[Kept]) -> Form {
-        let nulls = if kept.contains(&Kept::Nulls) { Nulls::OptionalBytes } else { Nulls::Ignore };
+impl RawFormat {
+    fn to_format(self, precision: Precision, kept: &[ExpandedKeep]) -> Form {
+        let nulls = if kept.contains(&ExpandedKeep::Nulls) { Nulls::OptionalBytes } else { Nulls::Ignore };
         let empty_arrays =
-            if kept.contains(&Kept::EmptyArrays) { EmptyArrays::OptionalString } else { EmptyArrays::Ignore };
+            if kept.contains(&ExpandedKeep::EmptyArrays) { EmptyArrays::OptionalString } else { EmptyArrays::Ignore };
         let expanded = |schema| Form::Expanded { schema, precision, nulls, empty_arrays };
         match self {
             // The text format already writes a `bytea` column as raw bytes.
-            RawForm::Text | RawForm::Bytes => Form::Text,
-            RawForm::Connect => Form::Connect(precision),
-            RawForm::Integer => Form::Integer,
-            RawForm::Json => Form::Json { schema: false, precision },
-            RawForm::JsonSchema => Form::Json { schema: true, precision },
-            RawForm::Java => Form::Java(precision),
-            RawForm::ExpandedJava => Form::ExpandedJava { precision, nulls, empty_arrays },
-            RawForm::Expanded => expanded(false),
-            RawForm::ExpandedSchema => expanded(true),
+            RawFormat::Text | RawFormat::Bytes => Form::Text,
+            RawFormat::Connect => Form::Connect(precision),
+            RawFormat::Integer => Form::Integer,
+            RawFormat::Json => Form::Json { schema: false, precision },
+            RawFormat::JsonSchema => Form::Json { schema: true, precision },
+            RawFormat::Java => Form::Java(precision),
+            RawFormat::ExpandedJava => Form::ExpandedJava { precision, nulls, empty_arrays },
+            RawFormat::Expanded => expanded(false),
+            RawFormat::ExpandedSchema => expanded(true),
         }
     }
 }
@@ -289,7 +289,7 @@ impl From<RawPrecision> for Precision {
     }
 }
 
-const DEAD_LETTERS: &str = "outbox-tailer.dead-letters";
+const DEFAULT_DEAD_LETTER_TOPIC: &str = "outbox-tailer.dead-letters";
 
 /// The column from which the `quarkus` preset takes the record timestamp.
 const QUARKUS_TIMESTAMP: &str = "timestamp";
@@ -346,65 +346,65 @@ impl Preset {
     }
 }
 
-pub(super) fn table(raw: RawTable) -> Result<TableConfig> {
+pub(super) fn validate_table(raw: RawTable) -> Result<TableConfig> {
     if raw.table.is_empty() {
         return Err(usage_error("[[outbox]]: table is missing", "write table = \"public.outbox\""));
     }
     let (schema, name) = split_name(&raw.table)?;
-    let place = format!("outbox table {}", raw.table);
+    let context = format!("outbox table {}", raw.table);
     let preset_columns = raw.preset_columns();
     let (id, key, id_header, headers) = raw.preset.columns();
-    let column = |given: Option<Names>, default: &str, key: &str| match given {
-        Some(names) => column_name(names, &format!("{place}: {key}")),
+    let column = |given: Option<ColumnNames>, default: &str, key: &str| match given {
+        Some(names) => column_name(names, &format!("{context}: {key}")),
         None => Ok(ColumnName::new(default)),
     };
-    let maybe = |given: Option<Names>, key: &str| {
-        given.map(|names| column_name(names, &format!("{place}: {key}"))).transpose()
+    let optional_column = |given: Option<ColumnNames>, key: &str| {
+        given.map(|names| column_name(names, &format!("{context}: {key}"))).transpose()
     };
     let headers = match raw.headers {
         None => headers,
-        Some(given) => given.into_iter().map(|raw| header(raw, &place)).collect::<Result<_>>()?,
+        Some(given) => given.into_iter().map(|raw| header(raw, &context)).collect::<Result<_>>()?,
     };
     let id_header = raw.id_header.unwrap_or_else(|| id_header.to_owned());
     let mut names = vec![id_header.as_str()];
     for name in headers.iter().map(Header::name).filter(|name| !name.is_empty()) {
         if names.contains(&name) {
-            return Err(Error::mistake(format!("{place}: header name {name:?} is already in use")));
+            return Err(Error::mistake(format!("{context}: header name {name:?} is already in use")));
         }
         names.push(name);
     }
-    let envelope = envelope(raw.envelope, &place)?;
-    let numbered =
+    let envelope = envelope(raw.envelope, &context)?;
+    let revision_column =
         headers.iter().find(|header| header.name() == ORDER_HEADER).and_then(Header::column).cloned();
-    let column_of_time = maybe(raw.timestamp_column, "timestamp_column")?;
-    let timestamp = timestamp(column_of_time, raw.timestamp_unit, raw.timestamp, raw.preset, &place)?;
+    let timestamp_column = optional_column(raw.timestamp_column, "timestamp_column")?;
+    let timestamp = timestamp(timestamp_column, raw.timestamp_unit, raw.timestamp, raw.preset, &context)?;
     let topic = topic(
         raw.topic.as_deref().or(raw.preset.topic()),
         raw.topic_regex,
         raw.topic_replacement,
         raw.topics,
-        &place,
+        &context,
     )?;
     let precision = raw.time_precision.into();
     let mut outbox = Outbox::new(&schema, &name, topic);
     outbox.id = column(raw.id, id, "id")?;
     outbox.key = column(raw.key, key, "key")?;
     outbox.payload = column(raw.payload, "payload", "payload")?;
-    outbox.key_form = raw.key_format.form(precision, &raw.expanded_keeps);
-    outbox.payload_form = raw.payload_format.form(precision, &raw.expanded_keeps);
-    outbox.header_form = raw.header_format.form(precision, &raw.expanded_keeps);
+    outbox.key_form = raw.key_format.to_format(precision, &raw.expanded_keeps);
+    outbox.payload_form = raw.payload_format.to_format(precision, &raw.expanded_keeps);
+    outbox.header_form = raw.header_format.to_format(precision, &raw.expanded_keeps);
     outbox.null_key = match raw.null_key {
         RawNullKey::Refuse => NullKey::Refuse,
         RawNullKey::Spread => NullKey::Spread,
     };
-    outbox.partition = maybe(raw.partition, "partition")?;
+    outbox.partition = optional_column(raw.partition, "partition")?;
     outbox.tombstones = raw.empty_payload == EmptyPayload::Tombstone;
-    outbox.leaves_out_missing = raw.missing_columns == Missing::Ignore || raw.preset == Preset::Quarkus;
+    outbox.leaves_out_missing = raw.missing_columns == MissingColumns::Ignore || raw.preset == Preset::Quarkus;
     (outbox.id_header, outbox.headers) = (id_header, headers);
     (outbox.envelope, outbox.timestamp) = (envelope, timestamp);
     outbox.envelope_schema = raw.envelope_schema;
-    outbox.on_poison = on_poison(raw.on_poison, raw.dead_letter_topic, &place)?;
-    let order = maybe(raw.order, "order")?.or(numbered);
+    outbox.on_poison = on_poison(raw.on_poison, raw.dead_letter_topic, &context)?;
+    let order = optional_column(raw.order, "order")?.or(revision_column);
     let decimals = match raw.decimals {
         RawDecimals::Precise => Decimals::Precise,
         RawDecimals::String => Decimals::String,
@@ -413,18 +413,18 @@ pub(super) fn table(raw: RawTable) -> Result<TableConfig> {
     Ok(TableConfig { outbox, order, decimals, preset: raw.preset, preset_columns })
 }
 
-fn envelope(members: Vec<RawHeader>, place: &str) -> Result<Vec<(String, ColumnName)>> {
+fn envelope(members: Vec<RawHeader>, context: &str) -> Result<Vec<(String, ColumnName)>> {
     let mut envelope: Vec<(String, ColumnName)> = Vec::new();
     for RawHeader { name, column, .. } in members {
-        let column = column.map(|names| column_name(names, &format!("{place}: envelope"))).transpose()?;
+        let column = column.map(|names| column_name(names, &format!("{context}: envelope"))).transpose()?;
         match column {
             Some(_) if name == "payload" || envelope.iter().any(|(taken, _)| *taken == name) => {
-                return Err(Error::mistake(format!("{place}: envelope: field name {name:?} is already in use")));
+                return Err(Error::mistake(format!("{context}: envelope: field name {name:?} is already in use")));
             }
             Some(column) if !name.is_empty() => envelope.push((name, column)),
             _ => {
                 return Err(usage_error(
-                                    format!("{place}: each envelope entry needs a name and a column"),
+                                    format!("{context}: each envelope entry needs a name and a column"),
                                     "write envelope = [{ name = \"eventType\", column = \"type\" }]",
                                 ));
             }
@@ -436,14 +436,14 @@ fn envelope(members: Vec<RawHeader>, place: &str) -> Result<Vec<(String, ColumnN
 fn timestamp(
     column: Option<ColumnName>,
     unit: RawUnit,
-    of: RawTimestamp,
+    source: RawTimestamp,
     preset: Preset,
-    place: &str,
+    context: &str,
 ) -> Result<Time> {
     let unit = Unit::from(unit);
-    match (column, preset, of) {
+    match (column, preset, source) {
         (Some(_), _, RawTimestamp::Commit) => Err(usage_error(
-                    format!("{place}: timestamp = \"commit\" and timestamp_column are both set"),
+                    format!("{context}: timestamp = \"commit\" and timestamp_column are both set"),
                     "remove one of them",
                 )),
         (Some(column), ..) => Ok(Time::Column(column, unit)),
@@ -451,24 +451,24 @@ fn timestamp(
             Ok(Time::Column(ColumnName::new(QUARKUS_TIMESTAMP), unit))
         }
         (None, ..) if unit != Unit::default() => Err(Error::mistake(format!(
-            "{place}: timestamp_unit requires timestamp_column"
+            "{context}: timestamp_unit requires timestamp_column"
         ))),
         (None, _, RawTimestamp::Produce) => Ok(Time::Produce),
         (None, _, RawTimestamp::Commit) => Ok(Time::Commit),
     }
 }
 
-fn on_poison(raw: RawOnPoison, dead_letter_topic: Option<String>, place: &str) -> Result<OnPoison> {
+fn on_poison(raw: RawOnPoison, dead_letter_topic: Option<String>, context: &str) -> Result<OnPoison> {
     match (raw, dead_letter_topic) {
         (RawOnPoison::Stop, None) => Ok(OnPoison::Stop),
         (RawOnPoison::ParkKey, None) => Ok(OnPoison::ParkKey),
         (RawOnPoison::DeadLetter, topic) => {
-            let topic = topic.unwrap_or_else(|| DEAD_LETTERS.to_owned());
-            topic_name(&topic, &format!("{place}: dead_letter_topic"))?;
+            let topic = topic.unwrap_or_else(|| DEFAULT_DEAD_LETTER_TOPIC.to_owned());
+            check_topic_name(&topic, &format!("{context}: dead_letter_topic"))?;
             Ok(OnPoison::DeadLetter(topic))
         }
         (_, Some(_)) => Err(Error::mistake(format!(
-            "{place}: dead_letter_topic requires on_poison = \"dead_letter\""
+            "{context}: dead_letter_topic requires on_poison = \"dead_letter\""
         ))),
     }
 }
@@ -487,66 +487,66 @@ fn topic(
     regex: Option<String>,
     replacement: Option<String>,
     only: Option<Vec<String>>,
-    place: &str,
+    context: &str,
 ) -> Result<TopicPattern> {
-    let text = text.ok_or_else(|| Error::mistake(format!("{place}: topic is missing")))?;
-    let mistake = |key: &str, why: String| Error::mistake(format!("{place}: {key}: {why}"));
+    let text = text.ok_or_else(|| Error::mistake(format!("{context}: topic is missing")))?;
+    let invalid = |key: &str, why: String| Error::mistake(format!("{context}: {key}: {why}"));
     let mut pattern =
-        TopicPattern::parse(text).map_err(|why| mistake("topic", format!("{text:?}: {why}")))?;
-    pattern.columns().try_for_each(|column| identifier(column, &format!("{place}: topic")))?;
+        TopicPattern::parse(text).map_err(|why| invalid("topic", format!("{text:?}: {why}")))?;
+    pattern.columns().try_for_each(|column| check_identifier(column, &format!("{context}: topic")))?;
     let (key, constant) = replacement.as_deref().map_or(("topic", text), |text| ("topic_replacement", text));
     match (regex, &replacement) {
         (None, None) => {}
         (Some(regex), Some(replacement)) => {
-            pattern = pattern.rewritten(&regex, replacement).map_err(|why| mistake("topic_regex", why))?;
+            pattern = pattern.rewritten(&regex, replacement).map_err(|why| invalid("topic_regex", why))?;
         }
         _ => {
-            return Err(mistake(
+            return Err(invalid(
                 "topic_regex",
                 "must be set together with topic_replacement".to_owned(),
             ));
         }
     }
     if let Some(fixed) = pattern.fixed() {
-        topic_name(fixed, &format!("{place}: topic"))?;
+        check_topic_name(fixed, &format!("{context}: topic"))?;
     } else {
-        pattern.check_constant_text().map_err(|why| mistake(key, format!("{constant:?}: {why}")))?;
+        pattern.check_constant_text().map_err(|why| invalid(key, format!("{constant:?}: {why}")))?;
     }
     let Some(only) = only else { return Ok(pattern) };
-    only.iter().try_for_each(|topic| topic_name(topic, &format!("{place}: topics")))?;
+    only.iter().try_for_each(|topic| check_topic_name(topic, &format!("{context}: topics")))?;
     if let Some(fixed) = pattern.fixed().filter(|fixed| !only.iter().any(|topic| topic == fixed)) {
-        return Err(mistake("topics", format!("the list does not include the configured topic {fixed}")));
+        return Err(invalid("topics", format!("the list does not include the configured topic {fixed}")));
     }
     Ok(pattern.only(only))
 }
 
-fn header(raw: RawHeader, place: &str) -> Result<Header> {
+fn header(raw: RawHeader, context: &str) -> Result<Header> {
     let RawHeader { name, column, value, spread, span_context } = raw;
     if name.contains('\0') {
-        return Err(Error::mistake(format!("{place}: header name {name:?} contains a NUL character")));
+        return Err(Error::mistake(format!("{context}: header name {name:?} contains a NUL character")));
     }
-    let column = column.map(|names| column_name(names, &format!("{place}: header {name}"))).transpose()?;
+    let column = column.map(|names| column_name(names, &format!("{context}: header {name}"))).transpose()?;
     match (column, value, spread, span_context) {
         (Some(column), None, false, false) if !name.is_empty() => Ok(Header::Column(name, column)),
         (None, Some(value), false, false) if !name.is_empty() => Ok(Header::Constant(name, value)),
         (Some(column), None, true, false) if name.is_empty() => Ok(Header::Spread(column)),
         (Some(column), None, false, true) if name.is_empty() => Ok(Header::SpanContext(column)),
         _ => Err(usage_error(
-                    format!("{place}: header {name:?} has an invalid combination of keys"),
+                    format!("{context}: header {name:?} has an invalid combination of keys"),
                     "write { name, column }, { name, value }, { column, spread = true } or { column, span_context = true }",
                 )),
     }
 }
 
-fn column_name(names: Names, place: &str) -> Result<ColumnName> {
+fn column_name(names: ColumnNames, context: &str) -> Result<ColumnName> {
     let names = match names {
-        Names::One(name) => vec![name],
-        Names::Several(names) => names,
+        ColumnNames::One(name) => vec![name],
+        ColumnNames::Several(names) => names,
     };
     if names.is_empty() {
-        return Err(Error::mistake(format!("{place}: the list of column names is empty")));
+        return Err(Error::mistake(format!("{context}: the list of column names is empty")));
     }
-    names.iter().try_for_each(|name| identifier(name, place))?;
+    names.iter().try_for_each(|name| check_identifier(name, context))?;
     Ok(ColumnName(names))
 }
 
@@ -576,8 +576,8 @@ pub(crate) fn split_name(text: &str) -> Result<(String, String)> {
         Err(parts) if parts.len() == 1 && !quoted => ("public".to_owned(), parts[0].clone()),
         _ => return Err(bad()),
     };
-    identifier(&schema, "outbox table")?;
-    identifier(&table, "outbox table")?;
+    check_identifier(&schema, "outbox table")?;
+    check_identifier(&table, "outbox table")?;
     Ok((schema, table))
 }
 
@@ -588,7 +588,7 @@ pub(crate) fn qualified(table: &TableConfig) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{BASE, refused, with};
+    use super::super::tests::{BASE, error_of, with};
     use super::*;
 
     #[test]
@@ -642,7 +642,7 @@ mod tests {
     #[test]
     fn conflicting_keys_are_rejected() {
         let said = |table: &str| {
-            refused(&format!("{BASE}[[outbox]]\ntable = 'o'\ntopic = 't'\npreset = 'debezium'\n{table}"), &[])
+            error_of(&format!("{BASE}[[outbox]]\ntable = 'o'\ntopic = 't'\npreset = 'debezium'\n{table}"), &[])
         };
         let member = "envelope = [{ name = 'payload', column = 'type' }]";
         assert!(said(member).contains("\"payload\" is already in use"));
@@ -653,8 +653,8 @@ mod tests {
     #[test]
     fn invalid_topics_and_reserved_headers_are_rejected() {
         let file = format!("{BASE}[[outbox]]\ntable = 'o'\ntopic = 'bad topic'\n");
-        assert!(refused(&file, &[]).contains("is not a valid Kafka topic name"));
+        assert!(error_of(&file, &[]).contains("is not a valid Kafka topic name"));
         let file = format!("{BASE}[[outbox]]\ntable = 'o'\nheaders = [{{ name = 'id', column = 'x' }}]\n");
-        assert!(refused(&file, &[]).contains("is already in use"));
+        assert!(error_of(&file, &[]).contains("is already in use"));
     }
 }

@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use serde::Deserialize as _;
 
 use super::layers::{COMMAND_LINE, ENV_PREFIX, FLAGS, env_name, variables};
-use super::{Raw, tests::with};
+use super::{RawConfig, tests::with};
 
 /// A row of a table in `docs/configuration.md`.
-struct Entry {
+struct DocumentedKey {
     section: &'static str,
     keys: Vec<String>,
     default: String,
@@ -26,7 +26,7 @@ fn code(cell: &str) -> Vec<String> {
     cell.split('`').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
-fn rows() -> Vec<Entry> {
+fn rows() -> Vec<DocumentedKey> {
     let page = page();
     let mut rows = Vec::new();
     for section in SECTIONS {
@@ -36,7 +36,7 @@ fn rows() -> Vec<Entry> {
         for line in text.lines().filter(|line| line.starts_with("| `")) {
             let cells: Vec<&str> = line.trim_matches('|').split(" | ").map(str::trim).collect();
             let variable = if section == "outbox" { String::new() } else { code(cells[2]).remove(0) };
-            rows.push(Entry { section, keys: code(cells[0]), default: cells[1].to_owned(), variable });
+            rows.push(DocumentedKey { section, keys: code(cells[0]), default: cells[1].to_owned(), variable });
         }
     }
     rows
@@ -46,7 +46,7 @@ fn rows() -> Vec<Entry> {
 fn known(section: &str) -> BTreeSet<String> {
     let table = if section == "outbox" { "[[outbox]]".to_owned() } else { format!("[{section}]") };
     let file: toml::Table = format!("{table}\nno_such_key = 1").parse().unwrap();
-    let error = Raw::deserialize(file).unwrap_err();
+    let error = RawConfig::deserialize(file).unwrap_err();
     let (_, expected) = error.message().split_once("expected").unwrap();
     code(expected).into_iter().collect()
 }
@@ -103,7 +103,7 @@ fn a_key_that_is_set_to_its_default_changes_nothing() {
     };
     let unset = base("", "");
     let mut compared = 0;
-    for Entry { section, keys, default, .. } in rows() {
+    for DocumentedKey { section, keys, default, .. } in rows() {
         let Some(value) = default.strip_prefix('`').and_then(|rest| rest.strip_suffix('`')) else { continue };
         assert_eq!(
             base(section, &format!("{} = {value}", keys[0])),

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use tokio_postgres::config::ChannelBinding;
 
-use super::connection::{self, Given, url_problem};
+use super::connection::{self, ParsedConnectionString, url_problem};
 use super::messages::did_you_mean;
 use super::tls_mode::TlsMode;
 use crate::error::{Error, Result};
 
 /// The settings that a connection string specifies.
 #[derive(Default)]
-pub(super) struct Connection {
+pub(super) struct ConnectionParameters {
     /// The hosts, ports, user, database and password.
     pub url: tokio_postgres::Config,
     pub passfile: Option<PathBuf>,
@@ -22,7 +22,7 @@ pub(super) struct Connection {
     pub certificate_file: Option<PathBuf>,
     pub key_file: Option<PathBuf>,
     /// Whether `hostaddr` is given together with `host`, so that the host names are not resolved.
-    pub by_address: bool,
+    pub has_host_and_address: bool,
     /// The ignored parameters and the reason for each group, for the log.
     pub notes: Vec<String>,
 }
@@ -125,7 +125,7 @@ const IGNORED: &[(&str, &[&str])] = &[
 
 /// The unsupported parameters, each with a hint. Ignoring them would silently drop a requirement of
 /// the user.
-const REFUSED: &[(&str, &str)] = &[
+const UNSUPPORTED: &[(&str, &str)] = &[
     ("oauth_client_id", "use password or certificate authentication"),
     ("oauth_issuer", "use password or certificate authentication"),
     (
@@ -143,7 +143,7 @@ const REFUSED: &[(&str, &str)] = &[
 ];
 
 /// The parameter names to suggest for an unknown name.
-const TAKEN: &[&str] = &[
+const SUPPORTED: &[&str] = &[
     "host",
     "hostaddr",
     "port",
@@ -161,7 +161,7 @@ const TAKEN: &[&str] = &[
     "sslcertmode",
 ];
 
-fn wrong(problem: impl std::fmt::Display) -> Error {
+fn invalid(problem: impl std::fmt::Display) -> Error {
     Error::mistake(url_problem(problem))
 }
 
@@ -170,16 +170,16 @@ fn invalid_with_hint(problem: impl std::fmt::Display, hint: impl std::fmt::Displ
 }
 
 /// Returns whether the connection string has a password or a password file.
-pub(super) fn gives_password(text: &str) -> bool {
-    let given = connection::read(text).unwrap_or_default();
+pub(super) fn has_password(text: &str) -> bool {
+    let given = connection::parse(text).unwrap_or_default();
     ["password", "passfile"].iter().any(|name| given.last(name).is_some_and(|value| !value.is_empty()))
 }
 
 /// Parses and validates a connection string. Errors name the parameter but omit its value, which
 /// might be secret.
-pub(super) fn read(text: &str) -> Result<Connection> {
-    let given = connection::read(text).map_err(Error::mistake)?;
-    let mut connection = Connection::default();
+pub(super) fn parse(text: &str) -> Result<ConnectionParameters> {
+    let given = connection::parse(text).map_err(Error::mistake)?;
+    let mut connection = ConnectionParameters::default();
     let mut ignored: Vec<(&str, Vec<&str>)> = Vec::new();
     for (i, parameter) in given.parameters.iter().enumerate() {
         let name = parameter.name.as_str();
@@ -193,32 +193,32 @@ pub(super) fn read(text: &str) -> Result<Connection> {
         }
         let lower = name.to_ascii_lowercase();
         let value = std::str::from_utf8(&parameter.value);
-        let shown = if parameter.nameable { name } else { "..." };
-        let value = value.map_err(|_| wrong(format!("the value of {shown} is not valid UTF-8")))?;
-        if connection.take(&lower, value, given.jdbc)? {
+        let shown = if parameter.is_name_printable { name } else { "..." };
+        let value = value.map_err(|_| invalid(format!("the value of {shown} is not valid UTF-8")))?;
+        if connection.apply(&lower, value, given.jdbc)? {
             continue;
         }
         let why = IGNORED.iter().find(|(_, names)| names.contains(&lower.as_str())).map(|(why, _)| *why);
         let driver =
-            (given.jdbc && parameter.nameable).then_some("only an application's driver or connection pool uses this");
+            (given.jdbc && parameter.is_name_printable).then_some("only an application's driver or connection pool uses this");
         match why.or(driver) {
             Some(why) => match ignored.iter_mut().find(|(known, _)| *known == why) {
                 Some((_, names)) => names.push(name),
                 None => ignored.push((why, vec![name])),
             },
-            None => return Err(unknown(&lower, parameter.nameable)),
+            None => return Err(unknown(&lower, parameter.is_name_printable)),
         }
     }
     if given.last("sslcertmode") == Some(b"disable") {
         (connection.certificate_file, connection.key_file) = (None, None);
     }
-    connection.servers(&given)?;
+    connection.apply_hosts(&given)?;
     connection.notes = ignored.iter().map(|(why, names)| format!("{}: {why}", names.join(", "))).collect();
     Ok(connection)
 }
 
 fn unknown(name: &str, nameable: bool) -> Error {
-    if let Some((_, hint)) = REFUSED.iter().find(|(refused, _)| *refused == name) {
+    if let Some((_, hint)) = UNSUPPORTED.iter().find(|(refused, _)| *refused == name) {
             let subject = if name == "sslcertmode" { "this value of " } else { "" };
             return invalid_with_hint(format!("{subject}parameter {name} is not supported"), hint);
     }
@@ -228,13 +228,13 @@ fn unknown(name: &str, nameable: bool) -> Error {
                     "percent-encode special characters in a URL's password (%26 for &, %40 for @), or put the password in quotes in key=value form",
                 );
     }
-    let known: Vec<String> = TAKEN.iter().map(|name| (*name).to_owned()).collect();
+    let known: Vec<String> = SUPPORTED.iter().map(|name| (*name).to_owned()).collect();
     invalid_with_hint(format!("unknown parameter `{name}`"), did_you_mean(name, &known))
 }
 
-impl Connection {
+impl ConnectionParameters {
     /// Applies one parameter, and returns whether it is supported.
-    fn take(&mut self, name: &str, value: &str, jdbc: bool) -> Result<bool> {
+    fn apply(&mut self, name: &str, value: &str, jdbc: bool) -> Result<bool> {
         let file = || Some(PathBuf::from(value));
         match name {
             "host" | "hostaddr" | "port" => {} // handled together in `apply_hosts`
@@ -250,7 +250,7 @@ impl Connection {
                     "disable" => ChannelBinding::Disable,
                     "prefer" => ChannelBinding::Prefer,
                     "require" => ChannelBinding::Require,
-                    _ => return Err(wrong("channel_binding must be disable, prefer or require")),
+                    _ => return Err(invalid("channel_binding must be disable, prefer or require")),
                 });
             }
             "sslmode" => self.tls_mode = Some(tls_mode(value)?),
@@ -274,28 +274,28 @@ impl Connection {
         Ok(true)
     }
 
-    fn servers(&mut self, given: &Given) -> Result<()> {
+    fn apply_hosts(&mut self, given: &ParsedConnectionString) -> Result<()> {
         let list = |name: &str| -> Result<Vec<String>> {
             let value = std::str::from_utf8(given.last(name).unwrap_or_default());
-            let value = value.map_err(|_| wrong(format!("{name} is not valid UTF-8")))?;
+            let value = value.map_err(|_| invalid(format!("{name} is not valid UTF-8")))?;
             Ok(if value.is_empty() { Vec::new() } else { value.split(',').map(str::to_owned).collect() })
         };
         let (names, addresses, ports) = (list("host")?, list("hostaddr")?, list("port")?);
         if addresses.iter().any(|address| address.parse::<std::net::IpAddr>().is_err()) {
             return Err(invalid_with_hint("hostaddr must be a list of IP addresses, such as 10.1.2.3", "use host for a host name"));
         }
-        self.by_address = !names.is_empty() && !addresses.is_empty();
+        self.has_host_and_address = !names.is_empty() && !addresses.is_empty();
         let hosts = if addresses.is_empty() { names } else { addresses };
         if hosts.is_empty() {
             return Err(Error::mistake("postgres.url does not specify a host"));
         }
-        let odd = |c: char| !(c.is_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '%' | '[' | ']'));
-        if hosts.iter().any(|host| host.is_empty() || (!host.starts_with('/') && host.contains(odd))) {
+        let is_invalid = |c: char| !(c.is_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '%' | '[' | ']'));
+        if hosts.iter().any(|host| host.is_empty() || (!host.starts_with('/') && host.contains(is_invalid))) {
             // Do not print the host, which might be the end of the password.
             return Err(invalid_with_hint("invalid host name", "if the password contains @ : /, write them as %40 %3A %2F"));
         }
         if ports.len() > 1 && ports.len() != hosts.len() {
-            return Err(wrong("there must be either one port, or one port for each host"));
+            return Err(invalid("there must be either one port, or one port for each host"));
         }
         for port in &ports {
             let number =
@@ -318,7 +318,7 @@ impl Connection {
 /// Parses a timeout in seconds. Zero or less means no limit in libpq; here it returns `None`, so
 /// that the configured timeout applies.
 fn seconds(name: &str, value: &str) -> Result<Option<Duration>> {
-    let seconds: i64 = value.trim().parse().map_err(|_| wrong(format!("{name} must be a whole number of seconds")))?;
+    let seconds: i64 = value.trim().parse().map_err(|_| invalid(format!("{name} must be a whole number of seconds")))?;
     Ok(u64::try_from(seconds).ok().filter(|seconds| *seconds > 0).map(Duration::from_secs))
 }
 
@@ -334,7 +334,7 @@ fn tls_mode(text: &str) -> Result<TlsMode> {
             // After a missing value or an unbalanced quote, the text might include the password.
             let word = |c: char| c.is_ascii_alphabetic() || matches!(c, '-' | '_');
             let shown = if text.chars().all(word) { text } else { "..." };
-            return Err(wrong(format!(
+            return Err(invalid(format!(
                 "sslmode={shown} is not one of disable, prefer, require, verify-ca, verify-full"
             )));
         }

@@ -26,17 +26,17 @@ pub(super) fn password(path: &Path, url: &tokio_postgres::Config) -> Result<Vec<
         let entry = text.lines().find_map(|line| entry(line, [&host, &port, database, user]));
         found.extend(entry.filter(|password| !found.contains(password)));
     }
-    let wrong = |what: &str| Error::mistake(format!("postgres.url: passfile {} has {what}", path.display()));
+    let invalid = |what: &str| Error::mistake(format!("postgres.url: passfile {} has {what}", path.display()));
     match found.len() {
-        0 => Err(wrong("no entry for this host, port, database and user")),
+        0 => Err(invalid("no entry for this host, port, database and user")),
         1 => Ok(found.remove(0).into_bytes()),
-        _ => Err(wrong("different passwords for the listed hosts, but the worker needs the same password for all of them")),
+        _ => Err(invalid("different passwords for the listed hosts, but the worker needs the same password for all of them")),
     }
 }
 
 /// Returns the password from `~/.pgpass`. Like libpq, it ignores that file if other users have
 /// access to it.
-pub(super) fn password_at_home(home: &Path, url: &tokio_postgres::Config) -> Option<Vec<u8>> {
+pub(super) fn password_from_pgpass(home: &Path, url: &tokio_postgres::Config) -> Option<Vec<u8>> {
     let path = home.join(".pgpass");
     let is_private = std::fs::metadata(&path).is_ok_and(|file| file.permissions().mode() & 0o077 == 0);
     if is_private { password(&path, url).ok() } else { None }
@@ -49,13 +49,13 @@ fn entry(line: &str, wanted: [&str; 4]) -> Option<String> {
     }
     let mut rest = line.trim_end_matches('\r');
     for wanted in wanted {
-        let (field, behind) = field(rest)?;
+        let (field, remainder) = field(rest)?;
         // In a password file, `localhost` also matches Unix sockets.
         let same = field == wanted || (wanted.starts_with('/') && field == "localhost");
         if !same && !rest.starts_with("*:") {
             return None;
         }
-        rest = behind;
+        rest = remainder;
     }
     Some(unescaped(rest)).filter(|password| !password.is_empty())
 }
@@ -89,11 +89,11 @@ mod tests {
         let home = std::env::temp_dir().join(format!("outbox-tailer-home-{}", std::process::id()));
         std::fs::create_dir_all(&home).unwrap();
         let (file, url) = (home.join(".pgpass"), "postgres://u@h/d".parse().unwrap());
-        assert_eq!(password_at_home(&home, &url), None);
+        assert_eq!(password_from_pgpass(&home, &url), None);
         std::fs::write(&file, "other:*:*:*:y\nh:*:d:u:x\n").unwrap();
         for (mode, password) in [(0o600, Some(b"x".to_vec())), (0o640, None)] {
             std::fs::set_permissions(&file, std::fs::Permissions::from_mode(mode)).unwrap();
-            assert_eq!(password_at_home(&home, &url), password, "{mode:o}");
+            assert_eq!(password_from_pgpass(&home, &url), password, "{mode:o}");
         }
         std::fs::remove_dir_all(home).unwrap();
     }

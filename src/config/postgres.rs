@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::limits::{identifier, positive_ms};
+use super::validation::{check_identifier, positive_ms};
 use super::messages::usage_error;
 use super::secret::{Secret, if_empty, read_secret};
 use super::{parameters, passfile};
@@ -13,11 +13,11 @@ use crate::config::TlsMode;
 use crate::error::{Error, Result};
 
 #[derive(Debug, Clone)]
-pub struct Postgres {
+pub struct PostgresConfig {
     /// The hosts, ports, user and database. It has a password only if the connection string
     /// contains one.
     pub url: tokio_postgres::Config,
-    pub tls: Tls,
+    pub tls: TlsConfig,
     password: Option<Secret>,
     password_file: Option<PathBuf>,
     passfile: Option<PathBuf>,
@@ -33,7 +33,7 @@ pub struct Postgres {
     pub receive_buffer_bytes: Option<usize>,
 }
 
-impl Postgres {
+impl PostgresConfig {
     /// Returns the password. Password files are reread on each call, so that a new connection picks
     /// up a rotated password.
     pub fn password(&self) -> Result<Option<Vec<u8>>> {
@@ -45,7 +45,7 @@ impl Postgres {
             (None, None, Some(path)) => passfile::password(path, &self.url).map(Some),
             (None, None, None) => {
                 let home = std::env::home_dir();
-                Ok(home.and_then(|home| passfile::password_at_home(&home, &self.url)))
+                Ok(home.and_then(|home| passfile::password_from_pgpass(&home, &self.url)))
             }
         }
     }
@@ -63,7 +63,7 @@ impl Postgres {
 }
 
 #[derive(Debug, Clone, Default)]
-pub struct Tls {
+pub struct TlsConfig {
     /// The TLS mode. `None` means `prefer` for loopback addresses and Unix sockets, and
     /// `verify-full` otherwise.
     pub mode: Option<TlsMode>,
@@ -76,7 +76,7 @@ pub struct Tls {
 
 #[derive(Debug, Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]
-pub(super) struct Raw {
+pub(super) struct RawPostgres {
     url: Option<String>,
     password: Option<Secret>,
     password_file: Option<PathBuf>,
@@ -95,7 +95,7 @@ pub(super) struct Raw {
 
 /// Validates the section. `has_file` says whether a configuration file was read, which affects the
 /// error for a missing URL.
-pub(super) fn validate(raw: Raw, has_file: bool) -> Result<Postgres> {
+pub(super) fn validate(raw: RawPostgres, has_file: bool) -> Result<PostgresConfig> {
     let url = raw.url.ok_or_else(|| {
         let problem = match has_file {
                     true => "postgres.url is missing",
@@ -104,7 +104,7 @@ pub(super) fn validate(raw: Raw, has_file: bool) -> Result<Postgres> {
                 let file = if has_file { "the configuration file" } else { "a file passed with --config" };
                 usage_error(problem, format!("set it in {file}, in OUTBOX_TAILER_POSTGRES_URL or with --database-url"))
     })?;
-    let given = parameters::read(&url)?;
+    let given = parameters::parse(&url)?;
     if given.url.get_user().is_none() {
         return Err(Error::mistake("postgres.url does not specify a user"));
     }
@@ -116,13 +116,13 @@ pub(super) fn validate(raw: Raw, has_file: bool) -> Result<Postgres> {
         )));
     }
     let publication = raw.publication.unwrap_or_else(|| "outbox_tailer".to_owned());
-    identifier(&publication, "postgres.publication")?;
-    if let (Some(mode), Some(of_url)) = (raw.tls_mode, given.tls_mode)
-        && (mode as u8) < of_url as u8
+    check_identifier(&publication, "postgres.publication")?;
+    if let (Some(mode), Some(url_mode)) = (raw.tls_mode, given.tls_mode)
+        && (mode as u8) < url_mode as u8
     {
         tracing::warn!("postgres.tls_mode overrides the stricter sslmode in postgres.url");
     }
-    let tls = Tls {
+    let tls = TlsConfig {
         // The keys take precedence, so that a URL copied from an application cannot weaken the
         // configured TLS mode.
         mode: raw.tls_mode.or(given.tls_mode),
@@ -130,7 +130,7 @@ pub(super) fn validate(raw: Raw, has_file: bool) -> Result<Postgres> {
         certificate_file: raw.tls_certificate_file.or(given.certificate_file),
         key_file: raw.tls_key_file.or(given.key_file),
     };
-    check_tls(&tls, given.by_address)?;
+    check_tls(&tls, given.has_host_and_address)?;
     for note in &given.notes {
         tracing::info!("postgres.url: ignoring {note}");
     }
@@ -138,7 +138,7 @@ pub(super) fn validate(raw: Raw, has_file: bool) -> Result<Postgres> {
         (None, Some(limit)) => limit,
         (ms, _) => positive_ms(ms, 10_000, "postgres.connect_timeout_ms")?,
     };
-    Ok(Postgres {
+    Ok(PostgresConfig {
         url: given.url,
         tls,
         password: raw.password,
@@ -154,19 +154,19 @@ pub(super) fn validate(raw: Raw, has_file: bool) -> Result<Postgres> {
     })
 }
 
-fn check_tls(tls: &Tls, by_address: bool) -> Result<()> {
+fn check_tls(tls: &TlsConfig, has_host_and_address: bool) -> Result<()> {
     if tls.certificate_file.is_some() != tls.key_file.is_some() {
         return Err(Error::mistake(
             "postgres.tls_certificate_file and postgres.tls_key_file must be set together",
         ));
     }
-    let named = matches!(tls.mode, None | Some(TlsMode::VerifyFull));
-    if tls.ca_file.as_ref().is_some_and(|file| file.as_os_str() == "system") && !named {
+    let verifies_host_name = matches!(tls.mode, None | Some(TlsMode::VerifyFull));
+    if tls.ca_file.as_ref().is_some_and(|file| file.as_os_str() == "system") && !verifies_host_name {
         return Err(Error::mistake(
             "postgres.url: sslrootcert=system requires sslmode=verify-full, because anyone can obtain a certificate from a public CA",
         ));
     }
-    if by_address && named {
+    if has_host_and_address && verifies_host_name {
         return Err(usage_error(
                     "postgres.url: hostaddr together with host is not supported with sslmode=verify-full",
                     "remove hostaddr, so that the host name is resolved",
@@ -179,7 +179,7 @@ fn check_tls(tls: &Tls, by_address: bool) -> Result<()> {
 mod tests {
     use std::path::Path;
 
-    use super::super::tests::{BASE, refused, with};
+    use super::super::tests::{BASE, error_of, with};
     use super::super::{Overrides, parse};
     use super::*;
 
@@ -190,7 +190,7 @@ mod tests {
             "host=h user=u sslmode= password=S3cr3t",
             "host=h user=u sslmode='require\tpassword=S3cr3t",
         ] {
-            let text = refused(BASE, &[("OUTBOX_TAILER_POSTGRES_URL", url)]);
+            let text = error_of(BASE, &[("OUTBOX_TAILER_POSTGRES_URL", url)]);
             assert!(!text.contains("S3cr3t"), "{text}");
         }
         assert!(
@@ -212,7 +212,7 @@ mod tests {
             assert_eq!(config.postgres.tls.ca_file.as_deref(), Some(Path::new("/ca x.pem")), "{url}");
             assert_eq!(config.postgres.url.get_dbname(), Some("db"));
         }
-        let text = refused(BASE, &[("OUTBOX_TAILER_POSTGRES_URL", "postgres://u@h/db?sslmode=verify_full")]);
+        let text = error_of(BASE, &[("OUTBOX_TAILER_POSTGRES_URL", "postgres://u@h/db?sslmode=verify_full")]);
         assert!(text.contains("verify_full is not one of"), "{text}");
     }
 
@@ -238,13 +238,13 @@ mod tests {
         }
     }
 
-    fn of(url: &str) -> Result<Postgres> {
+    fn config_with_url(url: &str) -> Result<PostgresConfig> {
         Ok(with(BASE, &[("OUTBOX_TAILER_POSTGRES_URL", url)])?.postgres)
     }
 
     /// Returns the hosts, ports, user, password and database of a URL on one line.
     fn parts(url: &str) -> String {
-        let config = of(url).unwrap_or_else(|e| panic!("{url}: {}", e.line())).url;
+        let config = config_with_url(url).unwrap_or_else(|e| panic!("{url}: {}", e.line())).url;
         let hosts: Vec<String> = config.get_hosts().iter().map(|host| format!("{host:?}")).collect();
         let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
         format!(
@@ -284,9 +284,9 @@ mod tests {
         assert_eq!(parts("postgres:///d?user=u&host=h&port=5433"), r#"Tcp("h") [5433] u  d"#);
         assert_eq!(parts("user=u dbname=d hostaddr=10.1.2.3"), r#"Tcp("10.1.2.3") [] u  d"#);
         assert_eq!(parts("jdbc:postgresql://h/d?user=u&password=a+b%2B"), r#"Tcp("h") [] u a b+ d"#);
-        assert_eq!(of("postgres://u@h/d?connect_timeout=3").unwrap().connect_timeout, Duration::from_secs(3));
+        assert_eq!(config_with_url("postgres://u@h/d?connect_timeout=3").unwrap().connect_timeout, Duration::from_secs(3));
         assert_eq!(
-            of("postgres://u@h/d?connect_timeout=0").unwrap().connect_timeout,
+            config_with_url("postgres://u@h/d?connect_timeout=0").unwrap().connect_timeout,
             Duration::from_secs(10)
         );
         for (parameter, mode) in [
@@ -298,12 +298,12 @@ mod tests {
             ("sslmode=allow", TlsMode::Prefer),
         ] {
             assert_eq!(
-                of(&format!("postgres://u@h/d?{parameter}")).unwrap().tls.mode,
+                config_with_url(&format!("postgres://u@h/d?{parameter}")).unwrap().tls.mode,
                 Some(mode),
                 "{parameter}"
             );
         }
-        assert_eq!(of("jdbc:postgresql://h/d?user=u&ssl=true").unwrap().tls.mode, Some(TlsMode::VerifyFull));
+        assert_eq!(config_with_url("jdbc:postgresql://h/d?user=u&ssl=true").unwrap().tls.mode, Some(TlsMode::VerifyFull));
     }
 
     #[test]
@@ -328,7 +328,7 @@ mod tests {
             ("Host=h;Username=u;Password=S3cr3t;Database=d", "cannot be separated by semicolons"),
             ("u:S3cr3t@h/d", "write postgres://user:password@host:5432/database"),
         ] {
-            let said = refused(BASE, &[("OUTBOX_TAILER_POSTGRES_URL", url)]);
+            let said = error_of(BASE, &[("OUTBOX_TAILER_POSTGRES_URL", url)]);
             assert!(said.starts_with("postgres.url: ") && said.contains(says), "{url}: {said}");
             assert!(!said.contains("S3cr3t") && !said.contains("V4lue"), "{said}");
         }
@@ -354,7 +354,7 @@ mod tests {
             "1/S@cret",
         ] {
             let url = format!("postgres://u:{password}@h/d?sslmode=prefer");
-            match of(&url) {
+            match config_with_url(&url) {
                 Ok(settings) => {
                     assert_eq!(settings.password().unwrap().unwrap(), password.as_bytes(), "{url}");
                     assert_eq!(format!("{:?}", settings.url.get_hosts()), r#"[Tcp("h")]"#, "{url}");
@@ -367,7 +367,7 @@ mod tests {
             }
         }
         for pairs in ["host=h user=u password=two wor=ds", "host=h user=u password=two words dbname=d"] {
-            let said = refused(BASE, &[("OUTBOX_TAILER_POSTGRES_URL", pairs)]);
+            let said = error_of(BASE, &[("OUTBOX_TAILER_POSTGRES_URL", pairs)]);
             assert!(said.contains("in quotes") && !said.contains("wor="), "{said}");
         }
     }
@@ -378,7 +378,7 @@ mod tests {
         std::fs::write(&file, "# of the team\na:5432:d:u:one\nb:*:d:u:one\nc:*:*:*:two\n").unwrap();
         let password = |hosts: &str| {
             let url = format!("postgres://u@{hosts}/d?passfile={}", file.display());
-            of(&url).unwrap().password().map(|secret| String::from_utf8(secret.unwrap()).unwrap())
+            config_with_url(&url).unwrap().password().map(|secret| String::from_utf8(secret.unwrap()).unwrap())
         };
         assert_eq!(password("a,b").unwrap(), "one");
         assert_eq!(password("c").unwrap(), "two");

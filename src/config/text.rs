@@ -8,10 +8,10 @@ use crate::error::{Error, Result};
 
 /// Reads and decodes a text file. `what` describes the file in errors.
 pub(crate) fn read(path: &Path, what: &str) -> Result<String> {
-    let place = format!("{what} {}", path.display());
+    let description = format!("{what} {}", path.display());
     let bytes =
-        read_limited(path).map_err(|e| Error::mistake(format!("could not read {}", place.trim())).because(e))?;
-    decode(&bytes).map_err(|e| Error::mistake(format!("{}{e}", place.trim())))
+        read_limited(path).map_err(|e| Error::mistake(format!("could not read {}", description.trim())).because(e))?;
+    decode(&bytes).map_err(|e| Error::mistake(format!("{}{e}", description.trim())))
 }
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark. The error is text to append to the file's name.

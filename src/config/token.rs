@@ -16,44 +16,44 @@ use crate::error::{Error, Result};
 
 /// The lifetime assumed for a token without an expiry claim. Some tokens are not JWTs, such as MSK
 /// IAM tokens, which last 15 minutes.
-const UNSAID: Duration = Duration::from_secs(300);
+const DEFAULT_LIFETIME: Duration = Duration::from_secs(300);
 /// The remaining lifetime above which the cached token is returned, and any refresh runs in the
 /// background.
-const SPARE: Duration = Duration::from_secs(10);
+const MIN_REMAINING_LIFETIME: Duration = Duration::from_secs(10);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Provides OAUTHBEARER tokens. All Kafka clients of a configuration share one provider.
 #[derive(Debug)]
-pub struct Tokens {
-    source: Source,
-    last: Mutex<Last>,
+pub struct TokenProvider {
+    source: TokenSource,
+    cache: Mutex<TokenCache>,
 }
 
 #[derive(Debug)]
-pub enum Source {
+pub enum TokenSource {
     File(PathBuf),
     /// A program that prints the token, and its arguments.
     Command(Vec<String>),
 }
 
 #[derive(Default)]
-struct Last {
-    token: Option<Token>,
+struct TokenCache {
+    token: Option<BearerToken>,
     /// Whether the token command is running in the background.
     renewing: bool,
 }
 
-impl std::fmt::Debug for Last {
+impl std::fmt::Debug for TokenCache {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("TokenCache") // never print the token
     }
 }
 
 #[derive(Clone)]
-struct Token {
+struct BearerToken {
     text: String,
     principal: String,
-    got_ms: i64,
+    fetched_ms: i64,
     expires_ms: i64,
 }
 
@@ -64,30 +64,30 @@ struct Claims {
     sub: Option<String>,
 }
 
-impl Tokens {
-    pub fn new(source: Source) -> Arc<Self> {
-        Arc::new(Tokens { source, last: Mutex::default() })
+impl TokenProvider {
+    pub fn new(source: TokenSource) -> Arc<Self> {
+        Arc::new(TokenProvider { source, cache: Mutex::default() })
     }
 
-    fn last(&self) -> MutexGuard<'_, Last> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_cache(&self) -> MutexGuard<'_, TokenCache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns an unexpired token. librdkafka asks again after 80% of the remaining lifetime, so
     /// the cached token may be returned once more while its replacement is being fetched.
     pub fn token(self: &Arc<Self>) -> Result<OAuthToken> {
         let command = match &self.source {
-            Source::File(path) => {
+            TokenSource::File(path) => {
                 let bytes = read_limited(path).map_err(|e| {
                     Error::wait(format!("kafka.oauth_token_file: could not read {}", path.display())).because(e)
                 })?;
-                return Ok(Token::parse(&String::from_utf8_lossy(&bytes), "kafka.oauth_token_file")?.into());
+                return Ok(BearerToken::parse(&String::from_utf8_lossy(&bytes), "kafka.oauth_token_file")?.into());
             }
-            Source::Command(command) => command,
+            TokenSource::Command(command) => command,
         };
-        let mut last = self.last();
+        let mut last = self.lock_cache();
         if let Some(token) = last.token.clone()
-            && token.left() > SPARE
+            && token.remaining_lifetime() > MIN_REMAINING_LIFETIME
         {
             // A new client also calls this, so the cached token might be too recent to need a
             // refresh.
@@ -106,9 +106,9 @@ impl Tokens {
     }
 
     fn renew(&self) {
-        let Source::Command(command) = &self.source else { return };
+        let TokenSource::Command(command) = &self.source else { return };
         let renewed = run(command);
-        let mut last = self.last();
+        let mut last = self.lock_cache();
         last.renewing = false;
         match renewed {
             Ok(token) => last.token = Some(token),
@@ -117,7 +117,7 @@ impl Tokens {
     }
 }
 
-impl Token {
+impl BearerToken {
     fn parse(text: &str, key: &str) -> Result<Self> {
         let text = text.trim().to_owned();
         // librdkafka would accept an invalid token (RFC 6750, b64token), and the broker would
@@ -129,27 +129,27 @@ impl Token {
             )));
         }
         let claims = claims(&text);
-        let said = claims.as_ref().and_then(|claims| claims.exp).map(|exp| (exp * 1000.0) as i64);
-        let unsaid = now_ms().saturating_add(i64::try_from(UNSAID.as_millis()).unwrap_or(i64::MAX));
-        let expires_ms = said.unwrap_or(unsaid);
+        let claimed_expiry = claims.as_ref().and_then(|claims| claims.exp).map(|exp| (exp * 1000.0) as i64);
+        let default_expiry = now_ms().saturating_add(i64::try_from(DEFAULT_LIFETIME.as_millis()).unwrap_or(i64::MAX));
+        let expires_ms = claimed_expiry.unwrap_or(default_expiry);
         if expires_ms <= now_ms() {
             return Err(Error::wait(format!("{key} provided an expired token")));
         }
         let principal = claims.and_then(|claims| claims.sub).unwrap_or_else(|| "outbox-tailer".to_owned());
-        Ok(Token { text, principal, got_ms: now_ms(), expires_ms })
+        Ok(BearerToken { text, principal, fetched_ms: now_ms(), expires_ms })
     }
 
     fn is_half_used(&self) -> bool {
-        now_ms() - self.got_ms > self.expires_ms - now_ms()
+        now_ms() - self.fetched_ms > self.expires_ms - now_ms()
     }
 
-    fn left(&self) -> Duration {
+    fn remaining_lifetime(&self) -> Duration {
         Duration::from_millis(u64::try_from(self.expires_ms - now_ms()).unwrap_or(0))
     }
 }
 
-impl From<Token> for OAuthToken {
-    fn from(token: Token) -> Self {
+impl From<BearerToken> for OAuthToken {
+    fn from(token: BearerToken) -> Self {
         OAuthToken { token: token.text, principal_name: token.principal, lifetime_ms: token.expires_ms }
     }
 }
@@ -168,22 +168,22 @@ fn claims(token: &str) -> Option<Claims> {
 /// Decodes base64url (RFC 4648, section 5), with or without padding.
 fn base64url(text: &str) -> Option<Vec<u8>> {
     const ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    let (mut bytes, mut bits, mut held) = (Vec::with_capacity(text.len()), 0u32, 0);
+    let (mut bytes, mut bits, mut bit_count) = (Vec::with_capacity(text.len()), 0u32, 0);
     for letter in text.trim_end_matches('=').bytes() {
         let value = ALPHABET.iter().position(|known| *known == letter)?;
         bits = bits << 6 | u32::try_from(value).ok()?;
-        held += 6;
-        if held >= 8 {
-            held -= 8;
-            bytes.push((bits >> held) as u8);
-            bits &= (1 << held) - 1;
+        bit_count += 6;
+        if bit_count >= 8 {
+            bit_count -= 8;
+            bytes.push((bits >> bit_count) as u8);
+            bits &= (1 << bit_count) - 1;
         }
     }
     Some(bytes)
 }
 
 /// Runs the token command without a shell, and parses its standard output as the token.
-fn run(command: &[String]) -> Result<Token> {
+fn run(command: &[String]) -> Result<BearerToken> {
     const KEY: &str = "kafka.oauth_token_command";
     let (program, arguments) = command.split_first().ok_or_else(|| Error::bug("the token command is empty"))?;
     let failed = |e| Error::wait(format!("{KEY}: could not run {program}")).because(e);
@@ -194,7 +194,7 @@ fn run(command: &[String]) -> Result<Token> {
         .stderr(Stdio::piped())
         .spawn()
         .map_err(failed)?;
-    let (token, complaint) = (child.stdout.take().map(read), child.stderr.take().map(read));
+    let (token, stderr) = (child.stdout.take().map(read), child.stderr.take().map(read));
     let until = Instant::now() + COMMAND_TIMEOUT;
     let status = loop {
         if let Some(status) = child.try_wait().map_err(failed)? {
@@ -213,10 +213,10 @@ fn run(command: &[String]) -> Result<Token> {
         output.and_then(|output| output.recv_timeout(Duration::from_secs(1)).ok()).unwrap_or_default()
     };
     if !status.success() {
-        let last = text(complaint).trim().lines().last().unwrap_or_default().to_owned();
+        let last = text(stderr).trim().lines().last().unwrap_or_default().to_owned();
         return Err(Error::wait(format!("{KEY}: {program} failed with {status}: {last}")));
     }
-    Token::parse(&text(token), KEY)
+    BearerToken::parse(&text(token), KEY)
 }
 
 fn read(pipe: impl Read + Send + 'static) -> Receiver<String> {
@@ -233,8 +233,8 @@ fn read(pipe: impl Read + Send + 'static) -> Receiver<String> {
 mod tests {
     use super::*;
 
-    fn command(words: &[&str]) -> Arc<Tokens> {
-        Tokens::new(Source::Command(words.iter().map(|word| (*word).to_owned()).collect()))
+    fn command(words: &[&str]) -> Arc<TokenProvider> {
+        TokenProvider::new(TokenSource::Command(words.iter().map(|word| (*word).to_owned()).collect()))
     }
 
     #[test]
@@ -254,14 +254,14 @@ mod tests {
 
     #[test]
     fn failures_to_get_a_token_are_explained() {
-        let says = |tokens: Arc<Tokens>| tokens.token().map(|_| ()).unwrap_err().line();
+        let says = |tokens: Arc<TokenProvider>| tokens.token().map(|_| ()).unwrap_err().line();
         assert!(says(command(&["/nowhere/signer"])).contains("could not run /nowhere/signer"));
         assert!(says(command(&["ls", "/nowhere"])).contains("ls failed with exit status: 2: ls: "));
         assert!(says(command(&["true"])).contains("valid bearer token (got 0 bytes)"));
         assert!(says(command(&["echo", "not a token"])).contains("valid bearer token (got 11 bytes)"));
         // {"exp":1}
         assert!(says(command(&["echo", "e30.eyJleHAiOjF9."])).contains("expired token"));
-        let file = Tokens::new(Source::File("/nowhere/token".into()));
+        let file = TokenProvider::new(TokenSource::File("/nowhere/token".into()));
         assert!(says(file).contains("kafka.oauth_token_file: could not read /nowhere/token"));
     }
 }

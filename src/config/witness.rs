@@ -4,13 +4,13 @@ use std::path::PathBuf;
 
 use serde::Deserialize;
 
-use super::limits::topic_name;
+use super::validation::check_topic_name;
 use crate::error::{Error, Result};
 
 /// Where the witness record is stored. That record keeps a copy of the published position outside
 /// the database, to detect events lost in a failover or a restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Witness {
+pub enum WitnessConfig {
     /// A compacted topic in the same Kafka cluster as the events.
     Kafka {
         topic: String,
@@ -23,7 +23,7 @@ pub enum Witness {
 
 #[derive(Debug, Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]
-pub(super) struct Raw {
+pub(super) struct RawWitness {
     kind: WitnessKind,
     topic: Option<String>,
     file: Option<PathBuf>,
@@ -38,7 +38,7 @@ pub(super) enum WitnessKind {
     None,
 }
 
-pub(super) fn validate(raw: Raw) -> Result<Witness> {
+pub(super) fn validate(raw: RawWitness) -> Result<WitnessConfig> {
     let unused =
         |key: &str, kind: &str| Error::mistake(format!("witness.{key} requires witness.kind = {kind:?}"));
     if raw.topic.is_some() && raw.kind != WitnessKind::Kafka {
@@ -48,14 +48,14 @@ pub(super) fn validate(raw: Raw) -> Result<Witness> {
         return Err(unused("file", "file"));
     }
     Ok(match raw.kind {
-        WitnessKind::None => Witness::None,
-        WitnessKind::File => Witness::File(
+        WitnessKind::None => WitnessConfig::None,
+        WitnessKind::File => WitnessConfig::File(
             raw.file.ok_or_else(|| Error::mistake("witness.kind = \"file\" requires witness.file"))?,
         ),
         WitnessKind::Kafka => {
             let topic = raw.topic.unwrap_or_else(|| "outbox-tailer.witness".to_owned());
-            topic_name(&topic, "witness.topic")?;
-            Witness::Kafka { topic }
+            check_topic_name(&topic, "witness.topic")?;
+            WitnessConfig::Kafka { topic }
         }
     })
 }

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::limits::positive_ms;
+use super::validation::positive_ms;
 use crate::core::aside::Limit;
 use crate::error::{Error, Result};
 
 #[derive(Debug, Clone)]
-pub struct Worker {
+pub struct WorkerConfig {
     /// The name of this process in logs, in the position row and in its PostgreSQL sessions.
     pub instance: String,
     /// The maximum number of events in the in-flight window. A quarter of the default gives the
@@ -28,18 +28,18 @@ pub struct Worker {
     /// The minimum time between two watermarks, from which `prune` determines the age of rows.
     pub watermark_interval: Duration,
     /// The limit on parked and dead-lettered events, above which the worker halts.
-    pub set_aside: Limit,
+    pub quarantine_limit: Limit,
 }
 
 /// The settings for the worker's automatic deletion of published outbox rows.
 #[derive(Debug, Clone)]
-pub struct Prune {
+pub struct PruneConfig {
     /// The age after which published events are deleted. With `None`, the worker deletes nothing.
     pub retention: Option<Duration>,
 }
 
 #[derive(Debug, Clone)]
-pub struct Observe {
+pub struct ObserveConfig {
     /// The `host:port` that serves metrics, health checks and the status page. `None` disables the
     /// HTTP server.
     pub listen: Option<String>,
@@ -50,7 +50,7 @@ pub struct Observe {
 
 #[derive(Debug, Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]
-pub(super) struct Raw {
+pub(super) struct RawWorker {
     instance: Option<String>,
     window_events: Option<usize>,
     window_bytes: Option<usize>,
@@ -77,9 +77,9 @@ pub(super) struct RawObserve {
     wal_budget_bytes: Option<u64>,
 }
 
-pub(super) fn validate(raw: &Raw) -> Result<Worker> {
+pub(super) fn validate(raw: &RawWorker) -> Result<WorkerConfig> {
     let ms = |given: Option<u64>, default: u64| Duration::from_millis(given.unwrap_or(default));
-    Ok(Worker {
+    Ok(WorkerConfig {
         instance: raw.instance.clone().unwrap_or_else(default_instance),
         window_events: at_least(raw.window_events.unwrap_or(10_000), 1, "worker.window_events")?
             .min(1_000_000),
@@ -90,22 +90,22 @@ pub(super) fn validate(raw: &Raw) -> Result<Worker> {
         reconnect_max: positive_ms(raw.reconnect_max_ms, 10_000, "worker.reconnect_max_ms")?,
         exit_on_refusal: raw.exit_on_refusal.unwrap_or(false),
         watermark_interval: ms(raw.watermark_interval_ms, 60_000),
-        set_aside: Limit {
+        quarantine_limit: Limit {
             events: raw.set_aside_max_events.unwrap_or(10_000),
             bytes: raw.set_aside_max_bytes.unwrap_or(1 << 30),
         },
     })
 }
 
-fn at_least(value: usize, least: usize, key: &str) -> Result<usize> {
-    if value >= least {
+fn at_least(value: usize, minimum: usize, key: &str) -> Result<usize> {
+    if value >= minimum {
         Ok(value)
     } else {
-        Err(Error::mistake(format!("{key} = {value}: must be at least {least}")))
+        Err(Error::mistake(format!("{key} = {value}: must be at least {minimum}")))
     }
 }
 
-pub(super) fn observe(raw: RawObserve) -> Result<Observe> {
+pub(super) fn observe(raw: RawObserve) -> Result<ObserveConfig> {
     let listen = raw.listen.unwrap_or_else(|| "127.0.0.1:9464".to_owned());
     let port = |address: &str| {
         address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
@@ -113,14 +113,14 @@ pub(super) fn observe(raw: RawObserve) -> Result<Observe> {
     if listen != "off" && !port(&listen) {
         return Err(Error::mistake(format!("observe.listen = {listen:?}: must be host:port, or \"off\"")));
     }
-    Ok(Observe { listen: (listen != "off").then_some(listen), wal_budget_bytes: raw.wal_budget_bytes })
+    Ok(ObserveConfig { listen: (listen != "off").then_some(listen), wal_budget_bytes: raw.wal_budget_bytes })
 }
 
-pub(super) fn prune(raw: RawPrune) -> Result<Prune> {
+pub(super) fn prune(raw: RawPrune) -> Result<PruneConfig> {
     let retention = raw
         .retention
         .map(|text| duration(&text).map_err(|e| Error::mistake(format!("prune.retention = {text:?}: {e}"))));
-    Ok(Prune { retention: retention.transpose()? })
+    Ok(PruneConfig { retention: retention.transpose()? })
 }
 
 /// Parses a duration such as `90s`, `45min`, `12h` or `7d`. The error describes the expected
@@ -147,7 +147,7 @@ fn default_instance() -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{BASE, refused, with};
+    use super::super::tests::{BASE, error_of, with};
     use super::*;
 
     #[test]
@@ -159,7 +159,7 @@ mod tests {
         }
         let config = with(&format!("{BASE}[prune]\nretention = '7d'\n"), &[]).unwrap();
         assert_eq!(config.prune.retention, Some(Duration::from_secs(604_800)));
-        let said = refused(BASE, &[("OUTBOX_TAILER_PRUNE_RETENTION", "7 days")]);
+        let said = error_of(BASE, &[("OUTBOX_TAILER_PRUNE_RETENTION", "7 days")]);
         assert!(said.contains("prune.retention = \"7 days\": expected a number and a unit"), "{said}");
     }
 }

@@ -15,7 +15,7 @@ use tokio_postgres::{Client, Row};
 
 use super::alike::Noticed;
 use crate::catalog::columns::read_columns;
-use crate::config::{Config, Kafka, TableConfig, qualified};
+use crate::config::{Config, KafkaConfig, TableConfig, qualified};
 use crate::core::convert::{Column, Form};
 use crate::core::driver::Driver;
 use crate::core::event::Time;
@@ -190,7 +190,7 @@ async fn newest(client: &mut Client, table: &TableConfig, columns: &[Column]) ->
     Ok(rows)
 }
 
-fn compare_with_topics(kafka: &Kafka, tables: &[Read]) -> Result<Compared> {
+fn compare_with_topics(kafka: &KafkaConfig, tables: &[Read]) -> Result<Compared> {
     let reader = kafka::consumer(kafka, &[])?;
     let mut partitions: HashMap<String, Option<i32>> = HashMap::new();
     let mut count = |topic: &str| {

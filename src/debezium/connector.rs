@@ -14,7 +14,7 @@ use super::plan::{Part, Plan};
 use super::server::{server, set};
 use super::tables::{self, Tables};
 use super::{delivery, event_router, new_topics, predicates, transforms};
-use crate::config::Postgres;
+use crate::config::PostgresConfig;
 use crate::error::{Error, Result};
 use crate::output::visible;
 
@@ -122,7 +122,7 @@ pub(crate) async fn read(
     path: &Path,
     worker: Option<&Path>,
     brokers: Option<&str>,
-    ours: Option<&Postgres>,
+    ours: Option<&PostgresConfig>,
 ) -> Result<(Plan, Result<Database>)> {
     let mut connector = file::read(path, worker)?;
     // Debezium 1 called this setting `table.whitelist`.

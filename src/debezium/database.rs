@@ -11,7 +11,7 @@ use super::file::Settings;
 use super::plan::Plan;
 use super::server::login;
 use super::tables::{Captured, Tables};
-use crate::config::{self, Overrides, Postgres};
+use crate::config::{self, Overrides, PostgresConfig};
 use crate::error::{Error, Result};
 use crate::postgres::{self, Sql, sql_error};
 
@@ -43,7 +43,7 @@ impl Database {
     }
 
     /// Connects with `settings` and lists the tables that a connector could capture.
-    pub(crate) async fn open(settings: &Postgres) -> Result<Self> {
+    pub(crate) async fn open(settings: &PostgresConfig) -> Result<Self> {
         let sql = postgres::connect(settings).await?;
         let tables = "SELECT n.nspname::text, c.relname::text, coalesce(rn.nspname || '.' || r.relname, n.nspname || '.' || c.relname),
                              array(SELECT attname::text FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped)

@@ -10,7 +10,7 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::producer::{DeliveryResult, Producer, ProducerContext, ThreadedProducer};
 use rdkafka::{ClientContext, Statistics};
 
-use crate::config::Kafka;
+use crate::config::KafkaConfig;
 use crate::error::Result;
 use crate::kafka;
 use crate::kafka::client::{Ears, with_properties};
@@ -78,11 +78,11 @@ pub(crate) struct Topic {
 
 /// Creates an idempotent producer. It obtains a producer id only if the user may write, which tests
 /// the ACLs.
-pub(crate) fn producer(kafka: &Kafka) -> Result<ThreadedProducer<Watched>> {
+pub(crate) fn producer(kafka: &KafkaConfig) -> Result<ThreadedProducer<Watched>> {
     producer_with(kafka, &[("statistics.interval.ms", "100")])
 }
 
-pub(crate) fn producer_with(kafka: &Kafka, settings: &[(&str, &str)]) -> Result<ThreadedProducer<Watched>> {
+pub(crate) fn producer_with(kafka: &KafkaConfig, settings: &[(&str, &str)]) -> Result<ThreadedProducer<Watched>> {
     let mut client = with_properties(kafka)?;
     client.set("acks", "all").set("enable.idempotence", "true");
     settings.iter().for_each(|(name, value)| {

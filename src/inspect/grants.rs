@@ -258,7 +258,7 @@ pub(crate) async fn missing(server: &Server<'_>, purpose: Purpose, asked: bool) 
     let publication = &server.config.postgres.publication;
     // Check `set_aside` if the schema exists. Otherwise the table will be created only if
     // `on_poison` requires it.
-    let is_made = server.has_schema().await? || server.config.sets_aside();
+    let is_made = server.has_schema().await? || server.config.uses_quarantine();
     let own = needs.own.iter().copied().filter(|(name, _)| is_made || *name != SET_ASIDE.0);
     let (names, wanted): (Vec<&str>, Vec<&str>) = own.unzip();
     let marks = purpose == Purpose::Recover;

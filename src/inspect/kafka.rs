@@ -7,7 +7,7 @@ use rdkafka::admin::{AdminOptions, ConfigResource, ResourceSpecifier};
 use rdkafka::error::RDKafkaErrorCode;
 use tokio::task::spawn_blocking;
 
-use crate::config::{Config, TableConfig, Witness};
+use crate::config::{Config, TableConfig, WitnessConfig};
 use crate::core::event::{OnPoison, Time};
 use crate::core::plural::counted;
 use crate::error::Result;
@@ -97,7 +97,7 @@ pub(crate) async fn check(
         }
         Some(Barred::Late(cause)) => findings.push(unanswered(config, &cause)),
     }
-    if config.kafka.knows_limits {
+    if config.kafka.brokers_report_limits {
         findings.extend(settings(config, &readable).await);
     }
     Some(Brokers { now: Preflight { cluster: told.cluster, topics }, missing, count: told.brokers })
@@ -125,8 +125,8 @@ pub(crate) fn silent(config: &Config, said: &str) -> Finding {
 
 pub(crate) fn witness_topic(config: &Config) -> Option<&str> {
     match &config.witness {
-        Witness::Kafka { topic } => Some(topic),
-        Witness::File(_) | Witness::None => None,
+        WitnessConfig::Kafka { topic } => Some(topic),
+        WitnessConfig::File(_) | WitnessConfig::None => None,
     }
 }
 
@@ -258,7 +258,7 @@ fn judge(config: &Config, name: &str, topic: &Topic, settings: &ConfigResource) 
             alter(config, name, "cleanup.policy=delete") + "  # events then expire after retention.ms",
         ));
     }
-    if config.dead_letters().any(|topic| topic == name) {
+    if config.dead_letter_topics().any(|topic| topic == name) {
         findings.extend(letters(config, name, &text));
     }
     let limit = text("max.message.bytes").parse().unwrap_or(USUAL_LIMIT_BYTES);

@@ -2,7 +2,7 @@
 
 use tokio_postgres::error::SqlState;
 
-use crate::config::Postgres;
+use crate::config::PostgresConfig;
 use crate::core::quote;
 use crate::error::{Error, Kind};
 use crate::inspect::server::started;
@@ -13,7 +13,7 @@ pub(crate) const UNREACHABLE: &str = "postgres_unreachable";
 
 /// Connects to all hosts concurrently. Returns the connection to the primary and those to the
 /// standby servers.
-pub(crate) async fn connect(settings: &Postgres, findings: &mut Vec<Finding>) -> Option<(Sql, Vec<Sql>)> {
+pub(crate) async fn connect(settings: &PostgresConfig, findings: &mut Vec<Finding>) -> Option<(Sql, Vec<Sql>)> {
     if tls::accepts_any_public_certificate(&settings.tls) {
         // A warning would change the exit code for a deployment that has not changed.
         findings.push(Finding::new(
@@ -71,7 +71,7 @@ pub(crate) async fn connect(settings: &Postgres, findings: &mut Vec<Finding>) ->
     Some((first, standbys))
 }
 
-fn no_login(settings: &Postgres, endpoint: &Endpoint, e: &Error) -> Finding {
+fn no_login(settings: &PostgresConfig, endpoint: &Endpoint, e: &Error) -> Finding {
     let found = e.line();
     if is_pooler(e) {
         return pooler(found);

@@ -21,7 +21,7 @@ pub(crate) async fn missing(config: &Config, led: &Led, brokers: &Brokers, set_u
     for topic in brokers.missing.iter().map(String::as_str).chain(hidden) {
         let finding = if witness_topic(config) == Some(topic) {
             of_witness(config, topic, set_up).await
-        } else if config.dead_letters().any(|letters| letters == topic) {
+        } else if config.dead_letter_topics().any(|letters| letters == topic) {
             let tried = kafka::try_dead_letters(&config.kafka, topic).await;
             let by_hand = create(config, brokers.count, topic, 1, &["retention.ms=-1"]);
             made_by_init(&format!("{topic} (for dead letters)"), tried, set_up, by_hand)
@@ -30,7 +30,7 @@ pub(crate) async fn missing(config: &Config, led: &Led, brokers: &Brokers, set_u
         };
         findings.extend(finding);
     }
-    if config.kafka.meets_topics
+    if config.kafka.has_dynamic_topics
         && let Err(why) = kafka::try_new_topics(&config.kafka).await
         && why.kind == Kind::Mistake
     {

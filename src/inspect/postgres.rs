@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use crate::catalog::slot::read_slot;
-use crate::config::{Config, Witness};
+use crate::config::{Config, WitnessConfig};
 use crate::error::{Error, Kind, Result};
 use crate::inspect::finding::error_text;
 use crate::inspect::login::connect;
@@ -94,7 +94,7 @@ async fn look(
 
     findings.extend(slot::slot(&server, slot.as_ref()).await?);
     let mut witness = replication.as_mut().filter(|_| scope.witness);
-    if let Witness::File(path) = &config.witness
+    if let WitnessConfig::File(path) = &config.witness
         && path.parent().is_some_and(|folder| !folder.as_os_str().is_empty() && !folder.is_dir())
         && witness.take().is_some()
     {

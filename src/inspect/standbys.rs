@@ -11,7 +11,7 @@ use std::time::Duration;
 use postgres_protocol::escape::escape_literal;
 use tokio::time::timeout;
 
-use crate::config::Postgres;
+use crate::config::PostgresConfig;
 use crate::error::Result;
 use crate::inspect::finding::{Finding, Severity};
 use crate::inspect::server::Server;
@@ -99,7 +99,7 @@ pub(crate) async fn ask(standby: &Sql, slot: &str) -> Result<Option<Danger>> {
 
 /// Checks all standby servers in `postgres.url` concurrently. Hosts that do not respond within
 /// `limit` are ignored.
-pub(crate) async fn ask_all(settings: &Postgres, limit: Duration) -> Vec<Danger> {
+pub(crate) async fn ask_all(settings: &PostgresConfig, limit: Duration) -> Vec<Danger> {
     let endpoints = postgres::endpoints(settings);
     if endpoints.len() < 2 || settings.failover == Some(false) {
         return Vec::new();

@@ -33,7 +33,7 @@ pub(crate) struct Led {
 /// Returns the topics that column values select. Connection errors are ignored, because other
 /// checks report them.
 pub(crate) async fn led(config: &Config, findings: &mut Vec<Finding>) -> Led {
-    if !config.kafka.meets_topics {
+    if !config.kafka.has_dynamic_topics {
         return Led::default();
     }
     let mut led =

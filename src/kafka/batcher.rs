@@ -12,7 +12,7 @@ use rdkafka::producer::BaseRecord;
 use super::pause::Paused;
 use super::refused::Age;
 use super::served::Served;
-use crate::config::Kafka;
+use crate::config::KafkaConfig;
 use crate::core::batches::{Batch, BatchLimits, Batches, Queued};
 use crate::core::line::{DeliveryError, Report};
 use crate::core::progress::Seq;
@@ -60,7 +60,7 @@ fn take_field<'a>(fields: &mut &'a [u8]) -> Option<&'a [u8]> {
 impl Batcher {
     /// Creates a batcher whose batches librdkafka, with this configuration, never has to split
     /// (`rd_kafka_msgset_writer_write_msgq`).
-    pub(crate) fn new(config: &ClientConfig, brokers: usize, kafka: &Kafka) -> Self {
+    pub(crate) fn new(config: &ClientConfig, brokers: usize, kafka: &KafkaConfig) -> Self {
         let native = config.create_native_config().ok();
         // librdkafka accepts other notations of a number than Rust does.
         let number = |name: &str| native.as_ref()?.get(name).ok()?.parse::<usize>().ok();
@@ -86,7 +86,7 @@ impl Batcher {
             dispatched: Duration::ZERO,
             lingers: !linger.is_zero(),
             is_opening: is_transactional,
-            times_from_rows: kafka.times_from_rows,
+            times_from_rows: kafka.has_column_timestamps,
         }
     }
 

@@ -12,14 +12,14 @@ use rdkafka::{ClientContext, Statistics};
 use super::heard::{Heard, is_login_rejected};
 use super::lost::Lost;
 use super::offsets::Offsets;
-use crate::config::Kafka;
-use crate::config::token::Tokens;
+use crate::config::KafkaConfig;
+use crate::config::token::TokenProvider;
 use crate::core::Diagnostic;
 use crate::error::{Error, Kind, Result};
 
 /// Returns the base client configuration, without `[kafka.properties]`. Fails if the password file
 /// is unreadable or empty.
-pub(crate) fn client_config(kafka: &Kafka) -> Result<ClientConfig> {
+pub(crate) fn client_config(kafka: &KafkaConfig) -> Result<ClientConfig> {
     let mut config = ClientConfig::new();
     config.set("bootstrap.servers", &kafka.brokers).set("client.id", "outbox-tailer");
     config.set("socket.keepalive.enable", "true").set("allow.auto.create.topics", "false");
@@ -45,7 +45,7 @@ pub(crate) fn client_config(kafka: &Kafka) -> Result<ClientConfig> {
 }
 
 /// Returns whether the login uses SASL with PLAIN or SCRAM.
-fn needs_password(kafka: &Kafka) -> bool {
+fn needs_password(kafka: &KafkaConfig) -> bool {
     let starts = |name: &str, prefix: &str| {
         kafka.properties.get(name).is_some_and(|value| value.to_ascii_uppercase().starts_with(prefix))
     };
@@ -54,7 +54,7 @@ fn needs_password(kafka: &Kafka) -> bool {
 }
 
 /// Returns the base client configuration with `[kafka.properties]` applied.
-pub(crate) fn with_properties(kafka: &Kafka) -> Result<ClientConfig> {
+pub(crate) fn with_properties(kafka: &KafkaConfig) -> Result<ClientConfig> {
     let mut config = client_config(kafka)?;
     for (name, value) in &kafka.properties {
         config.set(name, value);
@@ -63,7 +63,7 @@ pub(crate) fn with_properties(kafka: &Kafka) -> Result<ClientConfig> {
 }
 
 /// Validates `[kafka.properties]` with librdkafka, without creating a client.
-pub(crate) fn check_properties(kafka: &Kafka) -> Result<()> {
+pub(crate) fn check_properties(kafka: &KafkaConfig) -> Result<()> {
     with_properties(kafka)?.create_native_config().map(drop).map_err(property_error)
 }
 
@@ -85,11 +85,11 @@ pub struct Ears {
     pub heard: Heard,
     pub lost: Arc<Lost>,
     pub offsets: Arc<Offsets>,
-    tokens: Option<Arc<Tokens>>,
+    tokens: Option<Arc<TokenProvider>>,
 }
 
 impl Ears {
-    pub fn of(kafka: &Kafka) -> Self {
+    pub fn of(kafka: &KafkaConfig) -> Self {
         Ears { heard: Heard::of(&kafka.brokers), tokens: kafka.tokens.clone(), ..Ears::default() }
     }
 
@@ -133,6 +133,6 @@ impl ConsumerContext for Quiet {}
 /// Creates an admin client with `[kafka.properties]` applied. The `rdkafka` crate never polls an
 /// admin client, so it cannot get an OAuth token from a file or a command. OIDC works, because
 /// librdkafka runs it in its own thread.
-pub(crate) fn admin(kafka: &Kafka) -> Result<AdminClient<DefaultClientContext>> {
+pub(crate) fn admin(kafka: &KafkaConfig) -> Result<AdminClient<DefaultClientContext>> {
     with_properties(kafka)?.create().map_err(property_error)
 }

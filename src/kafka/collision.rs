@@ -6,7 +6,7 @@
 use super::client::with_properties;
 use super::served::{Queue, Served};
 use super::topics::ASK_TIMEOUT;
-use crate::config::Kafka;
+use crate::config::KafkaConfig;
 
 fn collide(a: &str, b: &str) -> bool {
     let unified = |byte: u8| if byte == b'.' { b'_' } else { byte };
@@ -14,7 +14,7 @@ fn collide(a: &str, b: &str) -> bool {
 }
 
 /// Returns the existing topic that `name` collides with; `None` also if Kafka does not answer or hides that topic.
-pub(crate) async fn colliding_topic(kafka: &Kafka, name: &str) -> Option<String> {
+pub(crate) async fn colliding_topic(kafka: &KafkaConfig, name: &str) -> Option<String> {
     if !name.contains(['.', '_']) {
         return None;
     }

@@ -9,17 +9,17 @@ use rdkafka::client::DefaultClientContext;
 use super::client::{admin, with_properties};
 use super::served::{Queue, Served};
 use super::topics::{ASK_TIMEOUT, Missing, Preflight, ask_brokers};
-use crate::config::Kafka;
+use crate::config::KafkaConfig;
 use crate::error::{Error, Result};
 
 pub(crate) struct Inquiry {
-    kafka: Kafka,
+    kafka: KafkaConfig,
     /// Always `Some`, except during `drop`.
     clients: Option<(Arc<Served>, AdminClient<DefaultClientContext>)>,
 }
 
 impl Inquiry {
-    pub(crate) fn new(kafka: &Kafka) -> Result<Self> {
+    pub(crate) fn new(kafka: &KafkaConfig) -> Result<Self> {
         let served = Served::start(&with_properties(kafka)?, kafka, &Queue::of(kafka))?;
         Ok(Inquiry { clients: Some((served, admin(kafka)?)), kafka: kafka.clone() })
     }

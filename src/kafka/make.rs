@@ -8,7 +8,7 @@ use rdkafka::error::RDKafkaErrorCode;
 use super::client::admin;
 use super::collision::{self, colliding_topic};
 use super::topics::{ASK_TIMEOUT, exists, preflight};
-use crate::config::Kafka;
+use crate::config::KafkaConfig;
 use crate::core::Diagnostic;
 use crate::error::{Error, Kind, Result};
 use crate::output::Waiting;
@@ -21,7 +21,7 @@ const KNOWN_WITHIN: Duration = Duration::from_secs(30);
 
 /// Creates a dead-letter topic with unlimited retention, unless it exists. Returns whether it was
 /// created.
-pub(crate) async fn make_dead_letters(kafka: &Kafka, name: &str) -> Result<bool> {
+pub(crate) async fn make_dead_letters(kafka: &KafkaConfig, name: &str) -> Result<bool> {
     if exists(kafka, name).await? {
         return Ok(false);
     }
@@ -36,7 +36,7 @@ pub(crate) async fn make_dead_letters(kafka: &Kafka, name: &str) -> Result<bool>
 
 /// Waits until the brokers know a newly created topic. They fetch it from the controller's log only
 /// after CreateTopics has returned (KIP-631), so an immediate request could find no such topic.
-pub(crate) async fn become_known(kafka: &Kafka, name: &str) -> Result<()> {
+pub(crate) async fn become_known(kafka: &KafkaConfig, name: &str) -> Result<()> {
     let waiting = Waiting::new(KNOWN_WITHIN);
     loop {
         match preflight(kafka, vec![name.to_owned()]).await {
@@ -50,13 +50,13 @@ pub(crate) async fn become_known(kafka: &Kafka, name: &str) -> Result<()> {
 }
 
 /// Checks that Kafka would create the dead-letter topic, without creating it.
-pub(crate) async fn try_dead_letters(kafka: &Kafka, name: &str) -> Result<()> {
+pub(crate) async fn try_dead_letters(kafka: &KafkaConfig, name: &str) -> Result<()> {
     create(kafka, &dead_letters(name), Create::AsATrial).await?.map_err(|code| no_dead_letters(name, code))
 }
 
 /// Creates a topic with the partitions and settings of `kafka.new_topics`, if that is set. A
 /// rejection is a transient error.
-pub(crate) async fn make_topic(kafka: &Kafka, name: &str) -> Result<()> {
+pub(crate) async fn make_topic(kafka: &KafkaConfig, name: &str) -> Result<()> {
     let Some(topic) = by_new_topics(kafka, name) else { return Ok(()) };
     match create(kafka, &topic, Create::Really).await? {
         // Another worker may have created the topic in the meantime.
@@ -71,13 +71,13 @@ pub(crate) async fn make_topic(kafka: &Kafka, name: &str) -> Result<()> {
 
 /// Checks that Kafka would create the topic, without creating it. A rejection is a configuration
 /// error.
-pub(crate) async fn try_topic(kafka: &Kafka, name: &str) -> Result<()> {
+pub(crate) async fn try_topic(kafka: &KafkaConfig, name: &str) -> Result<()> {
     let Some(topic) = by_new_topics(kafka, name) else { return Ok(()) };
     create(kafka, &topic, Create::AsATrial).await?.map_err(|code| Error::mistake(no_topic(name, code)))
 }
 
 /// Returns why an event for the missing topic `name` can never be published, if its name collides with an existing topic.
-pub(crate) async fn collision(kafka: &Kafka, name: &str) -> Option<String> {
+pub(crate) async fn collision(kafka: &KafkaConfig, name: &str) -> Option<String> {
     if let Some(other) = colliding_topic(kafka, name).await {
         return Some(collision::describe(name, Some(&other)));
     }
@@ -89,7 +89,7 @@ pub(crate) async fn collision(kafka: &Kafka, name: &str) -> Option<String> {
 
 /// Checks that Kafka accepts the settings in `kafka.new_topics`, for topics whose names only future
 /// rows will determine.
-pub(crate) async fn try_new_topics(kafka: &Kafka) -> Result<()> {
+pub(crate) async fn try_new_topics(kafka: &KafkaConfig) -> Result<()> {
     use RDKafkaErrorCode::{InvalidConfig, InvalidPartitions, InvalidReplicationFactor};
     let Some(topic) = by_new_topics(kafka, "outbox-tailer.trial") else { return Ok(()) };
     match create(kafka, &topic, Create::AsATrial).await? {
@@ -107,7 +107,7 @@ fn dead_letters(name: &str) -> NewTopic<'_> {
     kept.iter().fold(topic, |topic, (key, value)| topic.set(key, value))
 }
 
-fn by_new_topics<'a>(kafka: &'a Kafka, name: &'a str) -> Option<NewTopic<'a>> {
+fn by_new_topics<'a>(kafka: &'a KafkaConfig, name: &'a str) -> Option<NewTopic<'a>> {
     let new = kafka.new_topics.as_ref()?;
     let topic = NewTopic::new(name, new.partitions, TopicReplication::Fixed(new.replication_factor));
     Some(new.settings.iter().fold(topic, |topic, (key, value)| topic.set(key, value)))
@@ -136,7 +136,7 @@ enum Create {
 
 /// Sends a CreateTopics request. The inner result is the broker's answer for the topic.
 async fn create(
-    kafka: &Kafka,
+    kafka: &KafkaConfig,
     topic: &NewTopic<'_>,
     how: Create,
 ) -> Result<std::result::Result<(), RDKafkaErrorCode>> {

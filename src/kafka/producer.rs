@@ -20,7 +20,7 @@ use super::served::{Queue, Served};
 use super::topic_settings::Settings;
 use super::topics::{ASK_TIMEOUT, Missing, Preflight, TopicFacts, answers, ask_brokers, has_silent_leader};
 use super::{stranded, tools};
-use crate::config::{Kafka, Worker};
+use crate::config::{KafkaConfig, WorkerConfig};
 use crate::core::Diagnostic;
 use crate::core::line::Report;
 use crate::core::progress::Seq;
@@ -65,7 +65,7 @@ pub(crate) struct Producer {
 
 /// Returns the in-flight window, in events and bytes. It is capped at half of librdkafka's queue,
 /// so that the queue is never full for long.
-pub(crate) fn window(kafka: &Kafka, worker: &Worker) -> (usize, usize) {
+pub(crate) fn window(kafka: &KafkaConfig, worker: &WorkerConfig) -> (usize, usize) {
     let given = |name: &str| kafka.properties.get(name).and_then(|n| n.parse::<usize>().ok());
     let half =
         |window: usize, queue: Option<usize>| queue.map_or(window, |queue| window.min(queue / 2).max(1));
@@ -93,8 +93,8 @@ impl Producer {
     ///
     /// With a `transactional.id`, nothing can be sent before [`Producer::fence`].
     pub(crate) async fn with_transactions(
-        kafka: &Kafka,
-        worker: &Worker,
+        kafka: &KafkaConfig,
+        worker: &WorkerConfig,
         topics: Vec<String>,
         transactional_id: Option<String>,
     ) -> Result<(Self, Preflight)> {
@@ -154,7 +154,7 @@ impl Producer {
 
     /// Replaces the client of a producer that has nothing in flight. Call [`Producer::fence`] again
     /// before the next transaction.
-    pub(crate) fn replace_client(&mut self, kafka: &Kafka) -> Result<()> {
+    pub(crate) fn replace_client(&mut self, kafka: &KafkaConfig) -> Result<()> {
         let reports = Queue::of(kafka);
         let old = self.inner.replace(Served::start(&self.config, kafka, &reports)?);
         tokio::task::spawn_blocking(move || drop(old));
@@ -200,7 +200,7 @@ impl Producer {
     /// Fetches the metadata of further topics, omitting those that do not exist.
     pub(crate) async fn ask(
         &self,
-        kafka: &Kafka,
+        kafka: &KafkaConfig,
         topics: Vec<String>,
     ) -> Result<BTreeMap<String, TopicFacts>> {
         let Some(served) = self.inner.clone() else { return Ok(BTreeMap::new()) };
@@ -464,17 +464,17 @@ impl Limits {
     const USUAL: Limits = Limits { smallest: USUAL_LIMIT_BYTES, largest: USUAL_LIMIT_BYTES, are_known: true };
 
     fn of(
-        kafka: &Kafka,
+        kafka: &KafkaConfig,
         topics: &BTreeMap<String, TopicFacts>,
         settings: &BTreeMap<String, Settings>,
     ) -> Self {
         // librdkafka's mock broker reports no limits, so librdkafka's default applies.
-        let unknown = if kafka.knows_limits { UNKNOWN_LIMIT_BYTES } else { CLIENT_LIMIT_BYTES };
+        let unknown = if kafka.brokers_report_limits { UNKNOWN_LIMIT_BYTES } else { CLIENT_LIMIT_BYTES };
         let limit = |facts: &TopicFacts| facts.max_message_bytes;
         let batch = |(name, facts): (&String, &TopicFacts)| {
             settings.get(name).and_then(Settings::batch_bytes).or(limit(facts)).unwrap_or(CLIENT_LIMIT_BYTES)
         };
-        let met = kafka.meets_topics;
+        let met = kafka.has_dynamic_topics;
         Limits {
             smallest: topics
                 .iter()
@@ -493,7 +493,7 @@ impl Limits {
     }
 }
 
-fn producer_config(kafka: &Kafka, worker: &Worker, limits: Limits) -> Result<ClientConfig> {
+fn producer_config(kafka: &KafkaConfig, worker: &WorkerConfig, limits: Limits) -> Result<ClientConfig> {
     let mut config = client_config(kafka)?;
     defaults(&mut config, worker, limits);
     for (name, value) in &kafka.properties {
@@ -516,15 +516,15 @@ fn client_limit_bytes(config: &ClientConfig) -> usize {
 
 /// Returns the `message.max.bytes` that a worker's producer would use for these topics.
 pub(crate) fn max_message_bytes(
-    kafka: &Kafka,
-    worker: &Worker,
+    kafka: &KafkaConfig,
+    worker: &WorkerConfig,
     topics: &BTreeMap<String, TopicFacts>,
 ) -> Result<usize> {
     Ok(client_limit_bytes(&producer_config(kafka, worker, Limits::of(kafka, topics, &BTreeMap::new()))?))
 }
 
 /// Sets the producer properties that `[kafka.properties]` may override.
-fn defaults(config: &mut ClientConfig, worker: &Worker, limits: Limits) {
+fn defaults(config: &mut ClientConfig, worker: &WorkerConfig, limits: Limits) {
     let largest = limits.largest.max(CLIENT_LIMIT_BYTES);
     config
         // Leaves a margin for the key and headers, so that the broker's limit is the one that

@@ -10,7 +10,7 @@ use rdkafka::message::BorrowedMessage;
 
 use super::client::{Ears, Quiet, property_error, with_properties};
 use super::heard::Cause;
-use crate::config::Kafka;
+use crate::config::KafkaConfig;
 use crate::error::Result;
 
 /// A Kafka consumer with manually assigned partitions. It returns errors instead of logging them.
@@ -87,7 +87,7 @@ impl Reader {
 
 /// Creates a reader with `[kafka.properties]` and `settings` applied. It reports the end of each
 /// partition.
-pub(crate) fn consumer(kafka: &Kafka, settings: &[(&str, &str)]) -> Result<Reader> {
+pub(crate) fn consumer(kafka: &KafkaConfig, settings: &[(&str, &str)]) -> Result<Reader> {
     let mut config = with_properties(kafka)?;
     config.set("group.id", "outbox-tailer").set("enable.auto.commit", "false");
     // The end of a partition shows as an empty fetch response, which the broker delays by

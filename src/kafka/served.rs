@@ -17,7 +17,7 @@ use super::client::{Ears, property_error};
 use super::end_txn::EndTxnCounter;
 use super::heard::Heard;
 use super::refused::{Age, Known, delivery_error};
-use crate::config::Kafka;
+use crate::config::KafkaConfig;
 use crate::core::batches::is_acknowledgement;
 use crate::core::line::{DeliveryError, Report};
 use crate::error::{Error, Result};
@@ -40,7 +40,7 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
-    pub(crate) fn of(kafka: &Kafka) -> Arc<Self> {
+    pub(crate) fn of(kafka: &KafkaConfig) -> Arc<Self> {
         Arc::new(Queue { ears: Ears::of(kafka), ..Queue::default() })
     }
 
@@ -78,7 +78,7 @@ pub(crate) struct Served {
 }
 
 impl Served {
-    pub(crate) fn start(config: &ClientConfig, kafka: &Kafka, reports: &Arc<Queue>) -> Result<Arc<Self>> {
+    pub(crate) fn start(config: &ClientConfig, kafka: &KafkaConfig, reports: &Arc<Queue>) -> Result<Arc<Self>> {
         let producer = config.create_with_context(Reports(Arc::clone(reports))).map_err(property_error)?;
         let (by_session, gets_tokens) = (AtomicBool::new(false), kafka.tokens.is_some());
         let has_sent = AtomicBool::new(false);

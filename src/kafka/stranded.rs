@@ -11,12 +11,12 @@ use std::time::Duration;
 use super::client::with_properties;
 use super::served::{Queue, Served};
 use super::topics::{ASK_TIMEOUT, answers};
-use crate::config::Kafka;
+use crate::config::KafkaConfig;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Watches the client for as long as it lives, and marks it as lost once only other clients reach Kafka.
-pub(super) fn watch(client: &Arc<Served>, kafka: &Kafka) {
+pub(super) fn watch(client: &Arc<Served>, kafka: &KafkaConfig) {
     let (client, kafka) = (Arc::downgrade(client), kafka.clone());
     let watch = move || {
         loop {
@@ -32,7 +32,7 @@ pub(super) fn watch(client: &Arc<Served>, kafka: &Kafka) {
     }
 }
 
-fn is_stranded(client: &Served, kafka: &Kafka) -> bool {
+fn is_stranded(client: &Served, kafka: &KafkaConfig) -> bool {
     let is_answered = |client: &Served| answers(client.client(), client.heard(), ASK_TIMEOUT).is_ok();
     let is_cut_off = || client.queue().ears.lost.is_disconnected() && !is_answered(client);
     let new_client = || Served::start(&with_properties(kafka)?, kafka, &Queue::of(kafka));

@@ -1,6 +1,6 @@
 //! Builds the commands for Kafka's own tools that messages suggest.
 
-use crate::config::Kafka;
+use crate::config::KafkaConfig;
 use crate::core::quote::Command;
 
 /// The operations that the worker needs on a topic of events.
@@ -8,7 +8,7 @@ pub(crate) const TOPIC_OPERATIONS: &[&str] = &["Write", "Describe", "DescribeCon
 
 /// Starts a command line for a Kafka tool, with the connection options. Secured brokers need an
 /// administrator's credentials file.
-pub(crate) fn command(kafka: &Kafka, program: &'static str) -> Command {
+pub(crate) fn command(kafka: &KafkaConfig, program: &'static str) -> Command {
     let command = Command::new(program).option("--bootstrap-server", &kafka.brokers);
     let protocol = kafka.properties.get("security.protocol").map(|protocol| protocol.to_lowercase());
     match protocol.as_deref() {
@@ -19,7 +19,7 @@ pub(crate) fn command(kafka: &Kafka, program: &'static str) -> Command {
 
 /// Starts the `kafka-acls.sh` command that grants these operations, such as `Write`, to the
 /// worker's user. The caller appends the resource.
-pub(crate) fn allow(kafka: &Kafka, operations: &[&str]) -> Command {
+pub(crate) fn allow(kafka: &KafkaConfig, operations: &[&str]) -> Command {
     let user = kafka.properties.get("sasl.username").map_or("...", String::as_str);
     let command = command(kafka, "kafka-acls.sh").flag("--add");
     let command = command.quoted_option("--allow-principal", &format!("User:{user}"));

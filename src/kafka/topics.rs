@@ -15,7 +15,7 @@ use super::heard::Heard;
 use super::served::{Queue, Served};
 use super::tools;
 use super::topic_settings::Settings;
-use crate::config::Kafka;
+use crate::config::KafkaConfig;
 use crate::core::Diagnostic;
 use crate::core::plural::counted;
 use crate::core::quote::{self, Command};
@@ -46,27 +46,27 @@ pub(crate) struct Preflight {
 
 /// Fetches the cluster id and the metadata of `topics`. Returns a transient error if no broker
 /// answers, or if a topic does not exist or may not be described.
-pub(crate) async fn preflight(kafka: &Kafka, topics: Vec<String>) -> Result<Preflight> {
+pub(crate) async fn preflight(kafka: &KafkaConfig, topics: Vec<String>) -> Result<Preflight> {
     preflight_within(ASK_TIMEOUT, kafka, topics).await
 }
 
 /// Works like [`preflight`], with a custom timeout for each request.
 pub(crate) async fn preflight_within(
     ask_timeout: Duration,
-    kafka: &Kafka,
+    kafka: &KafkaConfig,
     topics: Vec<String>,
 ) -> Result<Preflight> {
     ask_beside(ask_timeout, kafka, topics, Missing::IsToldAtOnce).await
 }
 
 /// Works like [`preflight`], but omits the topics that do not exist instead of failing.
-pub(crate) async fn found(kafka: &Kafka, topics: Vec<String>) -> Result<Preflight> {
+pub(crate) async fn found(kafka: &KafkaConfig, topics: Vec<String>) -> Result<Preflight> {
     ask_beside(ASK_TIMEOUT, kafka, topics, Missing::IsLeftOut).await
 }
 
 async fn ask_beside(
     ask_timeout: Duration,
-    kafka: &Kafka,
+    kafka: &KafkaConfig,
     topics: Vec<String>,
     missing: Missing,
 ) -> Result<Preflight> {
@@ -89,7 +89,7 @@ pub(super) enum Missing {
 pub(super) async fn ask_brokers(
     client: Arc<Served>,
     admin: Option<&AdminClient<DefaultClientContext>>,
-    kafka: &Kafka,
+    kafka: &KafkaConfig,
     mut topics: Vec<String>,
     ask_timeout: Duration,
     missing: Missing,
@@ -109,7 +109,7 @@ pub(super) async fn ask_brokers(
         asked.map_err(|e| Error::bug("the task that reads Kafka metadata failed").because(e))?
     };
     let settings = async {
-        if kafka.knows_limits { describe(kafka, admin, &topics).await } else { Ok(BTreeMap::new()) }
+        if kafka.brokers_report_limits { describe(kafka, admin, &topics).await } else { Ok(BTreeMap::new()) }
     };
     let (asked, settings) = tokio::join!(asked, settings);
     // A metadata error is reported first, because it is more informative than a failed
@@ -134,7 +134,7 @@ struct Remedies {
 }
 
 impl Remedies {
-    fn of(kafka: &Kafka) -> Self {
+    fn of(kafka: &KafkaConfig) -> Self {
         Remedies {
             init_creates: kafka.new_topics.is_some(),
             denied: tools::allow(kafka, tools::TOPIC_OPERATIONS),
@@ -235,7 +235,7 @@ fn partitions_of<C: ClientContext>(
 }
 
 /// Returns whether a topic exists.
-pub(crate) async fn exists(kafka: &Kafka, topic: &str) -> Result<bool> {
+pub(crate) async fn exists(kafka: &KafkaConfig, topic: &str) -> Result<bool> {
     let client = Served::start(&with_properties(kafka)?, kafka, &Queue::of(kafka))?;
     let (topic, remedies, mut leaders) = (topic.to_owned(), Remedies::of(kafka), BTreeSet::new());
     let asked = tokio::task::spawn_blocking(move || {
@@ -288,7 +288,7 @@ type Described = BTreeMap<String, std::result::Result<Option<Settings>, RDKafkaE
 /// Fetches the settings of each topic. Returns a transient error if the broker does not answer,
 /// because without the limits a batch of small records could exceed what the topic accepts.
 async fn describe(
-    kafka: &Kafka,
+    kafka: &KafkaConfig,
     connected: Option<&AdminClient<DefaultClientContext>>,
     topics: &[String],
 ) -> Result<Described> {

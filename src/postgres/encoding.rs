@@ -9,7 +9,7 @@
 
 use bytes::Bytes;
 
-use crate::config::Postgres;
+use crate::config::PostgresConfig;
 use crate::core::pgoutput::texts::{Text, marked, replace, texts};
 use crate::error::{Error, Result};
 use crate::postgres::replication::Session;
@@ -37,7 +37,7 @@ pub(crate) struct Encoding {
 
 impl Encoding {
     /// Connects and returns a converter, or `None` if the database uses UTF-8.
-    pub(crate) async fn of(settings: &Postgres) -> Result<Option<Self>> {
+    pub(crate) async fn of(settings: &PostgresConfig) -> Result<Option<Self>> {
         let sql = postgres::connect(settings).await?;
         let row = sql.client.query_one("SELECT current_setting('server_encoding')", &[]).await;
         let name: String = row.map_err(|e| sql_error("could not read the database encoding", e))?.get(0);

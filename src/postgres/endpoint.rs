@@ -3,7 +3,7 @@
 use tokio_postgres::config::Host;
 use tokio_postgres::error::SqlState;
 
-use crate::config::{Postgres, TlsMode};
+use crate::config::{PostgresConfig, TlsMode};
 use crate::error::Error;
 
 /// Settings for every session, so that no role, database or server default changes the text output
@@ -37,7 +37,7 @@ pub(crate) const AFTER_LOGIN: &str =
     "SELECT set_config(name, '0', false) FROM pg_settings WHERE name = 'transaction_timeout'";
 
 /// Returns the startup options for an SQL session or a walsender.
-pub(crate) fn options(settings: &Postgres, walsender: bool) -> String {
+pub(crate) fn options(settings: &PostgresConfig, walsender: bool) -> String {
     let given = settings.url.get_options().unwrap_or_default();
     format!("{given} {PINNED_OPTIONS} {}", if walsender { STREAM_OPTIONS } else { SQL_OPTIONS })
 }
@@ -64,7 +64,7 @@ impl Endpoint {
     }
 
     /// Returns the TLS mode for this host. The default for a remote host is verify-full.
-    pub(crate) fn tls_mode(&self, settings: &Postgres) -> TlsMode {
+    pub(crate) fn tls_mode(&self, settings: &PostgresConfig) -> TlsMode {
         match settings.tls.mode {
             _ if matches!(self.host, Host::Unix(_)) => TlsMode::Disable,
             Some(mode) => mode,
@@ -85,7 +85,7 @@ impl std::fmt::Display for Endpoint {
 }
 
 /// Returns the configured hosts in order.
-pub(crate) fn endpoints(settings: &Postgres) -> Vec<Endpoint> {
+pub(crate) fn endpoints(settings: &PostgresConfig) -> Vec<Endpoint> {
     let ports = settings.url.get_ports();
     let hosts = settings.url.get_hosts().iter().enumerate();
     hosts

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use tokio_postgres::error::SqlState;
 
-use crate::config::Postgres;
+use crate::config::PostgresConfig;
 use crate::error::{Error, Kind, Result};
 use crate::postgres::endpoint::Endpoint;
 
@@ -47,7 +47,7 @@ pub(crate) fn limit_retries() {
 
 /// Runs `login`, unless the server has just rejected a login. In that case it returns the same error at once.
 pub(super) async fn attempt<T>(
-    settings: &Postgres,
+    settings: &PostgresConfig,
     endpoint: &Endpoint,
     kind: SessionKind,
     login: impl Future<Output = Result<T>>,
@@ -82,7 +82,7 @@ fn is_rejection(e: &Error) -> bool {
 }
 
 /// Adds to an authentication failure that the password file is empty, if it is.
-fn name_empty_file(settings: &Postgres, e: Error) -> Error {
+fn name_empty_file(settings: &PostgresConfig, e: Error) -> Error {
     // Class 28 is "Invalid Authorization Specification". PgBouncer reports every rejection as a protocol violation.
     let is_authentication =
         |code: &str| code.starts_with("28") || code == SqlState::PROTOCOL_VIOLATION.code();

@@ -25,7 +25,7 @@ use tokio::time::timeout;
 
 use messages::{Row, data_row, server_error, take_message};
 
-use crate::config::{Postgres, TlsMode};
+use crate::config::{PostgresConfig, TlsMode};
 use crate::core::Lsn;
 use crate::core::start_check::System;
 use crate::error::{Error, Result};
@@ -59,7 +59,7 @@ pub(crate) struct Session {
 impl Session {
     /// Opens a walsender session to the configured database. `endpoint` is the host that the SQL
     /// session found to be the primary.
-    pub(crate) async fn connect(settings: &Postgres, endpoint: &Endpoint) -> Result<Self> {
+    pub(crate) async fn connect(settings: &PostgresConfig, endpoint: &Endpoint) -> Result<Self> {
         login::attempt(
             settings,
             endpoint,
@@ -69,7 +69,7 @@ impl Session {
         .await
     }
 
-    async fn log_in(settings: &Postgres, endpoint: &Endpoint) -> Result<Self> {
+    async fn log_in(settings: &PostgresConfig, endpoint: &Endpoint) -> Result<Self> {
         let mode = endpoint.tls_mode(settings);
         match Self::connect_with(settings, endpoint, mode).await {
             Err(e) if plain_is_left(mode, &e) => {
@@ -79,7 +79,7 @@ impl Session {
         }
     }
 
-    async fn connect_with(settings: &Postgres, endpoint: &Endpoint, mode: TlsMode) -> Result<Self> {
+    async fn connect_with(settings: &PostgresConfig, endpoint: &Endpoint, mode: TlsMode) -> Result<Self> {
         let limit = settings.connect_timeout;
         let opening = async {
             let socket = Socket::open(settings, endpoint, mode).await?;
@@ -102,7 +102,7 @@ impl Session {
         })?
     }
 
-    async fn start_up(&mut self, settings: &Postgres) -> Result<()> {
+    async fn start_up(&mut self, settings: &PostgresConfig) -> Result<()> {
         let url = &settings.url;
         let user = url.get_user().unwrap_or_default();
         let options = options(settings, true);
@@ -138,7 +138,7 @@ impl Session {
 
     async fn authenticate(
         &mut self,
-        settings: &Postgres,
+        settings: &PostgresConfig,
         body: &[u8],
         user: &str,
         password: Option<&[u8]>,

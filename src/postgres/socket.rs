@@ -24,7 +24,7 @@ use tokio::net::{TcpSocket, TcpStream, UnixStream};
 use tokio::time::{Instant, timeout};
 use tokio_postgres::config::Host;
 
-use crate::config::{Postgres, TlsMode};
+use crate::config::{PostgresConfig, TlsMode};
 use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 use crate::postgres::{Endpoint, tls};
@@ -88,7 +88,7 @@ enum Transport {
 impl Socket {
     /// Connects, and negotiates TLS according to `mode`. An unreachable server is a transient
     /// error. Required TLS that is unavailable is a configuration error.
-    pub(crate) async fn open(settings: &Postgres, endpoint: &Endpoint, mode: TlsMode) -> Result<Self> {
+    pub(crate) async fn open(settings: &PostgresConfig, endpoint: &Endpoint, mode: TlsMode) -> Result<Self> {
         let unreachable = |e| Error::wait(format!("could not connect to PostgreSQL at {endpoint}")).because(e);
         let transport = match &endpoint.host {
             Host::Unix(directory) => {
@@ -186,7 +186,7 @@ impl Socket {
 
 /// Connects to the first address of `name` that accepts. The name is resolved again for every
 /// connection.
-async fn connect_tcp(settings: &Postgres, name: &str, port: u16) -> io::Result<TcpStream> {
+async fn connect_tcp(settings: &PostgresConfig, name: &str, port: u16) -> io::Result<TcpStream> {
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address");
     for address in tokio::net::lookup_host((name, port)).await? {
         match connect_address(settings, address).await {
@@ -197,7 +197,7 @@ async fn connect_tcp(settings: &Postgres, name: &str, port: u16) -> io::Result<T
     Err(last)
 }
 
-async fn connect_address(settings: &Postgres, address: SocketAddr) -> io::Result<TcpStream> {
+async fn connect_address(settings: &PostgresConfig, address: SocketAddr) -> io::Result<TcpStream> {
     if settings.receive_buffer_bytes != Some(0) {
         // The TCP handshake measures one round trip. Try three times, because a busy machine can
         // delay one attempt.
@@ -214,7 +214,7 @@ async fn connect_address(settings: &Postgres, address: SocketAddr) -> io::Result
 }
 
 async fn connect_with(
-    settings: &Postgres,
+    settings: &PostgresConfig,
     address: SocketAddr,
     receive_buffer_bytes: Option<usize>,
 ) -> io::Result<TcpStream> {
@@ -251,7 +251,7 @@ fn no_tls(endpoint: &Endpoint) -> Error {
 
 /// Probes the port after a failed connection. Returns a configuration error if the peer is not
 /// PostgreSQL or lacks required TLS, and `None` if the failure might be transient.
-pub(crate) async fn no_postgres(settings: &Postgres, endpoint: &Endpoint) -> Option<Error> {
+pub(crate) async fn no_postgres(settings: &PostgresConfig, endpoint: &Endpoint) -> Option<Error> {
     let Host::Tcp(name) = &endpoint.host else { return None };
     let asking = async {
         let mut tcp = connect_tcp(settings, name, endpoint.port).await.ok()?;
@@ -277,7 +277,7 @@ pub(crate) async fn no_postgres(settings: &Postgres, endpoint: &Endpoint) -> Opt
 }
 
 async fn negotiate(
-    settings: &Postgres,
+    settings: &PostgresConfig,
     endpoint: &Endpoint,
     mode: TlsMode,
     name: &str,

@@ -7,7 +7,7 @@ use tokio_postgres::config::{Host, SslMode};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, NoTls, RowStream, Transaction};
 
-use crate::config::{Postgres, TlsMode};
+use crate::config::{PostgresConfig, TlsMode};
 use crate::error::{Error, Kind, Result};
 use crate::postgres::endpoint::{AFTER_LOGIN, Endpoint, endpoints, options, plain_is_left};
 use crate::postgres::errors::login_kind;
@@ -49,7 +49,7 @@ impl Drop for Sql {
 ///
 /// The error lists the failure of each host. It is a configuration error if any of them is (a wrong
 /// password, an unknown database), and transient otherwise.
-pub(crate) async fn connect(settings: &Postgres) -> Result<Sql> {
+pub(crate) async fn connect(settings: &PostgresConfig) -> Result<Sql> {
     let mut said = Vec::new();
     for endpoint in endpoints(settings) {
         match connect_to(settings, &endpoint).await {
@@ -68,11 +68,11 @@ pub(crate) async fn connect(settings: &Postgres) -> Result<Sql> {
 }
 
 /// Connects to one host, and also returns whether it is in recovery.
-pub(crate) async fn connect_to(settings: &Postgres, endpoint: &Endpoint) -> Result<(Sql, bool)> {
+pub(crate) async fn connect_to(settings: &PostgresConfig, endpoint: &Endpoint) -> Result<(Sql, bool)> {
     login::attempt(settings, endpoint, SessionKind::Sql, Box::pin(log_in(settings, endpoint))).await
 }
 
-async fn log_in(settings: &Postgres, endpoint: &Endpoint) -> Result<(Sql, bool)> {
+async fn log_in(settings: &PostgresConfig, endpoint: &Endpoint) -> Result<(Sql, bool)> {
     let mode = endpoint.tls_mode(settings);
     match connect_with(settings, endpoint, mode).await {
         Err(e) if plain_is_left(mode, &e) => connect_with(settings, endpoint, TlsMode::Disable).await,
@@ -85,7 +85,7 @@ async fn log_in(settings: &Postgres, endpoint: &Endpoint) -> Result<(Sql, bool)>
     }
 }
 
-async fn connect_with(settings: &Postgres, endpoint: &Endpoint, mode: TlsMode) -> Result<(Sql, bool)> {
+async fn connect_with(settings: &PostgresConfig, endpoint: &Endpoint, mode: TlsMode) -> Result<(Sql, bool)> {
     let given = &settings.url;
     let mut config = tokio_postgres::Config::new();
     match &endpoint.host {
@@ -147,7 +147,7 @@ async fn connect_with(settings: &Postgres, endpoint: &Endpoint, mode: TlsMode) -
 
 /// Converts a failed connection attempt to an [`Error`], classified by whether a retry might
 /// succeed.
-fn refused(settings: &Postgres, endpoint: &Endpoint, e: tokio_postgres::Error) -> Error {
+fn refused(settings: &PostgresConfig, endpoint: &Endpoint, e: tokio_postgres::Error) -> Error {
     let mut what = format!("could not connect to PostgreSQL at {endpoint}");
     if let Some(db) = e.as_db_error() {
         let kind = login_kind(db.code().code(), db.message());

@@ -11,7 +11,7 @@ use openssl::ssl::{SslContext, SslContextBuilder, SslMethod, SslMode, SslVerifyM
 use openssl::x509::X509;
 use openssl::x509::verify::X509VerifyFlags;
 
-use crate::config::{Tls, TlsMode, check_size, read_limited};
+use crate::config::{TlsConfig, TlsMode, check_size, read_limited};
 use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 
@@ -27,13 +27,13 @@ pub(crate) const ANY_PUBLIC_CERTIFICATE_HINT: &str =
     "set postgres.tls_ca_file to the server's CA, or postgres.tls_mode to verify-full";
 
 /// Returns whether the settings seem to authenticate the server, but let anyone with a public certificate pass.
-pub(crate) fn accepts_any_public_certificate(tls: &Tls) -> bool {
+pub(crate) fn accepts_any_public_certificate(tls: &TlsConfig) -> bool {
     tls.mode == Some(TlsMode::VerifyCa) && tls.ca_file.is_none()
 }
 
 /// Builds a TLS connector. It reads the certificates at each call, so that the next connection uses
 /// rotated ones. An unreadable file, or one without a certificate, is a configuration error.
-pub(crate) fn connector(tls: &Tls, mode: TlsMode) -> Result<Connector> {
+pub(crate) fn connector(tls: &TlsConfig, mode: TlsMode) -> Result<Connector> {
     let file = tls.ca_file.as_deref().filter(|path| *path != Path::new(SYSTEM));
     if tls.ca_file.is_some() && file.is_none() && mode != TlsMode::VerifyFull {
         // Anyone can get a certificate from a public CA for a host name that they control.

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use rdkafka::Message as _;
 use rdkafka::message::BorrowedMessage;
 
-use crate::config::Kafka;
+use crate::config::KafkaConfig;
 use crate::core::Outbox;
 use crate::error::{Error, Result};
 use crate::kafka::{self, TopicFacts};
@@ -87,7 +87,7 @@ impl Recovery<'_> {
 }
 
 fn read(
-    kafka: &Kafka,
+    kafka: &KafkaConfig,
     wanted: &BTreeMap<String, Wanted>,
     events: &mut Events,
     gaps: &mut [Gaps],

@@ -234,7 +234,7 @@ impl Init<'_> {
     }
 
     pub(crate) async fn migrate(&mut self) -> Result<()> {
-        let version = if self.config.sets_aside() { schema::SETS_ASIDE } else { schema::VERSION };
+        let version = if self.config.uses_quarantine() { schema::SETS_ASIDE } else { schema::VERSION };
         if schema::is_current(&self.sql.client, version).await? {
             return Ok(());
         }

@@ -25,12 +25,12 @@ impl Init<'_> {
     pub(crate) async fn refuse_new_topics(&self) -> Result<()> {
         let (config, kafka) = (self.config, &self.config.kafka);
         let witness = match &config.witness {
-            config::Witness::Kafka { topic } => Some(topic.as_str()),
-            config::Witness::File(_) | config::Witness::None => None,
+            config::WitnessConfig::Kafka { topic } => Some(topic.as_str()),
+            config::WitnessConfig::File(_) | config::WitnessConfig::None => None,
         };
-        let letters: BTreeSet<&str> = config.dead_letters().collect();
+        let letters: BTreeSet<&str> = config.dead_letter_topics().collect();
         let named = if kafka.new_topics.is_some() { config.topics() } else { Vec::new() };
-        let makes_more = kafka.new_topics.is_some() && kafka.meets_topics;
+        let makes_more = kafka.new_topics.is_some() && kafka.has_dynamic_topics;
         if !self.args.dry_run && letters.is_empty() && named.is_empty() && !makes_more {
             return Ok(()); // only the witness topic is needed, and it is created first
         }
@@ -63,7 +63,7 @@ impl Init<'_> {
     /// cannot halt the new worker.
     pub(crate) async fn prepare_witness(&mut self) -> Result<()> {
         if self.args.dry_run {
-            if let config::Witness::Kafka { topic } = &self.config.witness {
+            if let config::WitnessConfig::Kafka { topic } = &self.config.witness {
                 tell!("-- create the witness topic {topic} in Kafka if it does not exist");
             }
             return Ok(());
@@ -95,7 +95,7 @@ impl Init<'_> {
 
     /// Creates the dead-letter topics that do not exist.
     pub(crate) async fn prepare_dead_letters(&self) -> Result<()> {
-        for topic in self.config.dead_letters().collect::<BTreeSet<_>>() {
+        for topic in self.config.dead_letter_topics().collect::<BTreeSet<_>>() {
             if self.args.dry_run {
                 tell!("-- create the dead-letter topic {topic} in Kafka if it does not exist");
             } else if kafka::make_dead_letters(&self.config.kafka, topic).await? {
@@ -109,7 +109,7 @@ impl Init<'_> {
     /// them at startup.
     pub(crate) async fn prepare_topics(&self) -> Result<()> {
         let kafka = &self.config.kafka;
-        let letters: BTreeSet<&str> = self.config.dead_letters().collect(); // already created
+        let letters: BTreeSet<&str> = self.config.dead_letter_topics().collect(); // already created
         let named = self.config.topics();
         let is_wanted = |topic: &&String| kafka.new_topics.is_some() && !letters.contains(topic.as_str());
         for topic in named.iter().filter(is_wanted) {
@@ -128,7 +128,7 @@ impl Init<'_> {
     /// will probably need them too.
     pub(crate) async fn ask_for_topics(&self) -> Result<()> {
         let config = self.config;
-        if self.args.dry_run || !config.kafka.meets_topics {
+        if self.args.dry_run || !config.kafka.has_dynamic_topics {
             return Ok(());
         }
         let topics = topics_of_rows(&self.sql.client, config).await?;

@@ -47,7 +47,7 @@ pub(crate) async fn is_there(client: &impl GenericClient) -> Result<bool> {
 /// Fails with a configuration error if `on_poison` needs table `outbox_tailer.set_aside` and that
 /// is missing.
 pub(crate) async fn check(client: &Client, config: &Config) -> Result<()> {
-    if config.sets_aside() && !is_there(client).await? {
+    if config.uses_quarantine() && !is_there(client).await? {
         let missing = Diagnostic::new("on_poison requires table outbox_tailer.set_aside, which does not exist");
         return Err(Error::mistake(missing.run(Command::tailer("init"))));
     }

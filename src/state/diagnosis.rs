@@ -3,7 +3,7 @@
 //! A starting worker reads the same facts step by step and calls the same functions.
 
 use crate::catalog::descriptor::{Descriptor, DescriptorDiff, PublicationMember};
-use crate::config::{Config, Witness};
+use crate::config::{Config, WitnessConfig};
 use crate::core::start_check::{Facts, Held, NoStart, Server, Slot, Start, judge, judge_history};
 use crate::error::Refusal;
 use crate::state::position::PositionRow;
@@ -70,7 +70,7 @@ impl Snapshot<'_> {
         else {
             return false;
         };
-        config.witness != Witness::None
+        config.witness != WitnessConfig::None
             && (row.timeline < self.server.system.timeline || config.kafka.exactly_once)
     }
 }

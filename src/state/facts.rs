@@ -2,14 +2,14 @@
 
 use tokio_postgres::Client;
 
-use crate::config::Postgres;
+use crate::config::PostgresConfig;
 use crate::core::start_check::{Server, System};
 use crate::error::{Error, Result};
 use crate::postgres::replication::Session;
 use crate::postgres::{Sql, sql_error};
 
 /// Opens a replication session to the same server as `sql`, and identifies that server.
-pub(crate) async fn connect(settings: &Postgres, sql: &Sql, database: String) -> Result<(Session, Server)> {
+pub(crate) async fn connect(settings: &PostgresConfig, sql: &Sql, database: String) -> Result<(Session, Server)> {
     let mut replication = Session::connect(settings, &sql.endpoint).await?;
     let server = identify(&mut replication, database).await?;
     Ok((replication, server))

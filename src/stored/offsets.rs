@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::task::spawn_blocking;
 
-use crate::config::Kafka;
+use crate::config::KafkaConfig;
 use crate::error::{Error, Result};
 use crate::output::Waiting;
 use crate::stored::topic::TopicReader;
@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Returns the high watermarks of the `required` topics, and of those `optional` topics that can be
 /// described.
 pub(crate) async fn high_watermarks(
-    kafka: &Kafka,
+    kafka: &KafkaConfig,
     required: BTreeSet<String>,
     optional: BTreeSet<String>,
 ) -> Result<EndOffsets> {
@@ -38,7 +38,7 @@ pub(crate) async fn high_watermarks(
 /// A `read_committed` consumer reads only up to the last stable offset: the first offset of the oldest open transaction of any
 /// producer (Kafka's manual, consumer setting `isolation.level`). Committed records after it are hidden, too.
 pub(crate) async fn wait_until_stable(
-    kafka: &Kafka,
+    kafka: &KafkaConfig,
     mut ends: EndOffsets,
     limit: Duration,
 ) -> Result<Option<String>> {

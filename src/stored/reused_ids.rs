@@ -14,7 +14,7 @@ use rdkafka::message::{BorrowedMessage, Message as _};
 use serde::Serialize;
 use tokio_postgres::Client;
 
-use crate::config::{Config, TableConfig, Witness, qualified};
+use crate::config::{Config, TableConfig, WitnessConfig, qualified};
 use crate::core::convert::Form;
 use crate::core::event::Time;
 use crate::core::fork::{Fork, RowOrigin, proves};
@@ -130,7 +130,7 @@ pub(crate) async fn routed_topics(config: &Config) -> Result<BTreeSet<String>> {
     let kafka = config.kafka.clone();
     let all = tokio::task::spawn_blocking(move || TopicReader::new(&kafka)?.topics()).await;
     let is_internal = |name: &String| {
-        name.starts_with("__") || matches!(&config.witness, Witness::Kafka { topic } if topic == name)
+        name.starts_with("__") || matches!(&config.witness, WitnessConfig::Kafka { topic } if topic == name)
     };
     let all = all.map_err(|e| Error::bug("the task that lists topics failed").because(e))??;
     Ok(all

@@ -9,7 +9,7 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{BorrowedMessage, Message as _};
 use rdkafka::{Offset, TopicPartitionList};
 
-use crate::config::Kafka;
+use crate::config::KafkaConfig;
 use crate::core::Diagnostic;
 use crate::core::fork::RecordOrigin;
 use crate::error::{Error, Result};
@@ -40,7 +40,7 @@ pub enum Since {
 /// Passes a topic's records from `start` to its end to `take`. Blocks. Returns whether the records
 /// read are all that were ever published to it.
 pub fn read_topic(
-    kafka: &Kafka,
+    kafka: &KafkaConfig,
     topic: &str,
     start: Since,
     take: impl FnMut(&BorrowedMessage<'_>),
@@ -73,7 +73,7 @@ type Partitioned<'a> = (&'a str, i32);
 pub(crate) struct TopicReader(kafka::Reader);
 
 impl TopicReader {
-    pub(crate) fn new(kafka: &Kafka) -> Result<Self> {
+    pub(crate) fn new(kafka: &KafkaConfig) -> Result<Self> {
         // Records of aborted transactions do not count as delivered. The fetch wait is short
         // because later requests to the same broker queue behind a fetch at the end of a topic.
         let settings = [("isolation.level", "read_committed"), ("fetch.wait.max.ms", "10")];
@@ -81,7 +81,7 @@ impl TopicReader {
     }
 
     /// Creates a reader that also sees the records of open and aborted transactions.
-    pub(crate) fn uncommitted(kafka: &Kafka) -> Result<Self> {
+    pub(crate) fn uncommitted(kafka: &KafkaConfig) -> Result<Self> {
         kafka::consumer(kafka, &[("isolation.level", "read_uncommitted")]).map(TopicReader)
     }
 

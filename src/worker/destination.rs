@@ -56,7 +56,7 @@ impl Destination {
         if row.kafka_cluster.is_none()
             || placement.iter().any(|(topic, n)| row.partitions.get(topic) != Some(n))
         {
-            let is_meant = |topic: &&String| config.dead_letters().any(|other| other == *topic);
+            let is_meant = |topic: &&String| config.dead_letter_topics().any(|other| other == *topic);
             if let Some(topic) = placement.keys().find(|topic| !is_known(topic) && !is_meant(topic))
                 && !row.partitions.is_empty()
             {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::config::{Config, Witness};
+use crate::config::{Config, WitnessConfig};
 use crate::core::opening::Opening;
 use crate::core::{Diagnostic, Place};
 use crate::error::Error;
@@ -40,7 +40,7 @@ pub(crate) struct Memory {
 impl Memory {
     pub(crate) fn new(config: &Config) -> Self {
         Memory {
-            opening: Opening::new(&config.postgres.slot, config.witness != Witness::None)
+            opening: Opening::new(&config.postgres.slot, config.witness != WitnessConfig::None)
                 .fencing(config.kafka.exactly_once),
             untaken: None,
             suspects_until: None,

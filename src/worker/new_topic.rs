@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::catalog::slot::unconfirmed_bytes;
 use crate::catalog::tables::topic;
-use crate::config::{Config, Kafka};
+use crate::config::{Config, KafkaConfig};
 use crate::core::Diagnostic;
 use crate::core::router::TopicName;
 use crate::error::{Error, Kind, Refusal, Result};
@@ -174,7 +174,7 @@ impl Meeting {
 }
 
 impl Connections {
-    async fn ask(&mut self, kafka: &Kafka, name: &str) -> Result<Preflight> {
+    async fn ask(&mut self, kafka: &KafkaConfig, name: &str) -> Result<Preflight> {
         let inquiry = match self.kafka.take() {
             Some(inquiry) => inquiry,
             None => Inquiry::new(kafka)?,

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio_postgres::Client;
 
-use crate::config::{Config, Witness};
+use crate::config::{Config, WitnessConfig};
 use crate::error::Result;
 use crate::kafka::transactions::WitnessRecord;
 use crate::kafka::witness;
@@ -37,7 +37,7 @@ impl Delivered {
     /// Reads the retry record from the witness topic. Returns `None` unless events are published in
     /// transactions.
     pub(crate) async fn read(config: &Config, client: &Client) -> Result<Option<Self>> {
-        let (Witness::Kafka { topic }, true) = (&config.witness, config.kafka.exactly_once) else {
+        let (WitnessConfig::Kafka { topic }, true) = (&config.witness, config.kafka.exactly_once) else {
             return Ok(None);
         };
         let server = identify_by_sql(client).await?;

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use tokio::time::timeout;
 use tokio_postgres::Client;
 
-use crate::config::{Config, Witness};
+use crate::config::{Config, WitnessConfig};
 use crate::core::start_check::Server;
 use crate::error::{Error, Result};
 use crate::kafka::witness;
@@ -83,7 +83,7 @@ async fn search(
         forks.set_end_offsets(&ends);
     }
     // Nothing else would show that a promoted standby was behind.
-    let warns_if_unknown = config.witness == Witness::None && row.timeline < server.system.timeline;
+    let warns_if_unknown = config.witness == WitnessConfig::None && row.timeline < server.system.timeline;
     let (config, forks) = (config.clone(), Vec::from_iter(forks.current().cloned()));
     Ok(Some(AbortOnDrop(tokio::spawn(async move {
         for found in find_reused_ids(&config, tables, forks, &topics, since).await {

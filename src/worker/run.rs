@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::config::{Config, Witness};
+use crate::config::{Config, WitnessConfig};
 use crate::error::{Kind, Refusal, Result};
 use crate::output::Throttle;
 use crate::postgres::{self, tls};
@@ -119,7 +119,7 @@ fn announce(config: &Config) {
     if tls::accepts_any_public_certificate(&config.postgres.tls) {
         tracing::warn!("{}: {}", tls::ANY_PUBLIC_CERTIFICATE, tls::ANY_PUBLIC_CERTIFICATE_HINT);
     }
-    if config.witness == Witness::None {
+    if config.witness == WitnessConfig::None {
         tracing::warn!(
             "witness.kind is none: if a failover or a restore loses events, the worker can detect that only if it is not restarted in between"
         );

@@ -13,7 +13,7 @@ use crate::catalog::columns::check_columns;
 use crate::catalog::descriptor::Descriptor;
 use crate::catalog::row_filters;
 use crate::catalog::slot::{database, read_slot};
-use crate::config::{Config, Witness};
+use crate::config::{Config, WitnessConfig};
 use crate::core::line::Bounds;
 use crate::core::opening::{Step, Taken};
 use crate::core::start_check::consistent_point::ConsistencyCheck;
@@ -168,7 +168,7 @@ impl Start<'_> {
             Step::Take => self.take().await?,
             Step::Parked => self.parked().await?,
             Step::SetAside => {
-                let asides = aside::read(client, slot, self.config.worker.set_aside).await?;
+                let asides = aside::read(client, slot, self.config.worker.quarantine_limit).await?;
                 brought(self.found.relay.as_mut())?.remember(asides);
             }
             Step::Begin => {} // handled by `start`
@@ -269,7 +269,7 @@ impl Start<'_> {
             brought(self.found.row.as_ref())?.timeline < self.memory.opening.here().system.timeline;
         // Without a witness topic, a restored disk snapshot that includes the slot passes the start
         // check.
-        if is_promoted || self.config.witness == Witness::None {
+        if is_promoted || self.config.witness == WitnessConfig::None {
             self.check_reused_ids(start.phantom.is_some()).await;
         }
         let mut replication = brought(self.found.replication.take())?;
@@ -367,7 +367,7 @@ impl Start<'_> {
             relay.pass_over(passing.clone());
         }
         let transactions = match &config.witness {
-            Witness::Kafka { topic } if config.kafka.exactly_once => {
+            WitnessConfig::Kafka { topic } if config.kafka.exactly_once => {
                 relay.remember_last(system.timeline, taken.record.set_aside);
                 Some(Transactions { topic: topic.clone(), slot: slot.clone(), commit: None })
             }

@@ -54,7 +54,7 @@ pub fn serve(topic: &str) {
 /// Runs the worker until it is killed.
 pub fn work(config_file: &Path) {
     let mut config = config::load(Some(config_file), std::iter::empty(), &Overrides::default()).unwrap();
-    config.kafka.knows_limits = false;
+    config.kafka.brokers_report_limits = false;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let (_stop, stopped) = tokio::sync::watch::channel(false);
     runtime.block_on(internal::run(&config, stopped)).unwrap();

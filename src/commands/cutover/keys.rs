@@ -8,7 +8,7 @@ use rdkafka::message::{BorrowedMessage, Message as _};
 use tokio_postgres::Client;
 
 use crate::core::plural::counted;
-use crate::config::{Config, Kafka, qualified};
+use crate::config::{Config, KafkaConfig, qualified};
 use crate::core::router::partition;
 use crate::error::{Error, Result};
 use crate::kafka;
@@ -43,7 +43,7 @@ pub(crate) async fn compare(config: &Config, client: &Client) -> Result<bool> {
     comparing.await.map_err(|e| Error::bug("the task that samples the topics failed").because(e))?
 }
 
-fn compare_topics(settings: &Kafka, topics: &BTreeSet<String>) -> Result<bool> {
+fn compare_topics(settings: &KafkaConfig, topics: &BTreeSet<String>) -> Result<bool> {
     let (reader, until) = (TopicReader::new(settings)?, Instant::now() + TIME_MAX);
     let mut keys_move = false;
     for (done, topic) in topics.iter().enumerate() {

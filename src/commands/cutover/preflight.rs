@@ -7,7 +7,7 @@ use crate::core::Diagnostic;
 use crate::core::quote::Command;
 use crate::catalog::descriptor::table_parameters;
 use crate::catalog::tables::{tables, topic};
-use crate::config::{TableConfig, Witness};
+use crate::config::{TableConfig, WitnessConfig};
 use crate::error::{Error, Result};
 use crate::kafka::{self, Producer, witness};
 use crate::postgres::encoding::Encoding;
@@ -57,9 +57,9 @@ pub(crate) async fn privileges(init: &Init<'_>, changes_triggers: bool) -> Resul
 pub(crate) async fn witness(init: &Init<'_>) -> Result<()> {
     let config = init.config;
     match &config.witness {
-        Witness::Kafka { topic } if !kafka::exists(&config.kafka, topic).await? => return Ok(()),
-        Witness::File(_) => drop(witness::prepare(config).await?),
-        Witness::Kafka { .. } | Witness::None => {}
+        WitnessConfig::Kafka { topic } if !kafka::exists(&config.kafka, topic).await? => return Ok(()),
+        WitnessConfig::File(_) => drop(witness::prepare(config).await?),
+        WitnessConfig::Kafka { .. } | WitnessConfig::None => {}
     }
     let mut session = replication::Session::connect(&config.postgres, &init.sql.endpoint).await?;
     witness::read(config, &session.identify_system().await?.identifier).await.map(drop)

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use tokio::time::timeout;
 
-use crate::config::{Config, Witness};
+use crate::config::{Config, WitnessConfig};
 use crate::core::Lsn;
 use crate::error::{Error, Kind, Result};
 use crate::inspect::standbys::Danger;
@@ -170,7 +170,7 @@ pub(crate) async fn standbys(config: &Config) -> Vec<Danger> {
 /// unreachable or a topic is missing.
 pub(crate) async fn kafka(config: &Config) -> Result<Preflight> {
     let mut kafka = config.kafka.clone();
-    kafka.knows_limits = false; // `status` does not need the topics' size limits
+    kafka.brokers_report_limits = false; // `status` does not need the topics' size limits
     let topics = config.topics();
     let asked = kafka::preflight_within(KAFKA_ASK_LIMIT, &kafka, topics);
     let silent = |_| Error::wait(format!("no answer from Kafka at {}", kafka.brokers));
@@ -179,7 +179,7 @@ pub(crate) async fn kafka(config: &Config) -> Result<Preflight> {
 
 /// Returns the witness topic if Kafka says that it does not exist.
 pub(crate) async fn missing_witness(config: &Config) -> Option<&str> {
-    let Witness::Kafka { topic } = &config.witness else { return None };
+    let WitnessConfig::Kafka { topic } = &config.witness else { return None };
     let exists = timeout(KAFKA_LIMIT, kafka::exists(&config.kafka, topic)).await.ok()?.ok()?;
     (!exists).then_some(topic)
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use rdkafka::error::RDKafkaErrorCode;
 
 use super::{HIGH_WATERMARK, Mark, Offsets, Topic};
-use crate::config::Kafka;
+use crate::config::KafkaConfig;
 use crate::error::{Error, Result};
 use crate::kafka::client::with_properties;
 use crate::kafka::producer::Producer;
@@ -120,7 +120,7 @@ pub(crate) struct Compared {
 
 /// Compares each topic's end offset once with its [`OffsetMark`], and gives up after about `limit`.
 pub(crate) async fn compare_all(
-    kafka: &Kafka,
+    kafka: &KafkaConfig,
     marks: BTreeMap<String, Mark>,
     limit: Duration,
 ) -> Result<Compared> {

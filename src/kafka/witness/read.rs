@@ -10,7 +10,7 @@ use rdkafka::{Offset, TopicPartitionList};
 
 use super::file::read_file;
 use super::record::{Record, greater, unavailable};
-use crate::config::{Config, Kafka, Witness as Settings};
+use crate::config::{Config, KafkaConfig, WitnessConfig as Settings};
 use crate::core::Diagnostic;
 use crate::core::quote::{self, Command};
 use crate::error::{Error, Refusal, Result, other_server};
@@ -76,7 +76,7 @@ async fn read_key(config: &Config, key: String, open: Open) -> Result<Option<Vec
 }
 
 /// Reads the latest value of `key` from the witness topic's only partition. Blocks.
-fn read_topic(kafka: &Kafka, topic: &str, key: &str, open: Open) -> Result<Option<Vec<u8>>> {
+fn read_topic(kafka: &KafkaConfig, topic: &str, key: &str, open: Open) -> Result<Option<Vec<u8>>> {
     let consumer = kafka::consumer(kafka, &[("isolation.level", "read_uncommitted")])?;
     let Newest { at, value, .. } = newest(&consumer, topic, key)?;
     let found = value.as_deref().and_then(|value| serde_json::from_slice::<serde_json::Value>(value).ok());

@@ -5,7 +5,7 @@ use rdkafka::error::RDKafkaErrorCode;
 
 use super::file::beside;
 use super::record::unavailable;
-use crate::config::{Config, Witness as Settings};
+use crate::config::{Config, WitnessConfig as Settings};
 use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 use crate::kafka;

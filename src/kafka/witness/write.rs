@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 
 use super::file::{beside, read_file, write_file};
 use super::record::{Record, unavailable};
-use crate::config::{Config, Witness as Settings};
+use crate::config::{Config, WitnessConfig as Settings};
 use crate::core::Diagnostic;
 use crate::core::Lsn;
 use crate::core::batches::is_acknowledgement;

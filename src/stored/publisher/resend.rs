@@ -182,7 +182,7 @@ impl Publisher {
         let Some(set_aside) = &resend.set_aside else { return Ok(()) };
         let sql = postgres::connect(&self.config.postgres).await?;
         let mut asides =
-            aside::read(&sql.client, &self.config.postgres.slot, self.config.worker.set_aside).await?;
+            aside::read(&sql.client, &self.config.postgres.slot, self.config.worker.quarantine_limit).await?;
         for aside in set_aside {
             match aside.way {
                 Way::Parked => asides.remember(aside.table, aside.key.clone(), aside.bytes),
