@@ -12,7 +12,7 @@
 //! - [`session_state`] decides what a streaming session does next, and [`flush`] which LSN may be
 //!   confirmed to the replication slot.
 
-pub mod aside;
+pub mod quarantine;
 #[doc(hidden)]
 pub mod batches;
 mod compose;
@@ -25,12 +25,12 @@ pub mod event;
 pub mod flush;
 #[doc(hidden)]
 pub mod fork;
-pub mod letter;
-pub mod line;
-pub mod opening;
+pub mod dead_letter;
+pub mod session_state;
+pub mod startup;
 pub mod outbox;
 pub mod pgoutput;
-pub mod place;
+pub mod event_position;
 mod plan;
 #[doc(hidden)]
 pub mod plural;
@@ -46,14 +46,14 @@ pub mod routing;
 pub mod row;
 pub mod start_check;
 pub mod topics;
-pub mod why;
+pub mod explanation;
 #[doc(hidden)]
 pub mod window;
 
 #[doc(hidden)]
 pub use diagnostic::Diagnostic;
 pub use event::Outbox;
-pub use place::{Lsn, Place};
+pub use event_position::{Lsn, Place};
 pub use plan::{Source, Sources};
 pub use relay::{Checks, Ignored, Input, Output, Poison, Relay, RelayError, Table, Wait};
-pub use why::Why;
+pub use explanation::Why;

@@ -5,7 +5,7 @@
 use std::hint::black_box;
 use std::time::Duration;
 
-use outbox_tailer::core::aside::Asides;
+use outbox_tailer::core::quarantine::Asides;
 use outbox_tailer::core::driver::{Outcome, Report};
 use outbox_tailer::core::event::{Header, OnPoison};
 use outbox_tailer::core::outbox::{Binding, ColumnName, Mapping};

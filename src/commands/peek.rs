@@ -18,7 +18,7 @@ use crate::catalog::slot::read_slot;
 use crate::catalog::tables::tables;
 use crate::cli::PeekArgs;
 use crate::config::{Config, KafkaConfig};
-use crate::core::aside::Aside;
+use crate::core::quarantine::Aside;
 use crate::core::driver::{IgnoreReason, Outcome, Report};
 use crate::core::pgoutput::texts;
 use crate::core::plural::counted;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::core::driver::{IgnoreReason, Outcome};
-use crate::core::line::Line;
+use crate::core::session_state::Line;
 use crate::core::progress::{InFlight, Position, Seq};
 use crate::core::relay::PendingState;
 use crate::core::router::{Record, Topic, TopicName, Unpublishable};

@@ -2,7 +2,7 @@
 //! against it.
 
 pub use crate::core::{Checks, Ignored, Input, Lsn, Output, Place, Poison, Relay, RelayError, Table};
-pub use crate::core::{line, outbox, pgoutput, progress, router};
+pub use crate::core::{session_state, outbox, pgoutput, progress, router};
 
 pub mod truth {
     pub use crate::core::flush::Flush as Truth;

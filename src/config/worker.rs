@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use super::validation::positive_ms;
-use crate::core::aside::Limit;
+use crate::core::quarantine::Limit;
 use crate::error::{Error, Result};
 
 #[derive(Debug, Clone)]

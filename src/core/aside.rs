@@ -12,7 +12,7 @@ use std::sync::Arc;
 use thiserror::Error;
 
 use crate::core::plural::counted;
-use crate::core::place::{Lsn, Place, RowAt};
+use crate::core::event_position::{Lsn, Place, RowAt};
 
 /// An event that was parked or dead-lettered instead of being published.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::quote::{self, Command};
-use super::why::Why;
+use super::explanation::Why;
 
 /// Describes a problem in the three parts of PostgreSQL's error style guide.
 ///

@@ -14,10 +14,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::core::aside::{Aside, Asides};
+use crate::core::quarantine::{Aside, Asides};
 use crate::core::convert::unexpanded::Unexpanded;
 use crate::core::event::OnPoison;
-use crate::core::place::Place;
+use crate::core::event_position::Place;
 use crate::core::progress::{Progress, Seq};
 use crate::core::router::{Record, Unpublishable};
 use crate::core::routing::{Decision, Partition, Poison, Router, Scratch};

@@ -5,7 +5,7 @@
 //! Each stage may only record an LSN that the previous stage has completed. At most one position
 //! write and one witness write are in progress at a time.
 
-use crate::core::place::Lsn;
+use crate::core::event_position::Lsn;
 use crate::core::progress::Position;
 
 /// Tracks how far the position row and the witness record have advanced, and so which LSN may be

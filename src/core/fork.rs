@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::core::place::Lsn;
+use crate::core::event_position::Lsn;
 use crate::core::start_check::{Held, Persisted, Server};
 
 /// A point in the database's history, such as a failover or a restore, after which events might
@@ -160,7 +160,7 @@ impl Evidence<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::place::RowAt;
+    use crate::core::event_position::RowAt;
     use crate::core::published::Published;
     use crate::core::start_check::System;
 

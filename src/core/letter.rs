@@ -1,7 +1,7 @@
 //! Builds the dead letter for an unpublishable event: the row's raw bytes, with headers that
 //! identify the event and give the reason.
 
-use crate::core::aside::Aside;
+use crate::core::quarantine::Aside;
 use crate::core::convert::{Form, Written, write};
 use crate::core::outbox::OutboxEvent;
 use crate::core::pgoutput::texts::unmarked;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::core::driver::Outcome;
 pub use crate::core::driver::{DeliveryError, Fault, Report};
 use crate::core::flush::Flush;
-use crate::core::place::Lsn;
+use crate::core::event_position::Lsn;
 use crate::core::progress::{Position, Progress, Seq};
 use crate::core::relay::{Relay, RelayError};
 use crate::core::start_check::Held;

@@ -4,8 +4,8 @@
 //! Another worker, an operator or a failover can intervene between any two steps.
 
 use crate::core::flush::Flush;
-use crate::core::line::{Bounds, Ended, Line};
-use crate::core::place::Lsn;
+use crate::core::session_state::{Bounds, Ended, Line};
+use crate::core::event_position::Lsn;
 use crate::core::relay::Relay;
 use crate::core::start_check::{Held, NoStart, Persisted, Server, Slot, Start, System};
 

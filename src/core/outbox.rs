@@ -4,7 +4,7 @@
 //! message, because column indexes shift when a column is dropped.
 
 use crate::core::pgoutput::{Relation, Tuple, Value};
-use crate::core::place::Lsn;
+use crate::core::event_position::Lsn;
 
 /// The columns of one outbox table that hold an event's id, key, payload and headers.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -9,7 +9,7 @@ pub mod encode;
 pub mod texts;
 
 use crate::core::plural::counted;
-use crate::core::place::Lsn;
+use crate::core::event_position::Lsn;
 
 /// One pgoutput message of protocol version 1.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use crate::core::place::{Lsn, Place};
+use crate::core::event_position::{Lsn, Place};
 
 /// The sequence number of an event within one streaming session. It is never reused, and has no
 /// meaning in another session.

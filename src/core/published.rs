@@ -6,8 +6,8 @@
 //! that event therefore skips the events that are already published, and confirms nothing until the
 //! stream delivers that exact event.
 
-use crate::core::aside::Way;
-use crate::core::place::{Lsn, RowAt};
+use crate::core::quarantine::Way;
+use crate::core::event_position::{Lsn, RowAt};
 
 /// The last event that a committed Kafka transaction published, as the witness record stores it.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -17,11 +17,11 @@ use replay::{Earlier, Replay};
 
 pub use crate::compat::handle::{Checks, Input, Output};
 pub use crate::compat::route::Table;
-use crate::core::aside::Asides;
+use crate::core::quarantine::Asides;
 use crate::core::driver::{Driver, IgnoreReason, Outcome};
 use crate::core::outbox::Owner;
 use crate::core::pgoutput::{self, Begin, Commit, Message, Tuple};
-use crate::core::place::{Lsn, Place};
+use crate::core::event_position::{Lsn, Place};
 use crate::core::plan::Sources;
 use crate::core::progress::Position;
 use crate::core::published::{Passing, Published};

@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::core::aside::{Aside, Asides, Way};
+use crate::core::quarantine::{Aside, Asides, Way};
 use crate::core::convert::unexpanded::Reason;
 use crate::core::event::OnPoison;
-use crate::core::letter::{Contents, Letter, letter};
+use crate::core::dead_letter::{Contents, Letter, letter};
 use crate::core::outbox::{BindError, OutboxEvent};
 use crate::core::pgoutput::{Relation, texts};
-use crate::core::place::Place;
+use crate::core::event_position::Place;
 use crate::core::plan::{Met, Plan, Sources};
 use crate::core::router::{Record, TopicName, Unpublishable};
 use crate::core::row::{Event, RowFormat};

@@ -3,7 +3,7 @@
 
 use crate::core::outbox::{Mapping, OutboxEvent};
 use crate::core::pgoutput::{Relation, Tuple, Value, encode, texts};
-use crate::core::place::Place;
+use crate::core::event_position::Place;
 use crate::core::plan::Bound;
 
 /// The columns of an outbox table's rows, bound to its configuration by [`super::routing::Router::bind`].

@@ -9,10 +9,10 @@
 #[doc(hidden)]
 pub mod consistent_point;
 
-use crate::core::place::Lsn;
+use crate::core::event_position::Lsn;
 use crate::core::published::{Passing, Published};
 use crate::core::quote;
-use crate::core::why::Why;
+use crate::core::explanation::Why;
 
 /// The `application_name` of the worker's PostgreSQL connections.
 pub const WORKER_NAME: &str = "outbox-tailer";

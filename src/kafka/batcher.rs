@@ -14,7 +14,7 @@ use super::refused::Age;
 use super::served::Served;
 use crate::config::KafkaConfig;
 use crate::core::batches::{Batch, BatchLimits, Batches, Queued};
-use crate::core::line::{DeliveryError, Report};
+use crate::core::session_state::{DeliveryError, Report};
 use crate::core::progress::Seq;
 use crate::core::router::Record;
 

@@ -22,7 +22,7 @@ use super::topics::{ASK_TIMEOUT, Missing, Preflight, TopicFacts, answers, ask_br
 use super::{stranded, tools};
 use crate::config::{KafkaConfig, WorkerConfig};
 use crate::core::Diagnostic;
-use crate::core::line::Report;
+use crate::core::session_state::Report;
 use crate::core::progress::Seq;
 use crate::core::router::{Record, TopicName};
 use crate::error::{Error, Result};

@@ -8,7 +8,7 @@ use rdkafka::message::{Headers, Message};
 
 use super::topic_settings::Settings;
 use crate::core::Diagnostic;
-use crate::core::line::DeliveryError;
+use crate::core::session_state::DeliveryError;
 use crate::core::progress::Seq;
 use crate::core::quote::Command;
 

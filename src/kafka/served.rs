@@ -19,7 +19,7 @@ use super::heard::Heard;
 use super::refused::{Age, Known, delivery_error};
 use crate::config::KafkaConfig;
 use crate::core::batches::is_acknowledgement;
-use crate::core::line::{DeliveryError, Report};
+use crate::core::session_state::{DeliveryError, Report};
 use crate::error::{Error, Result};
 use crate::kafka::figures::KafkaFigures;
 

@@ -4,7 +4,7 @@ use std::pin::pin;
 
 use tokio_postgres::Transaction;
 
-use crate::core::aside::Way;
+use crate::core::quarantine::Way;
 use crate::core::{Diagnostic, quote};
 use crate::error::{Error, Result};
 use crate::output::{Progress, note};

@@ -7,7 +7,7 @@ use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, GenericClient};
 
 use crate::config::Config;
-use crate::core::aside::{Aside, Asides, Limit, Way};
+use crate::core::quarantine::{Aside, Asides, Limit, Way};
 use crate::core::quote::Command;
 use crate::core::{Diagnostic, Lsn, Place, Poison};
 use crate::error::{Error, Result};

@@ -10,7 +10,7 @@ use tokio_postgres::{Client, Row};
 
 use crate::catalog::tables::topic;
 use crate::config::Config;
-use crate::core::aside::Aside;
+use crate::core::quarantine::Aside;
 use crate::core::driver::{Driver, Fault, Goal, NextStep, Outcome, Report};
 use crate::core::pgoutput::{Message, Relation, decode};
 use crate::core::routing::{Options, Router};

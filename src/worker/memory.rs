@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::config::{Config, WitnessConfig};
-use crate::core::opening::Opening;
+use crate::core::startup::Opening;
 use crate::core::{Diagnostic, Place};
 use crate::error::Error;
 use crate::postgres::encoding::is_untranslatable;

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use crate::config::Config;
 use crate::core::convert::unexpanded::ByReason;
-use crate::core::{Diagnostic, Ignored, Lsn, aside};
+use crate::core::{Diagnostic, Ignored, Lsn, quarantine};
 use crate::error::{Error, Kind, Refusal, Result};
 pub(crate) use crate::inspect::worker::document::State;
 use crate::kafka::figures::KafkaFigures;
@@ -46,7 +46,7 @@ pub(crate) struct Counts {
     /// Events that an earlier session of this process had already published.
     pub repeated: u64,
     pub ignored: Ignored,
-    pub set_aside: aside::Counts,
+    pub set_aside: quarantine::Counts,
     pub unexpanded: ByReason,
     /// The time from each event's commit to its acknowledgement.
     pub latency: Latency,

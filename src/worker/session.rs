@@ -23,7 +23,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use crate::config::TableConfig;
-use crate::core::line::{Act, Ended, Line, Status};
+use crate::core::session_state::{Act, Ended, Line, Status};
 use crate::core::{Diagnostic, Lsn, Place, Poison, quote};
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::kafka::witness::Notary;

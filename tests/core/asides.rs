@@ -1,6 +1,6 @@
 //! Tests of unpublishable events that are parked or dead-lettered so that the stream can continue.
 
-use outbox_tailer::core::aside::{Aside, Asides, Limit, Way};
+use outbox_tailer::core::quarantine::{Aside, Asides, Limit, Way};
 use outbox_tailer::core::event::OnPoison;
 use outbox_tailer::core::outbox::ColumnName;
 use outbox_tailer::core::router::{Limits, TopicName};

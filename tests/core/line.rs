@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outbox_tailer::core::flush::Flush;
-use outbox_tailer::core::line::{Bounds, DeliveryError, Line, Report};
+use outbox_tailer::core::session_state::{Bounds, DeliveryError, Line, Report};
 use outbox_tailer::core::router::partition;
 use outbox_tailer::core::{Lsn, Output, Relay};
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
-use outbox_tailer::core::aside::{Aside, Asides, Limit, Way};
+use outbox_tailer::core::quarantine::{Aside, Asides, Limit, Way};
 use outbox_tailer::core::driver::{Driver, Goal, NextStep, Outcome};
 use outbox_tailer::core::event::OnPoison;
 use outbox_tailer::core::pgoutput::{self, Message};

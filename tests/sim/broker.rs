@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use outbox_tailer::core::batches::{BatchLimits, Batches, Queued, is_acknowledgement};
-use outbox_tailer::core::line::{DeliveryError, Report};
+use outbox_tailer::core::session_state::{DeliveryError, Report};
 use outbox_tailer::core::progress::Seq;
 
 use crate::server::Event;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use fastrand::Rng;
 use outbox_tailer::core::Lsn;
-use outbox_tailer::core::line::Status;
+use outbox_tailer::core::session_state::Status;
 use outbox_tailer::core::start_check::consistent_point::Signal;
 use outbox_tailer::core::start_check::{self, Persisted, System};
 

@@ -7,10 +7,10 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use outbox_tailer::core::aside::Asides;
+use outbox_tailer::core::quarantine::Asides;
 use outbox_tailer::core::driver;
-use outbox_tailer::core::line::{Act, Advance, Bounds, DeliveryError, Fault, Line, Report, Status};
-use outbox_tailer::core::opening::{Opening, Step, Taken};
+use outbox_tailer::core::session_state::{Act, Advance, Bounds, DeliveryError, Fault, Line, Report, Status};
+use outbox_tailer::core::startup::{Opening, Step, Taken};
 use outbox_tailer::core::outbox::ColumnName;
 use outbox_tailer::core::router::{Limits, Record, TopicName};
 use outbox_tailer::core::routing::Options;

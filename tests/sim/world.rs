@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use outbox_tailer::core::Lsn;
-use outbox_tailer::core::aside::Aside;
+use outbox_tailer::core::quarantine::Aside;
 use outbox_tailer::core::event::OnPoison;
-use outbox_tailer::core::line::Bounds;
+use outbox_tailer::core::session_state::Bounds;
 use outbox_tailer::core::start_check::{Held, NoStart};
 
 use crate::aside::Poisoning;

@@ -2,7 +2,7 @@
 
 use crate::core::outbox::BindError;
 use crate::core::pgoutput::DecodeError;
-use crate::core::place::Lsn;
+use crate::core::event_position::Lsn;
 use crate::core::published::Published;
 use crate::core::quote;
 use crate::core::routing::Poison;

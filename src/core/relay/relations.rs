@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::error::RelayError;
 use crate::core::outbox::BindError;
 use crate::core::pgoutput::Relation;
-use crate::core::place::Lsn;
+use crate::core::event_position::Lsn;
 use crate::core::routing::Router;
 use crate::core::row::RowFormat;
 

@@ -2,9 +2,9 @@
 //! for the next witness record. See [`crate::core::published`].
 
 use super::error::RelayError;
-use crate::core::aside::{Asides, Way};
+use crate::core::quarantine::{Asides, Way};
 use crate::core::pgoutput::Begin;
-use crate::core::place::{Lsn, RowAt};
+use crate::core::event_position::{Lsn, RowAt};
 use crate::core::published::{Passing, Published};
 use crate::core::row::Event;
 

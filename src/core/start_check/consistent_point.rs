@@ -9,8 +9,8 @@
 //! [`ConsistencyCheck::evaluate`] until it returns a verdict. The caller must not publish or
 //! confirm anything before [`Verdict::Complete`].
 
-use crate::core::place::Lsn;
-use crate::core::why::Why;
+use crate::core::event_position::Lsn;
+use crate::core::explanation::Why;
 
 /// A message from the server that reveals the progress of its search for the slot's consistent
 /// point.

@@ -103,8 +103,8 @@ impl From<Record> for Held {
 mod last {
     use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
-    use crate::core::aside::Way;
-    use crate::core::place::RowAt;
+    use crate::core::quarantine::Way;
+    use crate::core::event_position::RowAt;
     use crate::core::published::Published;
 
     /// A row's commit LSN and its number within the transaction.
@@ -232,8 +232,8 @@ pub(crate) fn unavailable(message: &str, e: impl std::error::Error + Send + Sync
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::aside::Way;
-    use crate::core::place::RowAt;
+    use crate::core::quarantine::Way;
+    use crate::core::event_position::RowAt;
 
     #[test]
     fn a_record_round_trips_through_json() {

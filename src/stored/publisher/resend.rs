@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use super::{Publisher, new_driver};
-use crate::core::aside::{Aside, Way};
+use crate::core::quarantine::{Aside, Way};
 use crate::core::driver::{Fault, Goal};
 use crate::core::row::RowFormat;
 use crate::core::{Lsn, Place, Poison};

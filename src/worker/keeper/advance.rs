@@ -9,8 +9,8 @@ use tokio_postgres::types::{Json, ToSql};
 
 use crate::catalog::descriptor::{Descriptor, DescriptorDiff};
 use crate::core::Lsn;
-use crate::core::aside::{Aside, Way};
-use crate::core::line::Advance;
+use crate::core::quarantine::{Aside, Way};
+use crate::core::session_state::Advance;
 use crate::core::pgoutput::texts;
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;

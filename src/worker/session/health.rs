@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Course, Session};
-use crate::core::line::Lost;
+use crate::core::session_state::Lost;
 use crate::error::{Error, Result};
 use crate::kafka::Answer;
 use crate::kafka::heard::quota;
