@@ -5,7 +5,7 @@
 use std::hint::black_box;
 use std::time::Duration;
 
-use outbox_tailer::core::quarantine::Asides;
+use outbox_tailer::core::quarantine::Quarantine;
 use outbox_tailer::core::driver::{Outcome, Report};
 use outbox_tailer::core::event::{Header, OnPoison};
 use outbox_tailer::core::outbox::{Binding, ColumnName, Mapping};
@@ -103,9 +103,9 @@ fn relay_with_policy(measure: Measure<'_>, on_poison: OnPoison, parked: Option<&
     let source = Source::new(outbox, mapping.oid);
     let options = Options { apply_on_poison: true, ..Options::default() };
     let mut relay = Relay::with_options(Sources::new(vec![source], vec![topic]), options, true);
-    let mut asides = Asides::default();
+    let mut asides = Quarantine::default();
     if let Some(key) = parked {
-        asides.remember(mapping.oid, Some(key.into()), 1);
+        asides.record_parked(mapping.oid, Some(key.into()), 1);
     }
     relay.remember(asides);
     measure_relay(measure, relay);

@@ -18,7 +18,7 @@ use crate::catalog::slot::read_slot;
 use crate::catalog::tables::tables;
 use crate::cli::PeekArgs;
 use crate::config::{Config, KafkaConfig};
-use crate::core::quarantine::Aside;
+use crate::core::quarantine::QuarantinedEvent;
 use crate::core::driver::{IgnoreReason, Outcome, Report};
 use crate::core::pgoutput::texts;
 use crate::core::plural::counted;
@@ -320,7 +320,7 @@ impl Preview<'_> {
     }
 }
 
-fn quarantine_note(event: &Aside) -> String {
+fn quarantine_note(event: &QuarantinedEvent) -> String {
     let Some(why) = event.why.clone() else {
         return "an event will be parked because an earlier event with the same key is parked".to_owned();
     };

@@ -145,7 +145,7 @@ impl Relay {
     #[deprecated(note = "the worker no longer uses it")]
     pub fn refuse(&mut self, poison: Poison) {
         self.pending.iter_mut().for_each(|pending| pending.message.push(0));
-        self.driver.asides.remember_refused(poison.place, poison.event_id, poison.why.to_string());
+        self.driver.asides.record_rejection(poison.place, poison.event_id, poison.why.to_string());
     }
 
     #[deprecated(note = "the worker no longer uses it")]

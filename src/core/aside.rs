@@ -17,7 +17,7 @@ use crate::core::event_position::{Lsn, Place, RowAt};
 /// An event that was parked or dead-lettered instead of being published.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Aside {
+pub struct QuarantinedEvent {
     /// The OID of the event's outbox table.
     pub table: u32,
     pub table_name: String,
@@ -28,7 +28,7 @@ pub struct Aside {
     pub commit_time_micros: i64,
     pub event_id: String,
     pub key: Option<Vec<u8>>,
-    pub way: Way,
+    pub way: Disposition,
     /// The reason why the event is unpublishable, or `None` if it is only parked behind an earlier
     /// event of its key.
     pub why: Option<String>,
@@ -42,7 +42,7 @@ pub struct Aside {
 /// How an unpublishable event is quarantined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Way {
+pub enum Disposition {
     /// The event is stored in the database, and later events with the same key are parked behind
     /// it.
     Parked,
@@ -70,10 +70,10 @@ impl Limit {
     "{why}; the event cannot be quarantined because a limit is reached: {} ({}), worker.set_aside_max_events is {}, worker.set_aside_max_bytes is {}; {}",
     way.describe_count(*events), counted(bytes, "byte"), limit.events, limit.bytes, way.limit_hint()
 )]
-pub struct NoRoom {
+pub struct QuarantineFull {
     /// The reason why the event had to be quarantined.
     why: String,
-    way: Way,
+    way: Disposition,
     events: u64,
     bytes: u64,
     limit: Limit,
@@ -99,23 +99,23 @@ impl std::ops::Add for Counts {
 }
 
 #[derive(Debug)]
-pub(super) struct Refused {
+pub(super) struct RejectedEvent {
     event_id: String,
     pub why: String,
     /// Whether the event's dead letter was rejected too, so that only a dead letter without the
     /// payload may be sent.
-    pub as_letter: bool,
+    pub dead_letter_rejected: bool,
 }
 
 /// The parked keys, recent dead letters and rejected events that one streaming session has to take
 /// into account, including those of earlier sessions.
 #[derive(Debug)]
-pub struct Asides {
+pub struct Quarantine {
     limit: Limit,
     /// The parked keys, by table OID.
     parked: BTreeMap<u32, HashSet<Vec<u8>>>,
     /// The events that are known to be unpublishable, by WAL position.
-    rejected: BTreeMap<Place, Refused>,
+    rejected: BTreeMap<Place, RejectedEvent>,
     /// The number and total size of the parked events.
     parked_totals: (u64, u64),
     /// The commit time and size of each dead letter that still counts against the limit.
@@ -124,15 +124,15 @@ pub struct Asides {
     /// The commit LSN of the last event whose copy this session has committed to the database.
     last_persisted: Option<Lsn>,
     /// The quarantined events that have not been committed with the position yet.
-    unpersisted: VecDeque<Arc<Aside>>,
+    unpersisted: VecDeque<Arc<QuarantinedEvent>>,
     /// The number and total size of the events at the end of `unpersisted` that are not staged in
     /// the database yet.
     unstaged: (usize, u64),
 }
 
-impl Asides {
+impl Quarantine {
     pub fn new(limit: Limit) -> Self {
-        Asides {
+        Quarantine {
             limit,
             parked: BTreeMap::new(),
             rejected: BTreeMap::new(),
@@ -147,7 +147,7 @@ impl Asides {
 
     /// Registers a parked event, so that it counts against the limit and later events of its key
     /// are parked too.
-    pub fn remember(&mut self, table: u32, key: Option<Vec<u8>>, bytes: u64) {
+    pub fn record_parked(&mut self, table: u32, key: Option<Vec<u8>>, bytes: u64) {
         self.parked_totals = (self.parked_totals.0 + 1, self.parked_totals.1 + bytes);
         if let Some(key) = key {
             self.parked.entry(table).or_default().insert(key);
@@ -156,24 +156,24 @@ impl Asides {
 
     /// Registers a dead letter of an earlier session, so that it counts against the limit. Call
     /// this in commit order.
-    pub fn remember_letter(&mut self, commit_time_micros: i64, bytes: u64) {
+    pub fn record_dead_letter(&mut self, commit_time_micros: i64, bytes: u64) {
         self.dead_letters.push_back((commit_time_micros, bytes));
     }
 
     /// Marks the event at `place` as unpublishable, so that it is quarantined when the stream
     /// reaches it. A second call for the same event means that its dead letter was rejected too.
-    pub fn remember_refused(&mut self, place: Place, event_id: String, why: String) {
+    pub fn record_rejection(&mut self, place: Place, event_id: String, why: String) {
         let known = self.rejected.entry(place);
-        known.and_modify(|refused| refused.as_letter = true).or_insert(Refused {
+        known.and_modify(|refused| refused.dead_letter_rejected = true).or_insert(RejectedEvent {
             event_id,
             why,
-            as_letter: false,
+            dead_letter_rejected: false,
         });
     }
 
     /// Returns whether no key is parked and no event is marked as unpublishable.
     #[inline]
-    pub(super) fn are_none(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.parked.is_empty() && self.rejected.is_empty()
     }
 
@@ -182,38 +182,38 @@ impl Asides {
         keys.is_some_and(|(key, keys)| keys.contains(key))
     }
 
-    pub(super) fn is_refused(&self, place: Place) -> bool {
+    pub(super) fn is_rejected(&self, place: Place) -> bool {
         self.rejected.contains_key(&place)
     }
 
-    pub(super) fn refused(&self, place: Place, event_id: &str) -> Option<&Refused> {
+    pub(super) fn rejection(&self, place: Place, event_id: &str) -> Option<&RejectedEvent> {
         self.rejected.get(&place).filter(|refused| refused.event_id == event_id)
     }
 
     /// Checks that quarantining one more event stays within the limit.
-    pub(super) fn check_room(&mut self, event: &Aside) -> Result<(), NoRoom> {
+    pub(super) fn check_capacity(&mut self, event: &QuarantinedEvent) -> Result<(), QuarantineFull> {
         let old = event.commit_time_micros - DEAD_LETTER_WINDOW_MICROS;
         while self.dead_letters.front().is_some_and(|(at, _)| *at < old) {
             self.dead_letters.pop_front();
         }
         let (events, bytes) = match event.way {
-            Way::Parked => self.parked_totals,
-            Way::DeadLetter => (self.dead_letters.len() as u64, self.dead_letters.iter().map(|(_, bytes)| bytes).sum()),
+            Disposition::Parked => self.parked_totals,
+            Disposition::DeadLetter => (self.dead_letters.len() as u64, self.dead_letters.iter().map(|(_, bytes)| bytes).sum()),
         };
         if events < self.limit.events && bytes + event.bytes <= self.limit.bytes {
             return Ok(());
         }
         let why = event.why.clone().unwrap_or_else(|| "an earlier event with the same key is parked".to_owned());
-        Err(NoRoom { why, way: event.way, events, bytes, limit: self.limit })
+        Err(QuarantineFull { why, way: event.way, events, bytes, limit: self.limit })
     }
 
-    pub(super) fn add(&mut self, event: Arc<Aside>) {
+    pub(super) fn add(&mut self, event: Arc<QuarantinedEvent>) {
         match event.way {
-            Way::Parked => {
-                self.remember(event.table, event.key.clone(), event.bytes);
+            Disposition::Parked => {
+                self.record_parked(event.table, event.key.clone(), event.bytes);
                 self.counts.parked += 1;
             }
-            Way::DeadLetter => {
+            Disposition::DeadLetter => {
                 self.dead_letters.push_back((event.commit_time_micros, event.bytes));
                 self.counts.dead_letters += 1;
             }
@@ -224,19 +224,19 @@ impl Asides {
 
     /// Returns the number and the bytes of the events that exist only in memory.
     #[doc(hidden)]
-    pub fn unstored(&self) -> (usize, u64) {
+    pub fn unstaged(&self) -> (usize, u64) {
         self.unstaged
     }
 
     /// Returns the events that are not staged in the database yet, oldest first.
     #[doc(hidden)]
-    pub fn to_store(&self) -> Vec<Arc<Aside>> {
+    pub fn to_stage(&self) -> Vec<Arc<QuarantinedEvent>> {
         self.unpersisted.range(self.unpersisted.len() - self.unstaged.0..).cloned().collect()
     }
 
     /// Frees the copies of the events up to `last`, which the database has staged. Their messages are empty from now on.
     #[doc(hidden)]
-    pub fn stored(&mut self, last: Place) {
+    pub fn mark_staged(&mut self, last: Place) {
         let first = self.unpersisted.len() - self.unstaged.0;
         for event in self.unpersisted.range_mut(first..).take_while(|event| event.place <= last) {
             self.unstaged = (self.unstaged.0 - 1, self.unstaged.1 - event.bytes);
@@ -247,20 +247,20 @@ impl Asides {
     }
 
     /// Returns the quarantined events that must be committed together with `position`.
-    pub fn passed(&self, position: Lsn) -> Vec<Arc<Aside>> {
+    pub fn events_before(&self, position: Lsn) -> Vec<Arc<QuarantinedEvent>> {
         self.unpersisted.iter().take_while(|event| event.place.commit_lsn < position).cloned().collect()
     }
 
     /// Returns the position and disposition of each event that is not committed to the database
     /// yet.
-    pub(super) fn not_kept(&self) -> Vec<(RowAt, Way)> {
+    pub(super) fn unpersisted(&self) -> Vec<(RowAt, Disposition)> {
         let at =
-            |event: &Arc<Aside>| (RowAt { commit_lsn: event.place.commit_lsn, row: event.row }, event.way);
+            |event: &Arc<QuarantinedEvent>| (RowAt { commit_lsn: event.place.commit_lsn, row: event.row }, event.way);
         self.unpersisted.iter().map(at).collect()
     }
 
     /// Returns what [`Quarantine::last_persisted_lsn`] will be once `position` is committed.
-    pub fn last_to_keep(&self, position: Lsn) -> Option<Lsn> {
+    pub fn last_lsn_to_persist(&self, position: Lsn) -> Option<Lsn> {
         let new = self.unpersisted.iter().rev();
         let new =
             new.filter(|event| event.place.commit_lsn < position).find(|event| event.messages.is_some());
@@ -272,7 +272,7 @@ impl Asides {
         self.rejected.retain(|place, _| place.commit_lsn >= position);
         let passed = self.unpersisted.partition_point(|event| event.place.commit_lsn < position);
         if let Some(last) = passed.checked_sub(1) {
-            self.stored(self.unpersisted[last].place);
+            self.mark_staged(self.unpersisted[last].place);
         }
         for event in self.unpersisted.drain(..passed).filter(|event| event.messages.is_some()) {
             self.last_persisted = Some(event.place.commit_lsn);
@@ -281,12 +281,12 @@ impl Asides {
 
     /// Returns the commit LSN of the last event whose copy this session has committed to the
     /// database.
-    pub fn kept(&self) -> Option<Lsn> {
+    pub fn last_persisted_lsn(&self) -> Option<Lsn> {
         self.last_persisted
     }
 
     /// Returns the number of parked events, including those of earlier sessions.
-    pub fn waiting(&self) -> u64 {
+    pub fn parked_count(&self) -> u64 {
         self.parked_totals.0
     }
 
@@ -296,31 +296,31 @@ impl Asides {
     }
 }
 
-impl Default for Asides {
+impl Default for Quarantine {
     fn default() -> Self {
-        Asides::new(Limit { events: 10_000, bytes: 64 << 20 })
+        Quarantine::new(Limit { events: 10_000, bytes: 64 << 20 })
     }
 }
 
-impl Way {
+impl Disposition {
     pub fn name(self) -> &'static str {
         match self {
-            Way::Parked => "parked",
-            Way::DeadLetter => "dead letters",
+            Disposition::Parked => "parked",
+            Disposition::DeadLetter => "dead letters",
         }
     }
 
     fn describe_count(self, events: u64) -> String {
         match self {
-            Way::Parked => counted(events, "parked event"),
-            Way::DeadLetter => format!("{} in the last 24 hours", counted(events, "dead letter")),
+            Disposition::Parked => counted(events, "parked event"),
+            Disposition::DeadLetter => format!("{} in the last 24 hours", counted(events, "dead letter")),
         }
     }
 
     fn limit_hint(self) -> &'static str {
         match self {
-            Way::Parked => "publish the parked events with `outbox-tailer parked --retry`, or raise the limit and restart the worker",
-            Way::DeadLetter => "raise the limit and restart the worker",
+            Disposition::Parked => "publish the parked events with `outbox-tailer parked --retry`, or raise the limit and restart the worker",
+            Disposition::DeadLetter => "raise the limit and restart the worker",
         }
     }
 }

@@ -14,7 +14,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::core::quarantine::{Aside, Asides};
+use crate::core::quarantine::{QuarantinedEvent, Quarantine};
 use crate::core::convert::unexpanded::Unexpanded;
 use crate::core::event::OnPoison;
 use crate::core::event_position::Place;
@@ -37,9 +37,9 @@ pub enum Outcome<'a> {
     DeadLetter {
         seq: Seq,
         record: Record<'a>,
-        event: Arc<Aside>,
+        event: Arc<QuarantinedEvent>,
     },
-    Parked(Arc<Aside>),
+    Parked(Arc<QuarantinedEvent>),
     Ignored(IgnoreReason),
     /// Nothing has changed. The event is to be submitted again after the topic was added to the router, or rejected.
     NeedsTopic(String),
@@ -170,7 +170,7 @@ pub enum NextStep {
 pub struct Driver {
     pub router: Router,
     pub window: Window,
-    pub asides: Asides,
+    pub asides: Quarantine,
     /// Counts the payloads that were published as a string although their format is an expanded one.
     pub unexpanded: Unexpanded,
     scratch: Scratch,
@@ -188,7 +188,7 @@ impl Driver {
         Driver {
             router,
             window,
-            asides: Asides::default(),
+            asides: Quarantine::default(),
             unexpanded: Unexpanded::default(),
             scratch: Scratch::default(),
             blocked_on: None,
@@ -262,18 +262,18 @@ impl Driver {
             Decision::Park(aside) => (aside, None),
             Decision::DeadLetter(routed, aside) => (aside, Some(routed)),
         };
-        if let Err(full) = asides.check_room(&aside) {
+        if let Err(full) = asides.check_capacity(&aside) {
             return Outcome::Unpublishable(router.poison(event, Unpublishable::Refused(full.to_string())));
         }
-        let aside: Arc<Aside> = aside.into();
+        let aside: Arc<QuarantinedEvent> = aside.into();
         asides.add(Arc::clone(&aside));
         match letter {
             None => Outcome::Parked(aside),
             Some(_) if event.origin.has_dead_letter => Outcome::Ignored(IgnoreReason::AlreadyPublished),
             Some(routed) => {
                 // If the broker rejects this record, it has rejected the dead letter and not the event.
-                if let Some(why) = aside.why.clone().filter(|_| !asides.is_refused(aside.place)) {
-                    asides.remember_refused(aside.place, aside.event_id.clone(), why);
+                if let Some(why) = aside.why.clone().filter(|_| !asides.is_rejected(aside.place)) {
+                    asides.record_rejection(aside.place, aside.event_id.clone(), why);
                 }
                 Outcome::DeadLetter {
                     seq: window.add(event, &routed, router, now),
@@ -340,7 +340,7 @@ impl Driver {
         let event = self.progress().in_flight(seq)?;
         let plan = &self.router.tables[usize::from(event.table)];
         let event_id = plan.id_of(id_header);
-        let why = match self.asides.refused(event.place, &event_id) {
+        let why = match self.asides.rejection(event.place, &event_id) {
             Some(first) => {
                 Unpublishable::Refused(format!("{}; its dead letter was also rejected: {why}", first.why))
             }
@@ -353,10 +353,10 @@ impl Driver {
     /// more, without the payload.
     pub(crate) fn sets_aside(&self, poison: &Poison) -> bool {
         let table = self.router.tables.iter().find(|table| table.name() == poison.table);
-        match (table.map(|table| table.on_poison()), self.asides.refused(poison.place, &poison.event_id)) {
+        match (table.map(|table| table.on_poison()), self.asides.rejection(poison.place, &poison.event_id)) {
             (None | Some(OnPoison::Stop), _) => false,
             (_, None) => true,
-            (Some(on_poison), Some(refused)) => *on_poison != OnPoison::ParkKey && !refused.as_letter,
+            (Some(on_poison), Some(refused)) => *on_poison != OnPoison::ParkKey && !refused.dead_letter_rejected,
         }
     }
 

@@ -1,7 +1,7 @@
 //! Builds the dead letter for an unpublishable event: the row's raw bytes, with headers that
 //! identify the event and give the reason.
 
-use crate::core::quarantine::Aside;
+use crate::core::quarantine::QuarantinedEvent;
 use crate::core::convert::{Form, Written, write};
 use crate::core::outbox::OutboxEvent;
 use crate::core::pgoutput::texts::unmarked;
@@ -28,7 +28,7 @@ pub(super) struct Letter<'a> {
 
 /// The information about an event that goes into its dead letter.
 pub(super) struct Contents<'a> {
-    pub aside: &'a Aside,
+    pub aside: &'a QuarantinedEvent,
     /// The topic that the event was meant for, if it is known.
     pub topic: Option<&'a str>,
     /// Whether the dead letter may include the payload.

@@ -6,7 +6,7 @@
 //! that event therefore skips the events that are already published, and confirms nothing until the
 //! stream delivers that exact event.
 
-use crate::core::quarantine::Way;
+use crate::core::quarantine::Disposition;
 use crate::core::event_position::{Lsn, RowAt};
 
 /// The last event that a committed Kafka transaction published, as the witness record stores it.
@@ -24,7 +24,7 @@ pub struct Published {
     pub through: Lsn,
     /// Earlier quarantined events that were not committed to the database yet, and so must be
     /// quarantined again in a replay.
-    pub set_aside: Vec<(RowAt, Way)>,
+    pub set_aside: Vec<(RowAt, Disposition)>,
     /// The commit LSN of the last quarantined event that was stored in the database at that time. A
     /// standby server might not have it.
     pub kept: Option<Lsn>,

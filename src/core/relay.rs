@@ -17,7 +17,7 @@ use replay::{Earlier, Replay};
 
 pub use crate::compat::handle::{Checks, Input, Output};
 pub use crate::compat::route::Table;
-use crate::core::quarantine::Asides;
+use crate::core::quarantine::Quarantine;
 use crate::core::driver::{Driver, IgnoreReason, Outcome};
 use crate::core::outbox::Owner;
 use crate::core::pgoutput::{self, Begin, Commit, Message, Tuple};
@@ -184,16 +184,16 @@ impl Relay {
 
     /// Sets the parked keys and dead letters of earlier sessions. Call this before the first
     /// message.
-    pub fn remember(&mut self, asides: Asides) {
+    pub fn remember(&mut self, asides: Quarantine) {
         self.driver.asides = asides;
     }
 
-    pub fn asides(&self) -> &Asides {
+    pub fn asides(&self) -> &Quarantine {
         &self.driver.asides
     }
 
     #[doc(hidden)]
-    pub fn asides_mut(&mut self) -> &mut Asides {
+    pub fn asides_mut(&mut self) -> &mut Quarantine {
         &mut self.driver.asides
     }
 

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::core::quarantine::{Aside, Asides, Way};
+use crate::core::quarantine::{QuarantinedEvent, Quarantine, Disposition};
 use crate::core::convert::unexpanded::Reason;
 use crate::core::event::OnPoison;
 use crate::core::dead_letter::{Contents, Letter, letter};
@@ -30,10 +30,10 @@ pub struct Poison {
 pub enum Decision<'a> {
     Publish(Routed<'a>),
     /// The event is unpublishable, and this dead letter is sent instead.
-    DeadLetter(Routed<'a>, Box<Aside>),
+    DeadLetter(Routed<'a>, Box<QuarantinedEvent>),
     /// The event must be parked, because it is unpublishable or an earlier event of its key is
     /// parked.
-    Park(Box<Aside>),
+    Park(Box<QuarantinedEvent>),
     /// The partitions of this topic are not known yet.
     NeedsTopic(String),
     /// The record's partition is blocked until an earlier record is acknowledged.
@@ -127,7 +127,7 @@ impl Router {
     pub(super) fn route<'a>(
         &'a self,
         event: &Event<'a>,
-        asides: &Asides,
+        asides: &Quarantine,
         blocked: &BTreeSet<Partition>,
         scratch: &'a mut Scratch,
     ) -> Decision<'a> {
@@ -136,16 +136,16 @@ impl Router {
         let fields = event.fields(&plan.mapping);
         let place = event.origin.place;
         let skips = &self.options.skips;
-        let rejected = || asides.is_refused(place).then(|| asides.refused(place, &event.name())).flatten();
+        let rejected = || asides.is_rejected(place).then(|| asides.rejection(place, &event.name())).flatten();
 
         // The reason is `None` for an event that is only parked behind an earlier event of its key.
         let reason = if event.origin.has_dead_letter {
             Some("the event's dead letter was published by an earlier streaming session".to_owned())
         } else if !skips.is_empty() && skips.contains(&(place, event.name())) {
             return Decision::Skip;
-        } else if !asides.are_none() && asides.is_parked(plan.mapping.oid, fields.key) {
+        } else if !asides.is_empty() && asides.is_parked(plan.mapping.oid, fields.key) {
             None
-        } else if !asides.are_none()
+        } else if !asides.is_empty()
             && let Some(rejected) = rejected()
         {
             Some(rejected.why.clone())
@@ -161,7 +161,7 @@ impl Router {
         let aside = set_aside(plan, event, reason);
         match plan.on_poison() {
             OnPoison::DeadLetter(topic) if aside.why.is_some() => {
-                let with_payload = rejected().is_none_or(|rejected| !rejected.as_letter);
+                let with_payload = rejected().is_none_or(|rejected| !rejected.dead_letter_rejected);
                 match self.dead_letter(event, aside, topic, with_payload, topics, letter) {
                     Ok(Decision::DeadLetter(routed, _)) if blocked.contains(&routed.partition()) => {
                         Decision::Blocked(routed.partition())
@@ -207,7 +207,7 @@ impl Router {
     fn dead_letter<'a>(
         &'a self,
         event: &Event<'a>,
-        mut aside: Box<Aside>,
+        mut aside: Box<QuarantinedEvent>,
         topic: &str,
         payload: bool,
         cache: &mut TopicCache,
@@ -224,7 +224,7 @@ impl Router {
             let why = aside.why.unwrap_or_default();
             return Err(Unpublishable::Refused(format!("{why}; the event's dead letter is too large as well, even without the payload")));
         };
-        aside.way = Way::DeadLetter;
+        aside.way = Disposition::DeadLetter;
         aside.messages.take_if(|_| is_whole);
         Ok(Decision::DeadLetter(Routed { record, topic, bytes, unexpanded: None }, aside))
     }
@@ -256,9 +256,9 @@ impl Routed<'_> {
 }
 
 #[cold]
-fn set_aside(plan: &Plan, event: &Event<'_>, why: Option<String>) -> Box<Aside> {
+fn set_aside(plan: &Plan, event: &Event<'_>, why: Option<String>) -> Box<QuarantinedEvent> {
     let (relation, insert) = event.encode();
-    Box::new(Aside {
+    Box::new(QuarantinedEvent {
         table: plan.mapping.oid,
         table_name: plan.name(),
         place: event.origin.place,
@@ -266,7 +266,7 @@ fn set_aside(plan: &Plan, event: &Event<'_>, why: Option<String>) -> Box<Aside> 
         commit_time_micros: event.origin.commit_time_micros,
         event_id: event.name(),
         key: event.key().map(<[u8]>::to_vec),
-        way: Way::Parked,
+        way: Disposition::Parked,
         why,
         bytes: insert.len() as u64,
         messages: Some((relation, insert)),

@@ -4,7 +4,7 @@ use std::pin::pin;
 
 use tokio_postgres::Transaction;
 
-use crate::core::quarantine::Way;
+use crate::core::quarantine::Disposition;
 use crate::core::{Diagnostic, quote};
 use crate::error::{Error, Result};
 use crate::output::{Progress, note};
@@ -88,9 +88,9 @@ impl Recovery<'_> {
                 as u64
         };
         self.report.published = self.publisher.rows() - set_aside.len() as u64;
-        self.report.unpublishable = count(Way::Parked, true);
-        self.report.parked = count(Way::Parked, false);
-        self.report.dead_letters = count(Way::DeadLetter, true);
+        self.report.unpublishable = count(Disposition::Parked, true);
+        self.report.parked = count(Disposition::Parked, false);
+        self.report.dead_letters = count(Disposition::DeadLetter, true);
         Ok(())
     }
 

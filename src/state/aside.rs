@@ -7,7 +7,7 @@ use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, GenericClient};
 
 use crate::config::Config;
-use crate::core::quarantine::{Aside, Asides, Limit, Way};
+use crate::core::quarantine::{QuarantinedEvent, Quarantine, Limit, Disposition};
 use crate::core::quote::Command;
 use crate::core::{Diagnostic, Lsn, Place, Poison};
 use crate::error::{Error, Result};
@@ -19,10 +19,10 @@ use crate::postgres::time::{postgres_micros, system_time};
 const REFUSED: &str = "refused";
 const BATCH_BYTES: u64 = 4 << 20;
 
-fn name(way: Way) -> &'static str {
+fn name(way: Disposition) -> &'static str {
     match way {
-        Way::Parked => "parked",
-        Way::DeadLetter => "dead_letter",
+        Disposition::Parked => "parked",
+        Disposition::DeadLetter => "dead_letter",
     }
 }
 
@@ -56,8 +56,8 @@ pub(crate) async fn check(client: &Client, config: &Config) -> Result<()> {
 
 /// Loads the slot's quarantine before a session streams. No other process may move the position
 /// meanwhile.
-pub(crate) async fn read(client: &Client, slot: &str, limit: Limit) -> Result<Asides> {
-    let mut asides = Asides::new(limit);
+pub(crate) async fn read(client: &Client, slot: &str, limit: Limit) -> Result<Quarantine> {
+    let mut asides = Quarantine::new(limit);
     if !is_there(client).await? {
         return Ok(asides);
     }
@@ -67,12 +67,12 @@ pub(crate) async fn read(client: &Client, slot: &str, limit: Limit) -> Result<As
     for row in client.query(sql, &[&slot]).await.map_err(unreadable)? {
         let bytes = row.get::<_, i64>(3).unsigned_abs();
         match row.get::<_, &str>(1) {
-            "parked" => asides.remember(row.get(0), row.get(2), bytes),
+            "parked" => asides.record_parked(row.get(0), row.get(2), bytes),
             REFUSED => {
                 let place = Place { commit_lsn: row.get(4), ordinal: row.get::<_, i64>(5).unsigned_abs() };
-                asides.remember_refused(place, row.get(6), row.get(7));
+                asides.record_rejection(place, row.get(6), row.get(7));
             }
-            _ => asides.remember_letter(postgres_micros(row.get(8)), bytes),
+            _ => asides.record_dead_letter(postgres_micros(row.get(8)), bytes),
         }
     }
     Ok(asides)
@@ -132,7 +132,7 @@ pub(crate) fn batch_len(sizes: impl Iterator<Item = u64>) -> usize {
 }
 
 /// Inserts events in their order, with several statements if they are large.
-pub(crate) async fn keep(client: &impl GenericClient, slot: &str, mut asides: &[Arc<Aside>]) -> Result<()> {
+pub(crate) async fn keep(client: &impl GenericClient, slot: &str, mut asides: &[Arc<QuarantinedEvent>]) -> Result<()> {
     while !asides.is_empty() {
         let inserted = insert_batch(client, slot, asides).await;
         asides = &asides[inserted.map_err(|e| sql_error("could not write to outbox_tailer.set_aside", e))?..];
@@ -144,9 +144,9 @@ pub(crate) async fn keep(client: &impl GenericClient, slot: &str, mut asides: &[
 pub(crate) async fn insert_batch(
     client: &impl GenericClient,
     slot: &str,
-    asides: &[Arc<Aside>],
+    asides: &[Arc<QuarantinedEvent>],
 ) -> Result<usize, tokio_postgres::Error> {
-    fn column<'a, T>(asides: &'a [Arc<Aside>], value: impl Fn(&'a Aside) -> T) -> Vec<T> {
+    fn column<'a, T>(asides: &'a [Arc<QuarantinedEvent>], value: impl Fn(&'a QuarantinedEvent) -> T) -> Vec<T> {
         asides.iter().map(|aside| value(aside)).collect()
     }
     let sql = "INSERT INTO outbox_tailer.set_aside

@@ -10,7 +10,7 @@ use tokio_postgres::{Client, Row};
 
 use crate::catalog::tables::topic;
 use crate::config::Config;
-use crate::core::quarantine::Aside;
+use crate::core::quarantine::QuarantinedEvent;
 use crate::core::driver::{Driver, Fault, Goal, NextStep, Outcome, Report};
 use crate::core::pgoutput::{Message, Relation, decode};
 use crate::core::routing::{Options, Router};
@@ -235,7 +235,7 @@ impl Publisher {
         insert: &[u8],
         committed_at: SystemTime,
         room: Goal,
-    ) -> Result<Option<Arc<Aside>>> {
+    ) -> Result<Option<Arc<QuarantinedEvent>>> {
         let origin = Origin::stored(self.rows + 1, postgres_micros(committed_at));
         let event = match decode(insert) {
             Ok(Message::Insert { new, .. }) => Event::new(format, row::Row::Tuple(new), origin),

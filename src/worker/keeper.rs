@@ -13,7 +13,7 @@ use tokio_postgres::Statement;
 use crate::catalog::descriptor::{DESCRIPTOR_SQL, Descriptor, DDL_IN_PROGRESS_SQL, table_parameters};
 use crate::catalog::synchronous_standby::SyncCommitTracker;
 use crate::config::Config;
-use crate::core::quarantine::{Aside, Asides};
+use crate::core::quarantine::{QuarantinedEvent, Quarantine};
 use crate::core::session_state::Advance;
 use crate::core::{Lsn, Place};
 use crate::error::{Error, Result};
@@ -58,14 +58,14 @@ pub(crate) enum Moved {
 #[derive(Debug)]
 pub(crate) struct Request {
     pub advance: Advance,
-    pub asides: Vec<Arc<Aside>>,
+    pub asides: Vec<Arc<QuarantinedEvent>>,
 }
 
 /// Updates the position row in a separate task, so that a slow write never delays the stream.
 pub(crate) struct Keeper {
     pub requests: mpsc::Sender<Request>,
     pub results: mpsc::Receiver<Result<Moved>>,
-    staging: mpsc::Sender<Vec<Arc<Aside>>>,
+    staging: mpsc::Sender<Vec<Arc<QuarantinedEvent>>>,
     /// Whether a [`WriterEvent::Staged`] is outstanding.
     pub is_staging: bool,
     /// `worker.window_events` and `worker.window_bytes`.
@@ -89,7 +89,7 @@ impl Keeper {
     ) -> Result<Self> {
         let mut store = Store::new(sql, config, epoch, confirmed, accepted).await?;
         let (requests, mut wanted) = mpsc::channel::<Request>(1);
-        let (staging, mut to_stage) = mpsc::channel::<Vec<Arc<Aside>>>(1);
+        let (staging, mut to_stage) = mpsc::channel::<Vec<Arc<QuarantinedEvent>>>(1);
         let (done, results) = mpsc::channel(1);
         let mut ours = every(OURS_INTERVAL);
         let mut asked = every(OURS_INTERVAL);
@@ -147,16 +147,16 @@ impl Keeper {
 
     /// Returns whether the quarantined events that exist only in memory fill the in-flight window.
     /// If so, the caller must stop reading the stream.
-    pub(crate) fn is_full(&self, asides: &Asides) -> bool {
-        let (events, bytes) = asides.unstored();
+    pub(crate) fn is_full(&self, asides: &Quarantine) -> bool {
+        let (events, bytes) = asides.unstaged();
         events >= self.window.0 || bytes >= self.window.1
     }
 
     /// Starts staging the unstored quarantined events, unless that is in progress. There must be at
     /// least one.
-    pub(crate) fn stage(&mut self, asides: &Asides) {
+    pub(crate) fn stage(&mut self, asides: &Quarantine) {
         if !std::mem::replace(&mut self.is_staging, true) {
-            let _ = self.staging.try_send(asides.to_store()); // if the task has ended, its result says why
+            let _ = self.staging.try_send(asides.to_stage()); // if the task has ended, its result says why
         }
     }
 }

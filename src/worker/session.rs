@@ -325,7 +325,7 @@ impl Session {
                 // The writer is idle, so sending does not block. If it has ended, its result
                 // reports why.
                 Act::Persist(advance) => {
-                    let asides = self.line.relay.asides().passed(advance.position.lsn);
+                    let asides = self.line.relay.asides().events_before(advance.position.lsn);
                     let _ = self.keeper.requests.send(Request { advance, asides }).await;
                 }
                 Act::Witness(record) => {
@@ -373,7 +373,7 @@ impl Session {
             }
             Ok(Moved::Staged(last)) => {
                 self.keeper.is_staging = false;
-                self.line.relay.asides_mut().stored(last);
+                self.line.relay.asides_mut().mark_staged(last);
             }
             Ok(Moved::Asked | Moved::Skipped) if self.line.is_ending() => {}
             Ok(Moved::Skipped) => {

@@ -1,6 +1,6 @@
 //! Tests of unpublishable events that are parked or dead-lettered so that the stream can continue.
 
-use outbox_tailer::core::quarantine::{Aside, Asides, Limit, Way};
+use outbox_tailer::core::quarantine::{QuarantinedEvent, Quarantine, Limit, Disposition};
 use outbox_tailer::core::event::OnPoison;
 use outbox_tailer::core::outbox::ColumnName;
 use outbox_tailer::core::router::{Limits, TopicName};
@@ -12,7 +12,7 @@ use crate::wire;
 const LIMIT: Limit = Limit::new(3, 100_000);
 
 /// Returns a relay whose event topic accepts 200 bytes and whose dead-letter topic accepts 1000.
-fn relay(on_poison: OnPoison, asides: Asides) -> Relay {
+fn relay(on_poison: OnPoison, asides: Quarantine) -> Relay {
     let mut outbox = Outbox::new("public", "outbox", TopicPattern::constant("orders"));
     outbox.key = ColumnName::new("key");
     outbox.on_poison = on_poison;
@@ -72,13 +72,13 @@ fn published() -> EventOutcome {
     EventOutcome::Record("orders".to_owned(), vec!["id".to_owned()])
 }
 
-fn ids(asides: &[std::sync::Arc<Aside>]) -> Vec<&str> {
+fn ids(asides: &[std::sync::Arc<QuarantinedEvent>]) -> Vec<&str> {
     asides.iter().map(|aside| aside.event_id.as_str()).collect()
 }
 
 #[test]
 fn later_events_of_a_parked_key_are_parked_and_other_keys_are_published() {
-    let mut relay = relay(OnPoison::ParkKey, Asides::new(LIMIT));
+    let mut relay = relay(OnPoison::ParkKey, Quarantine::new(LIMIT));
     let large = "x".repeat(300);
     let first = transaction(
         &mut relay,
@@ -88,22 +88,22 @@ fn later_events_of_a_parked_key_are_parked_and_other_keys_are_published() {
     assert_eq!(first, [published(), EventOutcome::Aside, published()]);
     let later = transaction(&mut relay, 20, &[("4", Some("a"), "1"), ("5", Some("b"), "1")]);
     assert_eq!(later, [EventOutcome::Aside, published()]);
-    let passed = relay.asides().passed(Lsn::from(15));
+    let passed = relay.asides().events_before(Lsn::from(15));
     assert_eq!(ids(&passed), ["2"], "only event 2 is committed with the first position");
     assert!(passed[0].why.as_ref().unwrap().contains("max.message.bytes is 200"), "{passed:?}");
-    assert_eq!(ids(&relay.asides().passed(Lsn::from(25))), ["2", "4"]);
+    assert_eq!(ids(&relay.asides().events_before(Lsn::from(25))), ["2", "4"]);
     relay.persisted(Lsn::from(15));
-    let left = relay.asides().passed(Lsn::from(25));
+    let left = relay.asides().events_before(Lsn::from(25));
     assert_eq!((ids(&left), left[0].why.as_ref()), (vec!["4"], None));
 }
 
 #[test]
 fn a_key_stays_parked_in_the_next_session_and_its_stored_copy_can_be_replayed() {
-    let mut first = relay(OnPoison::ParkKey, Asides::new(LIMIT));
+    let mut first = relay(OnPoison::ParkKey, Quarantine::new(LIMIT));
     transaction(&mut first, 10, &[("1", Some("a"), &"x".repeat(300))]);
-    let kept = first.asides().passed(Lsn::from(15));
-    let mut asides = Asides::new(LIMIT);
-    asides.remember(7, kept[0].key.clone(), kept[0].bytes);
+    let kept = first.asides().events_before(Lsn::from(15));
+    let mut asides = Quarantine::new(LIMIT);
+    asides.record_parked(7, kept[0].key.clone(), kept[0].bytes);
     // The key stays parked even if `on_poison` no longer parks events.
     let mut next = relay(OnPoison::Stop, asides);
     assert_eq!(
@@ -111,7 +111,7 @@ fn a_key_stays_parked_in_the_next_session_and_its_stored_copy_can_be_replayed() 
         [EventOutcome::Aside, published()]
     );
 
-    let mut retried = relay(OnPoison::DeadLetter("dead".to_owned()), Asides::new(LIMIT));
+    let mut retried = relay(OnPoison::DeadLetter("dead".to_owned()), Quarantine::new(LIMIT));
     let (relation, insert) = kept[0].messages.as_ref().unwrap();
     for message in [relation, &wire::begin(10)] {
         assert!(retried.handle(Input::Wal(message)).unwrap().is_none());
@@ -122,15 +122,15 @@ fn a_key_stays_parked_in_the_next_session_and_its_stored_copy_can_be_replayed() 
 
 #[test]
 fn an_event_without_a_key_is_parked_alone() {
-    let mut relay = relay(OnPoison::ParkKey, Asides::new(LIMIT));
+    let mut relay = relay(OnPoison::ParkKey, Quarantine::new(LIMIT));
     let events = transaction(&mut relay, 10, &[("1", None, "1"), ("2", None, "1"), ("3", Some("a"), "1")]);
     assert_eq!(events, [EventOutcome::Aside, EventOutcome::Aside, published()]);
-    assert!(relay.asides().passed(Lsn::from(15)).iter().all(|aside| aside.why.is_some()));
+    assert!(relay.asides().events_before(Lsn::from(15)).iter().all(|aside| aside.why.is_some()));
 }
 
 #[test]
 fn a_dead_letter_identifies_its_event_and_does_not_block_its_key() {
-    let mut relay = relay(OnPoison::DeadLetter("dead".to_owned()), Asides::new(LIMIT));
+    let mut relay = relay(OnPoison::DeadLetter("dead".to_owned()), Quarantine::new(LIMIT));
     relay.handle(Input::Wal(&wire::begin(10))).unwrap();
     let row = wire::insert(7, &[Some("1"), Some("a"), Some(&"x".repeat(300))]);
     let Err(RelayError::Poison(poison)) = relay.handle(Input::Wal(&row)) else { panic!("the event should be too large") };
@@ -148,23 +148,23 @@ fn a_dead_letter_identifies_its_event_and_does_not_block_its_key() {
     relay.handle(Input::Acked(seq)).unwrap();
     relay.handle(Input::Acked(seq + 1)).unwrap();
     assert_eq!(relay.confirmable().unwrap().lsn, Lsn::from(15));
-    let kept = relay.asides().passed(Lsn::from(15));
-    assert!(kept[0].way == Way::DeadLetter && kept[0].messages.is_none(), "{kept:?}");
+    let kept = relay.asides().events_before(Lsn::from(15));
+    assert!(kept[0].way == Disposition::DeadLetter && kept[0].messages.is_none(), "{kept:?}");
 }
 
 #[test]
 fn an_oversized_dead_letter_names_the_table_that_holds_its_payload() {
-    let mut relay = relay(OnPoison::DeadLetter("dead".to_owned()), Asides::new(LIMIT));
+    let mut relay = relay(OnPoison::DeadLetter("dead".to_owned()), Quarantine::new(LIMIT));
     let events = transaction(&mut relay, 10, &[("1", Some("a"), &"x".repeat(2000))]);
     let EventOutcome::Record(topic, headers) = &events[0] else { panic!("{events:?}") };
     assert!(topic == "dead" && headers.contains(&"dead_letter_kept_in".to_owned()), "{headers:?}");
-    assert!(relay.asides().passed(Lsn::from(15))[0].messages.is_some());
+    assert!(relay.asides().events_before(Lsn::from(15))[0].messages.is_some());
 }
 
 #[test]
 fn reaching_the_quarantine_limit_halts_the_stream() {
     for on_poison in [OnPoison::ParkKey, OnPoison::DeadLetter("dead".to_owned())] {
-        let mut relay = relay(on_poison, Asides::new(Limit::new(1, LIMIT.bytes)));
+        let mut relay = relay(on_poison, Quarantine::new(Limit::new(1, LIMIT.bytes)));
         let large = "x".repeat(300);
         relay.handle(Input::Wal(&wire::begin(10))).unwrap();
         assert!(!matches!(event(&mut relay, "1", Some("a"), &large), EventOutcome::Stopped(_)));
@@ -180,18 +180,18 @@ fn reaching_the_quarantine_limit_halts_the_stream() {
 
 #[test]
 fn a_dead_letter_waits_for_its_topic_like_any_event() {
-    let mut relay = relay(OnPoison::DeadLetter("later".to_owned()), Asides::new(LIMIT));
+    let mut relay = relay(OnPoison::DeadLetter("later".to_owned()), Quarantine::new(LIMIT));
     relay.handle(Input::Wal(&wire::begin(10))).unwrap();
     assert_eq!(event(&mut relay, "1", None, "1"), EventOutcome::Aside);
     assert_eq!(relay.waits(), Some(&Wait::Topic("later".to_owned())));
-    assert!(relay.asides().passed(Lsn::from(15)).is_empty(), "the event is not quarantined yet");
+    assert!(relay.asides().events_before(Lsn::from(15)).is_empty(), "the event is not quarantined yet");
 }
 
 #[test]
 fn a_rejected_event_is_quarantined_only_at_its_own_position() {
     let place = outbox_tailer::core::Place { commit_lsn: Lsn::from(20), ordinal: 1 };
-    let mut asides = Asides::new(LIMIT);
-    asides.remember_refused(place, "2".to_owned(), "the broker rejected the record".to_owned());
+    let mut asides = Quarantine::new(LIMIT);
+    asides.record_rejection(place, "2".to_owned(), "the broker rejected the record".to_owned());
     let mut relay = relay(OnPoison::ParkKey, asides);
     let before = transaction(&mut relay, 10, &[("9", Some("a"), "1"), ("2", Some("a"), "1")]);
     assert_eq!(before, [published(), published()]);

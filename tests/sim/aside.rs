@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
-use outbox_tailer::core::quarantine::{Aside, Asides, Limit, Way};
+use outbox_tailer::core::quarantine::{QuarantinedEvent, Quarantine, Limit, Disposition};
 use outbox_tailer::core::driver::{Driver, Goal, NextStep, Outcome};
 use outbox_tailer::core::event::OnPoison;
 use outbox_tailer::core::pgoutput::{self, Message};
@@ -91,7 +91,7 @@ impl Poisoning {
 #[derive(Debug, Clone)]
 pub struct Parked {
     pub event: Event,
-    copy: Arc<Aside>,
+    copy: Arc<QuarantinedEvent>,
     pub is_wanted: bool,
 }
 
@@ -130,9 +130,9 @@ impl Server {
     ///
     /// # Panics
     /// Panics if a publishable event is parked although no earlier event of its key is.
-    pub fn keep(&mut self, asides: &[Arc<Aside>], to: u64) {
+    pub fn keep(&mut self, asides: &[Arc<QuarantinedEvent>], to: u64) {
         self.refused.retain(|refused| u64::from(refused.place.commit_lsn) >= to);
-        for aside in asides.iter().filter(|aside| aside.way == Way::Parked) {
+        for aside in asides.iter().filter(|aside| aside.way == Disposition::Parked) {
             let number = |text: &[u8]| std::str::from_utf8(text).unwrap().parse::<u32>().unwrap();
             let (id, key) = (number(aside.event_id.as_bytes()), number(aside.key.as_ref().unwrap()) as u8);
             let waits = self.parked.iter().any(|parked| parked.event.key == key);
@@ -147,13 +147,13 @@ impl Server {
     }
 
     /// Returns the quarantine that a session loads before its first event.
-    pub fn asides(&self) -> Asides {
-        let mut asides = Asides::new(Limit::new(1_000_000, u64::MAX));
+    pub fn asides(&self) -> Quarantine {
+        let mut asides = Quarantine::new(Limit::new(1_000_000, u64::MAX));
         for parked in &self.parked {
-            asides.remember(OUTBOX_OID, Some(parked.event.key.to_string().into_bytes()), 1);
+            asides.record_parked(OUTBOX_OID, Some(parked.event.key.to_string().into_bytes()), 1);
         }
         for Refused { place, event_id, why } in &self.refused {
-            asides.remember_refused(*place, event_id.clone(), why.clone());
+            asides.record_rejection(*place, event_id.clone(), why.clone());
         }
         asides
     }

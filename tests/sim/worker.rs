@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use outbox_tailer::core::quarantine::Asides;
+use outbox_tailer::core::quarantine::Quarantine;
 use outbox_tailer::core::driver;
 use outbox_tailer::core::session_state::{Act, Advance, Bounds, DeliveryError, Fault, Line, Report, Status};
 use outbox_tailer::core::startup::{Opening, Step, Taken};
@@ -55,7 +55,7 @@ pub struct Start {
     witnessed: Lsn,
     connection: Option<usize>,
     taken: Option<Taken>,
-    asides: Option<Asides>,
+    asides: Option<Quarantine>,
     delivery: Option<Delivery>,
     /// The producer that owns the `transactional.id`.
     producer: Option<usize>,
@@ -644,7 +644,7 @@ impl Session {
         let task = self.keeper.as_ref().filter(|task| task.result.is_none())?;
         let server = env.connections[self.connection].server;
         let to = task.request.position.lsn.into();
-        let asides = self.line.relay.asides().passed(task.request.position.lsn);
+        let asides = self.line.relay.asides().events_before(task.request.position.lsn);
         (env.servers[server].incarnation == self.incarnation).then_some(Statement {
             server,
             epoch: self.epoch,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use outbox_tailer::core::Lsn;
-use outbox_tailer::core::quarantine::Aside;
+use outbox_tailer::core::quarantine::QuarantinedEvent;
 use outbox_tailer::core::event::OnPoison;
 use outbox_tailer::core::session_state::Bounds;
 use outbox_tailer::core::start_check::{Held, NoStart};
@@ -148,7 +148,7 @@ pub struct Statement {
     pub from: u64,
     pub to: u64,
     /// The quarantined events that are committed with the position.
-    pub asides: Vec<Arc<Aside>>,
+    pub asides: Vec<Arc<QuarantinedEvent>>,
 }
 
 /// The state of everything outside the workers.

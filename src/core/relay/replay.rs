@@ -2,7 +2,7 @@
 //! for the next witness record. See [`crate::core::published`].
 
 use super::error::RelayError;
-use crate::core::quarantine::{Asides, Way};
+use crate::core::quarantine::{Quarantine, Disposition};
 use crate::core::pgoutput::Begin;
 use crate::core::event_position::{Lsn, RowAt};
 use crate::core::published::{Passing, Published};
@@ -50,10 +50,10 @@ impl Replay {
 
     /// Returns the last event for the witness record of a Kafka transaction that ends now.
     /// `position` is the position that its commit reaches.
-    pub(super) fn last_published(&self, asides: &Asides, position: Lsn) -> Option<Published> {
+    pub(super) fn last_published(&self, asides: &Quarantine, position: Lsn) -> Option<Published> {
         let last = self.last.as_ref()?;
-        let kept = last.kept.max(asides.kept());
-        let mut set_aside = asides.not_kept();
+        let kept = last.kept.max(asides.last_persisted_lsn());
+        let mut set_aside = asides.unpersisted();
         if let Some(Passing { published, .. }) = self.passing.as_deref() {
             set_aside.extend_from_slice(&published.set_aside);
             return Some(Published { set_aside, kept: kept.max(published.kept), ..published.clone() });
@@ -108,8 +108,8 @@ impl Replay {
         passing.is_met = at == published.at;
         Ok(match published.set_aside.iter().find(|(set_aside, _)| *set_aside == at) {
             None => Earlier::Published,
-            Some((_, Way::Parked)) => Earlier::Nothing,
-            Some((_, Way::DeadLetter)) => Earlier::DeadLetter,
+            Some((_, Disposition::Parked)) => Earlier::Nothing,
+            Some((_, Disposition::DeadLetter)) => Earlier::DeadLetter,
         })
     }
 

@@ -103,7 +103,7 @@ impl From<Record> for Held {
 mod last {
     use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
-    use crate::core::quarantine::Way;
+    use crate::core::quarantine::Disposition;
     use crate::core::event_position::RowAt;
     use crate::core::published::Published;
 
@@ -129,7 +129,7 @@ mod last {
     pub(crate) fn serialize<S: Serializer>(published: &Option<Published>, to: S) -> Result<S::Ok, S::Error> {
         let at = |at: &RowAt| (at.commit_lsn.to_string(), at.row);
         let written = published.as_ref().map(|published| {
-            let of = |wanted: Way| {
+            let of = |wanted: Disposition| {
                 let set_aside = published.set_aside.iter().filter(move |(_, way)| *way == wanted);
                 set_aside.map(|(place, _)| at(place)).collect()
             };
@@ -140,8 +140,8 @@ mod last {
                 commit_time_micros: published.commit_time_micros,
                 event_id: published.event_id.clone(),
                 through: published.through.to_string(),
-                parked: of(Way::Parked),
-                dead_letters: of(Way::DeadLetter),
+                parked: of(Disposition::Parked),
+                dead_letters: of(Disposition::DeadLetter),
                 kept: published.kept.map(|lsn| lsn.to_string()),
             }
         });
@@ -156,7 +156,7 @@ mod last {
         };
         let kept = written.kept.map(|lsn| lsn.parse());
         let mut set_aside = Vec::new();
-        for (places, way) in [(written.parked, Way::Parked), (written.dead_letters, Way::DeadLetter)] {
+        for (places, way) in [(written.parked, Disposition::Parked), (written.dead_letters, Disposition::DeadLetter)] {
             for place in places {
                 set_aside.push((at(place)?, way));
             }
@@ -232,7 +232,7 @@ pub(crate) fn unavailable(message: &str, e: impl std::error::Error + Send + Sync
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::quarantine::Way;
+    use crate::core::quarantine::Disposition;
     use crate::core::event_position::RowAt;
 
     #[test]
@@ -254,7 +254,7 @@ mod tests {
                 commit_time_micros: 1,
                 event_id: "e".into(),
                 through: "2/A".parse().unwrap(),
-                set_aside: vec![(RowAt { commit_lsn: "2/B".parse().unwrap(), row: 2 }, Way::Parked)],
+                set_aside: vec![(RowAt { commit_lsn: "2/B".parse().unwrap(), row: 2 }, Disposition::Parked)],
                 kept: Some("2/9".parse().unwrap()),
             }),
             moved_to: None,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use super::{Publisher, new_driver};
-use crate::core::quarantine::{Aside, Way};
+use crate::core::quarantine::{QuarantinedEvent, Disposition};
 use crate::core::driver::{Fault, Goal};
 use crate::core::row::RowFormat;
 use crate::core::{Lsn, Place, Poison};
@@ -29,7 +29,7 @@ pub(super) struct Resend {
     pub pending: VecDeque<QueuedRow>,
     /// The rows given to the current producer, from the oldest unacknowledged one on, each with its
     /// event if that was quarantined.
-    sent: VecDeque<(QueuedRow, Option<Arc<Aside>>)>,
+    sent: VecDeque<(QueuedRow, Option<Arc<QuarantinedEvent>>)>,
     sent_bytes: usize,
     /// Whether a delivery has failed in a way that a new producer can recover from.
     pub is_needed: bool,
@@ -40,7 +40,7 @@ pub(super) struct Resend {
     /// Rows up to this number are sent one at a time, to find the event that made a batch fail.
     suspects_until: u64,
     /// The parked events and dead letters among the acknowledged rows. `None` if `on_poison` does not apply.
-    set_aside: Option<Vec<Arc<Aside>>>,
+    set_aside: Option<Vec<Arc<QuarantinedEvent>>>,
 }
 
 impl Publisher {
@@ -52,7 +52,7 @@ impl Publisher {
     }
 
     /// Returns the parked events and dead letters among the acknowledged rows, which the caller has to store.
-    pub(crate) fn set_aside(&self) -> &[Arc<Aside>] {
+    pub(crate) fn set_aside(&self) -> &[Arc<QuarantinedEvent>] {
         self.resend.set_aside.as_deref().unwrap_or_default()
     }
 
@@ -113,7 +113,7 @@ impl Publisher {
                 Ok(aside) => {
                     // The quarantined copy is kept in memory here, so it does not count against the
                     // in-flight window.
-                    aside.iter().for_each(|aside| self.driver.asides.stored(aside.place));
+                    aside.iter().for_each(|aside| self.driver.asides.mark_staged(aside.place));
                     self.resend.sent_bytes += row.insert.len();
                     self.resend.sent.push_back((row, aside));
                 }
@@ -137,7 +137,7 @@ impl Publisher {
                 // A row number is not an LSN, so store an event position that no streamed event can
                 // have.
                 let place = Place { commit_lsn: Lsn::from(0), ordinal: 0 };
-                set_aside.push(Arc::new(Aside { place, ..Arc::unwrap_or_clone(aside) }));
+                set_aside.push(Arc::new(QuarantinedEvent { place, ..Arc::unwrap_or_clone(aside) }));
             }
         }
     }
@@ -185,12 +185,12 @@ impl Publisher {
             aside::read(&sql.client, &self.config.postgres.slot, self.config.worker.quarantine_limit).await?;
         for aside in set_aside {
             match aside.way {
-                Way::Parked => asides.remember(aside.table, aside.key.clone(), aside.bytes),
-                Way::DeadLetter => asides.remember_letter(aside.commit_time_micros, aside.bytes),
+                Disposition::Parked => asides.record_parked(aside.table, aside.key.clone(), aside.bytes),
+                Disposition::DeadLetter => asides.record_dead_letter(aside.commit_time_micros, aside.bytes),
             }
         }
         for poison in &resend.rejected {
-            asides.remember_refused(poison.place, poison.event_id.clone(), poison.why.to_string());
+            asides.record_rejection(poison.place, poison.event_id.clone(), poison.why.to_string());
         }
         self.driver.asides = asides;
         Ok(())

@@ -9,7 +9,7 @@ use tokio_postgres::types::{Json, ToSql};
 
 use crate::catalog::descriptor::{Descriptor, DescriptorDiff};
 use crate::core::Lsn;
-use crate::core::quarantine::{Aside, Way};
+use crate::core::quarantine::{QuarantinedEvent, Disposition};
 use crate::core::session_state::Advance;
 use crate::core::pgoutput::texts;
 use crate::error::{Error, Result};
@@ -42,7 +42,7 @@ impl Store {
     }
 
     /// Stages the quarantined events that are not staged yet.
-    pub(super) async fn stage(&mut self, asides: &[Arc<Aside>]) -> Result<(), AdvanceError> {
+    pub(super) async fn stage(&mut self, asides: &[Arc<QuarantinedEvent>]) -> Result<(), AdvanceError> {
         let mut rest = &asides[asides.partition_point(|aside| Some(aside.place) <= self.last_staged)..];
         while !rest.is_empty() {
             let count =
@@ -210,12 +210,12 @@ impl Store {
 }
 
 /// Logs a quarantined event, unless it is only parked behind an earlier event with the same key.
-fn tell(aside: &Aside) {
+fn tell(aside: &QuarantinedEvent) {
     let Some(why) = &aside.why else { return };
     let then = match aside.way {
-        Way::Parked if aside.key.is_none() => "it was parked; see `outbox-tailer parked`",
-        Way::Parked => "it was parked, and later events with the same key are parked behind it; see `outbox-tailer parked`",
-        Way::DeadLetter => "it was sent to the dead-letter topic",
+        Disposition::Parked if aside.key.is_none() => "it was parked; see `outbox-tailer parked`",
+        Disposition::Parked => "it was parked, and later events with the same key are parked behind it; see `outbox-tailer parked`",
+        Disposition::DeadLetter => "it was sent to the dead-letter topic",
     };
     let key = aside.key.as_deref().map(texts::display);
     tracing::warn!(

@@ -31,7 +31,7 @@ impl Session {
             in_flight_events: progress.in_flight_events(),
             in_flight_bytes: progress.in_flight_bytes(),
             oldest_commit_micros: progress.front().map(|event| event.commit_time_micros),
-            parked_events: relay.asides().waiting(),
+            parked_events: relay.asides().parked_count(),
             counts: Counts {
                 ignored: relay.ignored(),
                 set_aside: relay.asides().counts(),
