@@ -50,7 +50,7 @@ pub struct Queued<T> {
 
 /// Consecutive records of one partition, which are sent in a single produce request.
 #[derive(Debug)]
-pub struct Batch<T> {
+pub struct PartitionBatch<T> {
     pub topic: String,
     pub partition: i32,
     pub records: Vec<Queued<T>>,
@@ -137,12 +137,12 @@ impl<T, B: Default> Batches<T, B> {
     }
 
     /// Returns the next batch that may be sent now. It is unresolved until its last record is acknowledged.
-    pub fn next_batch(&mut self, now: Duration) -> Option<Batch<T>> {
+    pub fn next_batch(&mut self, now: Duration) -> Option<PartitionBatch<T>> {
         if self.is_saturated(now) { None } else { self.next_batch_of_burst(now) }
     }
 
     /// Returns the next batch like [`Batches::next_batch`], but ignores [`BatchLimits::in_flight`].
-    pub fn next_batch_of_burst(&mut self, now: Duration) -> Option<Batch<T>> {
+    pub fn next_batch_of_burst(&mut self, now: Duration) -> Option<PartitionBatch<T>> {
         if self.ready.is_empty() && self.unresolved.is_empty() {
             self.enqueue_oversized();
         }
@@ -165,7 +165,7 @@ impl<T, B: Default> Batches<T, B> {
         queue.records.shrink_to(2 * (queue.records.len() + count));
         queue.has_unresolved = true;
         self.unresolved.insert(records[count - 1].seq, (index, now));
-        Some(Batch { topic: topic.name.clone(), partition: queue.partition, records })
+        Some(PartitionBatch { topic: topic.name.clone(), partition: queue.partition, records })
     }
 
     /// Returns the time at which the next batch's linger ends, or `None` if every queue is empty or

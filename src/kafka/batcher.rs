@@ -13,7 +13,7 @@ use super::pause::Paused;
 use super::refused::Age;
 use super::served::Served;
 use crate::config::KafkaConfig;
-use crate::core::batches::{Batch, BatchLimits, Batches, Queued};
+use crate::core::batches::{PartitionBatch, BatchLimits, Batches, Queued};
 use crate::core::session_state::{DeliveryError, Report};
 use crate::core::progress::Seq;
 use crate::core::router::Record;
@@ -161,7 +161,7 @@ impl Batcher {
         Some(Report::Failed { seq, why: Box::new(why) })
     }
 
-    fn send(&self, served: &Served, batches: Vec<Batch<OwnedRecord>>) -> Result<(), (Seq, DeliveryError)> {
+    fn send(&self, served: &Served, batches: Vec<PartitionBatch<OwnedRecord>>) -> Result<(), (Seq, DeliveryError)> {
         let (singles, multiples): (Vec<_>, Vec<_>) =
             batches.into_iter().partition(|batch| batch.records.len() == 1);
         singles.into_iter().try_for_each(|batch| self.enqueue(served, batch))?;
@@ -175,7 +175,7 @@ impl Batcher {
         multiples.into_iter().try_for_each(|batch| self.enqueue(served, batch))
     }
 
-    fn enqueue(&self, served: &Served, batch: Batch<OwnedRecord>) -> Result<(), (Seq, DeliveryError)> {
+    fn enqueue(&self, served: &Served, batch: PartitionBatch<OwnedRecord>) -> Result<(), (Seq, DeliveryError)> {
         for Queued { seq, record, .. } in batch.records {
             // A failed delivery report lacks the record's timestamp, so its age is saved here.
             let age = match record.timestamp_ms.map_or(Age::Fresh, age) {
