@@ -13,7 +13,7 @@ use crate::core::outbox::OutboxEvent;
 use crate::core::router::Unpublishable;
 
 /// An event together with its table's configuration and column types.
-pub(super) struct Given<'e, 'a> {
+pub(super) struct RecordComposer<'e, 'a> {
     pub outbox: &'a Outbox,
     pub layout: &'a Layout,
     /// The id, key and payload columns, followed by the layout's. `None` is an optional column that
@@ -23,7 +23,7 @@ pub(super) struct Given<'e, 'a> {
 }
 
 /// The key, value and headers of a record, before their ranges are resolved against the buffer.
-pub(super) struct Parts<'a> {
+pub(super) struct RecordParts<'a> {
     key: RecordPart<'a>,
     value: RecordPart<'a>,
     /// The headers, starting with the event id.
@@ -54,18 +54,18 @@ enum HeaderName<'a> {
 /// The key, value and headers of a record, as byte slices.
 pub(super) type Composed<'a> = (Option<&'a [u8]>, Option<&'a [u8]>, Vec<(&'a str, Option<&'a [u8]>)>);
 
-impl<'a> Given<'_, 'a> {
+impl<'a> RecordComposer<'_, 'a> {
     /// Converts the event and appends the converted bytes to `buffer`. Fails at the first part that
     /// cannot be converted.
     pub(crate) fn compose(
         &self,
         buffer: &mut Vec<u8>,
         unexpanded: &mut Option<Reason>,
-    ) -> Result<Parts<'a>, Unpublishable> {
+    ) -> Result<RecordParts<'a>, Unpublishable> {
         let [Some(id), Some(key), Some(payload), ..] = self.columns else {
             unreachable!("binding fails if the id, key or payload column is missing")
         };
-        let Given { outbox, event, .. } = self;
+        let RecordComposer { outbox, event, .. } = self;
         let failed = |name: &str| {
             let header = name.to_owned();
             move |source| Unpublishable::Header { header, source }
@@ -75,7 +75,7 @@ impl<'a> Given<'_, 'a> {
         self.headers(&mut headers, buffer)?;
         let key = part(outbox.key_form, key, event.key, buffer).map_err(failed("key"))?;
         let value = self.value(payload, buffer, unexpanded).map_err(Unpublishable::Payload)?;
-        Ok(Parts { key, value, headers })
+        Ok(RecordParts { key, value, headers })
     }
 
     fn headers(
@@ -148,7 +148,7 @@ impl<'a> Given<'_, 'a> {
     }
 }
 
-impl<'a> Parts<'a> {
+impl<'a> RecordParts<'a> {
     pub(crate) fn read(self, buffer: &'a [u8]) -> Composed<'a> {
         let bytes = |part: RecordPart<'a>| match part {
             RecordPart::Borrowed(bytes) => bytes,

@@ -1,7 +1,7 @@
 //! Binds an outbox table's configuration to its topics and to the columns of a Relation message,
 //! and builds its records.
 
-use crate::core::compose::Given;
+use crate::core::compose::RecordComposer;
 use crate::core::convert::unexpanded::Reason;
 use crate::core::convert::{self, Column, Form};
 use crate::core::event::{Header, Layout, NullKey, OnPoison, Outbox, Time};
@@ -204,7 +204,7 @@ impl Plan {
             let Plan { outbox, layout, .. } = self;
             buffer.clear();
             let parts =
-                Given { outbox, layout, columns: &bound.columns, event: &event }.compose(buffer, unexpanded)?;
+                RecordComposer { outbox, layout, columns: &bound.columns, event: &event }.compose(buffer, unexpanded)?;
             parts.read(buffer)
         } else {
             event.headers.truncate(self.layout.headers.end);
