@@ -8,7 +8,7 @@ use serde::Deserialize;
 use super::validation::{check_identifier, check_topic_name};
 use super::messages::usage_error;
 use crate::core::{Diagnostic, RelayError};
-use crate::core::convert::{Decimals, EmptyArrays, Form, Nulls, Precision, Unit};
+use crate::core::convert::{Decimals, EmptyArrays, Format, Nulls, Precision, Unit};
 use crate::core::event::{Header, NullKey, OnPoison, Outbox, Time};
 use crate::core::outbox::{BindError, ColumnName};
 use crate::core::router::ID_HEADER;
@@ -256,20 +256,20 @@ impl RawTable {
 }
 
 impl RawFormat {
-    fn to_format(self, precision: Precision, kept: &[ExpandedKeep]) -> Form {
+    fn to_format(self, precision: Precision, kept: &[ExpandedKeep]) -> Format {
         let nulls = if kept.contains(&ExpandedKeep::Nulls) { Nulls::OptionalBytes } else { Nulls::Ignore };
         let empty_arrays =
             if kept.contains(&ExpandedKeep::EmptyArrays) { EmptyArrays::OptionalString } else { EmptyArrays::Ignore };
-        let expanded = |schema| Form::Expanded { schema, precision, nulls, empty_arrays };
+        let expanded = |schema| Format::Expanded { schema, precision, nulls, empty_arrays };
         match self {
             // The text format already writes a `bytea` column as raw bytes.
-            RawFormat::Text | RawFormat::Bytes => Form::Text,
-            RawFormat::Connect => Form::Connect(precision),
-            RawFormat::Integer => Form::Integer,
-            RawFormat::Json => Form::Json { schema: false, precision },
-            RawFormat::JsonSchema => Form::Json { schema: true, precision },
-            RawFormat::Java => Form::Java(precision),
-            RawFormat::ExpandedJava => Form::ExpandedJava { precision, nulls, empty_arrays },
+            RawFormat::Text | RawFormat::Bytes => Format::Text,
+            RawFormat::Connect => Format::Connect(precision),
+            RawFormat::Integer => Format::Integer,
+            RawFormat::Json => Format::Json { schema: false, precision },
+            RawFormat::JsonSchema => Format::Json { schema: true, precision },
+            RawFormat::Java => Format::Java(precision),
+            RawFormat::ExpandedJava => Format::ExpandedJava { precision, nulls, empty_arrays },
             RawFormat::Expanded => expanded(false),
             RawFormat::ExpandedSchema => expanded(true),
         }

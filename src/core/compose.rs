@@ -6,8 +6,8 @@
 
 use std::ops::Range;
 
-use crate::core::convert::unexpanded::Reason;
-use crate::core::convert::{self, Column, ConvertError, Form, Written};
+use crate::core::convert::unexpanded::UnexpandedReason;
+use crate::core::convert::{self, Column, ConvertError, Format, Written};
 use crate::core::event::{Header, Layout, Outbox};
 use crate::core::outbox::OutboxEvent;
 use crate::core::router::Unpublishable;
@@ -60,7 +60,7 @@ impl<'a> RecordComposer<'_, 'a> {
     pub(crate) fn compose(
         &self,
         buffer: &mut Vec<u8>,
-        unexpanded: &mut Option<Reason>,
+        unexpanded: &mut Option<UnexpandedReason>,
     ) -> Result<RecordParts<'a>, Unpublishable> {
         let [Some(id), Some(key), Some(payload), ..] = self.columns else {
             unreachable!("binding fails if the id, key or payload column is missing")
@@ -117,7 +117,7 @@ impl<'a> RecordComposer<'_, 'a> {
         &self,
         column: &Column,
         buffer: &mut Vec<u8>,
-        unexpanded: &mut Option<Reason>,
+        unexpanded: &mut Option<UnexpandedReason>,
     ) -> Result<RecordPart<'a>, ConvertError> {
         let (form, payload) = (self.outbox.payload_form, self.event.payload);
         if self.outbox.tombstones && convert::is_blank(form, column, payload) {
@@ -170,7 +170,7 @@ fn append(buffer: &mut Vec<u8>, bytes: &[u8]) -> Range<usize> {
 }
 
 fn part<'a>(
-    form: Form,
+    form: Format,
     column: &Column,
     value: Option<&'a [u8]>,
     buffer: &mut Vec<u8>,

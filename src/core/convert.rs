@@ -17,7 +17,7 @@ mod default;
 mod digits;
 mod document;
 mod expand;
-mod form;
+mod format;
 mod headers;
 mod schema;
 mod text;
@@ -31,7 +31,7 @@ mod write;
 mod tests;
 
 pub use column::Column;
-pub use form::{ConvertError, Decimals, EmptyArrays, Form, Nulls, Precision, Unit, Written};
+pub use format::{ConvertError, Decimals, EmptyArrays, Format, Nulls, Precision, Unit, Written};
 pub use headers::{span_context, spread};
 pub use time::time_ms;
 pub use write::{is_blank, write, write_envelope};

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use crate::core::convert::{self, Column, Form, Unit};
+use crate::core::convert::{self, Column, Format, Unit};
 use crate::core::outbox::{BYTEA_OID, ColumnName};
 use crate::core::router::ID_HEADER;
 use crate::core::topics::TopicPattern;
@@ -20,12 +20,12 @@ pub struct Outbox {
     /// The name of the header that carries the event id.
     pub id_header: String,
     pub key: ColumnName,
-    pub key_form: Form,
+    pub key_form: Format,
     pub null_key: NullKey,
     /// The column that holds the record's partition number, overriding the partitioner.
     pub partition: Option<ColumnName>,
     pub payload: ColumnName,
-    pub payload_form: Form,
+    pub payload_form: Format,
     /// Whether a NULL or blank payload becomes a tombstone (a record with a null value).
     pub tombstones: bool,
     /// The field name and column of each extra field that is placed next to the payload in the
@@ -36,7 +36,7 @@ pub struct Outbox {
     pub envelope_schema: String,
     /// The headers that follow the id header, in record order.
     pub headers: Vec<Header>,
-    pub header_form: Form,
+    pub header_form: Format,
     /// Whether headers and envelope fields are omitted, rather than an error, if their column does
     /// not exist.
     pub leaves_out_missing: bool,
@@ -105,16 +105,16 @@ impl Outbox {
             id: ColumnName::new("id"),
             id_header: ID_HEADER.to_owned(),
             key: ColumnName::new("aggregateid"),
-            key_form: Form::Text,
+            key_form: Format::Text,
             null_key: NullKey::Refuse,
             partition: None,
             payload: ColumnName::new("payload"),
-            payload_form: Form::Text,
+            payload_form: Format::Text,
             tombstones: false,
             envelope: Vec::new(),
             envelope_schema: String::new(),
             headers: Vec::new(),
-            header_form: Form::Text,
+            header_form: Format::Text,
             leaves_out_missing: false,
             timestamp: Time::Produce,
             on_poison: OnPoison::Stop,
@@ -136,7 +136,7 @@ impl Outbox {
     /// catalog.
     pub fn has_ids(&self, columns: &[Column]) -> bool {
         let id = self.id.0.iter().find_map(|name| columns.iter().find(|column| column.name == *name));
-        let is_java = matches!(self.header_form, Form::Java(_) | Form::ExpandedJava { .. });
+        let is_java = matches!(self.header_form, Format::Java(_) | Format::ExpandedJava { .. });
         !(is_java && id.is_some_and(|id| id.type_oid == BYTEA_OID))
     }
 
@@ -217,17 +217,17 @@ impl Header {
 
 /// Decodes a value in an integer or JSON format back to its column text. Other formats are returned
 /// unchanged.
-fn plain(form: Form, written: &[u8]) -> Cow<'_, [u8]> {
+fn plain(form: Format, written: &[u8]) -> Cow<'_, [u8]> {
     let (object, member) = match form {
-        Form::Integer if matches!(written.len(), 2 | 4 | 8) => {
+        Format::Integer if matches!(written.len(), 2 | 4 | 8) => {
             let sign = if written[0] < 0x80 { 0 } else { -1 };
             let number = written.iter().fold(sign, |number: i64, byte| number << 8 | i64::from(*byte));
             return Cow::Owned(number.to_string().into_bytes());
         }
-        Form::Json { schema: true, .. } | Form::Expanded { schema: true, .. } => {
+        Format::Json { schema: true, .. } | Format::Expanded { schema: true, .. } => {
             (written.to_vec(), "payload")
         }
-        Form::Json { schema: false, .. } | Form::Expanded { schema: false, .. } => {
+        Format::Json { schema: false, .. } | Format::Expanded { schema: false, .. } => {
             ([b"{\"v\":", written, b"}"].concat(), "v")
         }
         _ => return Cow::Borrowed(written),
@@ -247,14 +247,14 @@ mod tests {
 
     #[test]
     fn a_key_is_decoded_from_every_format() {
-        let json = |schema| Form::Json { schema, precision: convert::Precision::default() };
+        let json = |schema| Format::Json { schema, precision: convert::Precision::default() };
         let text = |form, written: &str| String::from_utf8(plain(form, written.as_bytes()).into()).unwrap();
-        assert_eq!(text(Form::Text, "\"a\""), "\"a\"");
+        assert_eq!(text(Format::Text, "\"a\""), "\"a\"");
         assert_eq!(text(json(false), r#""R-\"x\"""#), "R-\"x\"");
         assert_eq!(text(json(false), "42"), "42");
         assert_eq!(text(json(true), r#"{"schema":{"type":"int64","optional":false},"payload":-1}"#), "-1");
         assert_eq!(text(json(true), "no json"), "no json");
-        let number = |written: &[u8]| String::from_utf8(plain(Form::Integer, written).into()).unwrap();
+        let number = |written: &[u8]| String::from_utf8(plain(Format::Integer, written).into()).unwrap();
         assert_eq!(number(&(-42_i64).to_be_bytes()), "-42");
         assert_eq!(number(&258_i32.to_be_bytes()), "258");
     }

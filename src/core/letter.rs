@@ -2,7 +2,7 @@
 //! identify the event and give the reason.
 
 use crate::core::quarantine::QuarantinedEvent;
-use crate::core::convert::{Form, Written, write};
+use crate::core::convert::{Format, Written, write};
 use crate::core::outbox::OutboxEvent;
 use crate::core::pgoutput::texts::unmarked;
 use crate::core::plan::{Bound, Plan};
@@ -64,7 +64,7 @@ pub(super) fn letter<'a>(
     let from = buffer.len();
     let is_converted = bound
         .payload()
-        .is_some_and(|column| matches!(write(Form::Text, column, payload, buffer), Ok(Written::Appended)));
+        .is_some_and(|column| matches!(write(Format::Text, column, payload, buffer), Ok(Written::Appended)));
     let buffer: &'a [u8] = buffer;
     let payload = if is_converted { Some(&buffer[from..]) } else { payload };
     let build = |is_whole: bool| {

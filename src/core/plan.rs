@@ -2,8 +2,8 @@
 //! and builds its records.
 
 use crate::core::compose::RecordComposer;
-use crate::core::convert::unexpanded::Reason;
-use crate::core::convert::{self, Column, Form};
+use crate::core::convert::unexpanded::UnexpandedReason;
+use crate::core::convert::{self, Column, Format};
 use crate::core::event::{Header, Layout, NullKey, OnPoison, Outbox, Time};
 use crate::core::outbox::{BYTEA_OID, BindError, Binding, Mapping, OutboxEvent, Shared};
 use crate::core::pgoutput::Relation;
@@ -190,7 +190,7 @@ impl Plan {
         mut event: OutboxEvent<'a>,
         commit_time_micros: i64,
         buffer: &'a mut Vec<u8>,
-        unexpanded: &mut Option<Reason>,
+        unexpanded: &mut Option<UnexpandedReason>,
     ) -> Result<(Record<'a>, usize), Unpublishable> {
         let Some(id) = event.id else { return Err(Unpublishable::NullId) };
         if event.key.is_none() && self.outbox.null_key == NullKey::Refuse {
@@ -267,7 +267,7 @@ impl Outbox {
         let forms = [self.key_form, self.payload_form, self.header_form];
         self.tombstones
             || !self.envelope.is_empty()
-            || forms.iter().any(|form| *form != Form::Text)
+            || forms.iter().any(|form| *form != Format::Text)
             || self.headers.iter().any(|header| !matches!(header, Header::Column(..)))
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::core::quarantine::{QuarantinedEvent, Quarantine, Disposition};
-use crate::core::convert::unexpanded::Reason;
+use crate::core::convert::unexpanded::UnexpandedReason;
 use crate::core::event::OnPoison;
 use crate::core::dead_letter::{Contents, Letter, letter};
 use crate::core::outbox::{BindError, OutboxEvent};
@@ -54,7 +54,7 @@ pub struct Routed<'a> {
     /// The size of key, value and headers.
     pub(super) bytes: usize,
     /// The reason why the payload was published as a string although its format is an expanded one.
-    pub(super) unexpanded: Option<Reason>,
+    pub(super) unexpanded: Option<UnexpandedReason>,
 }
 
 /// The router's settings for skipped events, UTF-8 validation and `on_poison`.

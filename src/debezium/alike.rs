@@ -10,7 +10,7 @@ use super::columns::ByType;
 use super::outbox::Outbox;
 use super::plan::{Part, Plan};
 use crate::config::{self, Overrides, TableConfig};
-use crate::core::convert::{Decimals, Form};
+use crate::core::convert::{Decimals, Format};
 use crate::core::event::{Header, NullKey};
 use crate::core::outbox::ColumnName;
 use crate::error::Result;
@@ -91,8 +91,8 @@ fn others(ours: &TableConfig, theirs: &TableConfig) -> Vec<&'static str> {
     let same_headers =
         ours.headers.len() == theirs.headers.len() && ours.headers.iter().zip(&theirs.headers).all(header);
     // The text formats differ only for some column types, which `in_column_types` checks.
-    let is_text = |form: Form| matches!(form, Form::Text | Form::Connect(_) | Form::Java(_));
-    let same_form = |ours: Form, theirs: Form| ours == theirs || (is_text(ours) && is_text(theirs));
+    let is_text = |form: Format| matches!(form, Format::Text | Format::Connect(_) | Format::Java(_));
+    let same_form = |ours: Format, theirs: Format| ours == theirs || (is_text(ours) && is_text(theirs));
     let same_topic = same(&ours.topic.clone().only([]), &theirs.topic.clone().only([]))
         || ours.topic.fixed().is_some_and(|topic| theirs.topic.may_be(topic)); // the record comparison verifies this
     let keys = [
@@ -125,7 +125,7 @@ fn same(ours: &impl Debug, theirs: &impl Debug) -> bool {
 /// One use of a column in a record: as the key, in the value or in a header.
 struct Use<'a> {
     column: &'a ColumnName,
-    form: Form,
+    form: Format,
     /// The part of the record, which selects the converter: `key`, `value` or `header`.
     part: &'static str,
     /// Whether the connector uses a byte converter for this part of the record.
@@ -178,7 +178,7 @@ pub(crate) async fn stored(
             continue;
         }
         let is_bytea = type_name == "bytea";
-        let as_printed = used.iter().any(|used| used.form == Form::Text && !(is_bytea && used.bytes));
+        let as_printed = used.iter().any(|used| used.form == Format::Text && !(is_bytea && used.bytes));
         if unlike {
             notice(format!("Debezium encodes type {kind} in a way that no outbox-tailer format reproduces"));
         } else if !same && as_printed {
@@ -190,7 +190,7 @@ pub(crate) async fn stored(
             notice(format!("the connector's byte converter does not write a value of type {kind} unchanged, so the payload might differ"));
         }
         let is_precise = table.decimals == Decimals::Precise;
-        if kind == "numeric" && is_precise && used.iter().any(|used| matches!(used.form, Form::Java(_))) {
+        if kind == "numeric" && is_precise && used.iter().any(|used| matches!(used.form, Format::Java(_))) {
             notice("StringConverter does not write a numeric without a declared scale as a number, and outbox-tailer halts at such a value; set decimals = \"string\" to write the number".to_owned());
         }
         let concerns = |by_type: &&ByType| {

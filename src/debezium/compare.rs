@@ -16,7 +16,7 @@ use tokio_postgres::{Client, Row};
 use super::alike::Noticed;
 use crate::catalog::columns::read_columns;
 use crate::config::{Config, KafkaConfig, TableConfig, qualified};
-use crate::core::convert::{Column, Form};
+use crate::core::convert::{Column, Format};
 use crate::core::driver::Driver;
 use crate::core::event::Time;
 use crate::core::pgoutput::{self, Relation};
@@ -210,7 +210,7 @@ fn compare_with_topics(kafka: &KafkaConfig, tables: &[Read]) -> Result<Compared>
         for row in rows {
             let message = write(ours, row, &mut count);
             let topic = write(&debezium, row, &mut count).map(|message| message.topic).unwrap_or_default();
-            let expanded = matches!(ours.outbox.payload_form, Form::Expanded { .. });
+            let expanded = matches!(ours.outbox.payload_form, Format::Expanded { .. });
             written.push(Written { topic, id: id(ours, row), message, expanded });
         }
     }

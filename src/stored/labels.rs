@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use postgres_protocol::escape::escape_identifier;
 use tokio_postgres::Row;
 
-use crate::core::convert::{self, Column, Form, Written};
+use crate::core::convert::{self, Column, Format, Written};
 use crate::core::event::NullKey;
 use crate::core::outbox::ColumnName;
 use crate::core::{Outbox, Source};
@@ -70,7 +70,7 @@ impl Labels {
 /// Encodes a value as it would appear in a record. Returns `None` if it cannot be converted to that
 /// format.
 fn written<'a>(
-    form: Form,
+    form: Format,
     column: &Column,
     value: Option<&'a [u8]>,
     made: &'a mut Vec<u8>,

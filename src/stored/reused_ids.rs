@@ -15,7 +15,7 @@ use serde::Serialize;
 use tokio_postgres::Client;
 
 use crate::config::{Config, TableConfig, WitnessConfig, qualified};
-use crate::core::convert::Form;
+use crate::core::convert::Format;
 use crate::core::event::Time;
 use crate::core::fork::{Fork, RowOrigin, proves};
 use crate::core::quote;
@@ -106,7 +106,7 @@ pub(crate) async fn numbered_tables(client: &Client, config: &Config) -> Result<
             let [key, payload] = [&table.key, &table.payload]
                 .map(|names| names.0.iter().find(|name| columns.contains(name)).cloned());
             let is_plain =
-                table.key_form == Form::Text && table.payload_form == Form::Text && table.envelope.is_empty();
+                table.key_form == Format::Text && table.payload_form == Format::Text && table.envelope.is_empty();
             let content_columns = key.zip(payload).filter(|_| is_plain).map(<[String; 2]>::from);
             numbered.push(NumberedTable {
                 table: table.clone(),

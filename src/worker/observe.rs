@@ -24,7 +24,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use crate::config::Config;
-use crate::core::convert::unexpanded::ByReason;
+use crate::core::convert::unexpanded::UnexpandedCounts;
 use crate::core::{Diagnostic, Ignored, Lsn, quarantine};
 use crate::error::{Error, Kind, Refusal, Result};
 pub(crate) use crate::inspect::worker::document::State;
@@ -47,7 +47,7 @@ pub(crate) struct Counts {
     pub repeated: u64,
     pub ignored: Ignored,
     pub set_aside: quarantine::Counts,
-    pub unexpanded: ByReason,
+    pub unexpanded: UnexpandedCounts,
     /// The time from each event's commit to its acknowledgement.
     pub latency: Latency,
 }

@@ -3,7 +3,7 @@
 //! original text.
 
 use outbox_tailer::core::convert::{
-    Column, Decimals, EmptyArrays, Form, Nulls, Precision, Unit, Written, span_context, spread, time_ms,
+    Column, Decimals, EmptyArrays, Format, Nulls, Precision, Unit, Written, span_context, spread, time_ms,
     write, write_envelope,
 };
 
@@ -45,15 +45,15 @@ pub fn check(bytes: &[u8]) {
     let precision = PRECISIONS[usize::from(how >> 3) % PRECISIONS.len()];
     let is_text = matches!(type_oid, 25 | 114 | 3802);
     for (form, json) in [
-        (Form::Text, false),
-        (Form::Integer, false),
-        (Form::Connect(precision), false),
-        (Form::Java(precision), false),
-        (Form::Json { schema: false, precision }, is_text),
-        (Form::Json { schema: true, precision }, is_text),
-        (Form::Expanded { schema: false, precision, nulls, empty_arrays }, is_text),
-        (Form::Expanded { schema: true, precision, nulls, empty_arrays }, is_text),
-        (Form::ExpandedJava { precision, nulls, empty_arrays }, false),
+        (Format::Text, false),
+        (Format::Integer, false),
+        (Format::Connect(precision), false),
+        (Format::Java(precision), false),
+        (Format::Json { schema: false, precision }, is_text),
+        (Format::Json { schema: true, precision }, is_text),
+        (Format::Expanded { schema: false, precision, nulls, empty_arrays }, is_text),
+        (Format::Expanded { schema: true, precision, nulls, empty_arrays }, is_text),
+        (Format::ExpandedJava { precision, nulls, empty_arrays }, false),
     ] {
         let one = appended(|out| write(form, &column, value, out));
         let others = [("other", &column, value)];
@@ -65,7 +65,7 @@ pub fn check(bytes: &[u8]) {
         }
     }
     if is_text && let Some(value) = value {
-        let json = appended(|out| write(Form::Json { schema: false, precision }, &column, Some(value), out))
+        let json = appended(|out| write(Format::Json { schema: false, precision }, &column, Some(value), out))
             .unwrap();
         let read = members(&[b"{\"v\":", &json[..], b"}"].concat()).unwrap();
         assert_eq!(read, [("v".to_owned(), Some(value.to_vec()))]);

@@ -1,17 +1,17 @@
 //! Parses PostgreSQL's text output of an array, such as `{a,"b c",NULL}`.
 
-use super::form::{ConvertError, shown};
+use super::format::{ConvertError, excerpt};
 
 /// Calls `each` for every element of an array literal, with `None` for NULL.
 pub(super) fn elements(
     text: &[u8],
     mut each: impl FnMut(Option<&[u8]>) -> Result<(), ConvertError>,
 ) -> Result<(), ConvertError> {
-    let broken = || ConvertError::new(format!("does not contain a valid array: {}", shown(text)));
+    let invalid = || ConvertError::new(format!("does not contain a valid array: {}", excerpt(text)));
     // An array whose lower bound is not 1 is printed as `[0:1]={a,b}`.
     let begin = if text.first() == Some(&b'[') { text.iter().position(|&byte| byte == b'=') } else { None };
     let text = &text[begin.map_or(0, |at| at + 1)..];
-    let mut rest = text.strip_prefix(b"{").and_then(|text| text.strip_suffix(b"}")).ok_or_else(broken)?;
+    let mut rest = text.strip_prefix(b"{").and_then(|text| text.strip_suffix(b"}")).ok_or_else(invalid)?;
     let mut unquoted = Vec::new();
     while let Some(&first) = rest.first() {
         if first == b'{' {
@@ -19,7 +19,7 @@ pub(super) fn elements(
         }
         if first == b'"' {
             unquoted.clear();
-            let length = unquote(&rest[1..], &mut unquoted).ok_or_else(broken)?;
+            let length = unquote(&rest[1..], &mut unquoted).ok_or_else(invalid)?;
             each(Some(&unquoted))?;
             rest = &rest[length + 1..];
         } else {
@@ -31,7 +31,7 @@ pub(super) fn elements(
         rest = match rest {
             [] => rest,
             [b',', after @ ..] if !after.is_empty() => after,
-            _ => return Err(broken()),
+            _ => return Err(invalid()),
         };
     }
     Ok(())

@@ -1,6 +1,6 @@
 //! Maps PostgreSQL column types to Debezium's types.
 
-use super::form::{Decimals, Precision};
+use super::format::{Decimals, Precision};
 use postgres_types::{Kind as TypeKind, Type};
 
 /// A column, as described by the pgoutput Relation message and the system catalogs.
@@ -25,7 +25,7 @@ pub struct Column {
 
 /// The Debezium type of a scalar value or an array element.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind<'a> {
+pub(super) enum ScalarType<'a> {
     /// A string in PostgreSQL's text output format, with the name of its Kafka Connect schema if it
     /// has one.
     Text(Option<&'static str>),
@@ -40,7 +40,7 @@ pub(super) enum Kind<'a> {
     /// A `numeric` without a declared scale, so each value carries its own scale.
     Numeric,
     /// A `numeric` that is written as a string, with its declared scale if it has one.
-    Digits(Option<u32>),
+    DecimalString(Option<u32>),
     Decimal {
         /// The declared precision, or `None` for `money`.
         precision: Option<u32>,
@@ -59,74 +59,74 @@ pub(super) enum Kind<'a> {
 
 /// The Debezium type of a column: a scalar, or an array of scalars.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Shape<'a> {
-    pub kind: Kind<'a>,
+pub(super) struct ColumnType<'a> {
+    pub kind: ScalarType<'a>,
     pub array: bool,
 }
 
 impl Column {
-    pub(super) fn shape(&self) -> Shape<'_> {
+    pub(super) fn column_type(&self) -> ColumnType<'_> {
         let ty = Type::from_oid(self.type_oid);
         let element = ty.as_ref().and_then(|ty| match ty.kind() {
             TypeKind::Array(element) => Some(element.oid()),
             _ => None,
         });
-        let kind = self.kind(element.unwrap_or(self.type_oid));
-        Shape { kind, array: element.is_some() }
+        let kind = self.scalar_type(element.unwrap_or(self.type_oid));
+        ColumnType { kind, array: element.is_some() }
     }
 
     /// Maps a type OID from `pg_type.dat` to its Debezium type. Extension types, and types that
     /// Debezium does not know (`name`, `pg_lsn`, `box`), map to text.
-    fn kind(&self, oid: u32) -> Kind<'_> {
+    fn scalar_type(&self, oid: u32) -> ScalarType<'_> {
         match oid {
-            16 => Kind::Boolean,
-            17 => Kind::Bytes,
-            20 | 26 => Kind::Int64, // int8, oid
-            21 => Kind::Int16,
-            23 => Kind::Int32,
-            700 => Kind::Float32,
-            701 => Kind::Float64,
-            790 => Kind::Decimal { precision: None, scale: 2 }, // money
-            1082 => Kind::Date,
-            1083 => Kind::Time(self.digits()),
-            1114 => Kind::Timestamp(self.digits()),
-            1184 => Kind::TimestampTz(self.digits()),
-            1186 => Kind::Interval,
-            1266 => Kind::TimeTz,
+            16 => ScalarType::Boolean,
+            17 => ScalarType::Bytes,
+            20 | 26 => ScalarType::Int64, // int8, oid
+            21 => ScalarType::Int16,
+            23 => ScalarType::Int32,
+            700 => ScalarType::Float32,
+            701 => ScalarType::Float64,
+            790 => ScalarType::Decimal { precision: None, scale: 2 }, // money
+            1082 => ScalarType::Date,
+            1083 => ScalarType::Time(self.fractional_digits()),
+            1114 => ScalarType::Timestamp(self.fractional_digits()),
+            1184 => ScalarType::TimestampTz(self.fractional_digits()),
+            1186 => ScalarType::Interval,
+            1266 => ScalarType::TimeTz,
             1560 | 1562 => match self.type_modifier {
-                1 => Kind::Bit,
-                length => Kind::Bits(u32::try_from(length).unwrap_or(i32::MAX as u32)),
+                1 => ScalarType::Bit,
+                length => ScalarType::Bits(u32::try_from(length).unwrap_or(i32::MAX as u32)),
             },
             1700 => match self.decimals {
                 Decimals::Precise => self.numeric(),
                 Decimals::String => match self.numeric() {
-                    Kind::Decimal { scale, .. } => Kind::Digits(Some(scale)),
-                    _ => Kind::Digits(None),
+                    ScalarType::Decimal { scale, .. } => ScalarType::DecimalString(Some(scale)),
+                    _ => ScalarType::DecimalString(None),
                 },
-                Decimals::Double => Kind::Float64,
+                Decimals::Double => ScalarType::Float64,
             },
-            114 | 3802 => Kind::Text(Some("io.debezium.data.Json")),
-            142 => Kind::Text(Some("io.debezium.data.Xml")),
-            2950 => Kind::Text(Some("io.debezium.data.Uuid")),
-            3614 => Kind::Text(Some("io.debezium.data.Tsvector")),
-            _ if !self.labels.is_empty() => Kind::Enum(&self.labels),
-            _ => Kind::Text(None),
+            114 | 3802 => ScalarType::Text(Some("io.debezium.data.Json")),
+            142 => ScalarType::Text(Some("io.debezium.data.Xml")),
+            2950 => ScalarType::Text(Some("io.debezium.data.Uuid")),
+            3614 => ScalarType::Text(Some("io.debezium.data.Tsvector")),
+            _ if !self.labels.is_empty() => ScalarType::Enum(&self.labels),
+            _ => ScalarType::Text(None),
         }
     }
 
-    fn digits(&self) -> u32 {
+    fn fractional_digits(&self) -> u32 {
         u32::try_from(self.type_modifier).unwrap_or(6)
     }
 
     /// Decodes the type modifier of a `numeric`, like `numeric_typmod_precision()` and `_scale()`
     /// in PostgreSQL's `numeric.c`.
-    fn numeric(&self) -> Kind<'_> {
-        let Ok(modifier) = u32::try_from(self.type_modifier - 4) else { return Kind::Numeric };
+    fn numeric(&self) -> ScalarType<'_> {
+        let Ok(modifier) = u32::try_from(self.type_modifier - 4) else { return ScalarType::Numeric };
         // The scale is a signed 11-bit field. A negative scale means no digits after the decimal
         // point.
         let scale = (modifier & 0x7ff) as i32;
         let scale = (scale ^ 1024) - 1024;
-        Kind::Decimal { precision: Some(modifier >> 16), scale: u32::try_from(scale).unwrap_or(0) }
+        ScalarType::Decimal { precision: Some(modifier >> 16), scale: u32::try_from(scale).unwrap_or(0) }
     }
 
     /// Returns whether the type is `jsonb`, whose objects never have duplicate keys.
@@ -137,18 +137,18 @@ impl Column {
     /// Returns whether Debezium represents the column as a Java string, which
     /// `table.expand.json.payload` requires.
     pub(super) fn is_string(&self) -> bool {
-        let Shape { kind, array } = self.shape();
+        let ColumnType { kind, array } = self.column_type();
         !array
             && matches!(
                 kind,
-                Kind::Text(_) | Kind::Enum(_) | Kind::Digits(_) | Kind::TimeTz | Kind::TimestampTz(_)
+                ScalarType::Text(_) | ScalarType::Enum(_) | ScalarType::DecimalString(_) | ScalarType::TimeTz | ScalarType::TimestampTz(_)
             )
     }
 }
 
 /// The representation of a date, time or timestamp without time zone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Measure {
+pub(super) enum TimeEncoding {
     /// Milliseconds, or days for a `date`.
     Milliseconds,
     Microseconds,
@@ -158,18 +158,18 @@ pub(super) enum Measure {
     Java,
 }
 
-impl Kind<'_> {
-    pub(super) fn measure(self, precision: Precision) -> Measure {
-        let by_digits = |digits| if digits <= 3 { Measure::Milliseconds } else { Measure::Microseconds };
+impl ScalarType<'_> {
+    pub(super) fn time_encoding(self, precision: Precision) -> TimeEncoding {
+        let by_digits = |digits| if digits <= 3 { TimeEncoding::Milliseconds } else { TimeEncoding::Microseconds };
         match (precision, self) {
-            (Precision::Connect, _) => Measure::Java,
-            (Precision::Isostring, _) => Measure::Iso,
-            (_, Kind::Date) => Measure::Milliseconds,
-            (Precision::Microseconds, _) => Measure::Microseconds,
-            (Precision::Nanoseconds, _) => Measure::Nanoseconds,
-            (Precision::AdaptiveTimeMicroseconds, Kind::Time(_)) => Measure::Microseconds,
-            (_, Kind::Time(digits) | Kind::Timestamp(digits)) => by_digits(digits),
-            _ => Measure::Microseconds,
+            (Precision::Connect, _) => TimeEncoding::Java,
+            (Precision::Isostring, _) => TimeEncoding::Iso,
+            (_, ScalarType::Date) => TimeEncoding::Milliseconds,
+            (Precision::Microseconds, _) => TimeEncoding::Microseconds,
+            (Precision::Nanoseconds, _) => TimeEncoding::Nanoseconds,
+            (Precision::AdaptiveTimeMicroseconds, ScalarType::Time(_)) => TimeEncoding::Microseconds,
+            (_, ScalarType::Time(digits) | ScalarType::Timestamp(digits)) => by_digits(digits),
+            _ => TimeEncoding::Microseconds,
         }
     }
 }

@@ -1,36 +1,36 @@
 //! Derives a value from a column's DEFAULT expression as Debezium does, without evaluating the
 //! expression.
 
-use super::column::{Column, Kind, Shape};
+use super::column::{Column, ScalarType, ColumnType};
 use std::borrow::Cow;
 
 /// Returns the column's default in PostgreSQL's text format, or `None` if Debezium would find no
 /// default.
-pub(super) fn value<'a>(column: &'a Column, shape: Shape<'_>) -> Option<Cow<'a, [u8]>> {
+pub(super) fn value<'a>(column: &'a Column, shape: ColumnType<'_>) -> Option<Cow<'a, [u8]>> {
     let expression = column.default.as_deref().filter(|_| !shape.array)?;
     if expression.starts_with("NULL::") {
         return None;
     }
-    let instead = match shape.kind {
-        Kind::Int16 | Kind::Int32 | Kind::Int64 if column.type_oid != 26 => "0",
-        Kind::Float32 | Kind::Float64 => "0.0",
-        Kind::Decimal { precision: Some(_), .. } | Kind::Digits(_) => "0",
-        Kind::Boolean => "f",
-        Kind::Text(Some("io.debezium.data.Json")) => "{}",
-        Kind::Text(Some("io.debezium.data.Uuid")) => "00000000-0000-0000-0000-000000000000",
-        Kind::Text(Some("io.debezium.data.Xml")) => "",
+    let placeholder = match shape.kind {
+        ScalarType::Int16 | ScalarType::Int32 | ScalarType::Int64 if column.type_oid != 26 => "0",
+        ScalarType::Float32 | ScalarType::Float64 => "0.0",
+        ScalarType::Decimal { precision: Some(_), .. } | ScalarType::DecimalString(_) => "0",
+        ScalarType::Boolean => "f",
+        ScalarType::Text(Some("io.debezium.data.Json")) => "{}",
+        ScalarType::Text(Some("io.debezium.data.Uuid")) => "00000000-0000-0000-0000-000000000000",
+        ScalarType::Text(Some("io.debezium.data.Xml")) => "",
         // bpchar, varchar, text
-        Kind::Text(None) if matches!(column.type_oid, 25 | 1042 | 1043) => "",
-        Kind::Date => "1970-01-01",
-        Kind::Time(_) => "00:00:00",
-        Kind::Timestamp(_) => "1970-01-01 00:00:00",
-        Kind::TimestampTz(_) => "1970-01-01 00:00:00+00",
-        Kind::Interval => "00:00:00",
-        Kind::Enum(_) => return label(expression).map(|label| label.as_bytes().into()),
+        ScalarType::Text(None) if matches!(column.type_oid, 25 | 1042 | 1043) => "",
+        ScalarType::Date => "1970-01-01",
+        ScalarType::Time(_) => "00:00:00",
+        ScalarType::Timestamp(_) => "1970-01-01 00:00:00",
+        ScalarType::TimestampTz(_) => "1970-01-01 00:00:00+00",
+        ScalarType::Interval => "00:00:00",
+        ScalarType::Enum(_) => return label(expression).map(|label| label.as_bytes().into()),
         _ => return None,
     };
-    let literal = if is_computed(expression) { instead } else { literal(expression)? };
-    fit(shape.kind, literal)
+    let literal = if is_computed(expression) { placeholder } else { literal(expression)? };
+    normalize(shape.kind, literal)
 }
 
 /// Returns whether the expression is a function call or a keyword such as `CURRENT_TIMESTAMP`.
@@ -62,14 +62,14 @@ fn label(expression: &str) -> Option<&str> {
 
 /// Normalizes the literal to the column's text format. Returns `None` if it is not a value of that
 /// type, such as `1 + 1`.
-fn fit<'a>(kind: Kind<'_>, literal: &'a str) -> Option<Cow<'a, [u8]>> {
+fn normalize<'a>(kind: ScalarType<'_>, literal: &'a str) -> Option<Cow<'a, [u8]>> {
     let trimmed = literal.trim();
     match kind {
-        Kind::Int16 | Kind::Int32 | Kind::Int64 => trimmed.parse::<i64>().ok()?,
-        Kind::Float32 | Kind::Float64 => trimmed.parse::<f64>().map(|_| 0).ok()?,
-        Kind::Boolean => return Some(if trimmed.eq_ignore_ascii_case("true") { b"t" } else { b"f" }.into()),
-        Kind::Decimal { scale, .. } | Kind::Digits(Some(scale)) => return decimal(trimmed, scale as usize),
-        Kind::Digits(None) => trimmed.parse::<f64>().map(|_| 0).ok()?,
+        ScalarType::Int16 | ScalarType::Int32 | ScalarType::Int64 => trimmed.parse::<i64>().ok()?,
+        ScalarType::Float32 | ScalarType::Float64 => trimmed.parse::<f64>().map(|_| 0).ok()?,
+        ScalarType::Boolean => return Some(if trimmed.eq_ignore_ascii_case("true") { b"t" } else { b"f" }.into()),
+        ScalarType::Decimal { scale, .. } | ScalarType::DecimalString(Some(scale)) => return decimal(trimmed, scale as usize),
+        ScalarType::DecimalString(None) => trimmed.parse::<f64>().map(|_| 0).ok()?,
         _ => return Some(literal.as_bytes().into()),
     };
     Some(trimmed.as_bytes().into())

@@ -2,18 +2,18 @@
 //! borrow the source, so parsing needs neither recursion nor copies.
 
 use super::text;
-use crate::core::convert::unexpanded::Reason;
+use crate::core::convert::unexpanded::UnexpandedReason;
 use std::borrow::Cow;
 use std::collections::HashMap;
 
 /// The maximum nesting depth, for reading and writing. This and the next two limits are those of
 /// `StreamReadConstraints` in Jackson 2.21, which treats input beyond them as invalid.
-pub(super) const DEPTH: usize = 1000;
-const NUMBER: usize = 1000;
-const NAME: usize = 50_000;
+pub(super) const MAX_DEPTH: usize = 1000;
+const MAX_NUMBER_DIGITS: usize = 1000;
+const MAX_NAME_CHARS: usize = 50_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum JsonKind {
     Null,
     True,
     False,
@@ -30,69 +30,69 @@ pub(super) enum Kind {
 
 /// A range of bytes in the source, or a range of node indexes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Span {
+pub(super) struct JsonSpan {
     start: u32,
     end: u32,
 }
 
-impl Span {
+impl JsonSpan {
     pub(super) fn is_empty(self) -> bool {
         self.start == self.end
     }
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Node {
-    pub kind: Kind,
+pub(super) struct JsonNode {
+    pub kind: JsonKind,
     /// Whether this member duplicates an earlier key. Its value has been moved to the earlier
     /// member.
     replaced: bool,
     /// The key of an object member, without quotes.
-    pub name: Span,
+    pub name: JsonSpan,
     /// The source text of the value. For a string, it excludes the quotes.
-    pub text: Span,
+    pub text: JsonSpan,
     /// The indexes of this node's descendants.
-    inside: Span,
+    descendants: JsonSpan,
     /// The index of the first node after this node and its descendants.
     next: u32,
 }
 
-pub(super) struct Document<'a> {
+pub(super) struct JsonDocument<'a> {
     source: &'a [u8],
-    nodes: Vec<Node>,
+    nodes: Vec<JsonNode>,
 }
 
-impl<'a> Document<'a> {
+impl<'a> JsonDocument<'a> {
     /// Parses the first JSON value in `source`, and ignores any text after it. `unique` promises
     /// that no object has duplicate keys.
-    pub(super) fn parse(source: &'a [u8], unique: bool) -> Result<Self, Reason> {
+    pub(super) fn parse(source: &'a [u8], unique: bool) -> Result<Self, UnexpandedReason> {
         // All offsets fit: PostgreSQL's values are smaller than 1 GB.
-        u32::try_from(source.len()).map_err(|_| Reason::TooLong)?;
+        u32::try_from(source.len()).map_err(|_| UnexpandedReason::TooLong)?;
         let nodes = Vec::with_capacity(source.len() / 12 + 4);
-        let mut parser = Parser {
+        let mut parser = JsonParser {
             source,
             at: 0,
-            document: Document { source, nodes },
+            document: JsonDocument { source, nodes },
             open: Vec::new(),
             unique,
-            failure: Reason::InvalidJson,
+            failure: UnexpandedReason::InvalidJson,
         };
         parser.parse().ok_or(parser.failure)?;
         Ok(parser.document)
     }
 
-    pub(super) fn node(&self, at: u32) -> &Node {
+    pub(super) fn node(&self, at: u32) -> &JsonNode {
         &self.nodes[at as usize]
     }
 
-    pub(super) fn text(&self, span: Span) -> &'a [u8] {
+    pub(super) fn text(&self, span: JsonSpan) -> &'a [u8] {
         &self.source[span.start as usize..span.end as usize]
     }
 
     /// Returns the elements of an array or the members of an object. A duplicate key appears once,
     /// at its first position and with its last value.
     pub(super) fn children(&self, at: u32) -> Children<'_, 'a> {
-        let Span { start, end } = self.node(at).inside;
+        let JsonSpan { start, end } = self.node(at).descendants;
         Children { document: self, next: start, end }
     }
 
@@ -103,16 +103,16 @@ impl<'a> Document<'a> {
 
     /// Returns whether the node is null or an empty array.
     pub(super) fn is_empty(&self, at: u32) -> bool {
-        let Node { kind, inside, .. } = self.node(at);
-        *kind == Kind::Null || (*kind == Kind::Array && inside.start == inside.end)
+        let JsonNode { kind, descendants: inside, .. } = self.node(at);
+        *kind == JsonKind::Null || (*kind == JsonKind::Array && inside.start == inside.end)
     }
 
-    pub(super) fn same_name(&self, one: Span, other: Span) -> bool {
+    pub(super) fn same_name(&self, one: JsonSpan, other: JsonSpan) -> bool {
         one == other || self.name(one) == self.name(other)
     }
 
     /// Returns an object key with its escapes decoded.
-    pub(super) fn name(&self, span: Span) -> Cow<'a, [u8]> {
+    pub(super) fn name(&self, span: JsonSpan) -> Cow<'a, [u8]> {
         decoded(self.text(span))
     }
 }
@@ -129,7 +129,7 @@ pub(super) fn decoded(raw: &[u8]) -> Cow<'_, [u8]> {
 
 #[derive(Clone, Copy)]
 pub(super) struct Children<'d, 'a> {
-    document: &'d Document<'a>,
+    document: &'d JsonDocument<'a>,
     next: u32,
     end: u32,
 }
@@ -150,46 +150,46 @@ impl Iterator for Children<'_, '_> {
     }
 }
 
-struct Parser<'a> {
+struct JsonParser<'a> {
     source: &'a [u8],
     at: usize,
-    document: Document<'a>,
+    document: JsonDocument<'a>,
     /// The arrays and objects that enclose the current position.
     open: Vec<u32>,
     unique: bool,
     /// The reason to report if parsing fails.
-    failure: Reason,
+    failure: UnexpandedReason,
 }
 
-const NOWHERE: Span = Span { start: 0, end: 0 };
+const EMPTY_SPAN: JsonSpan = JsonSpan { start: 0, end: 0 };
 
-impl Parser<'_> {
+impl JsonParser<'_> {
     fn parse(&mut self) -> Option<()> {
-        let mut name = NOWHERE;
+        let mut name = EMPTY_SPAN;
         loop {
             // A value may directly follow an opening bracket. Any other value must follow a comma.
-            let mut fresh = self.value(name)?;
+            let mut just_opened = self.value(name)?;
             loop {
                 let Some(&open) = self.open.last() else { return Some(()) };
-                let object = self.document.node(open).kind == Kind::Object;
+                let object = self.document.node(open).kind == JsonKind::Object;
                 let byte = self.peek()?;
                 if byte == if object { b'}' } else { b']' } {
                     self.at += 1;
                     self.close(open);
-                    fresh = false;
+                    just_opened = false;
                     continue;
                 }
-                if !fresh {
+                if !just_opened {
                     self.expect(b',')?;
                 }
-                name = if object { self.name()? } else { NOWHERE };
+                name = if object { self.name()? } else { EMPTY_SPAN };
                 break;
             }
         }
     }
 
     #[cold]
-    fn fail<T>(&mut self, reason: Reason) -> Option<T> {
+    fn fail<T>(&mut self, reason: UnexpandedReason) -> Option<T> {
         self.failure = reason;
         None
     }
@@ -205,14 +205,14 @@ impl Parser<'_> {
         (self.peek()? == byte).then(|| self.at += 1)
     }
 
-    fn name(&mut self) -> Option<Span> {
+    fn name(&mut self) -> Option<JsonSpan> {
         self.expect(b'"')?;
         let name = self.string()?;
         let raw = self.document.text(name);
         // Jackson counts UTF-16 code units.
         let count = |text: &[u8]| String::from_utf8_lossy(text).encode_utf16().count();
-        if raw.len() > NAME && count(&decoded(raw)) > NAME {
-            return self.fail(Reason::TooLong);
+        if raw.len() > MAX_NAME_CHARS && count(&decoded(raw)) > MAX_NAME_CHARS {
+            return self.fail(UnexpandedReason::TooLong);
         }
         self.expect(b':')?;
         Some(name)
@@ -220,32 +220,32 @@ impl Parser<'_> {
 
     /// Parses a scalar, or the opening bracket of an array or object. Returns `true` for an opening
     /// bracket.
-    fn value(&mut self, name: Span) -> Option<bool> {
+    fn value(&mut self, name: JsonSpan) -> Option<bool> {
         let byte = self.peek()?;
         let start = self.at;
         let (kind, text) = match byte {
             b'{' | b'[' => {
-                if self.open.len() == DEPTH {
-                    return self.fail(Reason::TooDeep);
+                if self.open.len() == MAX_DEPTH {
+                    return self.fail(UnexpandedReason::TooDeep);
                 }
                 self.at += 1;
                 self.open.push(self.document.nodes.len() as u32);
-                (if byte == b'{' { Kind::Object } else { Kind::Array }, None)
+                (if byte == b'{' { JsonKind::Object } else { JsonKind::Array }, None)
             }
             b'"' => {
                 self.at += 1;
-                (Kind::String, Some(self.string()?))
+                (JsonKind::String, Some(self.string()?))
             }
-            b't' => (self.word(b"true", Kind::True)?, None),
-            b'f' => (self.word(b"false", Kind::False)?, None),
-            b'n' => (self.word(b"null", Kind::Null)?, None),
+            b't' => (self.word(b"true", JsonKind::True)?, None),
+            b'f' => (self.word(b"false", JsonKind::False)?, None),
+            b'n' => (self.word(b"null", JsonKind::Null)?, None),
             _ => (self.number()?, None),
         };
-        let text = text.unwrap_or(Span { start: start as u32, end: self.at as u32 });
+        let text = text.unwrap_or(JsonSpan { start: start as u32, end: self.at as u32 });
         let inside = self.document.nodes.len() as u32 + 1;
-        let inside = Span { start: inside, end: inside };
-        self.document.nodes.push(Node { kind, replaced: false, name, text, inside, next: inside.end });
-        Some(matches!(kind, Kind::Object | Kind::Array))
+        let inside = JsonSpan { start: inside, end: inside };
+        self.document.nodes.push(JsonNode { kind, replaced: false, name, text, descendants: inside, next: inside.end });
+        Some(matches!(kind, JsonKind::Object | JsonKind::Array))
     }
 
     fn close(&mut self, open: u32) {
@@ -253,15 +253,15 @@ impl Parser<'_> {
         let next = self.document.nodes.len() as u32;
         let node = &mut self.document.nodes[open as usize];
         node.text.end = self.at as u32;
-        node.inside.end = next;
+        node.descendants.end = next;
         node.next = next;
-        if node.kind == Kind::Object && !self.unique {
-            self.replace(open);
+        if node.kind == JsonKind::Object && !self.unique {
+            self.merge_duplicate_keys(open);
         }
     }
 
     /// Resolves duplicate keys: the first member with a key gets the value of the last one.
-    fn replace(&mut self, object: u32) {
+    fn merge_duplicate_keys(&mut self, object: u32) {
         const FEW: usize = 8;
         let members: Vec<u32> = self.document.children(object).collect();
         let mut known: HashMap<Cow<'_, [u8]>, u32> = HashMap::new();
@@ -278,20 +278,20 @@ impl Parser<'_> {
             moves.extend(first.map(|first| (first, member)));
         }
         for (first, last) in moves {
-            let Node { kind, text, inside, .. } = *self.document.node(last);
+            let JsonNode { kind, text, descendants: inside, .. } = *self.document.node(last);
             self.document.nodes[last as usize].replaced = true;
             let first = &mut self.document.nodes[first as usize];
-            (first.kind, first.text, first.inside) = (kind, text, inside);
+            (first.kind, first.text, first.descendants) = (kind, text, inside);
         }
     }
 
-    fn word(&mut self, word: &[u8], kind: Kind) -> Option<Kind> {
+    fn word(&mut self, word: &[u8], kind: JsonKind) -> Option<JsonKind> {
         self.source[self.at..].starts_with(word).then(|| self.at += word.len())?;
         Some(kind)
     }
 
     /// Parses a string whose opening quote has been consumed, and returns the span of its content.
-    fn string(&mut self) -> Option<Span> {
+    fn string(&mut self) -> Option<JsonSpan> {
         let start = self.at;
         loop {
             let special = |&byte: &u8| byte == b'"' || byte == b'\\' || byte < 0x20;
@@ -315,10 +315,10 @@ impl Parser<'_> {
             }
         }
         self.at += 1;
-        Some(Span { start: start as u32, end: self.at as u32 - 1 })
+        Some(JsonSpan { start: start as u32, end: self.at as u32 - 1 })
     }
 
-    fn number(&mut self) -> Option<Kind> {
+    fn number(&mut self) -> Option<JsonKind> {
         let start = self.at;
         if self.source[self.at] == b'-' {
             self.at += 1;
@@ -332,7 +332,7 @@ impl Parser<'_> {
         if self.source.get(self.at) == Some(&b'.') {
             self.at += 1;
             digits += Some(self.digits()).filter(|count| *count > 0)?;
-            kind = Some(Kind::Double);
+            kind = Some(JsonKind::Double);
         }
         if let Some(b'e' | b'E') = self.source.get(self.at) {
             self.at += 1;
@@ -340,16 +340,16 @@ impl Parser<'_> {
                 self.at += 1;
             }
             digits += Some(self.digits()).filter(|count| *count > 0)?;
-            kind = Some(Kind::Double);
+            kind = Some(JsonKind::Double);
         }
         let text = std::str::from_utf8(&self.source[start..self.at]).ok()?;
         let whole = || match text.parse::<i64>() {
-            Ok(number) if i32::try_from(number).is_ok() => Kind::Int,
-            Ok(_) => Kind::Long,
-            Err(_) => Kind::BigInteger,
+            Ok(number) if i32::try_from(number).is_ok() => JsonKind::Int,
+            Ok(_) => JsonKind::Long,
+            Err(_) => JsonKind::BigInteger,
         };
-        if digits > NUMBER {
-            return self.fail(Reason::TooLong);
+        if digits > MAX_NUMBER_DIGITS {
+            return self.fail(UnexpandedReason::TooLong);
         }
         Some(kind.unwrap_or_else(whole))
     }

@@ -1,18 +1,18 @@
 //! Implements `table.expand.json.payload`: infers a Kafka Connect schema from a JSON payload as
 //! Debezium does, and writes the resulting struct.
 
-use super::document::{Children, DEPTH, Document, Kind, Span};
-use super::form::{ConvertError, EmptyArrays, Nulls};
+use super::document::{Children, MAX_DEPTH, JsonDocument, JsonKind, JsonSpan};
+use super::format::{ConvertError, EmptyArrays, Nulls};
 use super::{digits, schema, text};
-use crate::core::convert::unexpanded::Reason;
+use crate::core::convert::unexpanded::UnexpandedReason;
 use std::borrow::Cow;
 use std::collections::HashMap;
 
 /// A parsed JSON payload with its inferred schema.
 pub(super) struct Expanded<'a> {
-    document: Document<'a>,
-    shapes: Shapes,
-    root: Shape,
+    document: JsonDocument<'a>,
+    shapes: SchemaArena,
+    root: InferredSchema,
 }
 
 /// Parses a payload and infers its schema. Returns `None` if Debezium would publish the payload as
@@ -25,23 +25,23 @@ pub(super) fn read<'a>(
     unique: bool,
     nulls: Nulls,
     empty_arrays: EmptyArrays,
-    unexpanded: &mut Option<Reason>,
-) -> Option<Root<'a>> {
+    unexpanded: &mut Option<UnexpandedReason>,
+) -> Option<ExpandedRoot<'a>> {
     if !matches!(text.first(), Some(b'{' | b'[')) {
         return None;
     }
-    let document = Document::parse(text, unique).map_err(|reason| *unexpanded = Some(reason)).ok()?;
+    let document = JsonDocument::parse(text, unique).map_err(|reason| *unexpanded = Some(reason)).ok()?;
     let mut infer =
-        Infer { document: &document, nulls, empty_arrays, shapes: Shapes::default(), open: Vec::new() };
-    let root = infer.node(0).map_err(|Mixed| *unexpanded = Some(Reason::NoSchema)).ok()?;
+        SchemaInferrer { document: &document, nulls, empty_arrays, shapes: SchemaArena::default(), open: Vec::new() };
+    let root = infer.node(0).map_err(|InferenceFailed| *unexpanded = Some(UnexpandedReason::NoSchema)).ok()?;
     let shapes = infer.shapes;
     Some(match root {
-        None => Root::EmptyArray(text),
-        Some(root) => Root::Value(Expanded { document, shapes, root }),
+        None => ExpandedRoot::EmptyArray(text),
+        Some(root) => ExpandedRoot::Value(Expanded { document, shapes, root }),
     })
 }
 
-pub(super) enum Root<'a> {
+pub(super) enum ExpandedRoot<'a> {
     Value(Expanded<'a>),
     /// An empty top-level array, which has no schema and is published as the original string.
     EmptyArray(&'a [u8]),
@@ -50,7 +50,7 @@ pub(super) enum Root<'a> {
 /// The Kafka Connect schema of a JSON value. Every schema is optional, except the merged schema of
 /// differing objects in an array.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Shape {
+enum InferredSchema {
     /// The schema of a null, if nulls are kept.
     Bytes,
     Boolean,
@@ -65,62 +65,62 @@ enum Shape {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Struct {
+struct StructSchema {
     first: u32,
     end: u32,
     optional: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Field {
-    name: Span,
-    shape: Shape,
+struct FieldSchema {
+    name: JsonSpan,
+    shape: InferredSchema,
 }
 
 #[derive(Default)]
-struct Shapes {
-    elements: Vec<Shape>,
-    structs: Vec<Struct>,
-    fields: Vec<Field>,
+struct SchemaArena {
+    elements: Vec<InferredSchema>,
+    structs: Vec<StructSchema>,
+    fields: Vec<FieldSchema>,
 }
 
-impl Shapes {
-    fn fields(&self, of: u32) -> &[Field] {
-        let Struct { first, end, .. } = self.structs[of as usize];
+impl SchemaArena {
+    fn fields(&self, of: u32) -> &[FieldSchema] {
+        let StructSchema { first, end, .. } = self.structs[of as usize];
         &self.fields[first as usize..end as usize]
     }
 
-    fn add(&mut self, fields: impl Iterator<Item = Field>, optional: bool) -> u32 {
+    fn add(&mut self, fields: impl Iterator<Item = FieldSchema>, optional: bool) -> u32 {
         let first = self.fields.len() as u32;
         self.fields.extend(fields);
-        self.structs.push(Struct { first, end: self.fields.len() as u32, optional });
+        self.structs.push(StructSchema { first, end: self.fields.len() as u32, optional });
         self.structs.len() as u32 - 1
     }
 
     /// Returns the number of fields in a struct schema, or in the structs of an array. Other
     /// schemas have none.
-    fn width(&self, shape: Shape) -> usize {
+    fn field_count(&self, shape: InferredSchema) -> usize {
         match shape {
-            Shape::Struct(of) => self.fields(of).len(),
-            Shape::Array(element) => self.width(self.elements[element as usize]),
+            InferredSchema::Struct(of) => self.fields(of).len(),
+            InferredSchema::Array(element) => self.field_count(self.elements[element as usize]),
             _ => 0,
         }
     }
 
-    fn same(&self, document: &Document<'_>, one: Shape, other: Shape) -> bool {
+    fn same(&self, document: &JsonDocument<'_>, one: InferredSchema, other: InferredSchema) -> bool {
         match (one, other) {
-            (Shape::Array(one), Shape::Array(other)) => {
+            (InferredSchema::Array(one), InferredSchema::Array(other)) => {
                 self.same(document, self.elements[one as usize], self.elements[other as usize])
             }
-            (Shape::Struct(one), Shape::Struct(other)) => {
+            (InferredSchema::Struct(one), InferredSchema::Struct(other)) => {
                 let optional = |of: u32| self.structs[of as usize].optional;
-                let (ours, theirs) = (self.fields(one), self.fields(other));
-                let same = |(one, other): (&Field, &Field)| {
+                let (left, right) = (self.fields(one), self.fields(other));
+                let same = |(one, other): (&FieldSchema, &FieldSchema)| {
                     document.same_name(one.name, other.name) && self.same(document, one.shape, other.shape)
                 };
                 optional(one) == optional(other)
-                    && ours.len() == theirs.len()
-                    && ours.iter().zip(theirs).all(same)
+                    && left.len() == right.len()
+                    && left.iter().zip(right).all(same)
             }
             _ => one == other,
         }
@@ -129,97 +129,97 @@ impl Shapes {
 
 /// Schema inference failed, because an array's elements have no common schema or an object has an
 /// empty key. Debezium then leaves the whole payload unexpanded.
-struct Mixed;
+struct InferenceFailed;
 
-struct Infer<'d, 'a> {
-    document: &'d Document<'a>,
+struct SchemaInferrer<'d, 'a> {
+    document: &'d JsonDocument<'a>,
     nulls: Nulls,
     empty_arrays: EmptyArrays,
-    shapes: Shapes,
+    shapes: SchemaArena,
     /// The fields collected so far for the enclosing structs.
-    open: Vec<Field>,
+    open: Vec<FieldSchema>,
 }
 
-impl Infer<'_, '_> {
+impl SchemaInferrer<'_, '_> {
     /// Infers the schema of a node. Returns `None` if the node is omitted from the output.
-    fn node(&mut self, at: u32) -> Result<Option<Shape>, Mixed> {
+    fn node(&mut self, at: u32) -> Result<Option<InferredSchema>, InferenceFailed> {
         Ok(Some(match self.document.node(at).kind {
-            Kind::Null if self.nulls == Nulls::OptionalBytes => Shape::Bytes,
-            Kind::Null => return Ok(None),
-            Kind::True | Kind::False => Shape::Boolean,
-            Kind::Int => Shape::Int32,
-            Kind::Long => Shape::Int64,
-            Kind::BigInteger | Kind::Double => Shape::Double,
-            Kind::String => Shape::String,
-            Kind::Object => Shape::Struct(self.object(at)?),
-            Kind::Array => return self.array(at),
+            JsonKind::Null if self.nulls == Nulls::OptionalBytes => InferredSchema::Bytes,
+            JsonKind::Null => return Ok(None),
+            JsonKind::True | JsonKind::False => InferredSchema::Boolean,
+            JsonKind::Int => InferredSchema::Int32,
+            JsonKind::Long => InferredSchema::Int64,
+            JsonKind::BigInteger | JsonKind::Double => InferredSchema::Double,
+            JsonKind::String => InferredSchema::String,
+            JsonKind::Object => InferredSchema::Struct(self.object(at)?),
+            JsonKind::Array => return self.array(at),
         }))
     }
 
-    fn object(&mut self, at: u32) -> Result<u32, Mixed> {
+    fn object(&mut self, at: u32) -> Result<u32, InferenceFailed> {
         let begin = self.open.len();
         for member in self.document.children(at) {
             let name = self.document.node(member).name;
             if let Some(shape) = self.node(member)? {
                 if name.is_empty() {
-                    return Err(Mixed);
+                    return Err(InferenceFailed);
                 }
-                self.open.push(Field { name, shape });
+                self.open.push(FieldSchema { name, shape });
             }
         }
         Ok(self.shapes.add(self.open.drain(begin..), true))
     }
 
-    fn array(&mut self, at: u32) -> Result<Option<Shape>, Mixed> {
+    fn array(&mut self, at: u32) -> Result<Option<InferredSchema>, InferenceFailed> {
         let mut elements = self.document.children(at).peekable();
         let element = if elements.peek().is_none() {
             match self.empty_arrays {
                 EmptyArrays::Ignore => return Ok(None),
-                EmptyArrays::OptionalString => Shape::String,
+                EmptyArrays::OptionalString => InferredSchema::String,
             }
         } else {
             self.elements(at)?
         };
         self.shapes.elements.push(element);
-        Ok(Some(Shape::Array(self.shapes.elements.len() as u32 - 1)))
+        Ok(Some(InferredSchema::Array(self.shapes.elements.len() as u32 - 1)))
     }
 
     /// Infers the common schema of an array's elements. Except for objects, the first non-null
     /// element determines it.
-    fn elements(&mut self, at: u32) -> Result<Shape, Mixed> {
+    fn elements(&mut self, at: u32) -> Result<InferredSchema, InferenceFailed> {
         let kind = |at: u32| class(self.document.node(at).kind);
-        let mut known = self.document.children(at).filter(|&element| kind(element) != Kind::Null);
+        let mut known = self.document.children(at).filter(|&element| kind(element) != JsonKind::Null);
         let Some(sample) = known.next() else {
             // Every element is null.
-            return if self.nulls == Nulls::OptionalBytes { Ok(Shape::Bytes) } else { Err(Mixed) };
+            return if self.nulls == Nulls::OptionalBytes { Ok(InferredSchema::Bytes) } else { Err(InferenceFailed) };
         };
         if !known.all(|element| kind(element) == kind(sample)) {
-            return Err(Mixed);
+            return Err(InferenceFailed);
         }
-        if kind(sample) == Kind::Object {
-            return self.objects(at, sample).map(Shape::Struct);
+        if kind(sample) == JsonKind::Object {
+            return self.objects(at, sample).map(InferredSchema::Struct);
         }
-        self.node(sample)?.ok_or(Mixed)
+        self.node(sample)?.ok_or(InferenceFailed)
     }
 
     /// Infers a struct schema with the union of the fields of all objects in an array.
-    fn objects(&mut self, at: u32, sample: u32) -> Result<u32, Mixed> {
+    fn objects(&mut self, at: u32, sample: u32) -> Result<u32, InferenceFailed> {
         let first = self.object(sample)?;
-        let mut all: Option<Union<'_>> = None;
+        let mut all: Option<FieldUnion<'_>> = None;
         for element in self.document.children(at) {
-            if element == sample || self.document.node(element).kind == Kind::Null {
+            if element == sample || self.document.node(element).kind == JsonKind::Null {
                 continue;
             }
             let before = (self.shapes.elements.len(), self.shapes.structs.len(), self.shapes.fields.len());
             let other = self.object(element)?;
-            if self.shapes.same(self.document, Shape::Struct(first), Shape::Struct(other)) {
+            if self.shapes.same(self.document, InferredSchema::Struct(first), InferredSchema::Struct(other)) {
                 self.shapes.elements.truncate(before.0);
                 self.shapes.structs.truncate(before.1);
                 self.shapes.fields.truncate(before.2);
                 continue;
             }
             let all = all.get_or_insert_with(|| {
-                let mut all = Union::default();
+                let mut all = FieldUnion::default();
                 all.add(self.document, &self.shapes, first);
                 all
             });
@@ -233,31 +233,31 @@ impl Infer<'_, '_> {
 }
 
 /// Maps JSON kinds that share a schema to one kind: both booleans, and big integers and doubles.
-fn class(kind: Kind) -> Kind {
+fn class(kind: JsonKind) -> JsonKind {
     match kind {
-        Kind::False => Kind::True,
-        Kind::BigInteger => Kind::Double,
+        JsonKind::False => JsonKind::True,
+        JsonKind::BigInteger => JsonKind::Double,
         kind => kind,
     }
 }
 
 #[derive(Default)]
-struct Union<'a> {
-    fields: Vec<Field>,
-    places: HashMap<Cow<'a, [u8]>, usize>,
+struct FieldUnion<'a> {
+    fields: Vec<FieldSchema>,
+    indexes: HashMap<Cow<'a, [u8]>, usize>,
 }
 
-impl<'a> Union<'a> {
+impl<'a> FieldUnion<'a> {
     /// Merges the fields of one object. If a field has several schemas, Debezium picks an arbitrary
     /// non-null one; this picks the one that keeps the most fields.
-    fn add(&mut self, document: &Document<'a>, shapes: &Shapes, object: u32) {
+    fn add(&mut self, document: &JsonDocument<'a>, shapes: &SchemaArena, object: u32) {
         for field in shapes.fields(object) {
-            let place = *self.places.entry(document.name(field.name)).or_insert(self.fields.len());
-            match self.fields.get_mut(place) {
+            let index = *self.indexes.entry(document.name(field.name)).or_insert(self.fields.len());
+            match self.fields.get_mut(index) {
                 None => self.fields.push(*field),
                 Some(known)
-                    if known.shape == Shape::Bytes
-                        || shapes.width(known.shape) < shapes.width(field.shape) =>
+                    if known.shape == InferredSchema::Bytes
+                        || shapes.field_count(known.shape) < shapes.field_count(field.shape) =>
                 {
                     known.shape = field.shape;
                 }
@@ -269,7 +269,7 @@ impl<'a> Union<'a> {
 
 /// The reason why a payload cannot be expanded. A Debezium task fails on the same payloads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Failure {
+pub(super) enum ExpandError {
     Array,
     BigInteger,
     Types,
@@ -277,14 +277,14 @@ pub(super) enum Failure {
     Large,
 }
 
-impl From<Failure> for ConvertError {
-    fn from(failure: Failure) -> Self {
+impl From<ExpandError> for ConvertError {
+    fn from(failure: ExpandError) -> Self {
         let what = match failure {
-            Failure::Array => "contains a JSON array instead of an object",
-            Failure::BigInteger => "contains an integer that does not fit in 64 bits",
-            Failure::Types => "contains an array of objects in which one field has values of different types",
-            Failure::Deep => "contains JSON that is nested too deeply",
-            Failure::Large => {
+            ExpandError::Array => "contains a JSON array instead of an object",
+            ExpandError::BigInteger => "contains an integer that does not fit in 64 bits",
+            ExpandError::Types => "contains an array of objects in which one field has values of different types",
+            ExpandError::Deep => "contains JSON that is nested too deeply",
+            ExpandError::Large => {
                 "contains an array of objects with so many different fields that giving every object all of them would make the record too large"
             }
         };
@@ -293,66 +293,66 @@ impl From<Failure> for ConvertError {
 }
 
 /// The number of bytes by which the output may exceed four times the payload's size.
-const GROWTH: usize = 32 << 20;
+const MAX_GROWTH_BYTES: usize = 32 << 20;
 /// The size of the smallest member, `"":1,`. It converts the byte limit into a limit on members,
 /// which also counts omitted members.
-const MEMBER: usize = 5;
+const MIN_MEMBER_BYTES: usize = 5;
 
 /// An output buffer with limits on its size and on the number of members.
-struct Writer<'w> {
+struct BoundedWriter<'w> {
     out: &'w mut Vec<u8>,
     /// The maximum length of `out`.
-    most: usize,
-    members: usize,
+    max_len: usize,
+    members_left: usize,
     json: bool,
 }
 
 impl Expanded<'_> {
     /// Writes the struct as JSON, or like Java's `toString()` if `json` is false. `depth` is the
     /// number of enclosing objects.
-    pub(super) fn write(&self, json: bool, depth: usize, out: &mut Vec<u8>) -> Result<(), Failure> {
-        if let Shape::Array(_) = self.root {
-            return Err(Failure::Array);
+    pub(super) fn write(&self, json: bool, depth: usize, out: &mut Vec<u8>) -> Result<(), ExpandError> {
+        if let InferredSchema::Array(_) = self.root {
+            return Err(ExpandError::Array);
         }
         self.value(0, self.root, depth, &mut self.writer(json, out))
     }
 
-    fn writer<'w>(&self, json: bool, out: &'w mut Vec<u8>) -> Writer<'w> {
-        let more = self.document.text(self.document.node(0).text).len() * 4 + GROWTH;
-        Writer { most: out.len() + more, members: more / MEMBER, out, json }
+    fn writer<'w>(&self, json: bool, out: &'w mut Vec<u8>) -> BoundedWriter<'w> {
+        let more = self.document.text(self.document.node(0).text).len() * 4 + MAX_GROWTH_BYTES;
+        BoundedWriter { max_len: out.len() + more, members_left: more / MIN_MEMBER_BYTES, out, json }
     }
 
-    fn value(&self, at: u32, shape: Shape, depth: usize, to: &mut Writer<'_>) -> Result<(), Failure> {
+    fn value(&self, at: u32, shape: InferredSchema, depth: usize, to: &mut BoundedWriter<'_>) -> Result<(), ExpandError> {
         let node = self.document.node(at);
         let raw = || self.document.text(node.text);
         match (node.kind, shape) {
-            (Kind::Null, _) => to.out.extend_from_slice(b"null"),
-            (Kind::True, Shape::Boolean) => to.out.extend_from_slice(b"true"),
-            (Kind::False, Shape::Boolean) => to.out.extend_from_slice(b"false"),
-            (Kind::Int, Shape::Int32) if raw() == b"-0" => to.out.push(b'0'),
-            (Kind::Int, Shape::Int32) | (Kind::Long, Shape::Int64) => to.out.extend_from_slice(raw()),
-            (Kind::Double, Shape::Double) => to.double(raw()),
-            (Kind::String, Shape::String) => to.string(raw()),
-            (Kind::Array, Shape::Array(element)) => {
+            (JsonKind::Null, _) => to.out.extend_from_slice(b"null"),
+            (JsonKind::True, InferredSchema::Boolean) => to.out.extend_from_slice(b"true"),
+            (JsonKind::False, InferredSchema::Boolean) => to.out.extend_from_slice(b"false"),
+            (JsonKind::Int, InferredSchema::Int32) if raw() == b"-0" => to.out.push(b'0'),
+            (JsonKind::Int, InferredSchema::Int32) | (JsonKind::Long, InferredSchema::Int64) => to.out.extend_from_slice(raw()),
+            (JsonKind::Double, InferredSchema::Double) => to.double(raw()),
+            (JsonKind::String, InferredSchema::String) => to.string(raw()),
+            (JsonKind::Array, InferredSchema::Array(element)) => {
                 self.array(at, self.shapes.elements[element as usize], depth + 1, to)?;
             }
-            (Kind::Object, Shape::Struct(of)) => self.object(at, of, depth + 1, to)?,
-            (Kind::BigInteger, _) => return Err(Failure::BigInteger),
-            _ => return Err(Failure::Types),
+            (JsonKind::Object, InferredSchema::Struct(of)) => self.object(at, of, depth + 1, to)?,
+            (JsonKind::BigInteger, _) => return Err(ExpandError::BigInteger),
+            _ => return Err(ExpandError::Types),
         }
         Ok(())
     }
 
-    fn array(&self, at: u32, element: Shape, depth: usize, to: &mut Writer<'_>) -> Result<(), Failure> {
-        let required = matches!(element, Shape::Struct(of) if !self.shapes.structs[of as usize].optional);
+    fn array(&self, at: u32, element: InferredSchema, depth: usize, to: &mut BoundedWriter<'_>) -> Result<(), ExpandError> {
+        let required = matches!(element, InferredSchema::Struct(of) if !self.shapes.structs[of as usize].optional);
         to.enter(depth)?;
         to.out.push(b'[');
-        for (place, child) in self.document.children(at).enumerate() {
-            if place > 0 {
+        for (index, child) in self.document.children(at).enumerate() {
+            if index > 0 {
                 to.out.extend_from_slice(if to.json { b"," } else { b", " });
             }
-            if required && self.document.node(child).kind == Kind::Null {
-                return Err(Failure::Types);
+            if required && self.document.node(child).kind == JsonKind::Null {
+                return Err(ExpandError::Types);
             }
             self.value(child, element, depth, to)?;
         }
@@ -360,15 +360,15 @@ impl Expanded<'_> {
         Ok(())
     }
 
-    fn object(&self, at: u32, of: u32, depth: usize, to: &mut Writer<'_>) -> Result<(), Failure> {
+    fn object(&self, at: u32, of: u32, depth: usize, to: &mut BoundedWriter<'_>) -> Result<(), ExpandError> {
         to.enter(depth)?;
         to.out.extend_from_slice(if to.json { b"{" } else { b"Struct{" });
-        let mut members = Members::new(&self.document, at);
+        let mut members = MemberLookup::new(&self.document, at);
         let mut first = true;
         for field in self.shapes.fields(of) {
             to.member()?;
             let member = members.find(field.name);
-            let is_null = member.is_none_or(|member| self.document.node(member).kind == Kind::Null);
+            let is_null = member.is_none_or(|member| self.document.node(member).kind == JsonKind::Null);
             if is_null && !to.json {
                 continue;
             }
@@ -393,7 +393,7 @@ impl Expanded<'_> {
         field: Option<&str>,
         depth: usize,
         out: &mut Vec<u8>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ExpandError> {
         let mut path = column.as_bytes().to_vec();
         let mut to = self.writer(true, out);
         self.schema_of(self.root, &mut path, Some(0), depth, &mut to)?;
@@ -405,29 +405,29 @@ impl Expanded<'_> {
     /// `path[begin..]`. Structs in nested arrays have no name.
     fn schema_of(
         &self,
-        shape: Shape,
+        shape: InferredSchema,
         path: &mut Vec<u8>,
         begin: Option<usize>,
         depth: usize,
-        to: &mut Writer<'_>,
-    ) -> Result<(), Failure> {
+        to: &mut BoundedWriter<'_>,
+    ) -> Result<(), ExpandError> {
         to.enter(depth + 1)?;
         let name: &[u8] = match shape {
-            Shape::Bytes => b"bytes",
-            Shape::Boolean => b"boolean",
-            Shape::Int32 => b"int32",
-            Shape::Int64 => b"int64",
-            Shape::Double => b"double",
-            Shape::String => b"string",
-            Shape::Array(element) => {
+            InferredSchema::Bytes => b"bytes",
+            InferredSchema::Boolean => b"boolean",
+            InferredSchema::Int32 => b"int32",
+            InferredSchema::Int64 => b"int64",
+            InferredSchema::Double => b"double",
+            InferredSchema::String => b"string",
+            InferredSchema::Array(element) => {
                 let element = self.shapes.elements[element as usize];
                 to.out.extend_from_slice(b"{\"type\":\"array\",\"items\":");
-                let begin = begin.filter(|_| matches!(element, Shape::Struct(_)));
+                let begin = begin.filter(|_| matches!(element, InferredSchema::Struct(_)));
                 self.schema_of(element, path, begin, depth + 1, to)?;
                 to.out.extend_from_slice(b"},\"optional\":true");
                 return Ok(());
             }
-            Shape::Struct(of) => return self.schema_of_struct(of, path, begin, depth, to),
+            InferredSchema::Struct(of) => return self.schema_of_struct(of, path, begin, depth, to),
         };
         to.out.extend_from_slice(b"{\"type\":\"");
         to.out.extend_from_slice(name);
@@ -441,17 +441,17 @@ impl Expanded<'_> {
         path: &mut Vec<u8>,
         begin: Option<usize>,
         depth: usize,
-        to: &mut Writer<'_>,
-    ) -> Result<(), Failure> {
+        to: &mut BoundedWriter<'_>,
+    ) -> Result<(), ExpandError> {
         to.enter(depth + 2)?;
         to.out.extend_from_slice(b"{\"type\":\"struct\",\"fields\":[");
         let length = path.len();
         // A blank name is omitted from the path.
         let begin_inside =
             begin.filter(|begin| !path[*begin..].iter().all(|byte| *byte <= b' ')).unwrap_or(length);
-        for (place, field) in self.shapes.fields(of).iter().enumerate() {
+        for (index, field) in self.shapes.fields(of).iter().enumerate() {
             to.member()?;
-            if place > 0 {
+            if index > 0 {
                 to.out.push(b',');
             }
             if begin_inside < length {
@@ -475,14 +475,14 @@ impl Expanded<'_> {
     }
 }
 
-impl Writer<'_> {
-    fn enter(&self, depth: usize) -> Result<(), Failure> {
-        if self.json && depth > DEPTH { Err(Failure::Deep) } else { Ok(()) }
+impl BoundedWriter<'_> {
+    fn enter(&self, depth: usize) -> Result<(), ExpandError> {
+        if self.json && depth > MAX_DEPTH { Err(ExpandError::Deep) } else { Ok(()) }
     }
 
-    fn member(&mut self) -> Result<(), Failure> {
-        self.members = self.members.checked_sub(1).ok_or(Failure::Large)?;
-        if self.out.len() > self.most { Err(Failure::Large) } else { Ok(()) }
+    fn member(&mut self) -> Result<(), ExpandError> {
+        self.members_left = self.members_left.checked_sub(1).ok_or(ExpandError::Large)?;
+        if self.out.len() > self.max_len { Err(ExpandError::Large) } else { Ok(()) }
     }
 
     fn string(&mut self, raw: &[u8]) {
@@ -511,20 +511,20 @@ impl Writer<'_> {
 
 /// Looks up the members of an object by key. It is fastest when keys are requested in source order,
 /// which is the usual case.
-struct Members<'d, 'a> {
-    document: &'d Document<'a>,
+struct MemberLookup<'d, 'a> {
+    document: &'d JsonDocument<'a>,
     object: u32,
     next: std::iter::Peekable<Children<'d, 'a>>,
     /// An index by key, which is built when a key of a large object is requested out of order.
-    places: Option<HashMap<Cow<'a, [u8]>, u32>>,
+    by_key: Option<HashMap<Cow<'a, [u8]>, u32>>,
 }
 
-impl<'d, 'a> Members<'d, 'a> {
-    fn new(document: &'d Document<'a>, object: u32) -> Self {
-        Members { document, object, next: document.children(object).peekable(), places: None }
+impl<'d, 'a> MemberLookup<'d, 'a> {
+    fn new(document: &'d JsonDocument<'a>, object: u32) -> Self {
+        MemberLookup { document, object, next: document.children(object).peekable(), by_key: None }
     }
 
-    fn find(&mut self, name: Span) -> Option<u32> {
+    fn find(&mut self, name: JsonSpan) -> Option<u32> {
         let document = self.document;
         let is_it = |member: &u32| document.same_name(document.node(*member).name, name);
         while let Some(member) = self.next.peek() {
@@ -542,7 +542,7 @@ impl<'d, 'a> Members<'d, 'a> {
         Some(member)
     }
 
-    fn search(&mut self, name: Span) -> Option<u32> {
+    fn search(&mut self, name: JsonSpan) -> Option<u32> {
         const FEW: usize = 8;
         let document = self.document;
         let mut all = document.children(self.object);
@@ -553,6 +553,6 @@ impl<'d, 'a> Members<'d, 'a> {
         let all = || {
             document.children(self.object).map(|member| (document.name(document.node(member).name), member))
         };
-        self.places.get_or_insert_with(|| all().collect()).get(&document.name(name)).copied()
+        self.by_key.get_or_insert_with(|| all().collect()).get(&document.name(name)).copied()
     }
 }

@@ -52,7 +52,7 @@ pub enum EmptyArrays {
 /// The format in which a column value is written to a record's key, value or header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
-pub enum Form {
+pub enum Format {
     /// PostgreSQL's text output. A `bytea` is written as raw bytes, regardless of `bytea_output`.
     #[default]
     Text,
@@ -119,14 +119,14 @@ impl ConvertError {
     }
 
     /// Prefixes the message with the column's name.
-    pub(super) fn of(self, column: &str) -> Self {
+    pub(super) fn in_column(self, column: &str) -> Self {
         ConvertError(format!("column {column:?} {}", self.0))
     }
 }
 
 /// Returns the beginning of a value, quoted for use in an error message.
-pub(super) fn shown(value: &[u8]) -> String {
-    const MOST: usize = 60;
-    let text = String::from_utf8_lossy(&value[..value.len().min(MOST)]);
-    format!("{text:?}{}", if value.len() > MOST { " …" } else { "" })
+pub(super) fn excerpt(value: &[u8]) -> String {
+    const MAX_BYTES: usize = 60;
+    let text = String::from_utf8_lossy(&value[..value.len().min(MAX_BYTES)]);
+    format!("{text:?}{}", if value.len() > MAX_BYTES { " …" } else { "" })
 }

@@ -1,7 +1,7 @@
 //! Reads several record headers from a single column.
 
-use super::document::{Document, Kind, decoded};
-use super::form::{ConvertError, shown};
+use super::document::{JsonDocument, JsonKind, decoded};
+use super::format::{ConvertError, excerpt};
 
 /// Calls `each` with the key and value of every member of a JSON object. A string is decoded, a
 /// null becomes `None`, and any other value is passed as JSON text.
@@ -13,17 +13,17 @@ pub fn spread(object: &[u8], mut each: impl FnMut(&str, Option<&[u8]>)) -> Resul
         return Ok(());
     }
     let document =
-        Document::parse(object, false).ok().filter(|document| document.node(0).kind == Kind::Object);
+        JsonDocument::parse(object, false).ok().filter(|document| document.node(0).kind == JsonKind::Object);
     let document =
-        document.ok_or_else(|| ConvertError::new(format!("does not contain a JSON object: {}", shown(object))))?;
+        document.ok_or_else(|| ConvertError::new(format!("does not contain a JSON object: {}", excerpt(object))))?;
     for member in document.children(0) {
         let node = document.node(member);
         let name = document.name(node.name);
         let text = document.text(node.text);
         let name = String::from_utf8_lossy(&name);
         match node.kind {
-            Kind::Null => each(&name, None),
-            Kind::String => each(&name, Some(&decoded(text))),
+            JsonKind::Null => each(&name, None),
+            JsonKind::String => each(&name, Some(&decoded(text))),
             _ => each(&name, Some(text)),
         }
     }
@@ -37,11 +37,11 @@ pub fn span_context(
     properties: &[u8],
     mut each: impl FnMut(&str, Option<&[u8]>),
 ) -> Result<(), ConvertError> {
-    let broken = || ConvertError::new(format!("does not contain valid Java properties: {}", shown(properties)));
-    let text = std::str::from_utf8(properties).map_err(|_| broken())?;
+    let invalid = || ConvertError::new(format!("does not contain valid Java properties: {}", excerpt(properties)));
+    let text = std::str::from_utf8(properties).map_err(|_| invalid())?;
     let mut entries: Vec<(String, String)> = Vec::new();
     for line in lines(text) {
-        let (name, value) = entry(&line).ok_or_else(broken)?;
+        let (name, value) = entry(&line).ok_or_else(invalid)?;
         match entries.iter_mut().find(|(known, _)| *known == name) {
             Some((_, known)) => *known = value,
             None => entries.push((name, value)),
@@ -56,19 +56,19 @@ pub fn span_context(
 fn lines(text: &str) -> Vec<String> {
     const BLANK: [char; 3] = [' ', '\t', '\u{c}'];
     let mut all: Vec<String> = Vec::new();
-    let mut goes_on = false;
+    let mut continues = false;
     for line in text.split(['\n', '\r']) {
         let line = line.trim_start_matches(BLANK);
-        if !goes_on && (line.is_empty() || line.starts_with(['#', '!'])) {
+        if !continues && (line.is_empty() || line.starts_with(['#', '!'])) {
             continue;
         }
         let backslashes = line.bytes().rev().take_while(|byte| *byte == b'\\').count();
         let part = if backslashes % 2 == 1 { &line[..line.len() - 1] } else { line };
-        match all.last_mut().filter(|_| goes_on) {
+        match all.last_mut().filter(|_| continues) {
             Some(last) => last.push_str(part),
             None => all.push(part.to_owned()),
         }
-        goes_on = backslashes % 2 == 1;
+        continues = backslashes % 2 == 1;
     }
     all
 }
@@ -92,7 +92,7 @@ fn unescape(text: &str) -> Option<String> {
     let mut units = Vec::with_capacity(text.len());
     let mut characters = text.chars();
     while let Some(character) = characters.next() {
-        let meant = match character {
+        let decoded_char = match character {
             '\\' => match characters.next()? {
                 't' => '\t',
                 'n' => '\n',
@@ -108,7 +108,7 @@ fn unescape(text: &str) -> Option<String> {
             },
             other => other,
         };
-        units.extend_from_slice(meant.encode_utf16(&mut [0; 2]));
+        units.extend_from_slice(decoded_char.encode_utf16(&mut [0; 2]));
     }
     Some(String::from_utf16_lossy(&units))
 }

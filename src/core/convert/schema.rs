@@ -1,8 +1,8 @@
 //! Writes the Kafka Connect schema of a column, as `JsonConverter` does.
 
-use super::column::{Column, Kind, Measure};
-use super::form::{ConvertError, Precision};
-use super::value::{self, Style};
+use super::column::{Column, ScalarType, TimeEncoding};
+use super::format::{ConvertError, Precision};
+use super::value::{self, ConverterStyle};
 use super::{default, text};
 use std::io::Write;
 
@@ -16,18 +16,18 @@ pub(super) fn write(
     field: Option<&str>,
     out: &mut Vec<u8>,
 ) -> Result<(), ConvertError> {
-    let shape = column.shape();
+    let shape = column.column_type();
     out.extend_from_slice(b"{\"type\":");
     if shape.array {
         out.extend_from_slice(b"\"array\",\"items\":{\"type\":");
         // Debezium marks the enum elements of an array as required.
-        one(shape.kind, precision, !matches!(shape.kind, Kind::Enum(_)), out);
+        write_scalar(shape.kind, precision, !matches!(shape.kind, ScalarType::Enum(_)), out);
         let _ = write!(out, r#"}},"optional":{}"#, column.optional);
     } else {
-        one(shape.kind, precision, column.optional, out);
+        write_scalar(shape.kind, precision, column.optional, out);
         if let Some(default) = default::value(column, shape) {
             out.extend_from_slice(b",\"default\":");
-            value::write(shape, precision, Style::Json, &default, out)?;
+            value::write(shape, precision, ConverterStyle::Json, &default, out)?;
         }
     }
     end(field, out);
@@ -43,7 +43,7 @@ pub(super) fn end(field: Option<&str>, out: &mut Vec<u8>) {
     out.push(b'}');
 }
 
-fn one(kind: Kind<'_>, precision: Precision, optional: bool, out: &mut Vec<u8>) {
+fn write_scalar(kind: ScalarType<'_>, precision: Precision, optional: bool, out: &mut Vec<u8>) {
     let (ty, name) = names(kind, precision);
     let quote = if ty.starts_with('"') { "" } else { "\"" };
     let _ = write!(out, r#"{quote}{ty}{quote},"optional":{optional}"#);
@@ -51,13 +51,13 @@ fn one(kind: Kind<'_>, precision: Precision, optional: bool, out: &mut Vec<u8>) 
         let _ = write!(out, r#","name":"{name}","version":1"#);
     }
     let _ = match kind {
-        Kind::Numeric => write!(out, r#","doc":"Variable scaled decimal""#),
-        Kind::Decimal { precision: None, scale } => write!(out, r#","parameters":{{"scale":"{scale}"}}"#),
-        Kind::Decimal { precision: Some(precision), scale } => {
+        ScalarType::Numeric => write!(out, r#","doc":"Variable scaled decimal""#),
+        ScalarType::Decimal { precision: None, scale } => write!(out, r#","parameters":{{"scale":"{scale}"}}"#),
+        ScalarType::Decimal { precision: Some(precision), scale } => {
             write!(out, r#","parameters":{{"scale":"{scale}","connect.decimal.precision":"{precision}"}}"#)
         }
-        Kind::Bits(length) => write!(out, r#","parameters":{{"length":"{length}"}}"#),
-        Kind::Enum(labels) => {
+        ScalarType::Bits(length) => write!(out, r#","parameters":{{"length":"{length}"}}"#),
+        ScalarType::Enum(labels) => {
             out.extend_from_slice(b",\"parameters\":{\"allowed\":");
             text::json_string(labels.join(",").as_bytes(), out);
             out.push(b'}');
@@ -68,42 +68,42 @@ fn one(kind: Kind<'_>, precision: Precision, optional: bool, out: &mut Vec<u8>) 
 }
 
 /// Returns the Kafka Connect type and the logical name of a schema.
-fn names(kind: Kind<'_>, precision: Precision) -> (&'static str, Option<&'static str>) {
+fn names(kind: ScalarType<'_>, precision: Precision) -> (&'static str, Option<&'static str>) {
     match kind {
-        Kind::Text(name) => ("string", name),
-        Kind::Digits(_) => ("string", None),
-        Kind::Enum(_) => ("string", Some("io.debezium.data.Enum")),
-        Kind::Bytes => ("bytes", None),
-        Kind::Int16 => ("int16", None),
-        Kind::Int32 => ("int32", None),
-        Kind::Int64 => ("int64", None),
-        Kind::Float32 => ("float", None),
-        Kind::Float64 => ("double", None),
-        Kind::Boolean | Kind::Bit => ("boolean", None),
-        Kind::Numeric => (VARIABLE_DECIMAL, Some("io.debezium.data.VariableScaleDecimal")),
-        Kind::Decimal { .. } => ("bytes", Some("org.apache.kafka.connect.data.Decimal")),
-        Kind::TimeTz => ("string", Some("io.debezium.time.ZonedTime")),
-        Kind::TimestampTz(_) => ("string", Some("io.debezium.time.ZonedTimestamp")),
-        Kind::Interval => ("int64", Some("io.debezium.time.MicroDuration")),
-        Kind::Bits(_) => ("bytes", Some("io.debezium.data.Bits")),
-        Kind::Date => match kind.measure(precision) {
-            Measure::Java => ("int32", Some("org.apache.kafka.connect.data.Date")),
-            Measure::Iso => ("string", Some("io.debezium.time.IsoDate")),
+        ScalarType::Text(name) => ("string", name),
+        ScalarType::DecimalString(_) => ("string", None),
+        ScalarType::Enum(_) => ("string", Some("io.debezium.data.Enum")),
+        ScalarType::Bytes => ("bytes", None),
+        ScalarType::Int16 => ("int16", None),
+        ScalarType::Int32 => ("int32", None),
+        ScalarType::Int64 => ("int64", None),
+        ScalarType::Float32 => ("float", None),
+        ScalarType::Float64 => ("double", None),
+        ScalarType::Boolean | ScalarType::Bit => ("boolean", None),
+        ScalarType::Numeric => (VARIABLE_DECIMAL, Some("io.debezium.data.VariableScaleDecimal")),
+        ScalarType::Decimal { .. } => ("bytes", Some("org.apache.kafka.connect.data.Decimal")),
+        ScalarType::TimeTz => ("string", Some("io.debezium.time.ZonedTime")),
+        ScalarType::TimestampTz(_) => ("string", Some("io.debezium.time.ZonedTimestamp")),
+        ScalarType::Interval => ("int64", Some("io.debezium.time.MicroDuration")),
+        ScalarType::Bits(_) => ("bytes", Some("io.debezium.data.Bits")),
+        ScalarType::Date => match kind.time_encoding(precision) {
+            TimeEncoding::Java => ("int32", Some("org.apache.kafka.connect.data.Date")),
+            TimeEncoding::Iso => ("string", Some("io.debezium.time.IsoDate")),
             _ => ("int32", Some("io.debezium.time.Date")),
         },
-        Kind::Time(_) => match kind.measure(precision) {
-            Measure::Java => ("int32", Some("org.apache.kafka.connect.data.Time")),
-            Measure::Iso => ("string", Some("io.debezium.time.IsoTime")),
-            Measure::Milliseconds => ("int32", Some("io.debezium.time.Time")),
-            Measure::Microseconds => ("int64", Some("io.debezium.time.MicroTime")),
-            Measure::Nanoseconds => ("int64", Some("io.debezium.time.NanoTime")),
+        ScalarType::Time(_) => match kind.time_encoding(precision) {
+            TimeEncoding::Java => ("int32", Some("org.apache.kafka.connect.data.Time")),
+            TimeEncoding::Iso => ("string", Some("io.debezium.time.IsoTime")),
+            TimeEncoding::Milliseconds => ("int32", Some("io.debezium.time.Time")),
+            TimeEncoding::Microseconds => ("int64", Some("io.debezium.time.MicroTime")),
+            TimeEncoding::Nanoseconds => ("int64", Some("io.debezium.time.NanoTime")),
         },
-        Kind::Timestamp(_) => match kind.measure(precision) {
-            Measure::Java => ("int64", Some("org.apache.kafka.connect.data.Timestamp")),
-            Measure::Iso => ("string", Some("io.debezium.time.IsoTimestamp")),
-            Measure::Milliseconds => ("int64", Some("io.debezium.time.Timestamp")),
-            Measure::Microseconds => ("int64", Some("io.debezium.time.MicroTimestamp")),
-            Measure::Nanoseconds => ("int64", Some("io.debezium.time.NanoTimestamp")),
+        ScalarType::Timestamp(_) => match kind.time_encoding(precision) {
+            TimeEncoding::Java => ("int64", Some("org.apache.kafka.connect.data.Timestamp")),
+            TimeEncoding::Iso => ("string", Some("io.debezium.time.IsoTimestamp")),
+            TimeEncoding::Milliseconds => ("int64", Some("io.debezium.time.Timestamp")),
+            TimeEncoding::Microseconds => ("int64", Some("io.debezium.time.MicroTimestamp")),
+            TimeEncoding::Nanoseconds => ("int64", Some("io.debezium.time.NanoTimestamp")),
         },
     }
 }

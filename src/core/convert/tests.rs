@@ -21,7 +21,7 @@ fn unescaped(text: &str) -> Option<String> {
 }
 
 /// Writes a value and returns the output as text, or `None` if the output is null.
-fn written(form: Form, column: &Column, value: Option<&str>) -> Result<Option<String>, ConvertError> {
+fn written(form: Format, column: &Column, value: Option<&str>) -> Result<Option<String>, ConvertError> {
     let mut out = b"before".to_vec();
     let value = value.map(str::as_bytes);
     let result = write(form, column, value, &mut out);
@@ -60,10 +60,10 @@ fn every_type_is_written_as_debezium_published_it() {
             _ => panic!("{line}"),
         };
         let form = match converter {
-            "connect" => Form::Connect(precision),
-            "java" => Form::Java(precision),
-            "json" => Form::Json { schema: false, precision },
-            "json-schema" => Form::Json { schema: true, precision },
+            "connect" => Format::Connect(precision),
+            "java" => Format::Java(precision),
+            "json" => Format::Json { schema: false, precision },
+            "json-schema" => Format::Json { schema: true, precision },
             _ => panic!("{line}"),
         };
         let column = Column {
@@ -96,14 +96,14 @@ fn payload_column() -> Column {
     }
 }
 
-fn form(name: &str) -> Form {
+fn form(name: &str) -> Format {
     let (name, nulls) =
         name.strip_suffix("+nulls").map_or((name, Nulls::Ignore), |name| (name, Nulls::OptionalBytes));
     let (precision, empty_arrays) = (Precision::Adaptive, EmptyArrays::Ignore);
     match name {
-        "json" => Form::Expanded { schema: false, precision, nulls, empty_arrays },
-        "schema" => Form::Expanded { schema: true, precision, nulls, empty_arrays },
-        "java" => Form::ExpandedJava { precision, nulls, empty_arrays },
+        "json" => Format::Expanded { schema: false, precision, nulls, empty_arrays },
+        "schema" => Format::Expanded { schema: true, precision, nulls, empty_arrays },
+        "java" => Format::ExpandedJava { precision, nulls, empty_arrays },
         _ => panic!("{name}"),
     }
 }
@@ -147,12 +147,12 @@ fn text_is_what_postgresql_prints_and_bytea_its_bytes() {
     let column = |type_oid| Column { type_oid, optional: true, ..Column::default() };
     for (value, bytes) in [("\\x00ff", &[0, 255][..]), ("\\x", b""), ("a\\\\b\\000\\377'", b"a\\b\0\xff'")] {
         out.clear();
-        assert_eq!(write(Form::Text, &column(17), Some(value.as_bytes()), &mut out), Ok(Written::Appended));
+        assert_eq!(write(Format::Text, &column(17), Some(value.as_bytes()), &mut out), Ok(Written::Appended));
         assert_eq!(out, bytes, "{value}");
     }
     out.clear();
-    assert_eq!(write(Form::Text, &column(16), Some(b"t"), &mut out), Ok(Written::AsIs));
-    assert_eq!(write(Form::Text, &column(17), None, &mut out), Ok(Written::Null));
+    assert_eq!(write(Format::Text, &column(16), Some(b"t"), &mut out), Ok(Written::AsIs));
+    assert_eq!(write(Format::Text, &column(17), None, &mut out), Ok(Written::Null));
     assert!(out.is_empty());
 }
 
@@ -165,7 +165,7 @@ fn a_time_beyond_64_bits_of_nanoseconds_is_null() {
         ..payload_column()
     };
     let of = |precision, default| {
-        written(Form::Connect(precision), &column(default), Some("9999-12-31 23:59:59.5")).unwrap()
+        written(Format::Connect(precision), &column(default), Some("9999-12-31 23:59:59.5")).unwrap()
     };
     assert_eq!(of(Precision::Nanoseconds, None), None);
     assert_eq!(of(Precision::Nanoseconds, Some("now()")).as_deref(), Some("0"));
@@ -181,8 +181,8 @@ fn a_numeric_follows_the_decimal_handling_mode() {
             .unwrap()
     };
     let (java, json) =
-        (Form::Java(Precision::Adaptive), Form::Json { schema: false, precision: Precision::Adaptive });
-    let schema = Form::Json { schema: true, precision: Precision::Adaptive };
+        (Format::Java(Precision::Adaptive), Format::Json { schema: false, precision: Precision::Adaptive });
+    let schema = Format::Json { schema: true, precision: Precision::Adaptive };
     for (decimals, scale, form, value, expected) in [
         (Decimals::String, -1, java, Some("0.00000012"), "0.00000012"),
         (Decimals::String, -1, java, Some("NaN"), "NAN"),
@@ -212,7 +212,7 @@ fn a_multi_line_default_yields_the_text_between_later_quotes() {
         ("'a\nb''c'::text", Some("")),
     ] {
         let column = Column { type_oid: 25, default: Some(default.to_owned()), ..Column::default() };
-        let form = Form::Java(Precision::Adaptive);
+        let form = Format::Java(Precision::Adaptive);
         assert_eq!(written(form, &column, None).unwrap().as_deref(), expected, "{default}");
     }
 }
@@ -222,13 +222,13 @@ fn only_a_string_column_can_be_blank() {
     let of = |type_oid, form, value: &str| {
         is_blank(form, &Column { type_oid, ..Column::default() }, Some(value.as_bytes()))
     };
-    for form in [Form::Text, Form::Java(Precision::Adaptive)] {
+    for form in [Format::Text, Format::Java(Precision::Adaptive)] {
         assert!(of(25, form, "") && of(25, form, " \t\u{1}\u{1f}\n") && !of(25, form, "\u{a0}"));
         assert!(!of(17, form, "") && !of(114, form, "{}") && !of(23, form, "0"));
     }
     let column = Column { default: Some("'{}'::jsonb".to_owned()), ..payload_column() };
-    assert!(is_blank(Form::Text, &column, None));
-    assert!(!is_blank(Form::Java(Precision::Adaptive), &column, None), "Debezium takes the DEFAULT");
+    assert!(is_blank(Format::Text, &column, None));
+    assert!(!is_blank(Format::Java(Precision::Adaptive), &column, None), "Debezium takes the DEFAULT");
 }
 
 #[test]
@@ -243,7 +243,7 @@ fn a_text_envelope_keeps_json_as_it_was_written() {
         ("test", &boolean, Some(&b"f"[..])),
         ("gone", &text, None),
     ];
-    write_envelope(Form::Text, "", (&json, Some(b"{\"a\":  1.10, \"b\": null}")), &others, &mut out).unwrap();
+    write_envelope(Format::Text, "", (&json, Some(b"{\"a\":  1.10, \"b\": null}")), &others, &mut out).unwrap();
     let expected = r#"{"payload":{"a":  1.10, "b": null},"eventType":"A \"b\"","amount":1.50,"none":"NaN","test":false,"gone":null}"#;
     assert_eq!(String::from_utf8(out).unwrap(), expected);
 }
@@ -283,7 +283,7 @@ fn integers_are_written_as_kafkas_serializers_write_them() {
     let of = |type_oid, value: &str| {
         let column = Column { name: "key".to_owned(), type_oid, type_modifier: -1, ..Column::default() };
         let mut out = Vec::new();
-        write(Form::Integer, &column, Some(value.as_bytes()), &mut out)
+        write(Format::Integer, &column, Some(value.as_bytes()), &mut out)
             .map(|_| out)
             .map_err(|e| e.to_string())
     };
@@ -434,7 +434,7 @@ proptest! {
     #[test]
     fn a_json_string_reads_back_as_the_text(text in any::<String>()) {
         let column = Column { type_oid: 25, ..payload_column() };
-        let json = written(Form::Json { schema: false, precision: Precision::Adaptive }, &column, Some(&text));
+        let json = written(Format::Json { schema: false, precision: Precision::Adaptive }, &column, Some(&text));
         prop_assert_eq!(read(&json.unwrap().unwrap()), Some(text));
     }
 
@@ -452,7 +452,7 @@ proptest! {
     fn java_prints_doubles_that_read_back(value in any::<f64>(), short in -100_000..100_000i32) {
         for value in [value, f64::from(short) / 100.0] {
             let column = Column { type_oid: 701, ..payload_column() };
-            let text = written(Form::Java(Precision::Adaptive), &column, Some(&value.to_string())).unwrap().unwrap();
+            let text = written(Format::Java(Precision::Adaptive), &column, Some(&value.to_string())).unwrap().unwrap();
             let read: f64 = text.parse().unwrap();
             prop_assert!(read == value || (read.is_nan() && value.is_nan()), "{value} {text}");
         }

@@ -2,7 +2,7 @@
 
 /// Returns whether Jackson escapes this byte: a quote, a backslash, a control character, or the
 /// first byte of a character that needs a surrogate pair.
-const fn is_special(byte: u8) -> bool {
+const fn needs_escape(byte: u8) -> bool {
     byte < 0x20 || byte == b'"' || byte == b'\\' || byte >= 0xf0
 }
 
@@ -16,7 +16,7 @@ pub(super) fn json_string(text: &[u8], out: &mut Vec<u8>) {
 
 fn escape_json(text: &[u8], out: &mut Vec<u8>) {
     let mut from = 0;
-    while let Some(at) = text[from..].iter().position(|&byte| is_special(byte)) {
+    while let Some(at) = text[from..].iter().position(|&byte| needs_escape(byte)) {
         out.extend_from_slice(&text[from..from + at]);
         from += at;
         from += match text[from] {

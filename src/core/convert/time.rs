@@ -1,10 +1,10 @@
 //! Parses PostgreSQL's ISO-style dates and times, and formats them as Debezium and Java do.
 
-use super::column::{Column, Kind};
-use super::form::{ConvertError, Unit, shown};
+use super::column::{Column, ScalarType};
+use super::format::{ConvertError, Unit, excerpt};
 use std::io::Write;
 
-const DAY: i64 = 86_400_000_000;
+const MICROS_PER_DAY: i64 = 86_400_000_000;
 /// Debezium's values for `infinity` and `-infinity`, which come from the JDBC driver, in
 /// microseconds and in days.
 const INFINITY: [i64; 2] = [9_223_372_036_825_200_000, -9_223_372_036_832_400_000];
@@ -19,25 +19,25 @@ const NUMERIC: u32 = 1700;
 ///
 /// Fails for other column types, for `infinity`, and for times before 1970, which Kafka rejects.
 pub fn time_ms(column: &Column, unit: Unit, value: &[u8]) -> Result<i64, ConvertError> {
-    let shape = column.shape();
-    let none = || ConvertError::new(format!("does not contain a valid Kafka record timestamp: {}", shown(value)));
+    let shape = column.column_type();
+    let invalid = || ConvertError::new(format!("does not contain a valid Kafka record timestamp: {}", excerpt(value)));
     let is_number =
-        column.type_oid == NUMERIC || matches!(shape.kind, Kind::Int16 | Kind::Int32 | Kind::Int64);
+        column.type_oid == NUMERIC || matches!(shape.kind, ScalarType::Int16 | ScalarType::Int32 | ScalarType::Int64);
     let milliseconds = match shape.kind {
         _ if shape.array => Err(ConvertError::new("is an array, not a timestamp")),
-        Kind::Timestamp(_) | Kind::TimestampTz(_) if value.ends_with(b"infinity") => Err(none()),
-        Kind::Timestamp(_) | Kind::TimestampTz(_) => timestamp(value).map(|micros| micros / 1000),
+        ScalarType::Timestamp(_) | ScalarType::TimestampTz(_) if value.ends_with(b"infinity") => Err(invalid()),
+        ScalarType::Timestamp(_) | ScalarType::TimestampTz(_) => timestamp(value).map(|micros| micros / 1000),
         _ if is_number => {
             let whole = value.split(|&byte| byte == b'.').next().unwrap_or_default();
             let number =
-                std::str::from_utf8(whole).ok().and_then(|whole| whole.parse::<i64>().ok()).ok_or_else(none);
+                std::str::from_utf8(whole).ok().and_then(|whole| whole.parse::<i64>().ok()).ok_or_else(invalid);
             number.map(|number| if unit == Unit::Microseconds { number / 1000 } else { number })
         }
         _ => Err(ConvertError::new("is not of type timestamptz, timestamp or a numeric type")),
     };
     milliseconds
-        .and_then(|time| if time < 0 { Err(none()) } else { Ok(time) })
-        .map_err(|error| error.of(&column.name))
+        .and_then(|time| if time < 0 { Err(invalid()) } else { Ok(time) })
+        .map_err(|error| error.in_column(&column.name))
 }
 
 /// Parses a timestamp into microseconds since 1970 in UTC.
@@ -51,9 +51,9 @@ pub(super) fn timestamp(text: &[u8]) -> Result<i64, ConvertError> {
         let (text, bc) = era(text);
         let at = text.iter().position(|&byte| byte == b' ')?;
         let (time, zone) = clock(&text[at + 1..])?;
-        Some(day(&text[..at], bc)? * DAY + time - zone * 1_000_000)
+        Some(day(&text[..at], bc)? * MICROS_PER_DAY + time - zone * 1_000_000)
     };
-    parse().ok_or_else(|| ConvertError::new(format!("does not contain a timestamp in DateStyle ISO: {}", shown(text))))
+    parse().ok_or_else(|| ConvertError::new(format!("does not contain a timestamp in DateStyle ISO: {}", excerpt(text))))
 }
 
 /// Converts microseconds to nanoseconds. Returns `None` if the result does not fit in 64 bits.
@@ -74,15 +74,15 @@ pub(super) fn date(text: &[u8]) -> Result<i64, ConvertError> {
     }
     let (day_text, bc) = era(text);
     day(day_text, bc)
-        .ok_or_else(|| ConvertError::new(format!("does not contain a date in DateStyle ISO: {}", shown(text))))
+        .ok_or_else(|| ConvertError::new(format!("does not contain a date in DateStyle ISO: {}", excerpt(text))))
 }
 
 /// Parses a time of day into microseconds since midnight, up to 24 hours. A time with a zone is
 /// converted to UTC.
 pub(super) fn time(text: &[u8]) -> Result<i64, ConvertError> {
     let parsed = clock(text)
-        .map(|(time, zone)| if zone == 0 { time } else { (time - zone * 1_000_000).rem_euclid(DAY) });
-    parsed.ok_or_else(|| ConvertError::new(format!("does not contain a valid time of day: {}", shown(text))))
+        .map(|(time, zone)| if zone == 0 { time } else { (time - zone * 1_000_000).rem_euclid(MICROS_PER_DAY) });
+    parsed.ok_or_else(|| ConvertError::new(format!("does not contain a valid time of day: {}", excerpt(text))))
 }
 
 fn era(text: &[u8]) -> (&[u8], bool) {
@@ -175,9 +175,9 @@ fn sexagesimal(text: &[u8]) -> Option<(i64, i64)> {
 /// Parses an interval in the `postgres` style into microseconds. Like Debezium, it counts a month
 /// as 30.4375 days, and it rounds in the same way.
 pub(super) fn interval(text: &[u8]) -> Result<i64, ConvertError> {
-    let broken = || ConvertError::new(format!("does not contain an interval in IntervalStyle postgres: {}", shown(text)));
-    let parse = |number: &str| number.parse::<i32>().map(f64::from).map_err(|_| broken());
-    let text = std::str::from_utf8(text).map_err(|_| broken())?;
+    let invalid = || ConvertError::new(format!("does not contain an interval in IntervalStyle postgres: {}", excerpt(text)));
+    let parse = |number: &str| number.parse::<i32>().map(f64::from).map_err(|_| invalid());
+    let text = std::str::from_utf8(text).map_err(|_| invalid())?;
     let (mut months, mut days, mut hours, mut minutes, mut seconds) = (0.0, 0.0, 0.0, 0.0, 0.0);
     let mut words = text.split(' ').filter(|word| !word.is_empty());
     while let Some(word) = words.next() {
@@ -191,11 +191,11 @@ pub(super) fn interval(text: &[u8]) -> Result<i64, ConvertError> {
             continue;
         }
         let count = parse(word)?;
-        match words.next().ok_or_else(broken)? {
+        match words.next().ok_or_else(invalid)? {
             unit if unit.starts_with("year") => months += count * 12.0,
             unit if unit.starts_with("mon") => months += count,
             unit if unit.starts_with("day") => days += count,
-            _ => return Err(broken()),
+            _ => return Err(invalid()),
         }
     }
     let days = months * (365.25 / 12.0) + days;
@@ -225,8 +225,8 @@ fn clock_text(micros: i64, digits: Option<u32>, out: &mut Vec<u8>) {
     let _ = write!(out, "{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60);
     if digits.unwrap_or(u32::from(fraction != 0)) > 0 {
         let fraction = format!("{fraction:06}");
-        let most = digits.map_or(fraction.trim_end_matches('0').len(), |digits| digits.min(6) as usize);
-        let _ = write!(out, ".{}", &fraction[..most]);
+        let length = digits.map_or(fraction.trim_end_matches('0').len(), |digits| digits.min(6) as usize);
+        let _ = write!(out, ".{}", &fraction[..length]);
     }
 }
 
@@ -238,15 +238,15 @@ pub(super) fn iso_time(micros: i64, digits: Option<u32>, out: &mut Vec<u8>) {
 
 /// Appends a UTC timestamp such as `2025-03-01T08:00:00.5Z`.
 pub(super) fn iso_timestamp(micros: i64, digits: Option<u32>, out: &mut Vec<u8>) {
-    iso_date(micros.div_euclid(DAY), out);
+    iso_date(micros.div_euclid(MICROS_PER_DAY), out);
     out.push(b'T');
-    iso_time(micros.rem_euclid(DAY), digits, out);
+    iso_time(micros.rem_euclid(MICROS_PER_DAY), digits, out);
 }
 
 /// Appends a `java.util.Date` as Kafka Connect's `Values` does in a UTC process: only the time
 /// before 1970-01-02, and only the date at midnight.
 pub(super) fn connect_date(milliseconds: i64, out: &mut Vec<u8>) {
-    const MILLISECONDS: i64 = DAY / 1000;
+    const MILLISECONDS: i64 = MICROS_PER_DAY / 1000;
     let clock = milliseconds.rem_euclid(MILLISECONDS) * 1000;
     if milliseconds >= MILLISECONDS {
         date_text(milliseconds / MILLISECONDS, out);
@@ -263,9 +263,9 @@ pub(super) fn java_date(milliseconds: i64, out: &mut Vec<u8>) {
     const DAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
     const MONTHS: [&str; 12] =
         ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
-    let days = milliseconds.div_euclid(DAY / 1000);
+    let days = milliseconds.div_euclid(MICROS_PER_DAY / 1000);
     let (year, month, day) = java_civil(days);
     let _ = write!(out, "{} {} {day:02} ", DAYS[days.rem_euclid(7) as usize], MONTHS[month as usize - 1]);
-    clock_text(milliseconds.rem_euclid(DAY / 1000) * 1000, Some(0), out);
+    clock_text(milliseconds.rem_euclid(MICROS_PER_DAY / 1000) * 1000, Some(0), out);
     let _ = write!(out, " UTC {year}");
 }

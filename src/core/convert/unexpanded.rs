@@ -8,44 +8,44 @@ use crate::core::quote;
 
 /// Why a payload that begins like a JSON object or array was not expanded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reason {
+pub enum UnexpandedReason {
     TooDeep,
     TooLong,
     InvalidJson,
     NoSchema,
 }
 
-impl Reason {
-    pub const ALL: [Reason; 4] = [Reason::TooDeep, Reason::TooLong, Reason::InvalidJson, Reason::NoSchema];
+impl UnexpandedReason {
+    pub const ALL: [UnexpandedReason; 4] = [UnexpandedReason::TooDeep, UnexpandedReason::TooLong, UnexpandedReason::InvalidJson, UnexpandedReason::NoSchema];
 
     /// Returns the value of the metric's label.
     pub fn name(self) -> &'static str {
         match self {
-            Reason::TooDeep => "too_deep",
-            Reason::TooLong => "too_long",
-            Reason::InvalidJson => "invalid_json",
-            Reason::NoSchema => "no_schema",
+            UnexpandedReason::TooDeep => "too_deep",
+            UnexpandedReason::TooLong => "too_long",
+            UnexpandedReason::InvalidJson => "invalid_json",
+            UnexpandedReason::NoSchema => "no_schema",
         }
     }
 
     fn description(self) -> &'static str {
         match self {
-            Reason::TooDeep => "it is nested too deeply (more than 1000 levels)",
-            Reason::TooLong => {
+            UnexpandedReason::TooDeep => "it is nested too deeply (more than 1000 levels)",
+            UnexpandedReason::TooLong => {
                 "it has a number of more than 1000 digits or a name of more than 50000 characters"
             }
-            Reason::InvalidJson => "it is not valid JSON",
-            Reason::NoSchema => "it has no Kafka Connect schema (for example, an array mixes types)",
+            UnexpandedReason::InvalidJson => "it is not valid JSON",
+            UnexpandedReason::NoSchema => "it has no Kafka Connect schema (for example, an array mixes types)",
         }
     }
 }
 
 /// The number of unexpanded payloads for each [`Reason`].
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct ByReason([u64; Reason::ALL.len()]);
+pub struct UnexpandedCounts([u64; UnexpandedReason::ALL.len()]);
 
-impl ByReason {
-    pub fn get(&self, reason: Reason) -> u64 {
+impl UnexpandedCounts {
+    pub fn get(&self, reason: UnexpandedReason) -> u64 {
         self.0[reason as usize]
     }
 
@@ -54,48 +54,48 @@ impl ByReason {
     }
 }
 
-impl Add for ByReason {
-    type Output = ByReason;
+impl Add for UnexpandedCounts {
+    type Output = UnexpandedCounts;
 
-    fn add(self, other: ByReason) -> ByReason {
-        ByReason(Reason::ALL.map(|reason| self.get(reason) + other.get(reason)))
+    fn add(self, other: UnexpandedCounts) -> UnexpandedCounts {
+        UnexpandedCounts(UnexpandedReason::ALL.map(|reason| self.get(reason) + other.get(reason)))
     }
 }
 
 /// Counts unexpanded payloads, and keeps the reports that have not been logged yet.
 #[derive(Debug, Default)]
 pub struct Unexpanded {
-    pub counts: ByReason,
+    pub counts: UnexpandedCounts,
     /// The reports that have not been logged yet, at most one for each reason.
-    reports: Vec<Report>,
+    reports: Vec<UnexpandedReport>,
 }
 
 impl Unexpanded {
     #[cold]
-    pub(in crate::core) fn record(&mut self, reason: Reason, table: String, event_id: String) {
+    pub(in crate::core) fn record(&mut self, reason: UnexpandedReason, table: String, event_id: String) {
         self.counts.0[reason as usize] += 1;
         match self.reports.iter_mut().find(|report| report.reason == reason) {
             Some(report) => report.later += 1,
-            None => self.reports.push(Report { reason, table, event_id, later: 0 }),
+            None => self.reports.push(UnexpandedReport { reason, table, event_id, later: 0 }),
         }
     }
 
     /// Returns one log line for each reason that has occurred since the previous call.
-    pub fn take_reports(&mut self) -> Vec<Report> {
+    pub fn take_reports(&mut self) -> Vec<UnexpandedReport> {
         std::mem::take(&mut self.reports)
     }
 }
 
 /// The first event that was not expanded for one reason, and how many followed it.
 #[derive(Debug)]
-pub struct Report {
-    reason: Reason,
+pub struct UnexpandedReport {
+    reason: UnexpandedReason,
     table: String,
     event_id: String,
     later: u64,
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for UnexpandedReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,

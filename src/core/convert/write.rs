@@ -1,11 +1,11 @@
 //! Writes one value, or several values in an envelope, in the requested format.
 
-use super::column::{Column, Kind, Shape};
-use super::expand::{self, Expanded, Root};
-use super::form::{ConvertError, Form, Precision, Written};
-use super::value::{self, Style};
+use super::column::{Column, ScalarType, ColumnType};
+use super::expand::{self, Expanded, ExpandedRoot};
+use super::format::{ConvertError, Format, Precision, Written};
+use super::value::{self, ConverterStyle};
 use super::{default, schema, text};
-use crate::core::convert::unexpanded::Reason;
+use crate::core::convert::unexpanded::UnexpandedReason;
 use std::borrow::Cow;
 
 /// Writes a column value in the given format. The output is appended to `out` only if it differs
@@ -14,7 +14,7 @@ use std::borrow::Cow;
 /// Fails, and leaves `out` unchanged, if the value is invalid for the column's type or Debezium's
 /// converter would fail on it.
 pub fn write(
-    form: Form,
+    form: Format,
     column: &Column,
     value: Option<&[u8]>,
     out: &mut Vec<u8>,
@@ -24,61 +24,61 @@ pub fn write(
 
 /// Works like [`write()`], and sets `unexpanded` if an expanded format leaves the value a string.
 pub(in crate::core) fn write_payload(
-    form: Form,
+    form: Format,
     column: &Column,
     value: Option<&[u8]>,
     out: &mut Vec<u8>,
-    unexpanded: &mut Option<Reason>,
+    unexpanded: &mut Option<UnexpandedReason>,
 ) -> Result<Written, ConvertError> {
     let begin = out.len();
     let written = match form {
-        Form::Text => Ok(plain(column, value, out)),
-        Form::Connect(precision) => bare(precision, Style::Header { part: false }, column, value, out),
-        Form::Java(precision) => bare(precision, Style::Java, column, value, out),
-        Form::Integer => integer(column, value, out),
-        Form::Json { schema: false, precision } => {
-            let (shape, given) = (column.shape(), value);
-            let value = given.filter(|_| value::is_unchanged(shape, Style::Json));
+        Format::Text => Ok(write_text(column, value, out)),
+        Format::Connect(precision) => write_unquoted(precision, ConverterStyle::Header { part: false }, column, value, out),
+        Format::Java(precision) => write_unquoted(precision, ConverterStyle::Java, column, value, out),
+        Format::Integer => integer(column, value, out),
+        Format::Json { schema: false, precision } => {
+            let (shape, given) = (column.column_type(), value);
+            let value = given.filter(|_| value::is_unchanged(shape, ConverterStyle::Json));
             if value.is_some() {
                 Ok(Written::AsIs)
             } else {
                 json(form, precision, column, given, out, unexpanded)
             }
         }
-        Form::Json { precision, .. } | Form::Expanded { precision, .. } => {
+        Format::Json { precision, .. } | Format::Expanded { precision, .. } => {
             json(form, precision, column, value, out, unexpanded)
         }
-        Form::ExpandedJava { precision, .. } => match Content::new(form, column, value, unexpanded) {
-            Content::Expanded { expanded, .. } if expanded.write(false, 0, out).is_ok() => {
+        Format::ExpandedJava { precision, .. } => match ConverterInput::new(form, column, value, unexpanded) {
+            ConverterInput::Expanded { expanded, .. } if expanded.write(false, 0, out).is_ok() => {
                 Ok(Written::Appended)
             }
             content => {
-                if matches!(content, Content::Expanded { .. }) {
-                    *unexpanded = Some(Reason::NoSchema);
+                if matches!(content, ConverterInput::Expanded { .. }) {
+                    *unexpanded = Some(UnexpandedReason::NoSchema);
                 }
                 out.truncate(begin);
-                bare(precision, Style::Java, column, value, out)
+                write_unquoted(precision, ConverterStyle::Java, column, value, out)
             }
         },
     };
     written.map_err(|error| {
         out.truncate(begin);
-        error.of(&column.name)
+        error.in_column(&column.name)
     })
 }
 
 /// Returns whether a payload is null, or a string that Java's `trim()` would make empty, as in
 /// Debezium's `EventRouterDelegate`. Binary and numeric values are never blank.
-pub fn is_blank(form: Form, column: &Column, value: Option<&[u8]>) -> bool {
+pub fn is_blank(form: Format, column: &Column, value: Option<&[u8]>) -> bool {
     let value = match form {
-        Form::Text => value.map(Cow::Borrowed),
-        _ => known(column, column.shape(), precision(form), value),
+        Format::Text => value.map(Cow::Borrowed),
+        _ => value_or_default(column, column.column_type(), precision(form), value),
     };
     value.is_none_or(|value| column.is_string() && value.iter().all(|byte| *byte <= b' '))
 }
 
 /// Writes a value in PostgreSQL's text format, or as raw bytes for a `bytea`.
-fn plain(column: &Column, value: Option<&[u8]>, out: &mut Vec<u8>) -> Written {
+fn write_text(column: &Column, value: Option<&[u8]>, out: &mut Vec<u8>) -> Written {
     const BYTEA: u32 = 17;
     match value {
         None => Written::Null,
@@ -91,56 +91,56 @@ fn plain(column: &Column, value: Option<&[u8]>, out: &mut Vec<u8>) -> Written {
 }
 
 /// Writes a value without JSON quoting or a schema.
-fn bare(
+fn write_unquoted(
     precision: Precision,
-    style: Style,
+    style: ConverterStyle,
     column: &Column,
     given: Option<&[u8]>,
     out: &mut Vec<u8>,
 ) -> Result<Written, ConvertError> {
-    let shape = column.shape();
+    let shape = column.column_type();
     if given.is_some() && value::is_unchanged(shape, style) {
         return Ok(Written::AsIs);
     }
-    let Some(value) = known(column, shape, precision, given) else { return Ok(Written::Null) };
+    let Some(value) = value_or_default(column, shape, precision, given) else { return Ok(Written::Null) };
     value::write(shape, precision, style, &value, out)?;
     Ok(Written::Appended)
 }
 
 fn integer(column: &Column, given: Option<&[u8]>, out: &mut Vec<u8>) -> Result<Written, ConvertError> {
-    let shape = column.shape();
+    let shape = column.column_type();
     let bytes = match shape.kind {
-        Kind::Int16 if !shape.array => 2,
-        Kind::Int32 if !shape.array => 4,
-        Kind::Int64 if !shape.array => 8,
+        ScalarType::Int16 if !shape.array => 2,
+        ScalarType::Int32 if !shape.array => 4,
+        ScalarType::Int64 if !shape.array => 8,
         _ => return Err(ConvertError::new("is not of type smallint, integer or bigint")),
     };
-    let Some(value) = known(column, shape, Precision::default(), given) else { return Ok(Written::Null) };
+    let Some(value) = value_or_default(column, shape, Precision::default(), given) else { return Ok(Written::Null) };
     let number: i64 = value::parse(&value)?;
     out.extend_from_slice(&number.to_be_bytes()[8 - bytes..]);
     Ok(Written::Appended)
 }
 
 /// Returns the value as Debezium's struct would, with the column's DEFAULT in place of a null.
-fn known<'a>(
+fn value_or_default<'a>(
     column: &'a Column,
-    shape: Shape<'_>,
+    shape: ColumnType<'_>,
     precision: Precision,
     value: Option<&'a [u8]>,
 ) -> Option<Cow<'a, [u8]>> {
-    value::known(shape, precision, value).map(Cow::Borrowed).or_else(|| default::value(column, shape))
+    value::representable(shape, precision, value).map(Cow::Borrowed).or_else(|| default::value(column, shape))
 }
 
 fn json(
-    form: Form,
+    form: Format,
     precision: Precision,
     column: &Column,
     value: Option<&[u8]>,
     out: &mut Vec<u8>,
-    unexpanded: &mut Option<Reason>,
+    unexpanded: &mut Option<UnexpandedReason>,
 ) -> Result<Written, ConvertError> {
     let schema = has_schema(form);
-    let content = Content::new(form, column, value, unexpanded);
+    let content = ConverterInput::new(form, column, value, unexpanded);
     if schema {
         out.extend_from_slice(b"{\"schema\":");
         content.schema(precision, None, 1, out)?;
@@ -153,25 +153,25 @@ fn json(
     Ok(Written::Appended)
 }
 
-fn precision(form: Form) -> Precision {
+fn precision(form: Format) -> Precision {
     match form {
-        Form::Text | Form::Integer => Precision::default(),
-        Form::Connect(precision) | Form::Java(precision) => precision,
-        Form::Json { precision, .. }
-        | Form::Expanded { precision, .. }
-        | Form::ExpandedJava { precision, .. } => precision,
+        Format::Text | Format::Integer => Precision::default(),
+        Format::Connect(precision) | Format::Java(precision) => precision,
+        Format::Json { precision, .. }
+        | Format::Expanded { precision, .. }
+        | Format::ExpandedJava { precision, .. } => precision,
     }
 }
 
-fn has_schema(form: Form) -> bool {
-    matches!(form, Form::Json { schema: true, .. } | Form::Expanded { schema: true, .. })
+fn has_schema(form: Format) -> bool {
+    matches!(form, Format::Json { schema: true, .. } | Format::Expanded { schema: true, .. })
 }
 
 /// The input of a converter: a column value, or an expanded JSON payload.
-enum Content<'a> {
+enum ConverterInput<'a> {
     Column {
         column: &'a Column,
-        shape: Shape<'a>,
+        shape: ColumnType<'a>,
         value: Option<Cow<'a, [u8]>>,
     },
     Expanded {
@@ -182,23 +182,23 @@ enum Content<'a> {
     EmptyArray(&'a [u8]),
 }
 
-impl<'a> Content<'a> {
-    fn new(form: Form, column: &'a Column, value: Option<&'a [u8]>, unexpanded: &mut Option<Reason>) -> Self {
-        let shape = column.shape();
-        let value = known(column, shape, precision(form), value);
-        let (Form::Expanded { nulls, empty_arrays, .. } | Form::ExpandedJava { nulls, empty_arrays, .. }) =
+impl<'a> ConverterInput<'a> {
+    fn new(form: Format, column: &'a Column, value: Option<&'a [u8]>, unexpanded: &mut Option<UnexpandedReason>) -> Self {
+        let shape = column.column_type();
+        let value = value_or_default(column, shape, precision(form), value);
+        let (Format::Expanded { nulls, empty_arrays, .. } | Format::ExpandedJava { nulls, empty_arrays, .. }) =
             form
         else {
-            return Content::Column { column, shape, value };
+            return ConverterInput::Column { column, shape, value };
         };
         let text = match &value {
             Some(Cow::Borrowed(text)) if column.is_string() => Some(*text),
             _ => None,
         };
         match text.and_then(|text| expand::read(text, column.is_jsonb(), nulls, empty_arrays, unexpanded)) {
-            None => Content::Column { column, shape, value },
-            Some(Root::EmptyArray(text)) => Content::EmptyArray(text),
-            Some(Root::Value(expanded)) => Content::Expanded { column, expanded },
+            None => ConverterInput::Column { column, shape, value },
+            Some(ExpandedRoot::EmptyArray(text)) => ConverterInput::EmptyArray(text),
+            Some(ExpandedRoot::Value(expanded)) => ConverterInput::Expanded { column, expanded },
         }
     }
 
@@ -211,9 +211,9 @@ impl<'a> Content<'a> {
         out: &mut Vec<u8>,
     ) -> Result<(), ConvertError> {
         match self {
-            Content::Column { column, .. } => schema::write(column, precision, field, out),
-            Content::Expanded { column, expanded } => Ok(expanded.schema(&column.name, field, depth, out)?),
-            Content::EmptyArray(_) => {
+            ConverterInput::Column { column, .. } => schema::write(column, precision, field, out),
+            ConverterInput::Expanded { column, expanded } => Ok(expanded.schema(&column.name, field, depth, out)?),
+            ConverterInput::EmptyArray(_) => {
                 out.extend_from_slice(b"null");
                 Ok(())
             }
@@ -222,12 +222,12 @@ impl<'a> Content<'a> {
 
     fn value(&self, precision: Precision, depth: usize, out: &mut Vec<u8>) -> Result<(), ConvertError> {
         match self {
-            Content::Column { value: None, .. } => out.extend_from_slice(b"null"),
-            Content::Column { shape, value: Some(value), .. } => {
-                value::write(*shape, precision, Style::Json, value, out)?;
+            ConverterInput::Column { value: None, .. } => out.extend_from_slice(b"null"),
+            ConverterInput::Column { shape, value: Some(value), .. } => {
+                value::write(*shape, precision, ConverterStyle::Json, value, out)?;
             }
-            Content::Expanded { expanded, .. } => expanded.write(true, depth, out)?,
-            Content::EmptyArray(text) => text::json_string(text, out),
+            ConverterInput::Expanded { expanded, .. } => expanded.write(true, depth, out)?,
+            ConverterInput::EmptyArray(text) => text::json_string(text, out),
         }
         Ok(())
     }
@@ -245,7 +245,7 @@ impl<'a> Content<'a> {
 ///
 /// Fails in the same cases as [`write()`], and if an expanded payload is an empty array.
 pub fn write_envelope(
-    form: Form,
+    form: Format,
     name: &str,
     payload: (&Column, Option<&[u8]>),
     others: &[(&str, &Column, Option<&[u8]>)],
@@ -256,12 +256,12 @@ pub fn write_envelope(
 
 /// Works like [`write_envelope`], and sets `unexpanded` if an expanded format leaves the payload a string.
 pub(in crate::core) fn write_payload_envelope(
-    form: Form,
+    form: Format,
     name: &str,
     payload: (&Column, Option<&[u8]>),
     others: &[(&str, &Column, Option<&[u8]>)],
     out: &mut Vec<u8>,
-    unexpanded: &mut Option<Reason>,
+    unexpanded: &mut Option<UnexpandedReason>,
 ) -> Result<Written, ConvertError> {
     let begin = out.len();
     let written = envelope(form, name, payload, others, out, unexpanded);
@@ -269,12 +269,12 @@ pub(in crate::core) fn write_payload_envelope(
 }
 
 fn envelope(
-    form: Form,
+    form: Format,
     name: &str,
     (column, value): (&Column, Option<&[u8]>),
     others: &[(&str, &Column, Option<&[u8]>)],
     out: &mut Vec<u8>,
-    unexpanded: &mut Option<Reason>,
+    unexpanded: &mut Option<UnexpandedReason>,
 ) -> Result<Written, ConvertError> {
     let payload = || std::iter::once(("payload", column, value, form));
     let fields = || {
@@ -282,23 +282,23 @@ fn envelope(
             .chain(others.iter().map(|&(name, column, value)| (name, column, value, without_expansion(form))))
     };
     let precision = match form {
-        Form::Text => return text_envelope(fields(), out),
-        Form::Integer => {
-            return Err(ConvertError::new("is part of an envelope, which cannot be written in the integer format").of(&column.name));
+        Format::Text => return text_envelope(fields(), out),
+        Format::Integer => {
+            return Err(ConvertError::new("is part of an envelope, which cannot be written in the integer format").in_column(&column.name));
         }
-        Form::Connect(precision) | Form::Java(precision) | Form::ExpandedJava { precision, .. } => {
+        Format::Connect(precision) | Format::Java(precision) | Format::ExpandedJava { precision, .. } => {
             return struct_envelope(precision, fields(), out, unexpanded);
         }
-        Form::Json { precision, .. } | Form::Expanded { precision, .. } => precision,
+        Format::Json { precision, .. } | Format::Expanded { precision, .. } => precision,
     };
     let schema = has_schema(form);
     let contents: Vec<_> = fields()
-        .map(|(name, column, value, form)| (name, column, Content::new(form, column, value, unexpanded)))
+        .map(|(name, column, value, form)| (name, column, ConverterInput::new(form, column, value, unexpanded)))
         .collect();
     if let Some((_, column, _)) =
-        contents.iter().find(|(.., content)| matches!(content, Content::EmptyArray(_)))
+        contents.iter().find(|(.., content)| matches!(content, ConverterInput::EmptyArray(_)))
     {
-        return Err(empty_array().of(&column.name));
+        return Err(empty_array().in_column(&column.name));
     }
     if schema {
         out.extend_from_slice(b"{\"schema\":{\"type\":\"struct\",\"fields\":");
@@ -319,10 +319,10 @@ fn envelope(
 }
 
 /// Returns the format for the envelope's other fields, because only the payload is expanded.
-fn without_expansion(form: Form) -> Form {
+fn without_expansion(form: Format) -> Format {
     match form {
-        Form::Expanded { schema, precision, .. } => Form::Json { schema, precision },
-        Form::ExpandedJava { precision, .. } => Form::Java(precision),
+        Format::Expanded { schema, precision, .. } => Format::Json { schema, precision },
+        Format::ExpandedJava { precision, .. } => Format::Java(precision),
         form => form,
     }
 }
@@ -336,33 +336,33 @@ fn empty_array() -> ConvertError {
 /// Writes the fields, separated by commas, between the bracket `open` and its counterpart.
 fn list<'a>(
     open: u8,
-    fields: &[(&str, &Column, Content<'a>)],
+    fields: &[(&str, &Column, ConverterInput<'a>)],
     out: &mut Vec<u8>,
-    mut write: impl FnMut(&(&str, &Column, Content<'a>), &mut Vec<u8>) -> Result<(), ConvertError>,
+    mut write: impl FnMut(&(&str, &Column, ConverterInput<'a>), &mut Vec<u8>) -> Result<(), ConvertError>,
 ) -> Result<(), ConvertError> {
     out.push(open);
     for (at, field) in fields.iter().enumerate() {
         if at > 0 {
             out.push(b',');
         }
-        write(field, out).map_err(|error| error.of(&field.1.name))?;
+        write(field, out).map_err(|error| error.in_column(&field.1.name))?;
     }
     out.push(open + 2); // in ASCII, ] and } come two after [ and {
     Ok(())
 }
 
-type Field<'a> = (&'a str, &'a Column, Option<&'a [u8]>, Form);
+type EnvelopeField<'a> = (&'a str, &'a Column, Option<&'a [u8]>, Format);
 
 fn text_envelope<'a>(
-    fields: impl Iterator<Item = Field<'a>>,
+    fields: impl Iterator<Item = EnvelopeField<'a>>,
     out: &mut Vec<u8>,
 ) -> Result<Written, ConvertError> {
-    let mut before = b'{';
+    let mut separator = b'{';
     for (name, column, value, _) in fields {
-        out.push(std::mem::replace(&mut before, b','));
+        out.push(std::mem::replace(&mut separator, b','));
         text::json_string(name.as_bytes(), out);
         out.push(b':');
-        value::as_json(column.shape(), value, out);
+        value::as_json(column.column_type(), value, out);
     }
     out.push(b'}');
     Ok(Written::Appended)
@@ -371,33 +371,33 @@ fn text_envelope<'a>(
 /// Writes an envelope like Java's `Struct.toString()`, which omits null fields.
 fn struct_envelope<'a>(
     precision: Precision,
-    fields: impl Iterator<Item = Field<'a>>,
+    fields: impl Iterator<Item = EnvelopeField<'a>>,
     out: &mut Vec<u8>,
-    unexpanded: &mut Option<Reason>,
+    unexpanded: &mut Option<UnexpandedReason>,
 ) -> Result<Written, ConvertError> {
     out.extend_from_slice(b"Struct");
-    let mut before = b'{';
+    let mut separator = b'{';
     for (name, column, value, form) in fields {
-        let shape = column.shape();
-        let content = Content::new(form, column, value, unexpanded);
-        if let Content::Column { value: None, .. } = content {
+        let shape = column.column_type();
+        let content = ConverterInput::new(form, column, value, unexpanded);
+        if let ConverterInput::Column { value: None, .. } = content {
             continue;
         }
-        out.push(std::mem::replace(&mut before, b','));
+        out.push(std::mem::replace(&mut separator, b','));
         out.extend_from_slice(name.as_bytes());
         out.push(b'=');
         match content {
-            Content::Column { value: Some(value), .. } => {
-                value::write(shape, precision, Style::Java, &value, out)
+            ConverterInput::Column { value: Some(value), .. } => {
+                value::write(shape, precision, ConverterStyle::Java, &value, out)
             }
-            Content::Column { value: None, .. } => Ok(()),
-            Content::Expanded { expanded, .. } => expanded.write(false, 1, out).map_err(Into::into),
-            Content::EmptyArray(_) => Err(empty_array()),
+            ConverterInput::Column { value: None, .. } => Ok(()),
+            ConverterInput::Expanded { expanded, .. } => expanded.write(false, 1, out).map_err(Into::into),
+            ConverterInput::EmptyArray(_) => Err(empty_array()),
         }
-        .map_err(|error| error.of(&column.name))?;
+        .map_err(|error| error.in_column(&column.name))?;
     }
-    if before == b'{' {
-        out.push(before);
+    if separator == b'{' {
+        out.push(separator);
     }
     out.push(b'}');
     Ok(Written::Appended)

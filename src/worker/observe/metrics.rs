@@ -11,7 +11,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::exemplar::Exemplar;
 use prometheus_client::registry::Registry;
 
-use crate::core::convert::unexpanded::Reason;
+use crate::core::convert::unexpanded::UnexpandedReason;
 use crate::error::Refusal;
 use crate::inspect::worker::document::SlotFigures;
 use crate::worker::observe::latency::BOUNDS_S;
@@ -230,7 +230,7 @@ impl Scrape {
         counters(to, ("set_aside", "way"), "Events that were parked or dead-lettered instead of being published to their topic.", aside)?;
         let help = "Events in outbox_tailer.not_streamed, which this slot has not published.";
         gauge(to, "not_streamed_events", help, known(self.not_streamed_events))?;
-        let unexpanded = Reason::ALL.map(|reason| (reason.name(), counts.unexpanded.get(reason)));
+        let unexpanded = UnexpandedReason::ALL.map(|reason| (reason.name(), counts.unexpanded.get(reason)));
         let help = "Payloads that could not be expanded and were published as a string.";
         counters(to, ("unexpanded_payloads", "reason"), help, unexpanded)?;
         let latency = counts.latency;
