@@ -137,7 +137,7 @@ impl Relay {
     /// Returns whether `on_poison` applies to an event that cannot be published.
     #[deprecated(note = "the worker no longer uses it")]
     pub fn sets_aside(&self, poison: &Poison) -> bool {
-        self.driver.sets_aside(poison)
+        self.driver.quarantines(poison)
     }
 
     /// Marks the event of the last message to be parked or dead-lettered when that message is
@@ -145,7 +145,7 @@ impl Relay {
     #[deprecated(note = "the worker no longer uses it")]
     pub fn refuse(&mut self, poison: Poison) {
         self.pending.iter_mut().for_each(|pending| pending.message.push(0));
-        self.driver.asides.record_rejection(poison.place, poison.event_id, poison.why.to_string());
+        self.driver.quarantine.record_rejection(poison.place, poison.event_id, poison.why.to_string());
     }
 
     #[deprecated(note = "the worker no longer uses it")]

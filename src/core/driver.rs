@@ -94,7 +94,7 @@ pub enum DeliveryError {
 
 /// The first failed delivery, after which nothing more may be sent.
 #[derive(Debug)]
-pub enum Fault {
+pub enum DeliveryFault {
     /// The broker has rejected this event.
     Event(Box<Poison>),
     /// The broker has rejected this event, and `on_poison` applies to it when it is submitted to the next driver.
@@ -170,7 +170,7 @@ pub enum NextStep {
 pub struct Driver {
     pub router: Router,
     pub window: Window,
-    pub asides: Quarantine,
+    pub quarantine: Quarantine,
     /// Counts the payloads that were published as a string although their format is an expanded one.
     pub unexpanded: Unexpanded,
     scratch: Scratch,
@@ -188,7 +188,7 @@ impl Driver {
         Driver {
             router,
             window,
-            asides: Quarantine::default(),
+            quarantine: Quarantine::default(),
             unexpanded: Unexpanded::default(),
             scratch: Scratch::default(),
             blocked_on: None,
@@ -228,7 +228,7 @@ impl Driver {
 
     /// Routes an event without acting on the decision.
     pub fn preview<'a>(&'a mut self, event: &Event<'a>) -> Decision<'a> {
-        self.router.route(event, &self.asides, &[].into(), &mut self.scratch)
+        self.router.route(event, &self.quarantine, &[].into(), &mut self.scratch)
     }
 
     /// Routes an event and acts on the decision.
@@ -238,11 +238,11 @@ impl Driver {
     #[inline(always)] // saves copying the record
     pub fn submit<'a>(&'a mut self, event: &Event<'a>, now: Duration) -> Outcome<'a> {
         assert!(!self.has_failed, "an event is submitted after a failed delivery");
-        let Driver { router, window, asides, .. } = self;
+        let Driver { router, window, quarantine: asides, .. } = self;
         let router = &*router;
         let decision = router.route(event, asides, &window.blocked, &mut self.scratch);
         self.blocked_on = None;
-        let (aside, letter) = match decision {
+        let (quarantined, dead_letter) = match decision {
             Decision::Publish(routed) => {
                 if let Some(reason) = routed.unexpanded {
                     self.unexpanded.record(reason, router.table_name(event.format.table), event.name());
@@ -262,23 +262,23 @@ impl Driver {
             Decision::Park(aside) => (aside, None),
             Decision::DeadLetter(routed, aside) => (aside, Some(routed)),
         };
-        if let Err(full) = asides.check_capacity(&aside) {
+        if let Err(full) = asides.check_capacity(&quarantined) {
             return Outcome::Unpublishable(router.poison(event, Unpublishable::Refused(full.to_string())));
         }
-        let aside: Arc<QuarantinedEvent> = aside.into();
-        asides.add(Arc::clone(&aside));
-        match letter {
-            None => Outcome::Parked(aside),
+        let quarantined: Arc<QuarantinedEvent> = quarantined.into();
+        asides.add(Arc::clone(&quarantined));
+        match dead_letter {
+            None => Outcome::Parked(quarantined),
             Some(_) if event.origin.has_dead_letter => Outcome::Ignored(IgnoreReason::AlreadyPublished),
             Some(routed) => {
                 // If the broker rejects this record, it has rejected the dead letter and not the event.
-                if let Some(why) = aside.why.clone().filter(|_| !asides.is_rejected(aside.place)) {
-                    asides.record_rejection(aside.place, aside.event_id.clone(), why);
+                if let Some(why) = quarantined.why.clone().filter(|_| !asides.is_rejected(quarantined.place)) {
+                    asides.record_rejection(quarantined.place, quarantined.event_id.clone(), why);
                 }
                 Outcome::DeadLetter {
                     seq: window.add(event, &routed, router, now),
                     record: routed.record,
-                    event: aside,
+                    event: quarantined,
                 }
             }
         }
@@ -289,7 +289,7 @@ impl Driver {
     /// The first failed delivery is returned as an error, and the caller must then purge the
     /// producer. Later failures only follow from the first.
     #[inline]
-    pub fn report(&mut self, report: Report) -> Result<(), Fault> {
+    pub fn report(&mut self, report: Report) -> Result<(), DeliveryFault> {
         match report {
             Report::Acked(seq) => self.window.acknowledge(seq),
             Report::Failed { seq, why } => {
@@ -302,14 +302,14 @@ impl Driver {
         Ok(())
     }
 
-    fn fault(&mut self, seq: Seq, error: DeliveryError) -> Fault {
+    fn fault(&mut self, seq: Seq, error: DeliveryError) -> DeliveryFault {
         let (event_id, key, bytes, reason) = match error {
             // A batch fails as a whole, so only an event that was alone in it is known to be at fault.
             DeliveryError::Rejected { size, reason, .. } if !self.window.was_alone(seq) => {
                 // If a readable size limit was lowered, the next producer reads it.
                 let knows_limits = self.window.limits.is_some_and(|limits| limits.knows_topic_limits);
                 self.suspects_batch |= !(size && knows_limits);
-                return Fault::Batch(reason);
+                return DeliveryFault::Batch(reason);
             }
             DeliveryError::Rejected { event_id, key, bytes, reason, .. } => (event_id, key, bytes, reason),
             DeliveryError::TooLarge { event_id, key, bytes } => {
@@ -318,14 +318,14 @@ impl Driver {
             DeliveryError::Untaken(why) => {
                 // One by one, the earlier events are delivered and confirmed, and not duplicated by every new attempt.
                 self.suspects_batch = true;
-                return Fault::Delivery(why);
+                return DeliveryFault::Delivery(why);
             }
-            DeliveryError::Other(why) => return Fault::Delivery(why),
+            DeliveryError::Other(why) => return DeliveryFault::Delivery(why),
         };
         match self.poison(seq, &event_id, key, Unpublishable::Rejected { bytes, reason }) {
-            Some(poison) if self.sets_aside(&poison) => Fault::ToSetAside(Box::new(poison)),
-            Some(poison) => Fault::Event(Box::new(poison)),
-            None => Fault::Unknown(seq),
+            Some(poison) if self.quarantines(&poison) => DeliveryFault::ToSetAside(Box::new(poison)),
+            Some(poison) => DeliveryFault::Event(Box::new(poison)),
+            None => DeliveryFault::Unknown(seq),
         }
     }
 
@@ -340,7 +340,7 @@ impl Driver {
         let event = self.progress().in_flight(seq)?;
         let plan = &self.router.tables[usize::from(event.table)];
         let event_id = plan.id_of(id_header);
-        let why = match self.asides.rejection(event.place, &event_id) {
+        let why = match self.quarantine.rejection(event.place, &event_id) {
             Some(first) => {
                 Unpublishable::Refused(format!("{}; its dead letter was also rejected: {why}", first.why))
             }
@@ -351,9 +351,9 @@ impl Driver {
 
     /// Returns whether `on_poison` has something left to try for a rejected event. A rejected dead letter is tried once
     /// more, without the payload.
-    pub(crate) fn sets_aside(&self, poison: &Poison) -> bool {
+    pub(crate) fn quarantines(&self, poison: &Poison) -> bool {
         let table = self.router.tables.iter().find(|table| table.name() == poison.table);
-        match (table.map(|table| table.on_poison()), self.asides.rejection(poison.place, &poison.event_id)) {
+        match (table.map(|table| table.on_poison()), self.quarantine.rejection(poison.place, &poison.event_id)) {
             (None | Some(OnPoison::Stop), _) => false,
             (_, None) => true,
             (Some(on_poison), Some(refused)) => *on_poison != OnPoison::ParkKey && !refused.dead_letter_rejected,

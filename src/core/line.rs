@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::core::driver::Outcome;
-pub use crate::core::driver::{DeliveryError, Fault, Report};
+pub use crate::core::driver::{DeliveryError, DeliveryFault, Report};
 use crate::core::flush::Flush;
 use crate::core::event_position::Lsn;
 use crate::core::progress::{Position, Progress, Seq};
@@ -396,7 +396,7 @@ impl Line {
 
     /// Handles a delivery report. The first failed delivery is returned as an error; the session
     /// then ends, and the caller must purge the producer.
-    pub fn report(&mut self, report: Report, now: Duration) -> Result<(), Fault> {
+    pub fn report(&mut self, report: Report, now: Duration) -> Result<(), DeliveryFault> {
         self.untaken |=
             matches!(&report, Report::Failed { why, .. } if matches!(**why, DeliveryError::Untaken(_)));
         self.relay.driver.report(report).inspect_err(|_| self.end(now, false))

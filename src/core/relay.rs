@@ -185,22 +185,22 @@ impl Relay {
     /// Sets the parked keys and dead letters of earlier sessions. Call this before the first
     /// message.
     pub fn remember(&mut self, asides: Quarantine) {
-        self.driver.asides = asides;
+        self.driver.quarantine = asides;
     }
 
     pub fn asides(&self) -> &Quarantine {
-        &self.driver.asides
+        &self.driver.quarantine
     }
 
     #[doc(hidden)]
     pub fn asides_mut(&mut self) -> &mut Quarantine {
-        &mut self.driver.asides
+        &mut self.driver.quarantine
     }
 
     /// Notes that the position row was committed with `position`, together with the events
     /// quarantined before it.
     pub fn persisted(&mut self, position: Lsn) {
-        self.driver.asides.persisted(position);
+        self.driver.quarantine.persisted(position);
     }
 
     /// Makes the relay skip the events that an earlier session has published. Call this before the

@@ -11,7 +11,7 @@ use tokio_postgres::{Client, Row};
 use crate::catalog::tables::topic;
 use crate::config::Config;
 use crate::core::quarantine::QuarantinedEvent;
-use crate::core::driver::{Driver, Fault, Goal, NextStep, Outcome, Report};
+use crate::core::driver::{Driver, DeliveryFault, Goal, NextStep, Outcome, Report};
 use crate::core::pgoutput::{Message, Relation, decode};
 use crate::core::routing::{Options, Router};
 use crate::core::row::{self, Event, Origin, RowFormat};
@@ -413,16 +413,16 @@ async fn ask(config: &Config, topics: Vec<String>) -> Result<Preflight> {
     }
 }
 
-fn failed(fault: Fault, producer: &Producer) -> Error {
+fn failed(fault: DeliveryFault, producer: &Producer) -> Error {
     match fault {
-        Fault::Event(poison) | Fault::ToSetAside(poison) => poisoned(&poison),
-        Fault::Batch(reason) => Error::wait(
+        DeliveryFault::Event(poison) | DeliveryFault::ToSetAside(poison) => poisoned(&poison),
+        DeliveryFault::Batch(reason) => Error::wait(
             Diagnostic::new("the broker rejected a batch without identifying the event at fault")
                 .with_detail(reason)
                 .with_hint("grant the DescribeConfigs ACL on the topic, so that its size limit can be read"),
         ),
-        Fault::Delivery(why) => Error::wait(producer.diagnose(why)),
-        Fault::Unknown(seq) => Error::bug(format!("received a delivery report for event {seq}, which is not in flight")),
+        DeliveryFault::Delivery(why) => Error::wait(producer.diagnose(why)),
+        DeliveryFault::Unknown(seq) => Error::bug(format!("received a delivery report for event {seq}, which is not in flight")),
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use outbox_tailer::core::quarantine::Quarantine;
 use outbox_tailer::core::driver;
-use outbox_tailer::core::session_state::{Act, Advance, Bounds, DeliveryError, Fault, Line, Report, Status};
+use outbox_tailer::core::session_state::{Act, Advance, Bounds, DeliveryError, DeliveryFault, Line, Report, Status};
 use outbox_tailer::core::startup::{Opening, Step, Taken};
 use outbox_tailer::core::outbox::ColumnName;
 use outbox_tailer::core::router::{Limits, Record, TopicName};
@@ -597,7 +597,7 @@ impl Session {
         if let Err(fault) = self.line.report(report, env.now - self.began) {
             env.broker.purge(self.producer);
             self.why = Some(End::Failed(format!("{fault:?}")));
-            if let Fault::ToSetAside(poison) = fault {
+            if let DeliveryFault::ToSetAside(poison) = fault {
                 self.refused = Some(*poison);
             }
         }

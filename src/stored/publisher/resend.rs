@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use super::{Publisher, new_driver};
 use crate::core::quarantine::{QuarantinedEvent, Disposition};
-use crate::core::driver::{Fault, Goal};
+use crate::core::driver::{DeliveryFault, Goal};
 use crate::core::row::RowFormat;
 use crate::core::{Lsn, Place, Poison};
 use crate::error::Result;
@@ -113,7 +113,7 @@ impl Publisher {
                 Ok(aside) => {
                     // The quarantined copy is kept in memory here, so it does not count against the
                     // in-flight window.
-                    aside.iter().for_each(|aside| self.driver.asides.mark_staged(aside.place));
+                    aside.iter().for_each(|aside| self.driver.quarantine.mark_staged(aside.place));
                     self.resend.sent_bytes += row.insert.len();
                     self.resend.sent.push_back((row, aside));
                 }
@@ -143,17 +143,17 @@ impl Publisher {
     }
 
     /// Records what the next producer has to do differently after a failed delivery.
-    pub(super) fn learn_from(&mut self, fault: &Fault) {
+    pub(super) fn learn_from(&mut self, fault: &DeliveryFault) {
         match (fault, self.producer.rejected_size()) {
-            (Fault::ToSetAside(poison), _) if self.resend.set_aside.is_some() => {
+            (DeliveryFault::ToSetAside(poison), _) if self.resend.set_aside.is_some() => {
                 self.resend.rejected.push((**poison).clone())
             }
             // Repeated halving ends with batches that fit, or with a single event that does not.
-            (Fault::Batch(_), Some((topic, limit))) => {
+            (DeliveryFault::Batch(_), Some((topic, limit))) => {
                 let rejected = limit.min(self.driver.progress().in_flight_bytes());
                 self.resend.batch_limits.insert(topic.to_owned(), rejected / 2);
             }
-            (Fault::Batch(_), None) => self.resend.suspects_until = self.rows,
+            (DeliveryFault::Batch(_), None) => self.resend.suspects_until = self.rows,
             _ => return,
         }
         self.resend.is_needed = true;
@@ -192,7 +192,7 @@ impl Publisher {
         for poison in &resend.rejected {
             asides.record_rejection(poison.place, poison.event_id.clone(), poison.why.to_string());
         }
-        self.driver.asides = asides;
+        self.driver.quarantine = asides;
         Ok(())
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{Course, Session};
 use crate::config::stream_error;
-use crate::core::driver::{Fault, IgnoreReason, Outcome, Report};
+use crate::core::driver::{DeliveryFault, IgnoreReason, Outcome, Report};
 use crate::core::progress::Seq;
 use crate::core::router::Record;
 use crate::core::{Lsn, RelayError};
@@ -184,12 +184,12 @@ impl Session {
             course.unacknowledged.acknowledged(seq);
         }
         if let Err(fault) = self.line.report(report, now) {
-            if let (Fault::Batch(_), Some((topic, limit))) = (&fault, self.producer.rejected_size()) {
+            if let (DeliveryFault::Batch(_), Some((topic, limit))) = (&fault, self.producer.rejected_size()) {
                 let rejected = limit.min(self.line.progress().in_flight_bytes());
                 course.batch_limit = Some((topic.to_owned(), rejected / 2));
             }
             self.producer.purge();
-            if let Fault::ToSetAside(poison) = &fault {
+            if let DeliveryFault::ToSetAside(poison) = &fault {
                 self.board.refused(&poison.event_id);
                 course.refused = Some(poison.clone());
             }
@@ -214,12 +214,12 @@ fn shortened(mut text: String) -> String {
     text
 }
 
-fn fault_error(fault: Fault, producer: &Producer) -> Error {
+fn fault_error(fault: DeliveryFault, producer: &Producer) -> Error {
     match fault {
-        Fault::Event(poison) => stopped(RelayError::Poison(poison)),
-        Fault::ToSetAside(poison) => Error::wait(format!("{}; restarting the stream to apply on_poison to it", RelayError::Poison(poison))),
-        Fault::Batch(reason) => Error::wait(format!("the broker rejected a record batch: {reason}")),
-        Fault::Delivery(why) => Error::wait(producer.diagnose(why)),
-        Fault::Unknown(seq) => Error::bug(format!("received a delivery report for sequence number {seq}, which is not in flight")),
+        DeliveryFault::Event(poison) => stopped(RelayError::Poison(poison)),
+        DeliveryFault::ToSetAside(poison) => Error::wait(format!("{}; restarting the stream to apply on_poison to it", RelayError::Poison(poison))),
+        DeliveryFault::Batch(reason) => Error::wait(format!("the broker rejected a record batch: {reason}")),
+        DeliveryFault::Delivery(why) => Error::wait(producer.diagnose(why)),
+        DeliveryFault::Unknown(seq) => Error::bug(format!("received a delivery report for sequence number {seq}, which is not in flight")),
     }
 }
