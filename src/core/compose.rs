@@ -8,14 +8,14 @@ use std::ops::Range;
 
 use crate::core::convert::unexpanded::UnexpandedReason;
 use crate::core::convert::{self, Column, ConvertError, Format, Written};
-use crate::core::event::{Header, Layout, Outbox};
+use crate::core::event::{Header, ColumnLayout, Outbox};
 use crate::core::outbox::OutboxEvent;
 use crate::core::router::Unpublishable;
 
 /// An event together with its table's configuration and column types.
 pub(super) struct RecordComposer<'e, 'a> {
     pub outbox: &'a Outbox,
-    pub layout: &'a Layout,
+    pub layout: &'a ColumnLayout,
     /// The id, key and payload columns, followed by the layout's. `None` is an optional column that
     /// the table lacks.
     pub columns: &'a [Option<Column>],

@@ -149,11 +149,11 @@ impl Outbox {
     /// Returns every column that publishing reads, each with whether it is optional.
     pub fn columns(&self) -> impl Iterator<Item = (ColumnName, bool)> {
         let own = [&self.id, &self.key, &self.payload].into_iter().cloned();
-        own.map(|column| (column, false)).chain(self.others())
+        own.map(|column| (column, false)).chain(self.extra_columns())
     }
 
     /// Returns the columns other than id, key and payload, each with whether it is optional.
-    pub(super) fn others(&self) -> impl Iterator<Item = (ColumnName, bool)> + '_ {
+    pub(super) fn extra_columns(&self) -> impl Iterator<Item = (ColumnName, bool)> + '_ {
         let may_miss = self.leaves_out_missing;
         let headers = self.headers.iter().filter_map(Header::column).cloned();
         let envelope = self.envelope.iter().map(|(_, column)| column.clone());
@@ -173,7 +173,7 @@ impl Outbox {
 /// The indexes of the header, envelope, topic, partition and timestamp columns within
 /// [`Outbox::extra_columns`].
 #[derive(Debug, Clone)]
-pub(super) struct Layout {
+pub(super) struct ColumnLayout {
     pub headers: Range<usize>,
     pub envelope: Range<usize>,
     pub topic: Range<usize>,
@@ -181,14 +181,14 @@ pub(super) struct Layout {
     pub time: Option<usize>,
 }
 
-impl Layout {
+impl ColumnLayout {
     pub(crate) fn new(outbox: &Outbox) -> Self {
         let mut next = 0;
         let mut take = |count: usize| {
             next += count;
             next - count..next
         };
-        Layout {
+        ColumnLayout {
             headers: take(outbox.headers.iter().filter_map(Header::column).count()),
             envelope: take(outbox.envelope.len()),
             topic: take(outbox.topic.columns().count()),

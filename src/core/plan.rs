@@ -4,7 +4,7 @@
 use crate::core::compose::RecordComposer;
 use crate::core::convert::unexpanded::UnexpandedReason;
 use crate::core::convert::{self, Column, Format};
-use crate::core::event::{Header, Layout, NullKey, OnPoison, Outbox, Time};
+use crate::core::event::{Header, ColumnLayout, NullKey, OnPoison, Outbox, Time};
 use crate::core::outbox::{BYTEA_OID, BindError, Binding, Mapping, OutboxEvent, Shared};
 use crate::core::pgoutput::Relation;
 use crate::core::router::{Placement, Record, TopicName, Unpublishable, partition, record, unix_ms};
@@ -54,7 +54,7 @@ pub(super) struct Plan {
     /// The destination topic, if it is the same for all events.
     fixed: Option<TopicIndex>,
     /// The role of each entry in `mapping.headers`.
-    layout: Layout,
+    layout: ColumnLayout,
 }
 
 /// The indexes and types of a table's configured columns in one Relation message.
@@ -106,21 +106,21 @@ impl Plan {
                 key: outbox.key.clone(),
                 payload: outbox.payload.clone(),
                 headers: names
-                    .zip(outbox.others())
+                    .zip(outbox.extra_columns())
                     .map(|(name, (column, _))| (name.to_owned(), column))
                     .collect(),
                 shared,
             },
             fixed: outbox.topic.fixed().and_then(|name| topics.find(name)),
             catalog: columns,
-            layout: Layout::new(&outbox),
+            layout: ColumnLayout::new(&outbox),
             outbox,
         }
     }
 
     /// Finds the configured columns in `relation`. Fails if a required column is missing.
     pub(crate) fn bind(&self, relation: &Relation) -> Result<Bound, BindError> {
-        let may_miss = self.outbox.others().map(|(_, may_miss)| may_miss).collect::<Vec<_>>();
+        let may_miss = self.outbox.extra_columns().map(|(_, may_miss)| may_miss).collect::<Vec<_>>();
         let binding = Binding::with_missing(&self.mapping, relation, &may_miss)?;
         let column = |names: &crate::core::outbox::ColumnName| {
             let found = names.0.iter().find_map(|name| relation.columns.iter().find(|c| c.name == *name));
