@@ -109,7 +109,7 @@ impl Flush {
     }
 
     /// Returns the highest LSN that may be confirmed to the replication slot as flushed.
-    pub fn tellable(&self) -> Lsn {
+    pub fn confirmed_flush_lsn(&self) -> Lsn {
         self.witnessed.map_or(self.persisted.done, |step| step.done.min(self.persisted.done))
     }
 
@@ -127,7 +127,7 @@ impl Flush {
     /// Returns whether everything acknowledged has reached both the position row and the witness
     /// record.
     pub fn is_settled(&self, acknowledged: Option<Position>) -> bool {
-        self.is_persisted(acknowledged) && self.tellable() == self.persisted.done
+        self.is_persisted(acknowledged) && self.confirmed_flush_lsn() == self.persisted.done
     }
 
     /// Returns whether the position row has everything that is acknowledged.
@@ -151,21 +151,21 @@ mod tests {
     #[test]
     fn only_a_persisted_and_witnessed_lsn_is_confirmed() {
         let mut flush = Flush::new(lsn(10), Some(lsn(5)));
-        assert_eq!(flush.tellable(), lsn(5), "the witness lags after a crash");
+        assert_eq!(flush.confirmed_flush_lsn(), lsn(5), "the witness lags after a crash");
         assert_eq!(flush.witness(), Some(lsn(10)));
         flush.witnessed(lsn(10));
-        assert_eq!(flush.tellable(), lsn(10));
+        assert_eq!(flush.confirmed_flush_lsn(), lsn(10));
 
         assert!(flush.may_persist(position(20)));
         flush.persist(position(20));
         assert!(!flush.may_persist(position(30)), "one write at a time");
-        assert_eq!((flush.tellable(), flush.witness()), (lsn(10), None));
+        assert_eq!((flush.confirmed_flush_lsn(), flush.witness()), (lsn(10), None));
         flush.persisted(lsn(20));
-        assert_eq!(flush.tellable(), lsn(10));
+        assert_eq!(flush.confirmed_flush_lsn(), lsn(10));
         assert_eq!(flush.witness(), Some(lsn(20)));
         assert_eq!(flush.witness(), None, "one write at a time");
         flush.witnessed(lsn(20));
-        assert_eq!(flush.tellable(), lsn(20));
+        assert_eq!(flush.confirmed_flush_lsn(), lsn(20));
         assert!(flush.is_settled(Some(position(20))));
     }
 
@@ -174,14 +174,14 @@ mod tests {
         let mut flush = Flush::new(lsn(10), None);
         flush.persist(position(20));
         flush.not_persisted();
-        assert_eq!((flush.tellable(), flush.requested()), (lsn(10), lsn(20)));
+        assert_eq!((flush.confirmed_flush_lsn(), flush.requested()), (lsn(10), lsn(20)));
         flush.persist(position(20));
         flush.persisted(lsn(20));
-        assert_eq!((flush.tellable(), flush.witness()), (lsn(20), None));
+        assert_eq!((flush.confirmed_flush_lsn(), flush.witness()), (lsn(20), None));
     }
 
     #[test]
     fn a_witness_ahead_of_the_position_is_not_confirmed() {
-        assert_eq!(Flush::new(lsn(10), Some(lsn(50))).tellable(), lsn(10));
+        assert_eq!(Flush::new(lsn(10), Some(lsn(50))).confirmed_flush_lsn(), lsn(10));
     }
 }

@@ -501,7 +501,7 @@ impl Line {
         }
         self.flush.persisted(lsn);
         self.relay.persisted(lsn);
-        self.status_due |= self.flush.tellable() > self.last_status.1;
+        self.status_due |= self.flush.confirmed_flush_lsn() > self.last_status.1;
     }
 
     /// Records that the requested update of the position row did not happen.
@@ -524,7 +524,7 @@ impl Line {
     /// Returns a standby status update, unless an identical one was just sent; it then stays due.
     pub fn status(&mut self, now: Duration, ask_reply: bool) -> Option<Status> {
         let (at, told) = self.last_status;
-        let flushed = self.flush.tellable();
+        let flushed = self.flush.confirmed_flush_lsn();
         if told == flushed && now < at + REPEAT_STATUS && !ask_reply {
             return None;
         }

@@ -27,7 +27,7 @@ impl Session {
             received: self.line.received(),
             published: relay.published(),
             acknowledged: progress.confirmable().map_or(self.line.flush.position(), |position| position.lsn),
-            confirmed: self.line.flush.tellable(),
+            confirmed: self.line.flush.confirmed_flush_lsn(),
             in_flight_events: progress.in_flight_events(),
             in_flight_bytes: progress.in_flight_bytes(),
             oldest_commit_micros: progress.front().map(|event| event.commit_time_micros),
@@ -112,7 +112,7 @@ impl Session {
     /// Logs when witness writes stall or resume. A stalled position row is logged elsewhere.
     fn watch_position(&self, course: &mut Course) {
         let (flush, acknowledged) = (&self.line.flush, self.line.progress().confirmable());
-        let (told, persisted) = (flush.tellable(), flush.position());
+        let (told, persisted) = (flush.confirmed_flush_lsn(), flush.position());
         let waits = told < persisted || acknowledged.is_some_and(|p| p.events_end > persisted);
         let moved = course.held_up.is_none_or(|(was, _)| was != told);
         course.held_up = match course.held_up {
