@@ -102,7 +102,7 @@ pub fn is_random_id(id: &[u8]) -> bool {
 
 /// Whether the database has lost published events since the worker last advanced the position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Loss {
+pub enum HistoryLoss {
     RuledOut,
     Possible,
     Certain,
@@ -111,7 +111,7 @@ pub enum Loss {
 /// The facts about the server, the position row and the witness record from which a [`HistoryLoss`]
 /// is derived.
 #[derive(Debug, Clone, Copy)]
-pub struct Evidence<'a> {
+pub struct LossEvidence<'a> {
     pub server: &'a Server,
     pub row: Option<Persisted<'a>>,
     pub witness: Option<&'a Held>,
@@ -125,10 +125,10 @@ pub struct Evidence<'a> {
     pub is_logical_copy: bool,
 }
 
-impl Evidence<'_> {
+impl LossEvidence<'_> {
     /// Returns whether published events were lost. An older copy on the same timeline is detected
     /// by the start check instead.
-    pub fn loss(&self) -> Loss {
+    pub fn loss(&self) -> HistoryLoss {
         let timeline = self.server.system.timeline;
         let row_timeline = self.row.map_or(timeline, |row| row.timeline);
         // A witness on an older timeline than the row says nothing about what happened since the row was written.
@@ -138,21 +138,21 @@ impl Evidence<'_> {
             let is_within =
                 |end: Lsn| checkpoint.reached() <= end && published.is_none_or(|last| last.at.commit_lsn < end);
             match self.server.history.iter().find(|(left, _)| *left == checkpoint.timeline) {
-                Some((_, switch)) if !is_within(*switch) => return Loss::Certain,
-                Some(_) if self.is_witness_exact => return Loss::RuledOut,
+                Some((_, switch)) if !is_within(*switch) => return HistoryLoss::Certain,
+                Some(_) if self.is_witness_exact => return HistoryLoss::RuledOut,
                 None if self.is_witness_exact
                     && row_timeline == timeline
                     && self.row.is_some_and(|row| is_within(row.position)) =>
                 {
-                    return Loss::RuledOut;
+                    return HistoryLoss::RuledOut;
                 }
                 _ => {}
             }
         }
         if row_timeline < timeline || self.was_restarted || self.is_logical_copy {
-            Loss::Possible
+            HistoryLoss::Possible
         } else {
-            Loss::RuledOut
+            HistoryLoss::RuledOut
         }
     }
 }
@@ -217,7 +217,7 @@ mod tests {
 
     /// Classifies a position row at 100 on timeline 1. `witness` is the witness record's position
     /// and, if the witness is exact, the commit LSN of its last event.
-    fn loss(switch: Option<u64>, witness: Option<(u64, Option<u64>)>, was_restarted: bool) -> Loss {
+    fn loss(switch: Option<u64>, witness: Option<(u64, Option<u64>)>, was_restarted: bool) -> HistoryLoss {
         let timeline = 1 + u32::from(switch.is_some());
         let system = System { identifier: "7".into(), timeline, wal_end: Lsn::from(900) };
         let server =
@@ -239,7 +239,7 @@ mod tests {
             ..Held::nothing()
         });
         let position = Lsn::from(100);
-        let evidence = Evidence {
+        let evidence = LossEvidence {
             server: &server,
             row: Some(Persisted { system_identifier: "7", timeline: 1, position, epoch: 1, instance: "a" }),
             witness: checkpoint.as_ref(),
@@ -252,15 +252,15 @@ mod tests {
 
     #[test]
     fn only_an_exact_witness_rules_out_a_loss_after_a_promotion_or_a_restart() {
-        assert_eq!(loss(None, None, false), Loss::RuledOut);
-        assert_eq!(loss(None, None, true), Loss::Possible);
-        assert_eq!(loss(None, Some((100, None)), true), Loss::Possible);
-        assert_eq!(loss(None, Some((100, Some(90))), true), Loss::RuledOut);
-        assert_eq!(loss(None, Some((100, Some(100))), true), Loss::Possible);
-        assert_eq!(loss(Some(150), None, false), Loss::Possible);
-        assert_eq!(loss(Some(150), Some((150, None)), false), Loss::Possible);
-        assert_eq!(loss(Some(150), Some((151, None)), false), Loss::Certain);
-        assert_eq!(loss(Some(150), Some((100, Some(149))), true), Loss::RuledOut);
-        assert_eq!(loss(Some(150), Some((100, Some(150))), false), Loss::Certain);
+        assert_eq!(loss(None, None, false), HistoryLoss::RuledOut);
+        assert_eq!(loss(None, None, true), HistoryLoss::Possible);
+        assert_eq!(loss(None, Some((100, None)), true), HistoryLoss::Possible);
+        assert_eq!(loss(None, Some((100, Some(90))), true), HistoryLoss::RuledOut);
+        assert_eq!(loss(None, Some((100, Some(100))), true), HistoryLoss::Possible);
+        assert_eq!(loss(Some(150), None, false), HistoryLoss::Possible);
+        assert_eq!(loss(Some(150), Some((150, None)), false), HistoryLoss::Possible);
+        assert_eq!(loss(Some(150), Some((151, None)), false), HistoryLoss::Certain);
+        assert_eq!(loss(Some(150), Some((100, Some(149))), true), HistoryLoss::RuledOut);
+        assert_eq!(loss(Some(150), Some((100, Some(150))), false), HistoryLoss::Certain);
     }
 }

@@ -13,7 +13,7 @@ use tokio_postgres::Client;
 use tokio_postgres::types::Json;
 
 use crate::core::Lsn;
-use crate::core::fork::{Evidence, Fork, Loss, PositionUpdate};
+use crate::core::fork::{LossEvidence, Fork, HistoryLoss, PositionUpdate};
 use crate::core::start_check::{Held, Server};
 use crate::error::{Error, Refusal, Result};
 use crate::kafka::witness::Record;
@@ -211,7 +211,7 @@ impl Forks {
 
         // Add a fork for any loss since the position last moved.
         let held = witness.cloned().map(Held::from);
-        let evidence = Evidence {
+        let evidence = LossEvidence {
             server,
             row: row.map(PositionRow::persisted),
             witness: held.as_ref(),
@@ -224,13 +224,13 @@ impl Forks {
         // Nothing is published after a complete seal.
         let is_sealed = row.and_then(|row| row.seal.as_ref()).is_some_and(|seal| seal.held.is_some());
         let loss = match evidence.loss() {
-            _ if is_unchanged => Loss::RuledOut,
-            _ if is_older_copy && !is_other_server => Loss::Certain,
-            _ if is_sealed && row.is_some_and(|row| row.epoch >= now.witness_epoch) => Loss::RuledOut,
+            _ if is_unchanged => HistoryLoss::RuledOut,
+            _ if is_older_copy && !is_other_server => HistoryLoss::Certain,
+            _ if is_sealed && row.is_some_and(|row| row.epoch >= now.witness_epoch) => HistoryLoss::RuledOut,
             loss => loss,
         };
-        if loss != Loss::RuledOut {
-            let mut fork = Fork { is_certain: loss == Loss::Certain, ..before(traces.now_ms) };
+        if loss != HistoryLoss::RuledOut {
+            let mut fork = Fork { is_certain: loss == HistoryLoss::Certain, ..before(traces.now_ms) };
             if evidence.is_logical_copy {
                 fork.shared_below_xid = traces.schema_xid + 1;
             } else if let Some(row) = row {
@@ -241,7 +241,7 @@ impl Forks {
             }
             all.push(fork);
         }
-        Ok(Forks { all, stored, has_current: loss != Loss::RuledOut, discovery: now })
+        Ok(Forks { all, stored, has_current: loss != HistoryLoss::RuledOut, discovery: now })
     }
 
     pub(crate) fn all(&self) -> &[Fork] {

@@ -6,7 +6,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use outbox_tailer::core::fork::{Evidence, Fork, Loss, PositionUpdate, RecordOrigin, RowOrigin, proves};
+use outbox_tailer::core::fork::{LossEvidence, Fork, HistoryLoss, PositionUpdate, RecordOrigin, RowOrigin, proves};
 use outbox_tailer::core::start_check;
 
 use crate::server::{Event, Server};
@@ -44,7 +44,7 @@ fn forks(env: &Env, is_torn: bool) -> Vec<Fork> {
         .map(|(_, switch)| Fork { shared_below_xid: u64::from(*switch).cast_signed(), ..unbounded.clone() })
         .collect();
     let (xid, incarnation) = server.counters.position_update;
-    let evidence = Evidence {
+    let evidence = LossEvidence {
         server: &start_check::Server::new("db".to_owned(), server.system(), server.history.clone()),
         row: Some(server.row.facts()),
         witness: env.witness.as_ref(),
@@ -55,13 +55,13 @@ fn forks(env: &Env, is_torn: bool) -> Vec<Fork> {
     let held: Vec<_> = env.witness.iter().cloned().collect();
     let judged = evidence.server.judge("slot", None, evidence.row, &held);
     let loss = if matches!(judged, Err(start_check::NoStart::Identity(_))) {
-        Loss::Certain
+        HistoryLoss::Certain
     } else {
         evidence.loss()
     };
-    if loss != Loss::RuledOut {
+    if loss != HistoryLoss::RuledOut {
         let last_update = Some(PositionUpdate { xid: xid.cast_signed(), at_ms: 0 });
-        forks.push(Fork { is_certain: loss == Loss::Certain, last_update, ..unbounded });
+        forks.push(Fork { is_certain: loss == HistoryLoss::Certain, last_update, ..unbounded });
     }
     forks
 }
