@@ -18,16 +18,16 @@ pub const KEY: &str = "dead_letter_key";
 /// it.
 pub const KEPT: &str = "dead_letter_kept_in";
 
-pub(super) struct Letter<'a> {
+pub(super) struct DeadLetter<'a> {
     pub record: Record<'a>,
     /// The size of key, value and headers, which counts against the in-flight window.
     pub bytes: usize,
     /// Whether the record includes the event's payload.
-    pub is_whole: bool,
+    pub has_payload: bool,
 }
 
 /// The information about an event that goes into its dead letter.
-pub(super) struct Contents<'a> {
+pub(super) struct DeadLetterContents<'a> {
     pub aside: &'a QuarantinedEvent,
     /// The topic that the event was meant for, if it is known.
     pub topic: Option<&'a str>,
@@ -37,14 +37,14 @@ pub(super) struct Contents<'a> {
 
 /// Builds a dead letter, omitting the payload if it does not fit. Returns `None` if the record is
 /// too large even then.
-pub(super) fn letter<'a>(
+pub(super) fn build_dead_letter<'a>(
     plan: &'a Plan,
     bound: &Bound,
     topic: &'a TopicName,
     event: &OutboxEvent<'a>,
-    Contents { aside, topic: intended, payload: may_have_payload }: &Contents<'_>,
+    DeadLetterContents { aside, topic: intended, payload: may_have_payload }: &DeadLetterContents<'_>,
     buffer: &'a mut Vec<u8>,
-) -> Option<Letter<'a>> {
+) -> Option<DeadLetter<'a>> {
     buffer.clear();
     let mut append = |bytes: &[u8]| {
         let from = buffer.len();
@@ -78,7 +78,7 @@ pub(super) fn letter<'a>(
         let partition = partition(key.unwrap_or(&buffer[id.clone()]), topic.partitions);
         let placement = Placement { topic, partition, timestamp_ms: None };
         let (record, bytes) = record(placement, key, payload.filter(|_| is_whole), headers).ok()?;
-        Some(Letter { record, bytes, is_whole })
+        Some(DeadLetter { record, bytes, has_payload: is_whole })
     };
     may_have_payload.then(|| build(true)).flatten().or_else(|| build(false))
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::core::quarantine::{QuarantinedEvent, Quarantine, Disposition};
 use crate::core::convert::unexpanded::UnexpandedReason;
 use crate::core::event::OnPoison;
-use crate::core::dead_letter::{Contents, Letter, letter};
+use crate::core::dead_letter::{DeadLetterContents, DeadLetter, build_dead_letter};
 use crate::core::outbox::{BindError, OutboxEvent};
 use crate::core::pgoutput::{Relation, texts};
 use crate::core::event_position::Place;
@@ -218,9 +218,9 @@ impl Router {
         let fields = event.fields(&plan.mapping);
         let intended = plan.topic(event.format.table, &fields, &self.topics, cache).ok();
         let intended = intended.as_ref().map(|intended| intended.name(&self.topics));
-        let contents = Contents { aside: &aside, topic: intended, payload };
-        let letter = letter(plan, &event.format.bound, self.topics.get(topic), &fields, &contents, buffer);
-        let Some(Letter { record, bytes, is_whole }) = letter else {
+        let contents = DeadLetterContents { aside: &aside, topic: intended, payload };
+        let letter = build_dead_letter(plan, &event.format.bound, self.topics.get(topic), &fields, &contents, buffer);
+        let Some(DeadLetter { record, bytes, has_payload: is_whole }) = letter else {
             let why = aside.why.unwrap_or_default();
             return Err(Unpublishable::Refused(format!("{why}; the event's dead letter is too large as well, even without the payload")));
         };
