@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::core::driver::{IgnoreReason, Outcome};
-use crate::core::session_state::Line;
+use crate::core::session_state::SessionState;
 use crate::core::progress::{InFlight, Position, Seq};
 use crate::core::relay::PendingState;
 use crate::core::router::{Record, Topic, TopicName, Unpublishable};
@@ -249,7 +249,7 @@ impl Relay {
     }
 }
 
-impl Line {
+impl SessionState {
     /// Processes the payload of one XLogData message, as [`Relay::handle`] does.
     #[deprecated(note = "the worker no longer uses it")]
     pub fn wal<'a>(

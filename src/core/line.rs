@@ -15,20 +15,20 @@ use crate::core::window::{Window, WindowLimits};
 /// WAL without events advances the position only past this size, unless a commit waits for it.
 const IDLE_ADVANCE_BYTES: u64 = 64 << 10;
 /// How often to check again whether a synchronous commit waits for the same WAL.
-const OFFER_AGAIN: Duration = Duration::from_secs(1);
+const RECHECK_WAITERS_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum interval between identical status updates. A server that is shutting down requests
 /// them in a tight loop.
 const REPEAT_STATUS: Duration = Duration::from_millis(50);
 /// The interval between attempts to write the position while the session is ending.
-const LAST_WRITES: Duration = Duration::from_millis(20);
+const FINAL_WRITE_INTERVAL: Duration = Duration::from_millis(20);
 /// At shutdown, the time allowed for finishing a partly published PostgreSQL transaction.
-const LAST_TRANSACTION: Duration = Duration::from_secs(2);
+const FINISH_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// A producer that has had no acknowledgement for this long is replaced.
 const STUCK_LIMIT: Duration = Duration::from_secs(3600);
 
 /// The window limits, intervals and timeouts of a streaming session.
 #[derive(Debug, Clone, Copy)]
-pub struct Bounds {
+pub struct SessionLimits {
     pub window_events: usize,
     pub window_bytes: usize,
     /// A record above this size is sent alone, because the broker might reject it. With compression
@@ -46,7 +46,7 @@ pub struct Bounds {
 /// What an ended session passes on to the next session of the same worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Ended {
+pub struct SessionSummary {
     /// The last position that was committed to the position row.
     pub persisted: Lsn,
     /// The last position whose write was started. It might have been committed.
@@ -59,7 +59,7 @@ pub struct Ended {
 
 /// A timeout that ends a session although no operation has failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lost {
+pub enum SessionTimeout {
     /// PostgreSQL has sent nothing for this long, although a reply was requested.
     Silent(Duration),
     /// Kafka has not acknowledged the oldest event for this long.
@@ -68,7 +68,7 @@ pub enum Lost {
 
 /// A standby status update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Status {
+pub struct StatusUpdate {
     pub received: Lsn,
     pub flushed: Lsn,
     pub ask_reply: bool,
@@ -76,7 +76,7 @@ pub struct Status {
 
 /// Whether, and when, to update the position row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Write {
+pub enum PositionWrite {
     Nothing,
     /// Call [`SessionState::write`] again at this time.
     At(Duration),
@@ -97,7 +97,7 @@ pub struct Advance {
 /// The I/O that the caller of [`SessionState::next_action`] must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Act {
+pub enum SessionAction {
     /// Update the position row, then call [`SessionState::persisted`].
     Persist(Advance),
     /// Write this checkpoint to the witness, then call [`SessionState::witnessed`].
@@ -106,7 +106,7 @@ pub enum Act {
     /// [`SessionState::committed`].
     Commit(Box<Held>),
     /// Send this standby status update to PostgreSQL.
-    Tell(Status),
+    Tell(StatusUpdate),
     /// Wait for any input, or until `until`. Read the replication stream only if `reads` is set.
     Wait { reads: bool, until: Option<Duration> },
     /// End the session.
@@ -151,14 +151,14 @@ pub enum Act {
 /// assert_eq!(status.flushed, wal_end);
 /// assert!(matches!(session.next_action(now), SessionAction::Wait { reads: true, .. }));
 /// ```
-pub struct Line {
+pub struct SessionState {
     pub relay: Relay,
     pub flush: Flush,
     /// The broker rejected a record for a reason outside the event, such as a missing ACL.
     pub untaken: bool,
     /// The checkpoint that was last requested for the witness.
     record: Held,
-    bounds: Bounds,
+    limits: SessionLimits,
     received: Lsn,
     last_write: Duration,
     /// The time and LSN of the last advance that was requested with `if_awaited`.
@@ -167,7 +167,7 @@ pub struct Line {
     status_due: bool,
     last_heard: Duration,
     /// When a reply was first requested from a silent server.
-    asked: Option<Duration>,
+    reply_requested_at: Option<Duration>,
     /// The oldest unacknowledged event, and the time at which it became the oldest.
     oldest: (Seq, Duration),
     /// The position that the Kafka transaction being committed will reach.
@@ -184,32 +184,32 @@ struct Ending {
     in_flight: bool,
     /// Until this time, a partly published PostgreSQL transaction continues. Otherwise the next
     /// session would duplicate that part.
-    amid_events: Duration,
+    finish_transaction_until: Duration,
     /// Whether the position row may still be updated.
     position: bool,
 }
 
-impl Line {
-    pub fn new(mut relay: Relay, flush: Flush, bounds: Bounds) -> Self {
+impl SessionState {
+    pub fn new(mut relay: Relay, flush: Flush, bounds: SessionLimits) -> Self {
         relay.driver.window.limits = Some(WindowLimits {
             events: bounds.window_events,
             bytes: bounds.window_bytes,
             alone_over_bytes: bounds.alone_over_bytes,
             knows_topic_limits: bounds.knows_limits,
         });
-        Line {
+        SessionState {
             received: flush.position(),
             relay,
             flush,
             untaken: false,
             record: Held::nothing(),
-            bounds,
+            limits: bounds,
             last_write: Duration::ZERO,
             last_offer: (Duration::ZERO, Lsn::from(0)),
             last_status: (Duration::ZERO, Lsn::from(0)),
             status_due: true,
             last_heard: Duration::ZERO,
-            asked: None,
+            reply_requested_at: None,
             oldest: (0, Duration::ZERO),
             committing: None,
             ending: None,
@@ -218,7 +218,7 @@ impl Line {
     }
 
     /// Sets the checkpoint from which this session's witness records are derived.
-    pub fn bear_witness(&mut self, record: Held) {
+    pub fn set_checkpoint(&mut self, record: Held) {
         self.record = record;
     }
 
@@ -239,7 +239,7 @@ impl Line {
     }
 
     /// Sends each event alone, to find the one that the broker rejects.
-    pub fn go_one_by_one(&mut self) {
+    pub fn send_one_by_one(&mut self) {
         self.relay.driver.window.send_one_by_one();
     }
 
@@ -256,14 +256,14 @@ impl Line {
 
     /// Returns the next action, and assumes that the caller starts it. Call this repeatedly until
     /// it returns `Wait` or `End`.
-    pub fn next_act(&mut self, now: Duration) -> Act {
+    pub fn next_action(&mut self, now: Duration) -> SessionAction {
         if self.over {
-            return Act::End;
+            return SessionAction::End;
         }
         let mut until = match self.write(now) {
-            Write::Now(advance) => return Act::Persist(advance),
-            Write::At(due) => Some(due),
-            Write::Nothing => None,
+            PositionWrite::Now(advance) => return SessionAction::Persist(advance),
+            PositionWrite::At(due) => Some(due),
+            PositionWrite::Nothing => None,
         };
         if self.window().is_transactional() {
             if self.commits(now) {
@@ -273,21 +273,21 @@ impl Line {
                 && !self.relay.driver.has_failed()
                 && self.relay.driver.window.begin_commit()
             {
-                return Act::Commit(self.record_of_commit());
+                return SessionAction::Commit(self.record_of_commit());
             }
             let due = self.window().commit_due();
             until = until.into_iter().chain(due.filter(|due| *due > now)).min();
         } else if let Some(lsn) = self.flush.witness() {
-            return Act::Witness(self.record_of(lsn));
+            return SessionAction::Witness(self.record_of(lsn));
         }
         if let Some(status) = self.due_status(now) {
-            return Act::Tell(status);
+            return SessionAction::Tell(status);
         }
         if !self.is_over(now) {
-            return Act::Wait { reads: self.reads(now), until };
+            return SessionAction::Wait { reads: self.reads(now), until };
         }
         self.over = true;
-        self.status(now, false).map_or(Act::End, Act::Tell)
+        self.status(now, false).map_or(SessionAction::End, SessionAction::Tell)
     }
 
     fn record_of(&mut self, lsn: Lsn) -> Box<Held> {
@@ -337,8 +337,8 @@ impl Line {
         self.committing.is_some()
     }
 
-    pub fn ended(&self) -> Ended {
-        Ended {
+    pub fn ended(&self) -> SessionSummary {
+        SessionSummary {
             persisted: self.flush.position(),
             requested: self.flush.requested(),
             set_aside: self.relay.asides().last_persisted_lsn(),
@@ -359,15 +359,15 @@ impl Line {
     pub fn reads(&mut self, now: Duration) -> bool {
         let reading = self.has_room(now);
         if !reading {
-            self.heard(now); // the server is not silent; the worker has stopped reading
+            self.reset_silence(now); // the server is not silent; the worker has stopped reading
         }
         reading
     }
 
     /// Resets the timer that detects a silent server.
-    pub fn heard(&mut self, now: Duration) {
+    pub fn reset_silence(&mut self, now: Duration) {
         self.last_heard = now;
-        self.asked = None;
+        self.reply_requested_at = None;
     }
 
     /// Handles one XLogData message, as [`Relay::read`] does.
@@ -405,9 +405,9 @@ impl Line {
     /// Stops reading and starts the shutdown timeout. Until then the position may advance, and, if
     /// `in_flight` is set, outstanding acknowledgements are awaited.
     pub fn end(&mut self, now: Duration, in_flight: bool) {
-        let deadline = now + self.bounds.shutdown_timeout;
+        let deadline = now + self.limits.shutdown_timeout;
         let in_flight = in_flight && !self.relay.driver.has_failed();
-        let new = Ending { deadline, in_flight, amid_events: now, position: true };
+        let new = Ending { deadline, in_flight, finish_transaction_until: now, position: true };
         self.ending = Some(match &self.ending {
             Some(before) => Ending { deadline: before.deadline, position: before.position, ..new },
             None => new,
@@ -429,12 +429,12 @@ impl Line {
     pub fn stop(&mut self, now: Duration) {
         self.end(now, true);
         if let Some(ending) = &mut self.ending {
-            ending.amid_events = ending.deadline.min(now + LAST_TRANSACTION);
+            ending.finish_transaction_until = ending.deadline.min(now + FINISH_TRANSACTION_TIMEOUT);
         }
     }
 
     fn is_finishing(&self, now: Duration) -> bool {
-        self.ending.as_ref().is_some_and(|ending| now < ending.amid_events) && self.relay.is_amid_events()
+        self.ending.as_ref().is_some_and(|ending| now < ending.finish_transaction_until) && self.relay.is_amid_events()
     }
 
     /// Returns whether the session may still update the position row.
@@ -461,36 +461,36 @@ impl Line {
     }
 
     /// Returns whether the position row is due for an update, and to which position.
-    pub fn write(&mut self, now: Duration) -> Write {
-        let Some(position) = self.progress().confirmable() else { return Write::Nothing };
+    pub fn write(&mut self, now: Duration) -> PositionWrite {
+        let Some(position) = self.progress().confirmable() else { return PositionWrite::Nothing };
         if !self.moves_position() || !self.flush.may_persist(position) {
-            return Write::Nothing;
+            return PositionWrite::Nothing;
         }
         let persisted = self.flush.position();
         let ahead = u64::from(position.lsn) - u64::from(persisted);
         let (due, if_awaited) = if self.ending.is_some() {
-            (self.last_write + self.bounds.position_interval.min(LAST_WRITES), false)
+            (self.last_write + self.limits.position_interval.min(FINAL_WRITE_INTERVAL), false)
         } else if position.events_end > persisted {
-            (self.last_write + self.bounds.position_interval, false)
+            (self.last_write + self.limits.position_interval, false)
         } else {
-            let follow = self.last_write + self.bounds.idle_interval;
+            let follow = self.last_write + self.limits.idle_interval;
             let offer = self.next_offer(position.lsn);
             let follows = ahead >= IDLE_ADVANCE_BYTES && follow <= offer.max(now);
             if follows { (follow, false) } else { (offer, true) }
         };
         if now < due {
-            return Write::At(due);
+            return PositionWrite::At(due);
         }
         if if_awaited {
             self.last_offer = (now, position.lsn);
         }
-        Write::Now(Advance { position: self.flush.persist(position), if_awaited })
+        PositionWrite::Now(Advance { position: self.flush.persist(position), if_awaited })
     }
 
     fn next_offer(&self, lsn: Lsn) -> Duration {
         let (at, offered) = self.last_offer;
-        let pause = if lsn > offered { Duration::ZERO } else { OFFER_AGAIN };
-        at + pause.max(self.bounds.position_interval)
+        let pause = if lsn > offered { Duration::ZERO } else { RECHECK_WAITERS_INTERVAL };
+        at + pause.max(self.limits.position_interval)
     }
 
     /// Records that the position row now holds `lsn`, which is the old value if the write was
@@ -517,12 +517,12 @@ impl Line {
     }
 
     /// Returns the standby status update to send, if one is due.
-    pub fn due_status(&mut self, now: Duration) -> Option<Status> {
+    pub fn due_status(&mut self, now: Duration) -> Option<StatusUpdate> {
         if self.status_due { self.status(now, false) } else { None }
     }
 
     /// Returns a standby status update, unless an identical one was just sent; it then stays due.
-    pub fn status(&mut self, now: Duration, ask_reply: bool) -> Option<Status> {
+    pub fn status(&mut self, now: Duration, ask_reply: bool) -> Option<StatusUpdate> {
         let (at, told) = self.last_status;
         let flushed = self.flush.confirmed_flush_lsn();
         if told == flushed && now < at + REPEAT_STATUS && !ask_reply {
@@ -530,26 +530,26 @@ impl Line {
         }
         self.status_due = false;
         self.last_status = (now, flushed);
-        Some(Status { received: self.received, flushed, ask_reply })
+        Some(StatusUpdate { received: self.received, flushed, ask_reply })
     }
 
     /// Checks the timeouts, and returns a status update if the interval has passed or the server is
     /// silent. Call this about once a second.
-    pub fn tick(&mut self, now: Duration) -> Result<Option<Status>, Lost> {
+    pub fn tick(&mut self, now: Duration) -> Result<Option<StatusUpdate>, SessionTimeout> {
         let silent = now - self.last_heard;
-        let ask = silent >= self.bounds.silence_timeout / 2;
+        let ask = silent >= self.limits.silence_timeout / 2;
         // Time the reply from the request: if this process was suspended, a reply might be unread.
-        if ask && now - *self.asked.get_or_insert(now) >= self.bounds.silence_timeout / 2 {
-            return Err(Lost::Silent(silent));
+        if ask && now - *self.reply_requested_at.get_or_insert(now) >= self.limits.silence_timeout / 2 {
+            return Err(SessionTimeout::Silent(silent));
         }
         let oldest = self.progress().oldest();
         if self.progress().in_flight_events() == 0 || oldest != self.oldest.0 {
             self.oldest = (oldest, now);
         }
         if self.stuck(now) >= STUCK_LIMIT {
-            return Err(Lost::Stuck(self.stuck(now)));
+            return Err(SessionTimeout::Stuck(self.stuck(now)));
         }
-        let due = ask || now >= self.last_status.0 + self.bounds.status_interval;
+        let due = ask || now >= self.last_status.0 + self.limits.status_interval;
         Ok(if due { self.status(now, ask) } else { None })
     }
 

@@ -4,7 +4,7 @@
 //! Another worker, an operator or a failover can intervene between any two steps.
 
 use crate::core::flush::Flush;
-use crate::core::session_state::{Bounds, Ended, Line};
+use crate::core::session_state::{SessionLimits, SessionSummary, SessionState};
 use crate::core::event_position::Lsn;
 use crate::core::relay::Relay;
 use crate::core::start_check::{Held, NoStart, Persisted, Server, Slot, Start, System};
@@ -386,18 +386,18 @@ impl<C> Opening<C> {
     }
 
     /// Creates the state of the streaming session, once the position row is claimed.
-    pub fn line(&self, relay: Relay, Taken { record, flush }: Taken, bounds: Bounds) -> Line {
-        let mut line = Line::new(relay, flush, bounds);
-        line.bear_witness(record);
+    pub fn line(&self, relay: Relay, Taken { record, flush }: Taken, bounds: SessionLimits) -> SessionState {
+        let mut line = SessionState::new(relay, flush, bounds);
+        line.set_checkpoint(record);
         if self.one_by_one {
-            line.go_one_by_one();
+            line.send_one_by_one();
         }
         line
     }
 
     /// Updates this worker's checkpoint from a session that has ended, for the next startup to
     /// check against.
-    pub fn ended(&mut self, session: Ended) {
+    pub fn ended(&mut self, session: SessionSummary) {
         self.one_by_one = session.batch_refused;
         if let Some(checkpoint) = &mut self.last_checkpoint {
             (checkpoint.lsn, checkpoint.requested) = (session.persisted, Some(session.requested));
@@ -444,7 +444,7 @@ mod tests {
         startup.decided(1, false);
         startup.taken(5, "a".to_owned(), None);
         let (persisted, requested) = (Lsn::from(100), Lsn::from(110));
-        startup.ended(Ended { persisted, requested, set_aside: None, batch_refused: false });
+        startup.ended(SessionSummary { persisted, requested, set_aside: None, batch_refused: false });
         startup.changed = Some("altered");
         startup.begin();
         startup

@@ -23,7 +23,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use crate::config::TableConfig;
-use crate::core::session_state::{Act, Ended, Line, Status};
+use crate::core::session_state::{SessionAction, SessionSummary, SessionState, StatusUpdate};
 use crate::core::{Diagnostic, Lsn, Place, Poison, quote};
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::kafka::witness::Notary;
@@ -44,7 +44,7 @@ const BEHIND_BYTES: u64 = 1 << 20;
 const LOOK_INTERVAL: Duration = Duration::from_millis(2);
 
 pub(crate) struct Session {
-    pub line: Line,
+    pub line: SessionState,
     pub producer: Producer,
     /// The result of the latest periodic Kafka health check.
     pub kafka: watch::Receiver<Answer>,
@@ -74,7 +74,7 @@ pub(crate) struct Session {
 /// The result of a streaming session, and what the next session needs to know.
 #[derive(Debug)]
 pub(crate) struct Outcome {
-    pub line: Ended,
+    pub line: SessionSummary,
     /// `Ok` after a graceful stop.
     pub result: Result<()>,
     /// Whether the position advanced during the session.
@@ -321,24 +321,24 @@ impl Session {
     /// over.
     async fn act(&mut self, course: &Course) -> Result<Option<Rest>> {
         loop {
-            match self.line.next_act(course.now()) {
+            match self.line.next_action(course.now()) {
                 // The writer is idle, so sending does not block. If it has ended, its result
                 // reports why.
-                Act::Persist(advance) => {
+                SessionAction::Persist(advance) => {
                     let asides = self.line.relay.asides().events_before(advance.position.lsn);
                     let _ = self.keeper.requests.send(Request { advance, asides }).await;
                 }
-                Act::Witness(record) => {
+                SessionAction::Witness(record) => {
                     if let Some(notary) = &self.notary {
                         let _ = notary.requests.send(record).await;
                     }
                 }
-                Act::Commit(record) => self.commit(*record)?,
-                Act::Tell(status) => self.status(status).await?,
-                Act::Wait { reads, until } => {
+                SessionAction::Commit(record) => self.commit(*record)?,
+                SessionAction::Tell(status) => self.status(status).await?,
+                SessionAction::Wait { reads, until } => {
                     return Ok(Some(Rest { reads, until: until.map(|until| course.began + until) }));
                 }
-                Act::End => return Ok(None),
+                SessionAction::End => return Ok(None),
             }
         }
     }
@@ -408,7 +408,7 @@ impl Session {
     }
 
     fn heard(&mut self, course: &Course) {
-        self.line.heard(course.now());
+        self.line.reset_silence(course.now());
         self.board.heard();
     }
 
@@ -427,7 +427,7 @@ impl Session {
         }
     }
 
-    async fn status(&mut self, status: Status) -> Result<()> {
+    async fn status(&mut self, status: StatusUpdate) -> Result<()> {
         self.stream.status(status.received, status.flushed, status.ask_reply).await
     }
 }

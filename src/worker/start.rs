@@ -14,7 +14,7 @@ use crate::catalog::descriptor::Descriptor;
 use crate::catalog::row_filters;
 use crate::catalog::slot::{database, read_slot};
 use crate::config::{Config, WitnessConfig};
-use crate::core::session_state::Bounds;
+use crate::core::session_state::SessionLimits;
 use crate::core::startup::{Step, Taken};
 use crate::core::start_check::consistent_point::ConsistencyCheck;
 use crate::core::start_check::{Held, NoStart, Slot};
@@ -436,9 +436,9 @@ impl Start<'_> {
 
 /// Returns the session's limits and intervals. `silences` counts the recent sessions that ended
 /// with a silent server.
-fn bounds(config: &Config, producer: &Producer, sender_timeout: Option<Duration>, silences: u32) -> Bounds {
+fn bounds(config: &Config, producer: &Producer, sender_timeout: Option<Duration>, silences: u32) -> SessionLimits {
     let (window_events, window_bytes) = kafka::window(&config.kafka, &config.worker);
-    Bounds {
+    SessionLimits {
         window_events,
         window_bytes,
         alone_over_bytes: producer.alone_over_bytes,

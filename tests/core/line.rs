@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outbox_tailer::core::flush::Flush;
-use outbox_tailer::core::session_state::{Bounds, DeliveryError, Line, Report};
+use outbox_tailer::core::session_state::{SessionLimits, DeliveryError, SessionState, Report};
 use outbox_tailer::core::router::partition;
 use outbox_tailer::core::{Lsn, Output, Relay};
 
@@ -13,8 +13,8 @@ use crate::wire::{self, OUTBOX_OID};
 const SOON: Duration = Duration::from_secs(1);
 const LATE: Duration = Duration::from_secs(5);
 
-fn bounds() -> Bounds {
-    Bounds {
+fn bounds() -> SessionLimits {
+    SessionLimits {
         window_events: 10,
         window_bytes: 1000,
         alone_over_bytes: 1000,
@@ -29,8 +29,8 @@ fn bounds() -> Bounds {
 
 /// Returns a session that was asked to stop at time 0, between two events of a transaction with
 /// commit LSN 1000.
-fn stopped_mid_transaction() -> Line {
-    let mut line = Line::new(Relay::new(tables(), [].into()), Flush::new(Lsn::from(1), None), bounds());
+fn stopped_mid_transaction() -> SessionState {
+    let mut line = SessionState::new(Relay::new(tables(), [].into()), Flush::new(Lsn::from(1), None), bounds());
     feed(&mut line, &wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]));
     feed(&mut line, &wire::begin(1000));
     publish(&mut line, "1");
@@ -38,11 +38,11 @@ fn stopped_mid_transaction() -> Line {
     line
 }
 
-fn feed(line: &mut Line, message: &[u8]) {
+fn feed(line: &mut SessionState, message: &[u8]) {
     assert!(line.wal(Lsn::from(1000), message, Duration::ZERO).unwrap().is_none());
 }
 
-fn publish(line: &mut Line, id: &str) {
+fn publish(line: &mut SessionState, id: &str) {
     let insert = wire::insert(OUTBOX_OID, &[Some(id), Some("k"), Some("{}")]);
     let output = line.wal(Lsn::from(1000), &insert, Duration::ZERO).unwrap();
     let Some(Output::Publish { seq, .. }) = output else { panic!("{output:?}") };
@@ -83,10 +83,10 @@ fn a_refusal_after_a_failed_delivery_does_not_wait_for_acknowledgements() {
 
 #[test]
 fn the_first_record_of_a_partition_blocks_only_that_partition() {
-    let mut line = Line::new(Relay::new(tables(), [].into()), Flush::new(Lsn::from(1), None), bounds());
+    let mut line = SessionState::new(Relay::new(tables(), [].into()), Flush::new(Lsn::from(1), None), bounds());
     feed(&mut line, &wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]));
     feed(&mut line, &wire::begin(1000));
-    let sent = |line: &mut Line, key: &str| {
+    let sent = |line: &mut SessionState, key: &str| {
         assert!(line.has_room(SOON), "key {key}");
         let insert = wire::insert(OUTBOX_OID, &[Some("1"), Some(key), Some("{}")]);
         let output = line.wal(Lsn::from(1000), &insert, SOON).unwrap();
@@ -108,7 +108,7 @@ fn the_first_record_of_a_partition_blocks_only_that_partition() {
 
 #[test]
 fn an_acknowledgement_in_another_partition_does_not_unblock_a_first_record() {
-    let mut line = Line::new(Relay::new(tables(), [].into()), Flush::new(Lsn::from(1), None), bounds());
+    let mut line = SessionState::new(Relay::new(tables(), [].into()), Flush::new(Lsn::from(1), None), bounds());
     feed(&mut line, &wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]));
     feed(&mut line, &wire::begin(1000));
     let mut firsts: Vec<(u64, i32, String)> = Vec::new();

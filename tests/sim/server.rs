@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use fastrand::Rng;
 use outbox_tailer::core::Lsn;
-use outbox_tailer::core::session_state::Status;
+use outbox_tailer::core::session_state::StatusUpdate;
 use outbox_tailer::core::start_check::consistent_point::Signal;
 use outbox_tailer::core::start_check::{self, Persisted, System};
 
@@ -245,7 +245,7 @@ pub struct Connection {
     /// The messages that the server has sent and the worker has not read yet.
     pub socket: VecDeque<Message>,
     /// The status updates that the worker has sent and the server has not read yet.
-    pub statuses: VecDeque<Status>,
+    pub statuses: VecDeque<StatusUpdate>,
     /// Whether the server has closed the connection. Messages in the socket can still be read.
     pub closed: bool,
     /// Whether the client has dropped the connection, which the server might not know yet.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use outbox_tailer::core::quarantine::Quarantine;
 use outbox_tailer::core::driver;
-use outbox_tailer::core::session_state::{Act, Advance, Bounds, DeliveryError, DeliveryFault, Line, Report, Status};
+use outbox_tailer::core::session_state::{SessionAction, Advance, SessionLimits, DeliveryError, DeliveryFault, SessionState, Report, StatusUpdate};
 use outbox_tailer::core::startup::{Opening, Step, Taken};
 use outbox_tailer::core::outbox::ColumnName;
 use outbox_tailer::core::router::{Limits, Record, TopicName};
@@ -62,7 +62,7 @@ pub struct Start {
 }
 
 pub struct Session {
-    pub line: Line,
+    pub line: SessionState,
     pub connection: usize,
     pub producer: usize,
     pub epoch: i64,
@@ -439,13 +439,13 @@ impl Session {
         self.publish_buffered(env);
         self.line.caught_up(self.buffer.is_empty() && self.line.relay.waits().is_none());
         let reading = loop {
-            match self.line.next_act(now) {
-                Act::Persist(advance) => self.persist(env, advance),
-                Act::Witness(record) => self.notary = Some(Task { request: *record, result: None }),
-                Act::Commit(record) => self.commit = Some(Task { request: *record, result: None }),
-                Act::Tell(status) => self.send_status(env, status),
-                Act::Wait { reads, .. } => break reads,
-                Act::End => return Some(self.why.take().unwrap_or(End::Stopped)),
+            match self.line.next_action(now) {
+                SessionAction::Persist(advance) => self.persist(env, advance),
+                SessionAction::Witness(record) => self.notary = Some(Task { request: *record, result: None }),
+                SessionAction::Commit(record) => self.commit = Some(Task { request: *record, result: None }),
+                SessionAction::Tell(status) => self.send_status(env, status),
+                SessionAction::Wait { reads, .. } => break reads,
+                SessionAction::End => return Some(self.why.take().unwrap_or(End::Stopped)),
                 other => panic!("the simulator does not model {other:?}"),
             }
         };
@@ -512,7 +512,7 @@ impl Session {
                 }
                 let some = env.rng.usize(1..=connection.socket.len());
                 self.buffer.extend(connection.socket.drain(..some));
-                self.line.heard(now);
+                self.line.reset_silence(now);
             }
             Ready::SqlGone => return Some(End::Failed("the SQL session has ended".to_owned())),
         }
@@ -603,7 +603,7 @@ impl Session {
         }
     }
 
-    fn send_status(&self, env: &mut Env, status: Status) {
+    fn send_status(&self, env: &mut Env, status: StatusUpdate) {
         assert!(status.flushed <= status.received, "{status:?} confirms more than was received");
         env.connections[self.connection].statuses.push_back(status);
     }
@@ -657,7 +657,7 @@ impl Session {
     /// Lets time pass with occasional keepalives, and returns whether the session survives.
     fn survives_idle(&mut self, env: &mut Env) -> bool {
         let now = env.now - self.began;
-        self.line.heard(now);
+        self.line.reset_silence(now);
         match self.line.tick(now) {
             Ok(status) => status.into_iter().for_each(|status| self.send_status(env, status)),
             Err(_) => return false,
@@ -691,8 +691,8 @@ pub fn event(record: &Record<'_>) -> Event {
 }
 
 /// Picks random limits for a session.
-pub fn bounds(rng: &mut fastrand::Rng) -> Bounds {
-    Bounds {
+pub fn bounds(rng: &mut fastrand::Rng) -> SessionLimits {
+    SessionLimits {
         window_events: rng.usize(1..12),
         window_bytes: 1000,
         alone_over_bytes: 1000,

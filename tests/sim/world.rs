@@ -9,7 +9,7 @@ use fastrand::Rng;
 use outbox_tailer::core::Lsn;
 use outbox_tailer::core::quarantine::QuarantinedEvent;
 use outbox_tailer::core::event::OnPoison;
-use outbox_tailer::core::session_state::Bounds;
+use outbox_tailer::core::session_state::SessionLimits;
 use outbox_tailer::core::start_check::{Held, NoStart};
 
 use crate::aside::Poisoning;
@@ -64,7 +64,7 @@ const FOREIGN: [Foreign; 8] = [
 /// The parameters of one history. Each fault is disabled in some histories, so that the other
 /// faults get further.
 pub struct Settings {
-    pub bounds: Bounds,
+    pub bounds: SessionLimits,
     pub witness: bool,
     /// Whether events are published in Kafka transactions.
     pub exactly_once: bool,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Course, Session};
-use crate::core::session_state::Lost;
+use crate::core::session_state::SessionTimeout;
 use crate::error::{Error, Result};
 use crate::kafka::Answer;
 use crate::kafka::heard::quota;
@@ -72,12 +72,12 @@ impl Session {
             self.line.relay.driver.router.forget_rejected_topics();
         }
         let status = self.line.tick(course.now()).map_err(|lost| match lost {
-            Lost::Silent(silent) => {
+            SessionTimeout::Silent(silent) => {
                 course.server_silent = true;
                 let silent = silent.as_secs();
                 Error::wait(format!("PostgreSQL has sent nothing on the replication connection for {silent} s, although a reply was requested"))
             }
-            Lost::Stuck(stuck) => {
+            SessionTimeout::Stuck(stuck) => {
                 let stuck = stuck.as_secs();
                 Error::wait(format!("Kafka has not acknowledged the oldest event for {stuck} s"))
             }
