@@ -145,7 +145,7 @@ const STEPS: [Step; 19] = [
 /// ```
 #[derive(Debug)]
 #[non_exhaustive]
-pub struct Opening<C> {
+pub struct Startup<C> {
     slot_name: String,
     has_witness: bool,
     /// Whether events are published in Kafka transactions (`delivery = "exactly_once"`).
@@ -191,7 +191,7 @@ struct OwnedPositionRow {
 /// The initial state of a session whose worker has claimed the position row.
 #[derive(Debug)]
 #[non_exhaustive]
-pub struct Taken {
+pub struct Claim {
     /// The first witness record of the session.
     pub record: Held,
     pub flush: Flush,
@@ -213,9 +213,9 @@ impl Observations {
     }
 }
 
-impl<C> Opening<C> {
+impl<C> Startup<C> {
     pub fn new(slot_name: &str, has_witness: bool) -> Self {
-        Opening {
+        Startup {
             slot_name: slot_name.to_owned(),
             has_witness,
             fences: false,
@@ -230,7 +230,7 @@ impl<C> Opening<C> {
     /// Sets whether events are published in Kafka transactions, in which case startup fences the
     /// previous producer.
     pub fn fencing(self, fences: bool) -> Self {
-        Opening { fences, ..self }
+        Startup { fences, ..self }
     }
 
     /// Begins a new startup attempt, discarding everything that the previous attempt read.
@@ -337,11 +337,11 @@ impl<C> Opening<C> {
     }
 
     /// Records that replication has started. `walsender` is the PID of the server process.
-    pub fn streams(&mut self, walsender: i32) {
+    pub fn stream_started(&mut self, walsender: i32) {
         self.observed.walsender = Some(walsender);
     }
 
-    pub fn here(&self) -> &Server {
+    pub fn observed_server(&self) -> &Server {
         &self.observed.server
     }
 
@@ -362,7 +362,7 @@ impl<C> Opening<C> {
     /// `kept` is the commit LSN of the last quarantined event that is stored in the database before
     /// the start position. The new checkpoint vouches for that position after a failover, even if
     /// no session follows, so it must include `kept`.
-    pub fn taken(&mut self, epoch: i64, instance: String, kept: Option<Lsn>) -> Taken {
+    pub fn claimed(&mut self, epoch: i64, instance: String, kept: Option<Lsn>) -> Claim {
         let Server { system, history, .. } = &self.observed.server;
         let position = self.observed.start.from;
         // An event at or after the start position belongs to a history that was lost.
@@ -382,11 +382,11 @@ impl<C> Opening<C> {
         self.last_checkpoint = Some(Held { requested: Some(position), published: None, ..record.clone() });
         // The witness record must have the new epoch before any LSN is confirmed to the slot.
         let witnessed = self.has_witness.then_some(Lsn::from(0));
-        Taken { record, flush: Flush::new(position, witnessed) }
+        Claim { record, flush: Flush::new(position, witnessed) }
     }
 
     /// Creates the state of the streaming session, once the position row is claimed.
-    pub fn line(&self, relay: Relay, Taken { record, flush }: Taken, bounds: SessionLimits) -> SessionState {
+    pub fn session_state(&self, relay: Relay, Claim { record, flush }: Claim, bounds: SessionLimits) -> SessionState {
         let mut line = SessionState::new(relay, flush, bounds);
         line.set_checkpoint(record);
         if self.one_by_one {
@@ -439,10 +439,10 @@ mod tests {
     }
 
     /// Returns a startup that follows a session of epoch 5, which a publication change ended.
-    fn startup() -> Opening<&'static str> {
-        let mut startup = Opening::new("s", true);
+    fn startup() -> Startup<&'static str> {
+        let mut startup = Startup::new("s", true);
         startup.decided(1, false);
-        startup.taken(5, "a".to_owned(), None);
+        startup.claimed(5, "a".to_owned(), None);
         let (persisted, requested) = (Lsn::from(100), Lsn::from(110));
         startup.ended(SessionSummary { persisted, requested, set_aside: None, batch_refused: false });
         startup.changed = Some("altered");
@@ -479,13 +479,13 @@ mod tests {
 
     #[test]
     fn a_position_row_that_changes_between_two_reads_fails_the_startup() {
-        let error_of = |startup: &mut Opening<_>, now| startup.row(now).unwrap_err().to_string();
+        let error_of = |startup: &mut Startup<_>, now| startup.row(now).unwrap_err().to_string();
         let mut startup = startup();
         startup.row(row(5, 100)).unwrap();
         startup.row(row(5, 120)).unwrap(); // the previous worker may advance it until the slot is acquired
         assert!(error_of(&mut startup, None).contains("deleted"));
         assert!(error_of(&mut startup, row(6, 120)).contains("claimed"));
-        startup.streams(42);
+        startup.stream_started(42);
         startup.row(row(5, 120)).unwrap();
         assert!(error_of(&mut startup, row(5, 130)).contains("another worker advanced"));
     }

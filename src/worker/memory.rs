@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::config::{Config, WitnessConfig};
-use crate::core::startup::Opening;
+use crate::core::startup::Startup;
 use crate::core::{Diagnostic, Place};
 use crate::error::Error;
 use crate::postgres::encoding::is_untranslatable;
@@ -16,7 +16,7 @@ use crate::worker::standby::Standby;
 const SILENCES_MAX: u32 = 6;
 
 pub(crate) struct Memory {
-    pub opening: Opening<Error>,
+    pub opening: Startup<Error>,
     /// The error with which the last session ended, if the broker was not accepting its oldest
     /// event.
     pub untaken: Option<Diagnostic>,
@@ -40,7 +40,7 @@ pub(crate) struct Memory {
 impl Memory {
     pub(crate) fn new(config: &Config) -> Self {
         Memory {
-            opening: Opening::new(&config.postgres.slot, config.witness != WitnessConfig::None)
+            opening: Startup::new(&config.postgres.slot, config.witness != WitnessConfig::None)
                 .fencing(config.kafka.exactly_once),
             untaken: None,
             suspects_until: None,

@@ -15,7 +15,7 @@ use crate::catalog::row_filters;
 use crate::catalog::slot::{database, read_slot};
 use crate::config::{Config, WitnessConfig};
 use crate::core::session_state::SessionLimits;
-use crate::core::startup::{Step, Taken};
+use crate::core::startup::{Step, Claim};
 use crate::core::start_check::consistent_point::ConsistencyCheck;
 use crate::core::start_check::{Held, NoStart, Slot};
 use crate::core::{Lsn, Place, Relay};
@@ -77,7 +77,7 @@ pub(crate) async fn start(config: &Config, board: &Arc<Board>, memory: &mut Memo
                     bounded(start.check_reused_ids(matches!(why, NoStart::Identity(_)))).await?;
                 }
                 let Start { memory, found, .. } = start;
-                let (name, server) = (&config.postgres.slot, memory.opening.here());
+                let (name, server) = (&config.postgres.slot, memory.opening.observed_server());
                 return Err(
                     diagnosis::classify(why, name, server, found.slot.as_ref(), found.row.is_some()).error()
                 );
@@ -115,7 +115,7 @@ struct Found {
     relay: Option<Relay>,
     sender_timeout: Option<Duration>,
     stream: Option<Stream>,
-    taken: Option<Taken>,
+    taken: Option<Claim>,
 }
 
 /// Unwraps the result of an earlier startup step. A missing result is a bug.
@@ -150,7 +150,7 @@ impl Start<'_> {
             Step::Publication => self.publication().await?,
             Step::Kafka => self.kafka().await?,
             Step::Witness => {
-                let system = &opening.here().system.identifier;
+                let system = &opening.observed_server().system.identifier;
                 // With `exactly_once`, only the second read, after fencing, has to be exact.
                 let first = self.config.kafka.exactly_once && self.found.stream.is_none();
                 let witness = if first {
@@ -232,7 +232,7 @@ impl Start<'_> {
 
     async fn kafka(&mut self) -> Result<()> {
         let (config, found) = (self.config, &mut self.found);
-        let system = &self.memory.opening.here().system.identifier;
+        let system = &self.memory.opening.observed_server().system.identifier;
         let id = config.kafka.exactly_once.then(|| transactional_id(system, &config.postgres.slot));
         let connecting = self.connecting.take().unwrap_or_else(|| connect(config, id));
         let row = brought(found.row.as_ref())?;
@@ -252,7 +252,7 @@ impl Start<'_> {
     async fn check_reused_ids(&mut self, is_older_copy: bool) {
         let Memory { opening, reused_ids, .. } = &mut *self.memory;
         if let Some(row) = &self.found.row {
-            reused_ids.start(self.config, &self.sql.client, opening.here(), row, is_older_copy).await;
+            reused_ids.start(self.config, &self.sql.client, opening.observed_server(), row, is_older_copy).await;
         }
     }
 
@@ -266,7 +266,7 @@ impl Start<'_> {
             );
         }
         let is_promoted =
-            brought(self.found.row.as_ref())?.timeline < self.memory.opening.here().system.timeline;
+            brought(self.found.row.as_ref())?.timeline < self.memory.opening.observed_server().system.timeline;
         // Without a witness topic, a restored disk snapshot that includes the slot passes the start
         // check.
         if is_promoted || self.config.witness == WitnessConfig::None {
@@ -285,7 +285,7 @@ impl Start<'_> {
         let settings = &self.config.postgres;
         let stream = replication.start(&settings.slot, &settings.publication, start.from).await?;
         self.found.stream = Some(stream);
-        self.memory.opening.streams(walsender);
+        self.memory.opening.stream_started(walsender);
         Ok(())
     }
 
@@ -315,7 +315,7 @@ impl Start<'_> {
     async fn verify_consistency(&mut self, board: &Board) -> Result<()> {
         let (opening, found) = (&self.memory.opening, &mut self.found);
         let (from, row) = (opening.start().from, brought(found.row.as_ref())?);
-        let check = ConsistencyCheck::new(from, row.timeline, opening.here().system.timeline);
+        let check = ConsistencyCheck::new(from, row.timeline, opening.observed_server().system.timeline);
         let stream = brought(found.stream.take())?;
         found.stream =
             Some(consistency::verify(stream, &self.sql.client, self.config, board, check, from).await?);
@@ -328,12 +328,12 @@ impl Start<'_> {
         let instance = format!("{}/{:08x}", self.config.worker.instance, fastrand::u32(..));
         let row = brought(self.found.row.as_ref())?;
         let (position, known, timeline) =
-            (opening.start().from, opening.known_epoch(), opening.here().system.timeline);
+            (opening.start().from, opening.known_epoch(), opening.observed_server().system.timeline);
         // Reading this first is safe: more events are quarantined only with a new position, which
         // makes the takeover fail.
         let kept = aside::last_kept(&self.sql.client, slot, position).await?;
         let epoch = position::take(&self.sql.client, slot, row, position, known, timeline, &instance).await?;
-        self.found.taken = Some(opening.taken(epoch, instance, kept));
+        self.found.taken = Some(opening.claimed(epoch, instance, kept));
         Ok(())
     }
 
@@ -353,7 +353,7 @@ impl Start<'_> {
     async fn session(self, board: &Arc<Board>) -> Result<Session> {
         let Start { config, memory, sql, found, .. } = self;
         let (opening, slot) = (&mut memory.opening, &config.postgres.slot);
-        let (position, system) = (opening.start().from, opening.here().system.clone());
+        let (position, system) = (opening.start().from, opening.observed_server().system.clone());
         let taken = brought(found.taken)?;
         let epoch = taken.record.epoch;
         let row = brought(found.row.as_ref())?;
@@ -399,7 +399,7 @@ impl Start<'_> {
         let ask = Ask { config: config.clone(), epoch, client_limit_bytes: producer.max_message_bytes };
         let meeting = Meeting::new(ask, row.met(config).len(), watched.clone());
         let bounds = bounds(config, &producer, found.sender_timeout, memory.silences);
-        let mut line = opening.line(relay, taken, bounds);
+        let mut line = opening.session_state(relay, taken, bounds);
         let limits = destination
             .kafka
             .topics

@@ -10,7 +10,7 @@ use std::time::Duration;
 use outbox_tailer::core::quarantine::Quarantine;
 use outbox_tailer::core::driver;
 use outbox_tailer::core::session_state::{SessionAction, Advance, SessionLimits, DeliveryError, DeliveryFault, SessionState, Report, StatusUpdate};
-use outbox_tailer::core::startup::{Opening, Step, Taken};
+use outbox_tailer::core::startup::{Startup, Step, Claim};
 use outbox_tailer::core::outbox::ColumnName;
 use outbox_tailer::core::router::{Limits, Record, TopicName};
 use outbox_tailer::core::routing::Options;
@@ -33,7 +33,7 @@ pub struct Worker {
     pub server: usize,
     pub phase: Phase,
     pub stalled: bool,
-    opening: Opening<()>,
+    opening: Startup<()>,
     /// The position that the previous session persisted, as far as this worker knows.
     published: Lsn,
     wait_until: Duration,
@@ -54,7 +54,7 @@ pub struct Start {
     row: Option<Row>,
     witnessed: Lsn,
     connection: Option<usize>,
-    taken: Option<Taken>,
+    taken: Option<Claim>,
     asides: Option<Quarantine>,
     delivery: Option<Delivery>,
     /// The producer that owns the `transactional.id`.
@@ -105,7 +105,7 @@ impl Worker {
             server,
             phase: Phase::Idle,
             stalled: false,
-            opening: Opening::new("s", settings.witness).fencing(settings.exactly_once),
+            opening: Startup::new("s", settings.witness).fencing(settings.exactly_once),
             published: Lsn::from(0),
             wait_until: Duration::ZERO,
         }
@@ -249,7 +249,7 @@ impl Start {
         &mut self,
         env: &mut Env,
         at: usize,
-        opening: &mut Opening<()>,
+        opening: &mut Startup<()>,
         published: Lsn,
     ) -> Result<Option<Session>, NoStart> {
         let not_yet = |why: &str| Err(NoStart::NotYet(why.to_owned()));
@@ -284,7 +284,7 @@ impl Start {
         &mut self,
         env: &mut Env,
         at: usize,
-        opening: &mut Opening<()>,
+        opening: &mut Startup<()>,
         published: Lsn,
     ) -> Result<Option<Session>, NoStart> {
         let not_yet = |why: &str| Err(NoStart::NotYet(why.to_owned()));
@@ -316,7 +316,7 @@ impl Start {
                 }
                 let connection = env.start_replication(at, opening.start().from.into());
                 self.connection = Some(connection);
-                opening.streams(walsender(connection));
+                opening.stream_started(walsender(connection));
             }
             Step::Fence => {
                 assert!(self.connection.is_some(), "a worker fences the producer without holding the slot");
@@ -336,7 +336,7 @@ impl Start {
         &mut self,
         env: &mut Env,
         at: usize,
-        opening: &mut Opening<()>,
+        opening: &mut Startup<()>,
         published: Lsn,
     ) -> Result<(), NoStart> {
         let not_yet = |why: &str| Err(NoStart::NotYet(why.to_owned()));
@@ -344,7 +344,7 @@ impl Start {
             panic!("the position row is claimed before it was read, or before the slot was acquired");
         };
         let (position, phantom) = (opening.start().from, opening.start().phantom);
-        let check = ConsistencyCheck::new(position, seen.timeline, opening.here().system.timeline);
+        let check = ConsistencyCheck::new(position, seen.timeline, opening.observed_server().system.timeline);
         let verdict = env.connections[connection].signals.iter().find_map(|signal| check.judge(*signal));
         if let Verdict::Gap(gap) = verdict.expect("the last signal is the consistent point") {
             return Err(NoStart::Gap(gap.why("s", position)));
@@ -358,16 +358,16 @@ impl Start {
         row.position = position.into();
         row.epoch = row.epoch.max(opening.known_epoch()) + 1;
         row.instance.clone_from(&instance);
-        row.timeline = opening.here().system.timeline;
+        row.timeline = opening.observed_server().system.timeline;
         if is_reply_lost {
             return not_yet("no reply to the statement that claims the position row");
         }
-        self.taken = Some(opening.taken(row.epoch, instance, kept));
+        self.taken = Some(opening.claimed(row.epoch, instance, kept));
         env.started(at, connection, position.into(), phantom, published.max(self.witnessed));
         Ok(())
     }
 
-    fn session(&mut self, env: &mut Env, at: usize, opening: &Opening<()>) -> Session {
+    fn session(&mut self, env: &mut Env, at: usize, opening: &Startup<()>) -> Session {
         let (Some(taken), Some(connection)) = (self.taken.take(), self.connection) else {
             panic!("the session begins without having claimed the position row");
         };
@@ -380,7 +380,7 @@ impl Start {
         }
         relay.remember_last(env.servers[at].timeline, taken.record.set_aside);
         let (epoch, position) = (taken.record.epoch, taken.record.lsn.into());
-        let mut line = opening.line(relay, taken, env.settings.bounds);
+        let mut line = opening.session_state(relay, taken, env.settings.bounds);
         if self.producer.is_some() {
             line.publish_in_transactions(Duration::from_millis(50));
         }
