@@ -25,7 +25,7 @@ use tokio_postgres::{Client, GenericClient};
 use crate::core::plural::counted;
 use crate::catalog::descriptor::table_parameters;
 use crate::config::TableConfig;
-use crate::core::outbox::{HELD, OURS, Shared};
+use crate::core::outbox::{HELD_FOR_POLLERS, STREAM_OWNED, SharedOwnership};
 use crate::core::{Lsn, Source};
 use crate::error::{Error, Kind, Result};
 use crate::postgres::sql_error;
@@ -98,7 +98,7 @@ impl Ownership {
     /// that are not stream-owned.
     pub(crate) fn apply(&self, tables: &mut [Source]) {
         for table in tables {
-            let shared = |column: &OwnerColumn| Shared {
+            let shared = |column: &OwnerColumn| SharedOwnership {
                 column: column.0.clone(),
                 fence: self.fence.unwrap_or(Lsn::from(u64::MAX)),
             };
@@ -328,11 +328,11 @@ impl OwnerColumn {
     }
 
     pub(crate) fn is_ours(&self) -> String {
-        self.is(OURS)
+        self.is(STREAM_OWNED)
     }
 
     pub(crate) fn is_held(&self) -> String {
-        self.is(HELD)
+        self.is(HELD_FOR_POLLERS)
     }
 
     /// Returns the condition for rows that a poller has delivered or that are stream-owned.

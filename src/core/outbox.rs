@@ -20,12 +20,12 @@ pub struct Mapping {
     pub headers: Vec<(String, ColumnName)>,
     /// The cutover state if the table is shared with pollers, or `None` if the stream publishes
     /// every row.
-    pub shared: Option<Shared>,
+    pub shared: Option<SharedOwnership>,
 }
 
 /// The cutover state of an outbox table in which some rows are, or were, delivered by pollers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Shared {
+pub struct SharedOwnership {
     /// The ownership column, which marks each row as poller-owned or stream-owned.
     pub column: String,
     /// The cutover LSN: no poller-owned row was committed after it.
@@ -46,9 +46,9 @@ pub enum Owner {
 
 /// The value of the ownership column in a stream-owned row: a date that no poller writes. In a
 /// timestamp column, the time of day is midnight.
-pub const OURS: &str = "9000-01-01";
+pub const STREAM_OWNED: &str = "9000-01-01";
 /// The value of the ownership column in a row that is held for the pollers during a handback.
-pub const HELD: &str = "9000-01-02";
+pub const HELD_FOR_POLLERS: &str = "9000-01-02";
 
 /// The alternative names of a column, in order of preference. A column that is renamed while the
 /// slot has a backlog appears in the WAL under both names.
@@ -82,7 +82,7 @@ pub struct OutboxEvent<'a> {
 impl OutboxEvent<'_> {
     /// Returns the first column whose value is not valid UTF-8. `mapping` must be the one that the
     /// event was extracted with.
-    pub fn no_text<'a>(&self, mapping: &'a Mapping) -> Option<&'a ColumnName> {
+    pub fn first_non_utf8_column<'a>(&self, mapping: &'a Mapping) -> Option<&'a ColumnName> {
         let fixed = [(&mapping.id, self.id), (&mapping.key, self.key), (&mapping.payload, self.payload)];
         let headers = mapping.headers.iter().zip(&self.headers);
         let headers = headers.map(|((_, column), (_, value))| (column, *value));
@@ -151,7 +151,7 @@ impl Binding {
             found => found,
         };
         let headers = mapping.headers.iter().enumerate().map(header).collect::<Result<_, _>>()?;
-        let owner = |Shared { column, .. }: &Shared| {
+        let owner = |SharedOwnership { column, .. }: &SharedOwnership| {
             let at = relation.columns.iter().position(|c| c.name == *column);
             at.ok_or_else(|| BindError::NoOwner(column.clone()))
         };
@@ -163,8 +163,8 @@ impl Binding {
     pub fn owner(&self, tuple: &Tuple<'_>) -> Owner {
         let Some(at) = self.shared else { return Owner::Us };
         match tuple.values().nth(at) {
-            Some(Value::Text(day)) if day.starts_with(OURS.as_bytes()) => Owner::Us,
-            Some(Value::Text(day)) if day.starts_with(HELD.as_bytes()) => Owner::Held,
+            Some(Value::Text(day)) if day.starts_with(STREAM_OWNED.as_bytes()) => Owner::Us,
+            Some(Value::Text(day)) if day.starts_with(HELD_FOR_POLLERS.as_bytes()) => Owner::Held,
             _ => Owner::Pollers,
         }
     }
@@ -172,12 +172,12 @@ impl Binding {
     /// Extracts the event from a row. `mapping` must be the one that this binding was created from.
     /// Returns `None` if the row's column count differs from the Relation message's.
     pub fn event<'a>(&self, mapping: &'a Mapping, tuple: &Tuple<'a>) -> Option<OutboxEvent<'a>> {
-        (tuple.len() == self.column_count).then(|| self.pick(mapping, tuple.values().map(Value::text)))
+        (tuple.len() == self.column_count).then(|| self.extract(mapping, tuple.values().map(Value::text)))
     }
 
     /// Extracts the event from a row's values, of which there must be one for each column.
     #[inline]
-    pub(super) fn pick<'a>(
+    pub(super) fn extract<'a>(
         &self,
         mapping: &'a Mapping,
         values: impl Iterator<Item = Option<&'a [u8]>>,

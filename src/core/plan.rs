@@ -5,7 +5,7 @@ use crate::core::compose::RecordComposer;
 use crate::core::convert::unexpanded::UnexpandedReason;
 use crate::core::convert::{self, Column, Format};
 use crate::core::event::{Header, ColumnLayout, NullKey, OnPoison, Outbox, Time};
-use crate::core::outbox::{BYTEA_OID, BindError, Binding, Mapping, OutboxEvent, Shared};
+use crate::core::outbox::{BYTEA_OID, BindError, Binding, Mapping, OutboxEvent, SharedOwnership};
 use crate::core::pgoutput::Relation;
 use crate::core::router::{Placement, Record, TopicName, Unpublishable, partition, record, unix_ms};
 use crate::core::topics::{TopicCache, TopicIndex, Topics};
@@ -19,7 +19,7 @@ pub struct Source {
     pub oid: u32,
     /// The cutover state if the table is shared with pollers, or `None` if the stream publishes
     /// every row.
-    pub shared: Option<Shared>,
+    pub shared: Option<SharedOwnership>,
     /// Column details from the system catalogs that pgoutput does not provide: a domain's base
     /// type, the type modifier, and nullability.
     pub columns: Vec<Column>,

@@ -185,7 +185,7 @@ impl Router {
         buffer: &'a mut Vec<u8>,
     ) -> Result<Decision<'a>, Unpublishable> {
         if self.options.check_text
-            && let Some(column) = fields.no_text(&plan.mapping)
+            && let Some(column) = fields.first_non_utf8_column(&plan.mapping)
         {
             return Err(Unpublishable::NoText { column: column.clone() });
         }

@@ -68,8 +68,8 @@ impl<'a> Event<'a> {
     pub(super) fn fields(&self, mapping: &'a Mapping) -> OutboxEvent<'a> {
         let binding = &self.format.bound.binding;
         match self.row {
-            Row::Tuple(tuple) => binding.pick(mapping, tuple.values().map(Value::text)),
-            Row::Values(values) => binding.pick(mapping, values.iter().copied()),
+            Row::Tuple(tuple) => binding.extract(mapping, tuple.values().map(Value::text)),
+            Row::Values(values) => binding.extract(mapping, values.iter().copied()),
         }
     }
 

@@ -13,7 +13,7 @@ use self::dependents::{Dependency, Dependent, dependents};
 use crate::core::Diagnostic;
 use crate::catalog::descriptor::Descriptor;
 use crate::config::{TableConfig, qualified};
-use crate::core::outbox::{HELD, OURS};
+use crate::core::outbox::{HELD_FOR_POLLERS, STREAM_OWNED};
 use crate::core::quote;
 use crate::error::{Error, Result};
 use crate::ownership::{OwnerColumn, midnight};
@@ -169,7 +169,7 @@ impl Fenced {
     pub(crate) fn stamping(&self, stamp: Stamp) -> String {
         let column = self.column.quoted();
         let day = |day| format!("{}::{}", escape_literal(&midnight(day)), self.type_name);
-        let (ours, held) = (day(OURS), day(HELD));
+        let (ours, held) = (day(STREAM_OWNED), day(HELD_FOR_POLLERS));
         // The first fragment converts a delivered flag into a timestamp, even one set before the
         // trigger existed. The second runs last and makes the flag match the ownership column.
         let (marked, told) = self.flag.as_ref().map_or_else(Default::default, |flag| {
@@ -367,7 +367,7 @@ async fn constraint_against(
             flagged.map(|(name, value)| format!(", {}, {}", escape_literal(name), escape_literal(value)));
         format!("jsonb_build_object({}, {value}{})", escape_literal(column), flagged.unwrap_or_default())
     };
-    let stamp = set(&escape_literal(&midnight(OURS)), flag.map(|flag| (&flag.column, &flag.delivered)));
+    let stamp = set(&escape_literal(&midnight(STREAM_OWNED)), flag.map(|flag| (&flag.column, &flag.delivered)));
     let pending = set("NULL", flag.map(|flag| (&flag.column, &flag.pending)));
     let columns: Vec<&str> = [column].into_iter().chain(flag.map(|flag| &*flag.column)).collect();
     for row in client.query(sql, &[&table, &columns]).await.map_err(failed)? {
@@ -398,11 +398,11 @@ async fn constraint_against(
             holds = client.query_one(&stored, &[]).await.map_err(failed)?.get(0);
         }
         let stamp = match flag {
-            Some(Flag { column, delivered, .. }) => format!("{} with {column} = {delivered}", midnight(OURS)),
+            Some(Flag { column, delivered, .. }) => format!("{} with {column} = {delivered}", midnight(STREAM_OWNED)),
             None if row.get(5) => {
-                format!("{} on its own (use --flag to name a status column that must change with it)", midnight(OURS))
+                format!("{} on its own (use --flag to name a status column that must change with it)", midnight(STREAM_OWNED))
             }
-            None => midnight(OURS),
+            None => midnight(STREAM_OWNED),
         };
         match holds {
             Some(true) => {}

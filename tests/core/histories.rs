@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use outbox_tailer::core::outbox::{ColumnName, Mapping, Shared};
+use outbox_tailer::core::outbox::{ColumnName, Mapping, SharedOwnership};
 use outbox_tailer::core::router::{Limits, Route, Timestamp, Topic, TopicName};
 use outbox_tailer::core::topics::TopicPattern;
 use outbox_tailer::core::{
@@ -457,7 +457,7 @@ fn an_event_that_an_operator_skips_counts_as_delivered() {
 #[test]
 fn poller_owned_rows_are_ignored_before_the_cutover_lsn_and_an_error_after_it() {
     let mut tables = tables();
-    tables[0].mapping.shared = Some(Shared { column: "who".into(), fence: Lsn::from(60) });
+    tables[0].mapping.shared = Some(SharedOwnership { column: "who".into(), fence: Lsn::from(60) });
     let mut relay = Relay::new(tables, BTreeSet::new());
     let relation = wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload", "who"]);
     let row = |who| wire::insert(OUTBOX_OID, &[Some("a"), Some("k"), None, who]);
