@@ -53,7 +53,7 @@ pub mod window;
 #[doc(hidden)]
 pub use diagnostic::Diagnostic;
 pub use event::Outbox;
-pub use event_position::{Lsn, Place};
+pub use event_position::{Lsn, EventPosition};
 pub use plan::{Source, Sources};
 pub use relay::{Checks, Ignored, Input, Output, Poison, Relay, RelayError, Table, Wait};
 pub use explanation::Why;

@@ -5,7 +5,7 @@ use std::fmt;
 use crate::core::outbox::BindError;
 use crate::core::quote::{self, Command};
 use crate::core::router::Unpublishable;
-use crate::core::{Diagnostic, Place, Poison, RelayError};
+use crate::core::{Diagnostic, EventPosition, Poison, RelayError};
 
 /// An error that ends a command or a session of the worker.
 #[derive(Debug)]
@@ -106,7 +106,7 @@ const SKIP_ID_MAX_BYTES: usize = 1024;
 /// Returns the command that skips an event. It names the event by `place` if the id is too long.
 ///
 /// The id is escaped before it is quoted, because not every shell has a syntax for control characters. `skip` accepts that form.
-pub(crate) fn skip_command(event_id: &str, place: Option<Place>) -> Command {
+pub(crate) fn skip_command(event_id: &str, place: Option<EventPosition>) -> Command {
     match place.filter(|_| event_id.len() > SKIP_ID_MAX_BYTES) {
         Some(place) => Command::tailer("skip").operand(place),
         None => Command::tailer("skip").operand(quote::text(event_id)),

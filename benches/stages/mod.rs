@@ -14,7 +14,7 @@ use outbox_tailer::core::progress::{InFlight, Position, Progress};
 use outbox_tailer::core::router::{self, Limits, Route, Timestamp, Topic, TopicName};
 use outbox_tailer::core::routing::Options;
 use outbox_tailer::core::topics::TopicPattern;
-use outbox_tailer::core::{Lsn, Outbox, Place, Relay, Source, Sources, Table};
+use outbox_tailer::core::{Lsn, Outbox, EventPosition, Relay, Source, Sources, Table};
 
 #[path = "../../tests/core/wire.rs"]
 #[allow(dead_code)] // the tests use the rest
@@ -77,7 +77,7 @@ fn route(measure: Measure<'_>) {
 /// Derives the confirmable position from acknowledgements.
 fn progress(measure: Measure<'_>) {
     let mut progress = Progress::new();
-    let place = Place { commit_lsn: Lsn::from(1), ordinal: 0 };
+    let place = EventPosition { commit_lsn: Lsn::from(1), ordinal: 0 };
     let position = Position { lsn: Lsn::from(2), events_end: Lsn::from(2), commit_time_micros: Some(0) };
     let mut published = Vec::new();
     measure(&mut || {

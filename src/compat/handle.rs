@@ -10,7 +10,7 @@ use crate::core::progress::{InFlight, Position, Seq};
 use crate::core::relay::PendingState;
 use crate::core::router::{Record, Topic, TopicName, Unpublishable};
 use crate::core::routing::Options;
-use crate::core::{Lsn, Outbox, Place, Poison, Relay, RelayError, Source, Sources, Table, Wait};
+use crate::core::{Lsn, Outbox, EventPosition, Poison, Relay, RelayError, Source, Sources, Table, Wait};
 
 /// An input to [`Relay::handle`]: a replication message or a delivery report.
 #[derive(Debug, Clone, Copy)]
@@ -36,7 +36,7 @@ pub enum Output<'a> {
         record: Record<'a>,
     },
     /// An operator has skipped this event with `outbox-tailer skip`, so it counts as delivered.
-    Skipped(Place),
+    Skipped(EventPosition),
 }
 
 /// Extra validation for rows that come from the WAL.
@@ -51,12 +51,12 @@ pub struct Checks {
 
 impl Relay {
     #[deprecated(note = "the worker no longer uses it")]
-    pub fn new(tables: Vec<Table>, skip: BTreeSet<(Place, String)>) -> Self {
+    pub fn new(tables: Vec<Table>, skip: BTreeSet<(EventPosition, String)>) -> Self {
         Self::checking(tables, skip, Checks::default())
     }
 
     #[deprecated(note = "the worker no longer uses it")]
-    pub fn checking(tables: Vec<Table>, skip: BTreeSet<(Place, String)>, checks: Checks) -> Self {
+    pub fn checking(tables: Vec<Table>, skip: BTreeSet<(EventPosition, String)>, checks: Checks) -> Self {
         let mut sources = Sources::default();
         for table in tables {
             let source = Source::new(Outbox::from(&table), table.mapping.oid);
@@ -68,7 +68,7 @@ impl Relay {
     }
 
     #[deprecated(note = "the worker no longer uses it")]
-    pub fn of(sources: Sources, skip: BTreeSet<(Place, String)>, checks: Checks) -> Self {
+    pub fn of(sources: Sources, skip: BTreeSet<(EventPosition, String)>, checks: Checks) -> Self {
         let options = Options { skips: skip, check_text: checks.texts, apply_on_poison: false };
         Self::with_options(sources, options, checks.names)
     }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use thiserror::Error;
 
 use crate::core::plural::counted;
-use crate::core::event_position::{Lsn, Place, RowAt};
+use crate::core::event_position::{Lsn, EventPosition, RowPosition};
 
 /// An event that was parked or dead-lettered instead of being published.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct QuarantinedEvent {
     /// The OID of the event's outbox table.
     pub table: u32,
     pub table_name: String,
-    pub place: Place,
+    pub place: EventPosition,
     /// The row's number among all inserts of its transaction, starting at 1.
     pub row: u64,
     /// The transaction's commit time, in microseconds since 2000-01-01 UTC.
@@ -115,7 +115,7 @@ pub struct Quarantine {
     /// The parked keys, by table OID.
     parked: BTreeMap<u32, HashSet<Vec<u8>>>,
     /// The events that are known to be unpublishable, by WAL position.
-    rejected: BTreeMap<Place, RejectedEvent>,
+    rejected: BTreeMap<EventPosition, RejectedEvent>,
     /// The number and total size of the parked events.
     parked_totals: (u64, u64),
     /// The commit time and size of each dead letter that still counts against the limit.
@@ -162,7 +162,7 @@ impl Quarantine {
 
     /// Marks the event at `place` as unpublishable, so that it is quarantined when the stream
     /// reaches it. A second call for the same event means that its dead letter was rejected too.
-    pub fn record_rejection(&mut self, place: Place, event_id: String, why: String) {
+    pub fn record_rejection(&mut self, place: EventPosition, event_id: String, why: String) {
         let known = self.rejected.entry(place);
         known.and_modify(|refused| refused.dead_letter_rejected = true).or_insert(RejectedEvent {
             event_id,
@@ -182,11 +182,11 @@ impl Quarantine {
         keys.is_some_and(|(key, keys)| keys.contains(key))
     }
 
-    pub(super) fn is_rejected(&self, place: Place) -> bool {
+    pub(super) fn is_rejected(&self, place: EventPosition) -> bool {
         self.rejected.contains_key(&place)
     }
 
-    pub(super) fn rejection(&self, place: Place, event_id: &str) -> Option<&RejectedEvent> {
+    pub(super) fn rejection(&self, place: EventPosition, event_id: &str) -> Option<&RejectedEvent> {
         self.rejected.get(&place).filter(|refused| refused.event_id == event_id)
     }
 
@@ -236,7 +236,7 @@ impl Quarantine {
 
     /// Frees the copies of the events up to `last`, which the database has staged. Their messages are empty from now on.
     #[doc(hidden)]
-    pub fn mark_staged(&mut self, last: Place) {
+    pub fn mark_staged(&mut self, last: EventPosition) {
         let first = self.unpersisted.len() - self.unstaged.0;
         for event in self.unpersisted.range_mut(first..).take_while(|event| event.place <= last) {
             self.unstaged = (self.unstaged.0 - 1, self.unstaged.1 - event.bytes);
@@ -253,9 +253,9 @@ impl Quarantine {
 
     /// Returns the position and disposition of each event that is not committed to the database
     /// yet.
-    pub(super) fn unpersisted(&self) -> Vec<(RowAt, Disposition)> {
+    pub(super) fn unpersisted(&self) -> Vec<(RowPosition, Disposition)> {
         let at =
-            |event: &Arc<QuarantinedEvent>| (RowAt { commit_lsn: event.place.commit_lsn, row: event.row }, event.way);
+            |event: &Arc<QuarantinedEvent>| (RowPosition { commit_lsn: event.place.commit_lsn, row: event.row }, event.way);
         self.unpersisted.iter().map(at).collect()
     }
 

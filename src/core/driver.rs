@@ -17,7 +17,7 @@ use std::time::Duration;
 use crate::core::quarantine::{QuarantinedEvent, Quarantine};
 use crate::core::convert::unexpanded::Unexpanded;
 use crate::core::event::OnPoison;
-use crate::core::event_position::Place;
+use crate::core::event_position::EventPosition;
 use crate::core::progress::{Progress, Seq};
 use crate::core::router::{Record, Unpublishable};
 use crate::core::routing::{Decision, Partition, Poison, Router, Scratch};
@@ -56,7 +56,7 @@ pub enum Outcome<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IgnoreReason {
     /// An operator has skipped the event at this position.
-    Skipped(Place),
+    Skipped(EventPosition),
     /// An earlier session has published the event or its dead letter.
     AlreadyPublished,
     /// The pollers deliver the event.

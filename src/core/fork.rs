@@ -160,7 +160,7 @@ impl LossEvidence<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::event_position::RowAt;
+    use crate::core::event_position::RowPosition;
     use crate::core::published::Published;
     use crate::core::start_check::System;
 
@@ -224,7 +224,7 @@ mod tests {
             Server::new("db".into(), system, switch.map(|at| (1, Lsn::from(at))).into_iter().collect());
         let published = |commit: u64| Published {
             timeline: 1,
-            at: RowAt { commit_lsn: Lsn::from(commit), row: 0 },
+            at: RowPosition { commit_lsn: Lsn::from(commit), row: 0 },
             xid: 0,
             commit_time_micros: 0,
             event_id: String::new(),

@@ -5,7 +5,7 @@ pub use postgres_types::PgLsn as Lsn;
 /// The position of an outbox event in the WAL: its transaction's commit LSN and its ordinal within
 /// that transaction. It is the same in every replay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct EventPosition {
     pub commit_lsn: Lsn,
     /// The event's index among the transaction's outbox inserts, starting at 0.
     pub ordinal: u64,
@@ -16,13 +16,13 @@ pub struct Place {
 /// configuration does not shift it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
-pub struct RowAt {
+pub struct RowPosition {
     pub commit_lsn: Lsn,
     /// The row's number among all inserts of its transaction, starting at 1.
     pub row: u64,
 }
 
-impl std::fmt::Display for Place {
+impl std::fmt::Display for EventPosition {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}#{}", self.commit_lsn, self.ordinal)
     }

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use crate::core::event_position::{Lsn, Place};
+use crate::core::event_position::{Lsn, EventPosition};
 
 /// The sequence number of an event within one streaming session. It is never reused, and has no
 /// meaning in another session.
@@ -28,7 +28,7 @@ pub struct Position {
 pub struct InFlight {
     /// The total size of the record's key, value and headers.
     pub bytes: u32,
-    pub place: Place,
+    pub place: EventPosition,
     /// The index of the event's table among the configured outbox tables.
     pub table: u16,
     /// The transaction's commit time, in microseconds since 2000-01-01 UTC.
@@ -236,7 +236,7 @@ mod tests {
     fn event(bytes: u32) -> InFlight {
         InFlight {
             bytes,
-            place: Place { commit_lsn: Lsn::from(0), ordinal: 0 },
+            place: EventPosition { commit_lsn: Lsn::from(0), ordinal: 0 },
             table: 0,
             commit_time_micros: 0,
         }

@@ -7,14 +7,14 @@
 //! stream delivers that exact event.
 
 use crate::core::quarantine::Disposition;
-use crate::core::event_position::{Lsn, RowAt};
+use crate::core::event_position::{Lsn, RowPosition};
 
 /// The last event that a committed Kafka transaction published, as the witness record stores it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Published {
     pub timeline: u32,
-    pub at: RowAt,
+    pub at: RowPosition,
     pub xid: u32,
     /// The commit time of the event's transaction, in microseconds since 2000-01-01 UTC.
     pub commit_time_micros: i64,
@@ -24,7 +24,7 @@ pub struct Published {
     pub through: Lsn,
     /// Earlier quarantined events that were not committed to the database yet, and so must be
     /// quarantined again in a replay.
-    pub set_aside: Vec<(RowAt, Disposition)>,
+    pub set_aside: Vec<(RowPosition, Disposition)>,
     /// The commit LSN of the last quarantined event that was stored in the database at that time. A
     /// standby server might not have it.
     pub kept: Option<Lsn>,
@@ -53,7 +53,7 @@ pub struct Passing {
 impl Passing {
     /// Notes that the replay has quarantined or published `row`, so that later witness records need
     /// not list it from here.
-    pub fn dealt_with(&mut self, row: RowAt) {
+    pub fn dealt_with(&mut self, row: RowPosition) {
         self.published.set_aside.retain(|(set_aside, _)| *set_aside != row);
     }
 }

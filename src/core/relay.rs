@@ -21,7 +21,7 @@ use crate::core::quarantine::Quarantine;
 use crate::core::driver::{Driver, IgnoreReason, Outcome};
 use crate::core::outbox::Owner;
 use crate::core::pgoutput::{self, Begin, Commit, Message, Tuple};
-use crate::core::event_position::{Lsn, Place};
+use crate::core::event_position::{Lsn, EventPosition};
 use crate::core::plan::Sources;
 use crate::core::progress::Position;
 use crate::core::published::{Passing, Published};
@@ -341,7 +341,7 @@ impl Relay {
         let is_outbox = matches!(described, Described::Outbox(_) | Described::Unbound { .. });
         transaction.rows += 1;
         let mut origin = Origin {
-            place: Place { commit_lsn: begin.commit_lsn, ordinal: transaction.events },
+            place: EventPosition { commit_lsn: begin.commit_lsn, ordinal: transaction.events },
             row: transaction.rows,
             commit_time_micros: begin.commit_time_micros,
             has_dead_letter: false,

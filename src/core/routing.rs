@@ -9,7 +9,7 @@ use crate::core::event::OnPoison;
 use crate::core::dead_letter::{DeadLetterContents, DeadLetter, build_dead_letter};
 use crate::core::outbox::{BindError, OutboxEvent};
 use crate::core::pgoutput::{Relation, texts};
-use crate::core::event_position::Place;
+use crate::core::event_position::EventPosition;
 use crate::core::plan::{Met, Plan, Sources};
 use crate::core::router::{Record, TopicName, Unpublishable};
 use crate::core::row::{Event, RowFormat};
@@ -22,7 +22,7 @@ pub struct Poison {
     /// The event's id, or its WAL position if the id is NULL.
     pub event_id: String,
     pub key: Option<String>,
-    pub place: Place,
+    pub place: EventPosition,
     pub why: Unpublishable,
 }
 
@@ -61,7 +61,7 @@ pub struct Routed<'a> {
 #[derive(Default)]
 pub struct Options {
     /// The events that an operator has skipped, each with its id.
-    pub skips: BTreeSet<(Place, String)>,
+    pub skips: BTreeSet<(EventPosition, String)>,
     /// Whether to check that values are valid UTF-8, because the server has not converted them.
     pub check_text: bool,
     /// Whether to apply each table's `on_poison`. If `false`, an event that cannot be published is

@@ -3,7 +3,7 @@
 
 use crate::core::outbox::{Mapping, OutboxEvent};
 use crate::core::pgoutput::{Relation, Tuple, Value, encode, texts};
-use crate::core::event_position::Place;
+use crate::core::event_position::EventPosition;
 use crate::core::plan::Bound;
 
 /// The columns of an outbox table's rows, bound to its configuration by [`super::routing::Router::bind`].
@@ -25,7 +25,7 @@ pub enum Row<'a> {
 /// The WAL position and commit time of an event.
 #[derive(Debug, Clone, Copy)]
 pub struct Origin {
-    pub place: Place,
+    pub place: EventPosition,
     /// The row's number among all inserts of its transaction, from 1; 0 if it does not come from the WAL.
     pub row: u64,
     /// The transaction's commit time, in microseconds since 2000-01-01 UTC.
@@ -39,7 +39,7 @@ impl Origin {
     /// Returns the origin of a row that was read by a table scan. Such a row has no LSN, so its
     /// number in the scan is used instead.
     pub fn stored(number: u64, commit_time_micros: i64) -> Self {
-        let place = Place { commit_lsn: number.into(), ordinal: 0 };
+        let place = EventPosition { commit_lsn: number.into(), ordinal: 0 };
         Origin { place, row: 0, commit_time_micros, has_dead_letter: false }
     }
 }

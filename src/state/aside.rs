@@ -9,7 +9,7 @@ use tokio_postgres::{Client, GenericClient};
 use crate::config::Config;
 use crate::core::quarantine::{QuarantinedEvent, Quarantine, Limit, Disposition};
 use crate::core::quote::Command;
-use crate::core::{Diagnostic, Lsn, Place, Poison};
+use crate::core::{Diagnostic, Lsn, EventPosition, Poison};
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 use crate::postgres::time::{postgres_micros, system_time};
@@ -69,7 +69,7 @@ pub(crate) async fn read(client: &Client, slot: &str, limit: Limit) -> Result<Qu
         match row.get::<_, &str>(1) {
             "parked" => asides.record_parked(row.get(0), row.get(2), bytes),
             REFUSED => {
-                let place = Place { commit_lsn: row.get(4), ordinal: row.get::<_, i64>(5).unsigned_abs() };
+                let place = EventPosition { commit_lsn: row.get(4), ordinal: row.get::<_, i64>(5).unsigned_abs() };
                 asides.record_rejection(place, row.get(6), row.get(7));
             }
             _ => asides.record_dead_letter(postgres_micros(row.get(8)), bytes),
@@ -205,7 +205,7 @@ pub(crate) async fn refuse(client: &Client, slot: &str, poison: &Poison) -> Resu
                SELECT $1, c.oid, $3, $4, $5, now(), 'refused', $6, 0
                FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
                WHERE n.nspname || '.' || c.relname = $2 AND c.relkind IN ('r', 'p')";
-    let Place { commit_lsn, ordinal } = poison.place;
+    let EventPosition { commit_lsn, ordinal } = poison.place;
     let parameters: [&(dyn ToSql + Sync); 6] =
         [&slot, &poison.table, &poison.event_id, &commit_lsn, &(ordinal as i64), &poison.why.to_string()];
     let noted = client.execute(sql, &parameters).await;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio_postgres::{Client, GenericClient};
 
-use crate::core::Place;
+use crate::core::EventPosition;
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 
@@ -130,13 +130,13 @@ fn unreadable(e: tokio_postgres::Error) -> Error {
 }
 
 /// Returns the WAL position and the id of each event that an operator has skipped.
-pub(crate) async fn skips(client: &Client, slot: &str) -> Result<BTreeSet<(Place, String)>> {
+pub(crate) async fn skips(client: &Client, slot: &str) -> Result<BTreeSet<(EventPosition, String)>> {
     let sql = "SELECT (detail->>'commit_lsn')::pg_lsn, (detail->>'ordinal')::bigint, detail->>'event_id'
                FROM outbox_tailer.audit WHERE slot = $1 AND action = 'skip'";
     let rows =
         client.query(sql, &[&slot]).await.map_err(|e| sql_error("could not read the skipped events", e))?;
     let skip = |row: &tokio_postgres::Row| {
-        let place = Place { commit_lsn: row.get(0), ordinal: row.get::<_, i64>(1).unsigned_abs() };
+        let place = EventPosition { commit_lsn: row.get(0), ordinal: row.get::<_, i64>(1).unsigned_abs() };
         (place, row.get(2))
     };
     Ok(rows.iter().map(skip).collect())

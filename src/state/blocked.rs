@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use tokio_postgres::Client;
 
 use crate::core::quote;
-use crate::core::{Diagnostic, Lsn, Place, Poison};
+use crate::core::{Diagnostic, Lsn, EventPosition, Poison};
 use crate::error::{Refusal, Result, skip_command};
 use crate::postgres::sql_error;
 use crate::state::audit;
@@ -49,8 +49,8 @@ impl BlockedEvent {
         }
     }
 
-    fn place(&self) -> Option<Place> {
-        Some(Place { commit_lsn: self.commit_lsn.parse().ok()?, ordinal: self.ordinal })
+    fn place(&self) -> Option<EventPosition> {
+        Some(EventPosition { commit_lsn: self.commit_lsn.parse().ok()?, ordinal: self.ordinal })
     }
 
     /// Describes the event, its size, and the command that skips it.

@@ -6,7 +6,7 @@ use tokio_postgres::Client;
 
 use crate::core::quote::{self, Command};
 use crate::core::router::Unpublishable;
-use crate::core::{Diagnostic, Lsn, Place, Poison};
+use crate::core::{Diagnostic, Lsn, EventPosition, Poison};
 use crate::error::{Error, RENAMED_AT, Refusal, Result, UNMET, halted_at};
 use crate::state::audit;
 
@@ -38,8 +38,8 @@ pub(crate) struct PoisonEvent {
 }
 
 impl PoisonEvent {
-    fn place(&self) -> Option<Place> {
-        Some(Place { commit_lsn: self.commit_lsn.as_ref()?.parse().ok()?, ordinal: self.ordinal? })
+    fn place(&self) -> Option<EventPosition> {
+        Some(EventPosition { commit_lsn: self.commit_lsn.as_ref()?.parse().ok()?, ordinal: self.ordinal? })
     }
 
     /// Returns whether the argument of `skip` identifies this event: by its id, its escaped id, or

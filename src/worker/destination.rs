@@ -9,7 +9,7 @@ use crate::catalog::descriptor::Descriptor;
 use crate::catalog::tables::tables;
 use crate::config::Config;
 use crate::core::routing::Options;
-use crate::core::{Place, Relay, Sources};
+use crate::core::{EventPosition, Relay, Sources};
 use crate::error::Result;
 use crate::kafka::{self, Preflight, Producer, Watched};
 use crate::ownership::Ownership;
@@ -91,7 +91,7 @@ impl Destination {
         config: &Config,
         accepted: &Descriptor,
         ownership: Option<&Ownership>,
-        skips: BTreeSet<(Place, String)>,
+        skips: BTreeSet<(EventPosition, String)>,
         texts: bool,
     ) -> Result<Relay> {
         let mut tables = self.sources(client, config, accepted).await?;

@@ -15,7 +15,7 @@ use crate::catalog::synchronous_standby::SyncCommitTracker;
 use crate::config::Config;
 use crate::core::quarantine::{QuarantinedEvent, Quarantine};
 use crate::core::session_state::Advance;
-use crate::core::{Lsn, Place};
+use crate::core::{Lsn, EventPosition};
 use crate::error::{Error, Result};
 use crate::postgres::{STATEMENT_TIMEOUT, Sql, sql_error};
 use crate::state::aside::{self, ADOPT_SQL, DISCARD_STAGED_SQL};
@@ -47,7 +47,7 @@ pub(crate) enum Moved {
     /// progress.
     Busy(String),
     /// The quarantined events up to this one are staged in the database.
-    Staged(Place),
+    Staged(EventPosition),
     /// An operator has asked to retry or skip parked events.
     Asked,
     /// An operator has skipped the event that blocks the stream.
@@ -204,7 +204,7 @@ struct Store {
     advance_and_keep: Option<Statement>,
     /// The value of column `slot` in the quarantine rows that this session stages.
     staging_name: String,
-    last_staged: Option<Place>,
+    last_staged: Option<EventPosition>,
     watermark_interval: Duration,
     /// The LSN of the last watermark, and when it was requested.
     watermark: Option<(Lsn, Instant)>,

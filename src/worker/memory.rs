@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::config::{Config, WitnessConfig};
 use crate::core::startup::Startup;
-use crate::core::{Diagnostic, Place};
+use crate::core::{Diagnostic, EventPosition};
 use crate::error::Error;
 use crate::postgres::encoding::is_untranslatable;
 use crate::worker::reused_ids::ReusedIdsCheck;
@@ -21,13 +21,13 @@ pub(crate) struct Memory {
     /// event.
     pub untaken: Option<Diagnostic>,
     /// The last event that the broker might have rejected while it was blocking.
-    pub suspects_until: Option<Place>,
+    pub suspects_until: Option<EventPosition>,
     /// Batch sizes for topics that have rejected larger batches, because their limit is unknown or was lowered.
     pub batch_limits: BTreeMap<String, usize>,
     /// Whether the last session ended because the witness record could not be written.
     pub unwitnessed: bool,
     /// The last event that was published.
-    pub published: Option<Place>,
+    pub published: Option<EventPosition>,
     /// The number of sessions that have ended with a silent server since the position last moved.
     pub silences: u32,
     /// Whether to stream text in the database's encoding, because the server failed to convert a

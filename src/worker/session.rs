@@ -24,7 +24,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use crate::config::TableConfig;
 use crate::core::session_state::{SessionAction, SessionSummary, SessionState, StatusUpdate};
-use crate::core::{Diagnostic, Lsn, Place, Poison, quote};
+use crate::core::{Diagnostic, Lsn, EventPosition, Poison, quote};
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::kafka::witness::Notary;
 use crate::kafka::{Answer, Producer};
@@ -50,11 +50,11 @@ pub(crate) struct Session {
     pub kafka: watch::Receiver<Answer>,
     pub board: Arc<Board>,
     /// The last event that an earlier session of this process published.
-    pub published_before: Option<Place>,
+    pub published_before: Option<EventPosition>,
     /// Why the broker rejected the previous session's records. Cleared when it accepts one.
     pub untaken: Option<Diagnostic>,
     /// The last event that might have caused that rejection. Later events are batched again.
-    pub suspects_until: Option<Place>,
+    pub suspects_until: Option<EventPosition>,
     pub keeper: Keeper,
     pub notes: SessionNotes,
     pub meeting: Meeting,
@@ -84,9 +84,9 @@ pub(crate) struct Outcome {
     /// The broker rejects the oldest event for a reason outside the event, such as a missing ACL.
     pub untaken: bool,
     /// The last event that was published.
-    pub published: Option<Place>,
+    pub published: Option<EventPosition>,
     /// The last event that this session gave to the producer.
-    pub last_sent: Option<Place>,
+    pub last_sent: Option<EventPosition>,
     /// The oldest event that the broker has not accepted, if `is_rejected` is set.
     pub blocked: Option<BlockedEvent>,
     /// A topic that has rejected a batch of several events for its size, and the batch size to try next.
@@ -112,12 +112,12 @@ struct Rest {
 struct Course {
     began: Instant,
     counts: Counts,
-    published: Option<Place>,
-    last_sent: Option<Place>,
+    published: Option<EventPosition>,
+    last_sent: Option<EventPosition>,
     unacknowledged: Unacknowledged,
     batch_limit: Option<(String, usize)>,
     /// The last event in a committed Kafka transaction.
-    committed: Option<Place>,
+    committed: Option<EventPosition>,
     last_dispatch: Duration,
     /// The number of events added to the status page since the last tick.
     shown: usize,

@@ -18,7 +18,7 @@ use crate::core::session_state::SessionLimits;
 use crate::core::startup::{Step, Claim};
 use crate::core::start_check::consistent_point::ConsistencyCheck;
 use crate::core::start_check::{Held, NoStart, Slot};
-use crate::core::{Lsn, Place, Relay};
+use crate::core::{Lsn, EventPosition, Relay};
 use crate::error::{Error, Result};
 use crate::kafka::transactions::{TRANSACTION_MAX, transactional_id};
 use crate::kafka::witness::{self, Notary, Record, Writer};
@@ -109,7 +109,7 @@ struct Found {
     ownership: Option<Ownership>,
     replication: Option<replication::Session>,
     accepted: Option<Descriptor>,
-    skips: BTreeSet<(Place, String)>,
+    skips: BTreeSet<(EventPosition, String)>,
     destination: Option<Destination>,
     encoding: Option<Encoding>,
     relay: Option<Relay>,

@@ -189,7 +189,7 @@ fn a_dead_letter_waits_for_its_topic_like_any_event() {
 
 #[test]
 fn a_rejected_event_is_quarantined_only_at_its_own_position() {
-    let place = outbox_tailer::core::Place { commit_lsn: Lsn::from(20), ordinal: 1 };
+    let place = outbox_tailer::core::EventPosition { commit_lsn: Lsn::from(20), ordinal: 1 };
     let mut asides = Quarantine::new(LIMIT);
     asides.record_rejection(place, "2".to_owned(), "the broker rejected the record".to_owned());
     let mut relay = relay(OnPoison::ParkKey, asides);

@@ -442,7 +442,7 @@ fn out_of_order_messages_are_errors() {
 
 #[test]
 fn an_event_that_an_operator_skips_counts_as_delivered() {
-    let place = outbox_tailer::core::Place { commit_lsn: Lsn::from(50), ordinal: 1 };
+    let place = outbox_tailer::core::EventPosition { commit_lsn: Lsn::from(50), ordinal: 1 };
     let mut relay = Relay::new(tables(), BTreeSet::from([(place, "b".to_owned())]));
     feed(&mut relay, &[wire::begin(50), outbox()]).unwrap();
     let row = |id: &str| wire::insert(OUTBOX_OID, &[Some(id), Some("k"), None]);

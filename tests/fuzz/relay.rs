@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use arbitrary::{Result, Unstructured};
 use outbox_tailer::core::outbox::{ColumnName, Mapping};
 use outbox_tailer::core::router::{Limits, Route, Timestamp, Topic, TopicName, Unpublishable};
-use outbox_tailer::core::{Input, Lsn, Output, Place, Relay, RelayError, Table};
+use outbox_tailer::core::{Input, Lsn, Output, EventPosition, Relay, RelayError, Table};
 
 use crate::wire::{self, OTHER_OID, OUTBOX_OID};
 
@@ -24,7 +24,7 @@ pub fn check(bytes: &[u8]) {
 /// An entry in the model's list of what the stream has delivered.
 #[derive(Debug)]
 enum Entry {
-    Event { seq: u64, bytes: usize, commit_lsn: u64, place: Place, acked: bool },
+    Event { seq: u64, bytes: usize, commit_lsn: u64, place: EventPosition, acked: bool },
     End { lsn: u64 },
 }
 
@@ -70,7 +70,7 @@ impl History {
             route: Route { topic: Topic::Fixed(topic), timestamp: Timestamp::Produce },
         };
         let places = skip.iter().map(|(transaction, ordinal)| {
-            let place = Place { commit_lsn: Lsn::from(commit_lsn(*transaction)), ordinal: *ordinal };
+            let place = EventPosition { commit_lsn: Lsn::from(commit_lsn(*transaction)), ordinal: *ordinal };
             (place, event_id(*transaction, *ordinal))
         });
         Ok(History {
@@ -140,7 +140,7 @@ impl History {
             _ => (Some(id.as_str()), Some(key.as_str()), Some("payload"), false),
         };
         let insert = wire::insert(OUTBOX_OID, &[id_value, key_value, payload]);
-        let place = Place { commit_lsn: Lsn::from(commit_lsn), ordinal };
+        let place = EventPosition { commit_lsn: Lsn::from(commit_lsn), ordinal };
         let skipped = self.skip.contains(&(self.transactions, ordinal))
             && commit_lsn == self::commit_lsn(self.transactions)
             && id_value.is_some();

@@ -12,7 +12,7 @@ use outbox_tailer::core::pgoutput::{self, Message};
 use outbox_tailer::core::routing::{Options, Router};
 use outbox_tailer::core::row::{self, Origin, Row};
 use outbox_tailer::core::window::WindowLimits;
-use outbox_tailer::core::{Lsn, Place, Poison, Sources};
+use outbox_tailer::core::{Lsn, EventPosition, Poison, Sources};
 
 use crate::broker::Broker;
 use crate::server::{Event, Server};
@@ -98,7 +98,7 @@ pub struct Parked {
 /// An event that the broker has rejected, which the next session quarantines when it reaches it.
 #[derive(Debug, Clone)]
 pub struct Refused {
-    place: Place,
+    place: EventPosition,
     event_id: String,
     why: String,
 }

@@ -4,7 +4,7 @@
 use super::error::RelayError;
 use crate::core::quarantine::{Quarantine, Disposition};
 use crate::core::pgoutput::Begin;
-use crate::core::event_position::{Lsn, RowAt};
+use crate::core::event_position::{Lsn, RowPosition};
 use crate::core::published::{Passing, Published};
 use crate::core::row::Event;
 
@@ -69,7 +69,7 @@ impl Replay {
         let before = last.before.as_ref().filter(|before| before.timeline == last.timeline);
         Some(Published {
             timeline: last.timeline,
-            at: RowAt { commit_lsn: begin.commit_lsn, row: last.row },
+            at: RowPosition { commit_lsn: begin.commit_lsn, row: last.row },
             xid: begin.xid,
             commit_time_micros: begin.commit_time_micros,
             event_id: String::from_utf8_lossy(&last.id).into_owned(),
@@ -93,7 +93,7 @@ impl Replay {
             return Ok(Earlier::Nothing);
         };
         let published = &passing.published;
-        let at = RowAt { commit_lsn: begin.commit_lsn, row };
+        let at = RowPosition { commit_lsn: begin.commit_lsn, row };
         if passing.left.is_none() && at >= published.at {
             let is_same = at == published.at
                 && begin.xid == published.xid
@@ -119,7 +119,7 @@ impl Replay {
         let row = event.origin.row;
         if let Some(passing) = &mut self.passing {
             // This event does not become the last one, because later events are already published.
-            passing.dealt_with(RowAt { commit_lsn: begin.commit_lsn, row });
+            passing.dealt_with(RowPosition { commit_lsn: begin.commit_lsn, row });
         } else if let Some(last) = self.last.as_mut().filter(|_| is_sent) {
             last.begin = Some(begin);
             last.row = row;

@@ -104,7 +104,7 @@ mod last {
     use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
     use crate::core::quarantine::Disposition;
-    use crate::core::event_position::RowAt;
+    use crate::core::event_position::RowPosition;
     use crate::core::published::Published;
 
     /// A row's commit LSN and its number within the transaction.
@@ -127,7 +127,7 @@ mod last {
     }
 
     pub(crate) fn serialize<S: Serializer>(published: &Option<Published>, to: S) -> Result<S::Ok, S::Error> {
-        let at = |at: &RowAt| (at.commit_lsn.to_string(), at.row);
+        let at = |at: &RowPosition| (at.commit_lsn.to_string(), at.row);
         let written = published.as_ref().map(|published| {
             let of = |wanted: Disposition| {
                 let set_aside = published.set_aside.iter().filter(move |(_, way)| *way == wanted);
@@ -152,7 +152,7 @@ mod last {
         let Some(written) = Option::<Written>::deserialize(from)? else { return Ok(None) };
         let at = |(lsn, row): At| {
             let commit_lsn = lsn.parse().map_err(|_| D::Error::custom("invalid LSN"))?;
-            Ok::<_, D::Error>(RowAt { commit_lsn, row })
+            Ok::<_, D::Error>(RowPosition { commit_lsn, row })
         };
         let kept = written.kept.map(|lsn| lsn.parse());
         let mut set_aside = Vec::new();
@@ -233,7 +233,7 @@ pub(crate) fn unavailable(message: &str, e: impl std::error::Error + Send + Sync
 mod tests {
     use super::*;
     use crate::core::quarantine::Disposition;
-    use crate::core::event_position::RowAt;
+    use crate::core::event_position::RowPosition;
 
     #[test]
     fn a_record_round_trips_through_json() {
@@ -249,12 +249,12 @@ mod tests {
             in_transaction: true,
             published: Some(Published {
                 timeline: 3,
-                at: RowAt { commit_lsn: "2/B".parse().unwrap(), row: 4 },
+                at: RowPosition { commit_lsn: "2/B".parse().unwrap(), row: 4 },
                 xid: 800,
                 commit_time_micros: 1,
                 event_id: "e".into(),
                 through: "2/A".parse().unwrap(),
-                set_aside: vec![(RowAt { commit_lsn: "2/B".parse().unwrap(), row: 2 }, Disposition::Parked)],
+                set_aside: vec![(RowPosition { commit_lsn: "2/B".parse().unwrap(), row: 2 }, Disposition::Parked)],
                 kept: Some("2/9".parse().unwrap()),
             }),
             moved_to: None,

@@ -10,7 +10,7 @@ use super::{Publisher, new_driver};
 use crate::core::quarantine::{QuarantinedEvent, Disposition};
 use crate::core::driver::{DeliveryFault, Goal};
 use crate::core::row::RowFormat;
-use crate::core::{Lsn, Place, Poison};
+use crate::core::{Lsn, EventPosition, Poison};
 use crate::error::Result;
 use crate::kafka::{self, Producer};
 use crate::postgres;
@@ -136,7 +136,7 @@ impl Publisher {
             if let (Some(aside), Some(set_aside)) = (aside, &mut *set_aside) {
                 // A row number is not an LSN, so store an event position that no streamed event can
                 // have.
-                let place = Place { commit_lsn: Lsn::from(0), ordinal: 0 };
+                let place = EventPosition { commit_lsn: Lsn::from(0), ordinal: 0 };
                 set_aside.push(Arc::new(QuarantinedEvent { place, ..Arc::unwrap_or_clone(aside) }));
             }
         }
