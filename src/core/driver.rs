@@ -339,7 +339,7 @@ impl Driver {
     ) -> Option<Poison> {
         let event = self.progress().in_flight(seq)?;
         let plan = &self.router.tables[usize::from(event.table)];
-        let event_id = plan.id_of(id_header);
+        let event_id = plan.decode_id(id_header);
         let why = match self.quarantine.rejection(event.place, &event_id) {
             Some(first) => {
                 Unpublishable::Refused(format!("{}; its dead letter was also rejected: {why}", first.why))

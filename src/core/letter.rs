@@ -5,7 +5,7 @@ use crate::core::quarantine::QuarantinedEvent;
 use crate::core::convert::{Format, Written, write};
 use crate::core::outbox::OutboxEvent;
 use crate::core::pgoutput::texts::unmarked;
-use crate::core::plan::{Bound, Plan};
+use crate::core::plan::{BoundColumns, TablePlan};
 use crate::core::router::{Placement, Record, TopicName, partition, record};
 
 /// The dead-letter header that says why the event could not be published.
@@ -38,8 +38,8 @@ pub(super) struct DeadLetterContents<'a> {
 /// Builds a dead letter, omitting the payload if it does not fit. Returns `None` if the record is
 /// too large even then.
 pub(super) fn build_dead_letter<'a>(
-    plan: &'a Plan,
-    bound: &Bound,
+    plan: &'a TablePlan,
+    bound: &BoundColumns,
     topic: &'a TopicName,
     event: &OutboxEvent<'a>,
     DeadLetterContents { aside, topic: intended, payload: may_have_payload }: &DeadLetterContents<'_>,
@@ -71,7 +71,7 @@ pub(super) fn build_dead_letter<'a>(
         let mut headers = vec![(plan.id_header(), Some(&buffer[id.clone()]))];
         headers.extend(details.iter().filter_map(|(name, at)| Some((*name, Some(&buffer[at.clone()?])))));
         if is_whole {
-            headers.extend(plan.own_headers(event).map(|(name, value)| (name, value.map(unmarked))));
+            headers.extend(plan.column_headers(event).map(|(name, value)| (name, value.map(unmarked))));
         } else {
             headers.push((KEPT, Some(&buffer[kept.clone()])));
         }

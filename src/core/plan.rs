@@ -45,7 +45,7 @@ impl Sources {
     }
 }
 
-pub(super) struct Plan {
+pub(super) struct TablePlan {
     outbox: Outbox,
     /// The column mapping. Its `headers` hold all of [`Outbox::extra_columns`], not only the
     /// record's headers.
@@ -58,7 +58,7 @@ pub(super) struct Plan {
 }
 
 /// The indexes and types of a table's configured columns in one Relation message.
-pub(super) struct Bound {
+pub(super) struct BoundColumns {
     pub binding: Binding,
     /// The id, key and payload columns, followed by the extra ones. `None` is an optional column
     /// that the table lacks.
@@ -67,29 +67,29 @@ pub(super) struct Bound {
     converts: bool,
 }
 
-impl Met {
+impl TopicLookup {
     pub(crate) fn name<'a>(&'a self, topics: &'a Topics) -> &'a str {
         match self {
-            Met::Known(at) => &topics.get(*at).name,
-            Met::New(name) => name,
+            TopicLookup::Known(at) => &topics.get(*at).name,
+            TopicLookup::New(name) => name,
         }
     }
 }
 
-impl Bound {
+impl BoundColumns {
     pub(crate) fn payload(&self) -> Option<&Column> {
         self.columns[2].as_ref()
     }
 }
 
 /// The result of looking up an event's topic among the known topics.
-pub(super) enum Met {
+pub(super) enum TopicLookup {
     Known(TopicIndex),
     /// The name of a topic whose metadata has not been fetched yet.
     New(String),
 }
 
-impl Plan {
+impl TablePlan {
     pub(crate) fn new(source: Source, topics: &Topics) -> Self {
         let Source { outbox, oid, shared, columns } = source;
         let headers = outbox.headers.iter().filter(|header| header.column().is_some()).map(Header::name);
@@ -97,7 +97,7 @@ impl Plan {
         // The topic, partition and timestamp columns do not appear in the record, so they have no
         // name.
         let names = headers.chain(envelope).chain(std::iter::repeat(""));
-        Plan {
+        TablePlan {
             mapping: Mapping {
                 schema: outbox.schema.clone(),
                 table: outbox.table.clone(),
@@ -119,7 +119,7 @@ impl Plan {
     }
 
     /// Finds the configured columns in `relation`. Fails if a required column is missing.
-    pub(crate) fn bind(&self, relation: &Relation) -> Result<Bound, BindError> {
+    pub(crate) fn bind(&self, relation: &Relation) -> Result<BoundColumns, BindError> {
         let may_miss = self.outbox.extra_columns().map(|(_, may_miss)| may_miss).collect::<Vec<_>>();
         let binding = Binding::with_missing(&self.mapping, relation, &may_miss)?;
         let column = |names: &crate::core::outbox::ColumnName| {
@@ -143,7 +143,7 @@ impl Plan {
         let shown = &columns[..3 + self.layout.headers.end];
         let converts = self.outbox.converts()
             || shown.iter().any(|column| column.as_ref().is_none_or(|column| column.type_oid == BYTEA_OID));
-        Ok(Bound { binding, columns, converts })
+        Ok(BoundColumns { binding, columns, converts })
     }
 
     /// Returns the event's topic, or an error if its columns do not give an allowed topic name.
@@ -155,9 +155,9 @@ impl Plan {
         event: &OutboxEvent<'_>,
         topics: &Topics,
         cache: &mut TopicCache,
-    ) -> Result<Met, Unpublishable> {
+    ) -> Result<TopicLookup, Unpublishable> {
         if let Some(at) = self.fixed {
-            return Ok(Met::Known(at));
+            return Ok(TopicLookup::Known(at));
         }
         let text = &mut cache.text;
         text.clear();
@@ -165,15 +165,15 @@ impl Plan {
             .topic
             .write(event.headers[self.layout.topic.clone()].iter().map(|(_, value)| *value), text)?;
         if let Some(at) = cache.get(table) {
-            return Ok(Met::Known(at));
+            return Ok(TopicLookup::Known(at));
         }
         let name = self.outbox.topic.name(&cache.text)?;
         Ok(match topics.find(&name) {
             Some(at) => {
                 cache.insert(table, at);
-                Met::Known(at)
+                TopicLookup::Known(at)
             }
-            None => Met::New(name),
+            None => TopicLookup::New(name),
         })
     }
 
@@ -185,7 +185,7 @@ impl Plan {
     #[inline(always)]
     pub(crate) fn record<'a>(
         &'a self,
-        bound: &'a Bound,
+        bound: &'a BoundColumns,
         topic: &'a TopicName,
         mut event: OutboxEvent<'a>,
         commit_time_micros: i64,
@@ -199,9 +199,9 @@ impl Plan {
         let timestamp_ms = self.time(bound, &event, commit_time_micros);
         // If the partition column is NULL or not configured, the key determines the partition.
         let explicit = self.layout.partition.and_then(|at| event.headers[at].1);
-        let explicit = explicit.map(|value| number(value, topic)).transpose()?;
+        let explicit = explicit.map(|value| parse_partition(value, topic)).transpose()?;
         let (key, value, headers) = if bound.converts {
-            let Plan { outbox, layout, .. } = self;
+            let TablePlan { outbox, layout, .. } = self;
             buffer.clear();
             let parts =
                 RecordComposer { outbox, layout, columns: &bound.columns, event: &event }.compose(buffer, unexpanded)?;
@@ -234,7 +234,7 @@ impl Plan {
     }
 
     /// Returns the configured column headers with their unconverted values.
-    pub(crate) fn own_headers<'a>(
+    pub(crate) fn column_headers<'a>(
         &self,
         event: &OutboxEvent<'a>,
     ) -> impl Iterator<Item = (&'a str, Option<&'a [u8]>)> {
@@ -242,11 +242,11 @@ impl Plan {
     }
 
     /// Decodes the value of the id header back to the text of the id column.
-    pub(crate) fn id_of(&self, header: &str) -> String {
+    pub(crate) fn decode_id(&self, header: &str) -> String {
         String::from_utf8_lossy(&self.outbox.plain_header(header.as_bytes())).into_owned()
     }
 
-    fn time(&self, bound: &Bound, event: &OutboxEvent<'_>, commit_time_micros: i64) -> Option<i64> {
+    fn time(&self, bound: &BoundColumns, event: &OutboxEvent<'_>, commit_time_micros: i64) -> Option<i64> {
         let committed = || Some(unix_ms(commit_time_micros));
         match (&self.outbox.timestamp, self.layout.time) {
             (Time::Produce, _) => None,
@@ -272,7 +272,7 @@ impl Outbox {
     }
 }
 
-fn number(value: &[u8], topic: &TopicName) -> Result<i32, Unpublishable> {
+fn parse_partition(value: &[u8], topic: &TopicName) -> Result<i32, Unpublishable> {
     let text = String::from_utf8_lossy(value);
     let number = text.parse().ok().filter(|number| (0..topic.partitions).contains(number));
     number.ok_or_else(|| Unpublishable::Partition {

@@ -10,7 +10,7 @@ use crate::core::dead_letter::{DeadLetterContents, DeadLetter, build_dead_letter
 use crate::core::outbox::{BindError, OutboxEvent};
 use crate::core::pgoutput::{Relation, texts};
 use crate::core::event_position::EventPosition;
-use crate::core::plan::{Met, Plan, Sources};
+use crate::core::plan::{TopicLookup, TablePlan, Sources};
 use crate::core::router::{Record, TopicName, Unpublishable};
 use crate::core::row::{Event, RowFormat};
 use crate::core::topics::{TopicCache, TopicIndex, Topics};
@@ -79,7 +79,7 @@ pub(super) struct Scratch {
 
 /// Routes events, using the outbox tables' configurations and the topics that are known so far.
 pub struct Router {
-    pub(super) tables: Vec<Plan>,
+    pub(super) tables: Vec<TablePlan>,
     pub(crate) topics: Topics,
     /// Topics that cannot be created, each with the reason.
     rejected_topics: BTreeMap<String, String>,
@@ -92,7 +92,7 @@ impl Router {
         for topic in sources.topics {
             topics.add(topic);
         }
-        let tables = sources.tables.into_iter().map(|source| Plan::new(source, &topics)).collect();
+        let tables = sources.tables.into_iter().map(|source| TablePlan::new(source, &topics)).collect();
         Router { tables, topics, rejected_topics: BTreeMap::new(), options }
     }
 
@@ -177,7 +177,7 @@ impl Router {
     #[inline(always)]
     fn record<'a>(
         &'a self,
-        plan: &'a Plan,
+        plan: &'a TablePlan,
         event: &Event<'a>,
         fields: OutboxEvent<'a>,
         blocked: &BTreeSet<Partition>,
@@ -190,8 +190,8 @@ impl Router {
             return Err(Unpublishable::NoText { column: column.clone() });
         }
         let topic = match plan.topic(event.format.table, &fields, &self.topics, cache)? {
-            Met::Known(topic) => topic,
-            Met::New(name) => return self.needs_topic(name),
+            TopicLookup::Known(topic) => topic,
+            TopicLookup::New(name) => return self.needs_topic(name),
         };
         let mut unexpanded = None;
         let time = event.origin.commit_time_micros;
@@ -256,7 +256,7 @@ impl Routed<'_> {
 }
 
 #[cold]
-fn set_aside(plan: &Plan, event: &Event<'_>, why: Option<String>) -> Box<QuarantinedEvent> {
+fn set_aside(plan: &TablePlan, event: &Event<'_>, why: Option<String>) -> Box<QuarantinedEvent> {
     let (relation, insert) = event.encode();
     Box::new(QuarantinedEvent {
         table: plan.mapping.oid,

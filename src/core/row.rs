@@ -4,13 +4,13 @@
 use crate::core::outbox::{Mapping, OutboxEvent};
 use crate::core::pgoutput::{Relation, Tuple, Value, encode, texts};
 use crate::core::event_position::EventPosition;
-use crate::core::plan::Bound;
+use crate::core::plan::BoundColumns;
 
 /// The columns of an outbox table's rows, bound to its configuration by [`super::routing::Router::bind`].
 pub struct RowFormat {
     /// The table's index in the router.
     pub(super) table: u16,
-    pub(super) bound: Bound,
+    pub(super) bound: BoundColumns,
     pub(super) relation: Relation,
 }
 
