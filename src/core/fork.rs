@@ -161,7 +161,7 @@ impl LossEvidence<'_> {
 mod tests {
     use super::*;
     use crate::core::event_position::RowPosition;
-    use crate::core::published::Published;
+    use crate::core::published::LastPublished;
     use crate::core::start_check::System;
 
     fn fork() -> Fork {
@@ -222,7 +222,7 @@ mod tests {
         let system = System { identifier: "7".into(), timeline, wal_end: Lsn::from(900) };
         let server =
             Server::new("db".into(), system, switch.map(|at| (1, Lsn::from(at))).into_iter().collect());
-        let published = |commit: u64| Published {
+        let published = |commit: u64| LastPublished {
             timeline: 1,
             at: RowPosition { commit_lsn: Lsn::from(commit), row: 0 },
             xid: 0,

@@ -12,7 +12,7 @@ use crate::core::event_position::{Lsn, RowPosition};
 /// The last event that a committed Kafka transaction published, as the witness record stores it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Published {
+pub struct LastPublished {
     pub timeline: u32,
     pub at: RowPosition,
     pub xid: u32,
@@ -30,7 +30,7 @@ pub struct Published {
     pub kept: Option<Lsn>,
 }
 
-impl Published {
+impl LastPublished {
     /// Returns an LSN that no published event is beyond.
     pub fn end(&self) -> Lsn {
         self.through.max(self.at.commit_lsn)
@@ -41,8 +41,8 @@ impl Published {
 /// again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Passing {
-    pub published: Published,
+pub struct ReplayFilter {
+    pub published: LastPublished,
     /// The LSN at which this server left the last published event's timeline, if the event was lost
     /// in that failover. All WAL from this LSN on is new.
     pub left: Option<Lsn>,
@@ -50,10 +50,10 @@ pub struct Passing {
     pub is_met: bool,
 }
 
-impl Passing {
+impl ReplayFilter {
     /// Notes that the replay has quarantined or published `row`, so that later witness records need
     /// not list it from here.
-    pub fn dealt_with(&mut self, row: RowPosition) {
+    pub fn mark_handled(&mut self, row: RowPosition) {
         self.published.set_aside.retain(|(set_aside, _)| *set_aside != row);
     }
 }

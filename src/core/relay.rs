@@ -24,7 +24,7 @@ use crate::core::pgoutput::{self, Begin, Commit, Message, Tuple};
 use crate::core::event_position::{Lsn, EventPosition};
 use crate::core::plan::Sources;
 use crate::core::progress::Position;
-use crate::core::published::{Passing, Published};
+use crate::core::published::{ReplayFilter, LastPublished};
 use crate::core::router::Unpublishable;
 pub use crate::core::routing::Poison;
 use crate::core::routing::{Options, Router};
@@ -205,7 +205,7 @@ impl Relay {
 
     /// Makes the relay skip the events that an earlier session has published. Call this before the
     /// first message.
-    pub fn pass_over(&mut self, passing: Passing) {
+    pub fn pass_over(&mut self, passing: ReplayFilter) {
         self.replay.passing = Some(Box::new(passing));
     }
 
@@ -216,7 +216,7 @@ impl Relay {
     }
 
     /// Returns the last published event, for the witness record of a Kafka transaction that ends now.
-    pub fn last_published(&self) -> Option<Published> {
+    pub fn last_published(&self) -> Option<LastPublished> {
         self.replay.last_published(self.asides(), self.published())
     }
 

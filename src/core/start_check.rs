@@ -10,7 +10,7 @@
 pub mod consistent_point;
 
 use crate::core::event_position::Lsn;
-use crate::core::published::{Passing, Published};
+use crate::core::published::{ReplayFilter, LastPublished};
 use crate::core::quote;
 use crate::core::explanation::Why;
 
@@ -76,7 +76,7 @@ pub struct Held {
     pub set_aside: Option<Lsn>,
     /// The last event published in a Kafka transaction, with `delivery = "exactly_once"`. It may be
     /// ahead of the position row, or on an earlier timeline.
-    pub published: Option<Published>,
+    pub published: Option<LastPublished>,
 }
 
 impl Held {
@@ -108,7 +108,7 @@ impl Held {
 
     /// Returns the last published event if it is on this checkpoint's timeline. An LSN of an older
     /// timeline may be beyond the switch point, so it is not comparable.
-    fn published_here(&self) -> Option<&Published> {
+    fn published_here(&self) -> Option<&LastPublished> {
         self.published.as_ref().filter(|published| published.timeline == self.timeline)
     }
 
@@ -171,7 +171,7 @@ pub struct Start {
     /// standby server that had not received them was promoted.
     pub phantom: Option<(Lsn, Lsn)>,
     /// The filter for already published events that the slot will stream again.
-    pub passing: Option<Passing>,
+    pub passing: Option<ReplayFilter>,
 }
 
 /// The reason why streaming cannot start on this server.
@@ -404,7 +404,7 @@ impl<'a> Facts<'a> {
 
     /// Returns the filter for already published events that a stream starting at `from` would
     /// deliver again.
-    fn replay_filter(&self, checkpoint: &Held, from: Lsn) -> Result<Option<Passing>, NoStart> {
+    fn replay_filter(&self, checkpoint: &Held, from: Lsn) -> Result<Option<ReplayFilter>, NoStart> {
         let published = checkpoint.published.as_ref().filter(|published| published.at.commit_lsn >= from);
         let Some(published) = published.cloned() else { return Ok(None) };
         let left = self.history.iter().filter(|(timeline, _)| *timeline >= published.timeline);
@@ -426,7 +426,7 @@ impl<'a> Facts<'a> {
                 self.system.wal_end, published.event_id
             ));
         }
-        Ok(Some(Passing { published, left, is_met: false }))
+        Ok(Some(ReplayFilter { published, left, is_met: false }))
     }
 
     /// Checks that a server on the checkpoint's own timeline is not an older copy or a clone.

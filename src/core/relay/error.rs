@@ -3,7 +3,7 @@
 use crate::core::outbox::BindError;
 use crate::core::pgoutput::DecodeError;
 use crate::core::event_position::Lsn;
-use crate::core::published::Published;
+use crate::core::published::LastPublished;
 use crate::core::quote;
 use crate::core::routing::Poison;
 
@@ -43,5 +43,5 @@ pub enum RelayError {
         "the last published event, {} of transaction {} at {}, is missing from the replication stream: the database is a restored copy or its history has diverged",
         quote::value(&.0.event_id), .0.xid, .0.at.commit_lsn
     )]
-    Unmet(Box<Published>),
+    Unmet(Box<LastPublished>),
 }

@@ -5,13 +5,13 @@ use super::error::RelayError;
 use crate::core::quarantine::{Quarantine, Disposition};
 use crate::core::pgoutput::Begin;
 use crate::core::event_position::{Lsn, RowPosition};
-use crate::core::published::{Passing, Published};
+use crate::core::published::{ReplayFilter, LastPublished};
 use crate::core::row::Event;
 
 #[derive(Default)]
 pub(super) struct Replay {
     /// The filter for events that an earlier session has published, until the stream is past them.
-    pub passing: Option<Box<Passing>>,
+    pub passing: Option<Box<ReplayFilter>>,
     /// The last event that was sent, which is only tracked if witness records name it.
     last: Option<LastSentEvent>,
 }
@@ -23,7 +23,7 @@ struct LastSentEvent {
     /// session.
     kept: Option<Lsn>,
     /// The last event of an earlier session, which stays the last one until another is published.
-    before: Option<Published>,
+    before: Option<LastPublished>,
     row: u64,
     begin: Option<Begin>,
     id: Vec<u8>,
@@ -50,24 +50,24 @@ impl Replay {
 
     /// Returns the last event for the witness record of a Kafka transaction that ends now.
     /// `position` is the position that its commit reaches.
-    pub(super) fn last_published(&self, asides: &Quarantine, position: Lsn) -> Option<Published> {
+    pub(super) fn last_published(&self, asides: &Quarantine, position: Lsn) -> Option<LastPublished> {
         let last = self.last.as_ref()?;
         let kept = last.kept.max(asides.last_persisted_lsn());
         let mut set_aside = asides.unpersisted();
-        if let Some(Passing { published, .. }) = self.passing.as_deref() {
+        if let Some(ReplayFilter { published, .. }) = self.passing.as_deref() {
             set_aside.extend_from_slice(&published.set_aside);
-            return Some(Published { set_aside, kept: kept.max(published.kept), ..published.clone() });
+            return Some(LastPublished { set_aside, kept: kept.max(published.kept), ..published.clone() });
         }
         let Some(begin) = last.begin else {
             let before = last.before.clone()?;
             set_aside.extend_from_slice(&before.set_aside);
             let through = before.through.max(position);
-            return Some(Published { set_aside, kept: kept.max(before.kept), through, ..before });
+            return Some(LastPublished { set_aside, kept: kept.max(before.kept), through, ..before });
         };
         // During a session's first transaction, the only known position is the one that an earlier
         // session reached.
         let before = last.before.as_ref().filter(|before| before.timeline == last.timeline);
-        Some(Published {
+        Some(LastPublished {
             timeline: last.timeline,
             at: RowPosition { commit_lsn: begin.commit_lsn, row: last.row },
             xid: begin.xid,
@@ -119,7 +119,7 @@ impl Replay {
         let row = event.origin.row;
         if let Some(passing) = &mut self.passing {
             // This event does not become the last one, because later events are already published.
-            passing.dealt_with(RowPosition { commit_lsn: begin.commit_lsn, row });
+            passing.mark_handled(RowPosition { commit_lsn: begin.commit_lsn, row });
         } else if let Some(last) = self.last.as_mut().filter(|_| is_sent) {
             last.begin = Some(begin);
             last.row = row;
@@ -153,7 +153,7 @@ impl Replay {
         if let Some((passing, last)) = self.passing.take().zip(self.last.as_mut()) {
             // An event that this stream has delivered again is on the current timeline.
             let timeline = if passing.is_met { last.timeline } else { passing.published.timeline };
-            last.before = Some(Published { timeline, ..passing.published });
+            last.before = Some(LastPublished { timeline, ..passing.published });
         }
     }
 }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::core::Lsn;
-use crate::core::published::Published;
+use crate::core::published::LastPublished;
 use crate::core::start_check::Held;
 use crate::error::Error;
 
@@ -34,7 +34,7 @@ pub struct Record {
     /// The last event that a committed Kafka transaction has published. It may be ahead of the
     /// position.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "last")]
-    pub published: Option<Published>,
+    pub published: Option<LastPublished>,
     /// The system identifier of the server to which `handover` has moved the stream.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moved_to: Option<String>,
@@ -105,7 +105,7 @@ mod last {
 
     use crate::core::quarantine::Disposition;
     use crate::core::event_position::RowPosition;
-    use crate::core::published::Published;
+    use crate::core::published::LastPublished;
 
     /// A row's commit LSN and its number within the transaction.
     type At = (String, u64);
@@ -126,7 +126,7 @@ mod last {
         kept: Option<String>,
     }
 
-    pub(crate) fn serialize<S: Serializer>(published: &Option<Published>, to: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(published: &Option<LastPublished>, to: S) -> Result<S::Ok, S::Error> {
         let at = |at: &RowPosition| (at.commit_lsn.to_string(), at.row);
         let written = published.as_ref().map(|published| {
             let of = |wanted: Disposition| {
@@ -148,7 +148,7 @@ mod last {
         written.serialize(to)
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Published>, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<LastPublished>, D::Error> {
         let Some(written) = Option::<Written>::deserialize(from)? else { return Ok(None) };
         let at = |(lsn, row): At| {
             let commit_lsn = lsn.parse().map_err(|_| D::Error::custom("invalid LSN"))?;
@@ -161,7 +161,7 @@ mod last {
                 set_aside.push((at(place)?, way));
             }
         }
-        Ok(Some(Published {
+        Ok(Some(LastPublished {
             timeline: written.timeline,
             at: at(written.at)?,
             xid: written.xid,
@@ -247,7 +247,7 @@ mod tests {
             instance: "host:1".into(),
             set_aside: Some("2/9".parse().unwrap()),
             in_transaction: true,
-            published: Some(Published {
+            published: Some(LastPublished {
                 timeline: 3,
                 at: RowPosition { commit_lsn: "2/B".parse().unwrap(), row: 4 },
                 xid: 800,
