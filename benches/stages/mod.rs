@@ -107,7 +107,7 @@ fn relay_with_policy(measure: Measure<'_>, on_poison: OnPoison, parked: Option<&
     if let Some(key) = parked {
         asides.record_parked(mapping.oid, Some(key.into()), 1);
     }
-    relay.remember(asides);
+    relay.set_quarantine(asides);
     measure_relay(measure, relay);
 }
 

@@ -65,7 +65,7 @@ pub(crate) async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
     let skips = audit::skips(&sql.client, &config.postgres.slot).await?;
     let options = Options { skips, check_text: encoding.is_some(), apply_on_poison: true };
     let mut relay = Relay::with_options(tables, options, true);
-    relay.remember(aside::read(&sql.client, &config.postgres.slot, config.worker.quarantine_limit).await?);
+    relay.set_quarantine(aside::read(&sql.client, &config.postgres.slot, config.worker.quarantine_limit).await?);
     let (mut stream, end) = stream_slot_copy(&sql, config, encoding.is_some()).await?;
     let mut preview = Preview { relay, encoding, brokers, args, shown: 0 };
     let read = preview.read(&mut stream, end, config.postgres.silence_timeout.max(SILENCE_MIN)).await;

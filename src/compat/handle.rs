@@ -120,7 +120,7 @@ impl Relay {
     /// Returns whether `bytes` is the message of the pending event.
     #[cold]
     fn is_repeated(&mut self, bytes: &[u8]) -> Result<bool, RelayError> {
-        if matches!(self.waits(), Some(Wait::Topic(topic)) if self.driver.router.topics.find(topic).is_none())
+        if matches!(self.waiting_for(), Some(Wait::Topic(topic)) if self.driver.router.topics.find(topic).is_none())
         {
             return Err(RelayError::Protocol("the pending event needs a topic that has not been added with `Relay::meet`"));
         }

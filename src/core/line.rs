@@ -292,7 +292,7 @@ impl SessionState {
 
     fn record_of(&mut self, lsn: Lsn) -> Box<Held> {
         self.record.lsn = lsn;
-        self.record.set_aside = self.record.set_aside.max(self.relay.asides().last_persisted_lsn());
+        self.record.set_aside = self.record.set_aside.max(self.relay.quarantine().last_persisted_lsn());
         Box::new(self.record.clone())
     }
 
@@ -301,7 +301,7 @@ impl SessionState {
     fn record_of_commit(&mut self) -> Box<Held> {
         let (relay, record) = (&self.relay, &mut self.record);
         record.lsn = self.flush.position();
-        record.set_aside = record.set_aside.max(relay.asides().last_lsn_to_persist(relay.published()));
+        record.set_aside = record.set_aside.max(relay.quarantine().last_lsn_to_persist(relay.published()));
         record.published = relay.last_published().or(record.published.take());
         Box::new(record.clone())
     }
@@ -341,7 +341,7 @@ impl SessionState {
         SessionSummary {
             persisted: self.flush.position(),
             requested: self.flush.requested(),
-            set_aside: self.relay.asides().last_persisted_lsn(),
+            set_aside: self.relay.quarantine().last_persisted_lsn(),
             batch_refused: self.relay.driver.suspects_batch,
         }
     }
@@ -434,7 +434,7 @@ impl SessionState {
     }
 
     fn is_finishing(&self, now: Duration) -> bool {
-        self.ending.as_ref().is_some_and(|ending| now < ending.finish_transaction_until) && self.relay.is_amid_events()
+        self.ending.as_ref().is_some_and(|ending| now < ending.finish_transaction_until) && self.relay.is_mid_transaction()
     }
 
     /// Returns whether the session may still update the position row.

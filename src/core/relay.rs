@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use error::RelayError;
-use relations::{Described, Relations};
-use replay::{Earlier, Replay};
+use relations::{RelationState, Relations};
+use replay::{EarlierOutcome, ReplayState};
 
 pub use crate::compat::handle::{Checks, Input, Output};
 pub use crate::compat::route::Table;
@@ -129,9 +129,9 @@ pub struct Relay {
     #[doc(hidden)]
     pub driver: Driver,
     relations: Relations,
-    replay: Replay,
+    replay: ReplayState,
     transaction: Option<WalTransaction>,
-    pub(crate) pending: Option<Pending>,
+    pub(crate) pending: Option<PendingEvent>,
     /// The highest position that has been queued.
     position: Position,
     ignored: Ignored,
@@ -146,7 +146,7 @@ struct WalTransaction {
 }
 
 /// An event that had to wait or was unpublishable when it was first submitted.
-pub(crate) struct Pending {
+pub(crate) struct PendingEvent {
     format: Arc<RowFormat>,
     origin: Origin,
     /// A copy of the event's Insert message. It is empty for an unpublishable event, which may be
@@ -174,7 +174,7 @@ impl Relay {
         Relay {
             driver: Driver::new(Router::new(sources, options), None),
             relations,
-            replay: Replay::default(),
+            replay: ReplayState::default(),
             transaction: None,
             pending: None,
             position: Position { lsn: 0.into(), events_end: 0.into(), commit_time_micros: None },
@@ -184,16 +184,16 @@ impl Relay {
 
     /// Sets the parked keys and dead letters of earlier sessions. Call this before the first
     /// message.
-    pub fn remember(&mut self, asides: Quarantine) {
+    pub fn set_quarantine(&mut self, asides: Quarantine) {
         self.driver.quarantine = asides;
     }
 
-    pub fn asides(&self) -> &Quarantine {
+    pub fn quarantine(&self) -> &Quarantine {
         &self.driver.quarantine
     }
 
     #[doc(hidden)]
-    pub fn asides_mut(&mut self) -> &mut Quarantine {
+    pub fn quarantine_mut(&mut self) -> &mut Quarantine {
         &mut self.driver.quarantine
     }
 
@@ -205,19 +205,19 @@ impl Relay {
 
     /// Makes the relay skip the events that an earlier session has published. Call this before the
     /// first message.
-    pub fn pass_over(&mut self, passing: ReplayFilter) {
-        self.replay.passing = Some(Box::new(passing));
+    pub fn set_replay_filter(&mut self, passing: ReplayFilter) {
+        self.replay.filter = Some(Box::new(passing));
     }
 
     /// Enables [`Relay::last_published`]. `kept` is the commit LSN of the last quarantined event
     /// that is stored in the database.
-    pub fn remember_last(&mut self, timeline: u32, kept: Option<Lsn>) {
+    pub fn track_last_published(&mut self, timeline: u32, kept: Option<Lsn>) {
         self.replay.track_last(timeline, kept);
     }
 
     /// Returns the last published event, for the witness record of a Kafka transaction that ends now.
     pub fn last_published(&self) -> Option<LastPublished> {
-        self.replay.last_published(self.asides(), self.published())
+        self.replay.last_published(self.quarantine(), self.published())
     }
 
     /// Returns the position that [`Relay::last_published`] reaches, or 0 if that event is from an
@@ -237,12 +237,12 @@ impl Relay {
     }
 
     /// Returns whether the stream is inside a transaction that has events.
-    pub fn is_amid_events(&self) -> bool {
+    pub fn is_mid_transaction(&self) -> bool {
         self.transaction.as_ref().is_some_and(|transaction| transaction.events > 0)
     }
 
     /// Returns what the pending event is waiting for, or `None` if no event is waiting.
-    pub fn waits(&self) -> Option<&Wait> {
+    pub fn waiting_for(&self) -> Option<&Wait> {
         match &self.pending.as_ref()?.state {
             PendingState::Waits(wait) => Some(wait),
             PendingState::Unpublishable | PendingState::Settled => None,
@@ -252,8 +252,8 @@ impl Relay {
     /// Describes the event that is waiting for its topic, if any, so that an operator can skip it.
     #[doc(hidden)]
     pub fn event_without_topic(&self) -> Option<Box<Poison>> {
-        let Wait::Topic(topic) = self.waits()? else { return None };
-        let Pending { format, origin, message, .. } = self.pending.as_ref()?;
+        let Wait::Topic(topic) = self.waiting_for()? else { return None };
+        let PendingEvent { format, origin, message, .. } = self.pending.as_ref()?;
         let why = Unpublishable::Topic { topic: topic.clone(), why: "is not available" };
         Some(self.driver.router.poison(&pending_event(format, message, *origin), why))
     }
@@ -294,7 +294,7 @@ impl Relay {
     #[doc(hidden)]
     pub fn resume(&mut self, now: Duration) -> Outcome<'_> {
         let pending = self.pending.as_mut().filter(|pending| pending.state != PendingState::Settled);
-        let Pending { format, origin, message, state } = pending.expect("an event is pending");
+        let PendingEvent { format, origin, message, state } = pending.expect("an event is pending");
         let begin = self.transaction.as_ref().expect("a pending event is in a transaction").begin;
         let event = pending_event(format, message, *origin);
         let outcome = self.driver.submit(&event, now);
@@ -338,7 +338,7 @@ impl Relay {
             self.transaction.as_mut().ok_or_else(|| protocol("Insert message outside a transaction"))?;
         let described = self.relations.get(relation).ok_or_else(|| protocol("Insert message before the Relation message of its table"))?;
         let begin = transaction.begin;
-        let is_outbox = matches!(described, Described::Outbox(_) | Described::Unbound { .. });
+        let is_outbox = matches!(described, RelationState::Outbox(_) | RelationState::Unbound { .. });
         transaction.rows += 1;
         let mut origin = Origin {
             place: EventPosition { commit_lsn: begin.commit_lsn, ordinal: transaction.events },
@@ -348,17 +348,17 @@ impl Relay {
         };
         transaction.events += u64::from(is_outbox);
 
-        if self.replay.passing.is_some() {
+        if self.replay.filter.is_some() {
             // An earlier session has handled this row, so a current problem with its table is
             // ignored.
             let format = described.format(begin.commit_lsn).ok().flatten();
             let event = format.and_then(|format| Event::new(format, Row::Tuple(row), origin));
             let earlier = self.replay.classify(begin, origin.row, event.as_ref())?;
-            if earlier == Earlier::Published {
+            if earlier == EarlierOutcome::Published {
                 self.ignored.passed_over += u64::from(is_outbox);
                 return Ok(Outcome::Ignored(IgnoreReason::AlreadyPublished));
             }
-            origin.has_dead_letter = earlier == Earlier::DeadLetter;
+            origin.has_dead_letter = earlier == EarlierOutcome::DeadLetter;
         }
         let Some(format) = described.format(begin.commit_lsn)? else {
             self.ignored.other_tables += 1;
@@ -386,7 +386,7 @@ impl Relay {
         let outcome = self.driver.submit(&event, now);
         if let Some(state) = settle(&outcome, begin, &event, &mut self.replay, &mut self.ignored) {
             let message = if state == PendingState::Unpublishable { Vec::new() } else { message.to_vec() };
-            self.pending = Some(Pending { format: Arc::clone(format), origin, message, state });
+            self.pending = Some(PendingEvent { format: Arc::clone(format), origin, message, state });
         }
         Ok(outcome)
     }
@@ -410,7 +410,7 @@ impl Relay {
         self.replay.reach(lsn)?;
         // Nothing is confirmed until the replay has shown that this is the history from which
         // events were published.
-        if lsn > self.position.lsn && self.replay.passing.is_none() {
+        if lsn > self.position.lsn && self.replay.filter.is_none() {
             self.position.lsn = lsn;
             self.driver.window.progress.position(self.position);
         }
@@ -424,7 +424,7 @@ fn settle(
     outcome: &Outcome<'_>,
     begin: Begin,
     event: &Event<'_>,
-    replay: &mut Replay,
+    replay: &mut ReplayState,
     ignored: &mut Ignored,
 ) -> Option<PendingState> {
     match outcome {

@@ -218,7 +218,7 @@ impl Session {
             transactions::abort(self.transactions, &self.producer).await;
         }
         let ignored = self.line.relay.ignored();
-        let set_aside = self.line.relay.asides().counts();
+        let set_aside = self.line.relay.quarantine().counts();
         let some = |count: u64| (count > 0).then_some(count);
         tracing::info!(
             published = course.counts.published,
@@ -268,15 +268,15 @@ impl Session {
             let more = self.publish(course, &mut reports).await?;
             let behind =
                 u64::from(self.server_end).saturating_sub(self.line.received().into()) > BEHIND_BYTES;
-            self.line.caught_up(!more && !behind && self.line.relay.waits().is_none());
+            self.line.caught_up(!more && !behind && self.line.relay.waiting_for().is_none());
             let Some(Rest { mut reads, until }) = self.act(course).await? else {
                 return Ok(());
             };
-            let is_full = self.keeper.is_full(self.line.relay.asides());
+            let is_full = self.keeper.is_full(self.line.relay.quarantine());
             // Wait for Kafka first: if the session failed, the next one would stage the same rows
             // again.
             if is_full && self.line.progress().in_flight_events() == 0 {
-                self.keeper.stage(self.line.relay.asides());
+                self.keeper.stage(self.line.relay.quarantine());
             }
             if self.is_paused() {
                 reads = false;
@@ -325,7 +325,7 @@ impl Session {
                 // The writer is idle, so sending does not block. If it has ended, its result
                 // reports why.
                 SessionAction::Persist(advance) => {
-                    let asides = self.line.relay.asides().events_before(advance.position.lsn);
+                    let asides = self.line.relay.quarantine().events_before(advance.position.lsn);
                     let _ = self.keeper.requests.send(Request { advance, asides }).await;
                 }
                 SessionAction::Witness(record) => {
@@ -345,7 +345,7 @@ impl Session {
 
     /// Returns whether decoding has to wait, for topic metadata or until quarantined events are written to the database.
     fn is_paused(&self) -> bool {
-        self.meeting.is_asking() || self.keeper.is_full(self.line.relay.asides())
+        self.meeting.is_asking() || self.keeper.is_full(self.line.relay.quarantine())
     }
 
     fn stop(&mut self, course: &Course) {
@@ -373,7 +373,7 @@ impl Session {
             }
             Ok(Moved::Staged(last)) => {
                 self.keeper.is_staging = false;
-                self.line.relay.asides_mut().mark_staged(last);
+                self.line.relay.quarantine_mut().mark_staged(last);
             }
             Ok(Moved::Asked | Moved::Skipped) if self.line.is_ending() => {}
             Ok(Moved::Skipped) => {

@@ -169,7 +169,7 @@ impl Start<'_> {
             Step::Parked => self.parked().await?,
             Step::SetAside => {
                 let asides = aside::read(client, slot, self.config.worker.quarantine_limit).await?;
-                brought(self.found.relay.as_mut())?.remember(asides);
+                brought(self.found.relay.as_mut())?.set_quarantine(asides);
             }
             Step::Begin => {} // handled by `start`
         }
@@ -364,11 +364,11 @@ impl Start<'_> {
 
         if let Some(passing) = &opening.start().passing {
             tracing::info!(event_id = passing.published.event_id, "skipping events that are already published, up to and including this one");
-            relay.pass_over(passing.clone());
+            relay.set_replay_filter(passing.clone());
         }
         let transactions = match &config.witness {
             WitnessConfig::Kafka { topic } if config.kafka.exactly_once => {
-                relay.remember_last(system.timeline, taken.record.set_aside);
+                relay.track_last_published(system.timeline, taken.record.set_aside);
                 Some(Transactions { topic: topic.clone(), slot: slot.clone(), commit: None })
             }
             _ => None,

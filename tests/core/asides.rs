@@ -24,7 +24,7 @@ fn relay(on_poison: OnPoison, asides: Quarantine) -> Relay {
     };
     let topics = vec![topic("orders", 200), topic("dead", 1000)];
     let mut relay = Relay::of(Sources::new(vec![source], topics), [].into(), Checks::default());
-    relay.remember(asides);
+    relay.set_quarantine(asides);
     let relation = wire::relation(7, "outbox", &["id", "key", "payload"]);
     assert!(relay.handle(Input::Wal(&relation)).unwrap().is_none());
     relay
@@ -88,12 +88,12 @@ fn later_events_of_a_parked_key_are_parked_and_other_keys_are_published() {
     assert_eq!(first, [published(), EventOutcome::Aside, published()]);
     let later = transaction(&mut relay, 20, &[("4", Some("a"), "1"), ("5", Some("b"), "1")]);
     assert_eq!(later, [EventOutcome::Aside, published()]);
-    let passed = relay.asides().events_before(Lsn::from(15));
+    let passed = relay.quarantine().events_before(Lsn::from(15));
     assert_eq!(ids(&passed), ["2"], "only event 2 is committed with the first position");
     assert!(passed[0].why.as_ref().unwrap().contains("max.message.bytes is 200"), "{passed:?}");
-    assert_eq!(ids(&relay.asides().events_before(Lsn::from(25))), ["2", "4"]);
+    assert_eq!(ids(&relay.quarantine().events_before(Lsn::from(25))), ["2", "4"]);
     relay.persisted(Lsn::from(15));
-    let left = relay.asides().events_before(Lsn::from(25));
+    let left = relay.quarantine().events_before(Lsn::from(25));
     assert_eq!((ids(&left), left[0].why.as_ref()), (vec!["4"], None));
 }
 
@@ -101,7 +101,7 @@ fn later_events_of_a_parked_key_are_parked_and_other_keys_are_published() {
 fn a_key_stays_parked_in_the_next_session_and_its_stored_copy_can_be_replayed() {
     let mut first = relay(OnPoison::ParkKey, Quarantine::new(LIMIT));
     transaction(&mut first, 10, &[("1", Some("a"), &"x".repeat(300))]);
-    let kept = first.asides().events_before(Lsn::from(15));
+    let kept = first.quarantine().events_before(Lsn::from(15));
     let mut asides = Quarantine::new(LIMIT);
     asides.record_parked(7, kept[0].key.clone(), kept[0].bytes);
     // The key stays parked even if `on_poison` no longer parks events.
@@ -125,7 +125,7 @@ fn an_event_without_a_key_is_parked_alone() {
     let mut relay = relay(OnPoison::ParkKey, Quarantine::new(LIMIT));
     let events = transaction(&mut relay, 10, &[("1", None, "1"), ("2", None, "1"), ("3", Some("a"), "1")]);
     assert_eq!(events, [EventOutcome::Aside, EventOutcome::Aside, published()]);
-    assert!(relay.asides().events_before(Lsn::from(15)).iter().all(|aside| aside.why.is_some()));
+    assert!(relay.quarantine().events_before(Lsn::from(15)).iter().all(|aside| aside.why.is_some()));
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn a_dead_letter_identifies_its_event_and_does_not_block_its_key() {
     relay.handle(Input::Acked(seq)).unwrap();
     relay.handle(Input::Acked(seq + 1)).unwrap();
     assert_eq!(relay.confirmable().unwrap().lsn, Lsn::from(15));
-    let kept = relay.asides().events_before(Lsn::from(15));
+    let kept = relay.quarantine().events_before(Lsn::from(15));
     assert!(kept[0].way == Disposition::DeadLetter && kept[0].messages.is_none(), "{kept:?}");
 }
 
@@ -158,7 +158,7 @@ fn an_oversized_dead_letter_names_the_table_that_holds_its_payload() {
     let events = transaction(&mut relay, 10, &[("1", Some("a"), &"x".repeat(2000))]);
     let EventOutcome::Record(topic, headers) = &events[0] else { panic!("{events:?}") };
     assert!(topic == "dead" && headers.contains(&"dead_letter_kept_in".to_owned()), "{headers:?}");
-    assert!(relay.asides().events_before(Lsn::from(15))[0].messages.is_some());
+    assert!(relay.quarantine().events_before(Lsn::from(15))[0].messages.is_some());
 }
 
 #[test]
@@ -183,8 +183,8 @@ fn a_dead_letter_waits_for_its_topic_like_any_event() {
     let mut relay = relay(OnPoison::DeadLetter("later".to_owned()), Quarantine::new(LIMIT));
     relay.handle(Input::Wal(&wire::begin(10))).unwrap();
     assert_eq!(event(&mut relay, "1", None, "1"), EventOutcome::Aside);
-    assert_eq!(relay.waits(), Some(&Wait::Topic("later".to_owned())));
-    assert!(relay.asides().events_before(Lsn::from(15)).is_empty(), "the event is not quarantined yet");
+    assert_eq!(relay.waiting_for(), Some(&Wait::Topic("later".to_owned())));
+    assert!(relay.quarantine().events_before(Lsn::from(15)).is_empty(), "the event is not quarantined yet");
 }
 
 #[test]

@@ -193,7 +193,7 @@ impl World {
             let topic = self.topics.iter().position(|topic| topic == record.topic).unwrap_or(0);
             let queue = topic * PARTITIONS as usize + record.partition as usize;
             self.queues[queue].push_back((seq, text(record.key), id));
-        } else if let Some(Wait::Topic(name)) = self.relay.waits().cloned() {
+        } else if let Some(Wait::Topic(name)) = self.relay.waiting_for().cloned() {
             if !self.topics.contains(&name) {
                 self.topics.push(name.clone());
             }

@@ -43,12 +43,12 @@ fn an_event_waits_until_its_topic_is_added_and_keeps_its_position() {
     let mut relay = relay(outbox());
     let row = wire::insert(7, &[Some("1"), Some("Order"), Some("k"), Some("{}")]);
     assert_eq!(published(&mut relay, &row), None);
-    assert_eq!(relay.waits(), Some(&Wait::Topic("events.Order".to_owned())));
+    assert_eq!(relay.waiting_for(), Some(&Wait::Topic("events.Order".to_owned())));
     assert!(matches!(relay.handle(Input::Wal(&row)), Err(RelayError::Protocol(_))), "the topic has not been added");
     relay.meet(topic("events.Order", 6));
     let key = b"k".to_vec();
     assert_eq!(published(&mut relay, &row), Some(("events.Order".to_owned(), partition(&key, 6), Some(key))));
-    assert_eq!(relay.waits(), None);
+    assert_eq!(relay.waiting_for(), None);
     assert_eq!(relay.in_flight(0).unwrap().place.ordinal, 0, "the first attempt did not use an ordinal");
     relay.meet(topic("events.Order", 12));
     assert_eq!(published(&mut relay, &row).unwrap().1, partition(b"k", 6), "keys keep their partitions");
@@ -63,7 +63,7 @@ fn a_blocked_partition_stops_only_its_own_events() {
     let row = |kind| wire::insert(7, &[Some("1"), Some(kind), Some("k"), None]);
     assert_eq!(published(&mut relay, &row("b")).unwrap().0, "events.b");
     assert_eq!(published(&mut relay, &row("a")), None);
-    assert_eq!(relay.waits(), Some(&Wait::Partition { topic: "events.a".to_owned(), partition: 0 }));
+    assert_eq!(relay.waiting_for(), Some(&Wait::Partition { topic: "events.a".to_owned(), partition: 0 }));
     relay.release("events.a", 0);
     assert_eq!(published(&mut relay, &row("a")).unwrap().0, "events.a");
 }

@@ -373,12 +373,12 @@ impl Start {
         };
         let mut relay =
             Relay::with_options(sources(env), Options { apply_on_poison: true, ..Options::default() }, false);
-        relay.remember(self.asides.take().expect("the quarantine was loaded"));
+        relay.set_quarantine(self.asides.take().expect("the quarantine was loaded"));
         note!(env, "replay filter: {:?}", opening.start().passing);
         if let Some(passing) = &opening.start().passing {
-            relay.pass_over(passing.clone());
+            relay.set_replay_filter(passing.clone());
         }
-        relay.remember_last(env.servers[at].timeline, taken.record.set_aside);
+        relay.track_last_published(env.servers[at].timeline, taken.record.set_aside);
         let (epoch, position) = (taken.record.epoch, taken.record.lsn.into());
         let mut line = opening.session_state(relay, taken, env.settings.bounds);
         if self.producer.is_some() {
@@ -437,7 +437,7 @@ impl Session {
     fn turn(&mut self, env: &mut Env) -> Option<End> {
         let now = env.now - self.began;
         self.publish_buffered(env);
-        self.line.caught_up(self.buffer.is_empty() && self.line.relay.waits().is_none());
+        self.line.caught_up(self.buffer.is_empty() && self.line.relay.waiting_for().is_none());
         let reading = loop {
             match self.line.next_action(now) {
                 SessionAction::Persist(advance) => self.persist(env, advance),
@@ -548,7 +548,7 @@ impl Session {
         let now = env.now - self.began;
         while self.line.has_room(now) {
             let message;
-            let outcome = if self.line.relay.waits().is_some() {
+            let outcome = if self.line.relay.waiting_for().is_some() {
                 Ok(Some(self.line.relay.resume(now)))
             } else {
                 match self.buffer.pop_front() {
@@ -644,7 +644,7 @@ impl Session {
         let task = self.keeper.as_ref().filter(|task| task.result.is_none())?;
         let server = env.connections[self.connection].server;
         let to = task.request.position.lsn.into();
-        let asides = self.line.relay.asides().events_before(task.request.position.lsn);
+        let asides = self.line.relay.quarantine().events_before(task.request.position.lsn);
         (env.servers[server].incarnation == self.incarnation).then_some(Statement {
             server,
             epoch: self.epoch,

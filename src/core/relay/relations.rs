@@ -14,12 +14,12 @@ use crate::core::row::RowFormat;
 pub(super) struct Relations {
     /// Whether to reject a row that was written while its table had a different name.
     pub check_names: bool,
-    by_oid: BTreeMap<u32, Described>,
+    by_oid: BTreeMap<u32, RelationState>,
 }
 
 /// The result of matching a Relation message against the configuration. A mismatch is stored here,
 /// because it only becomes an error once a row is inserted into that table.
-pub(super) enum Described {
+pub(super) enum RelationState {
     Outbox(Arc<RowFormat>),
     Other,
     Unbound { table: String, source: BindError },
@@ -32,15 +32,15 @@ impl Relations {
         let oid = relation.oid;
         let find_by_name = || router.tables.iter().find(|table| table.is_named_as(&relation));
         let described = match router.tables.iter().find(|table| table.mapping.oid == oid) {
-            Some(table) if self.check_names && !table.is_named_as(&relation) => Described::Renamed {
+            Some(table) if self.check_names && !table.is_named_as(&relation) => RelationState::Renamed {
                 table: table.name(),
                 now: format!("{}.{}", relation.schema, relation.name),
             },
             Some(table) => match router.bind(relation).expect("the table was just found") {
-                Ok(format) => Described::Outbox(Arc::new(format)),
-                Err(source) => Described::Unbound { table: table.name(), source },
+                Ok(format) => RelationState::Outbox(Arc::new(format)),
+                Err(source) => RelationState::Unbound { table: table.name(), source },
             },
-            None => find_by_name().map_or(Described::Other, |table| Described::Swapped {
+            None => find_by_name().map_or(RelationState::Other, |table| RelationState::Swapped {
                 table: table.name(),
                 oid,
                 expected: table.mapping.oid,
@@ -50,26 +50,26 @@ impl Relations {
     }
 
     #[inline]
-    pub(super) fn get(&self, oid: u32) -> Option<&Described> {
+    pub(super) fn get(&self, oid: u32) -> Option<&RelationState> {
         self.by_oid.get(&oid)
     }
 }
 
-impl Described {
+impl RelationState {
     /// Returns the row format of an outbox table, `None` for any other table, or the stored
     /// mismatch as an error for the transaction with commit LSN `at`.
     #[inline(always)]
     pub(super) fn format(&self, at: Lsn) -> Result<Option<&Arc<RowFormat>>, RelayError> {
         match self {
-            Described::Outbox(format) => Ok(Some(format)),
-            Described::Other => Ok(None),
-            Described::Unbound { table, source } => {
+            RelationState::Outbox(format) => Ok(Some(format)),
+            RelationState::Other => Ok(None),
+            RelationState::Unbound { table, source } => {
                 Err(RelayError::Columns { table: table.clone(), at, source: source.clone() })
             }
-            Described::Swapped { table, oid, expected } => {
+            RelationState::Swapped { table, oid, expected } => {
                 Err(RelayError::Swapped { table: table.clone(), oid: *oid, expected: *expected })
             }
-            Described::Renamed { table, now } => {
+            RelationState::Renamed { table, now } => {
                 Err(RelayError::Renamed { table: table.clone(), now: now.clone(), at })
             }
         }

@@ -9,9 +9,9 @@ use crate::core::published::{ReplayFilter, LastPublished};
 use crate::core::row::Event;
 
 #[derive(Default)]
-pub(super) struct Replay {
+pub(super) struct ReplayState {
     /// The filter for events that an earlier session has published, until the stream is past them.
-    pub passing: Option<Box<ReplayFilter>>,
+    pub filter: Option<Box<ReplayFilter>>,
     /// The last event that was sent, which is only tracked if witness records name it.
     last: Option<LastSentEvent>,
 }
@@ -31,7 +31,7 @@ struct LastSentEvent {
 
 /// How an earlier session handled a row that the slot streams again.
 #[derive(PartialEq)]
-pub(super) enum Earlier {
+pub(super) enum EarlierOutcome {
     /// The earlier session left no durable result, so the row is handled as new.
     Nothing,
     Published,
@@ -39,7 +39,7 @@ pub(super) enum Earlier {
     DeadLetter,
 }
 
-impl Replay {
+impl ReplayState {
     pub(super) fn track_last(&mut self, timeline: u32, kept: Option<Lsn>) {
         self.last = Some(LastSentEvent { timeline, kept, before: None, row: 0, begin: None, id: Vec::new() });
     }
@@ -54,7 +54,7 @@ impl Replay {
         let last = self.last.as_ref()?;
         let kept = last.kept.max(asides.last_persisted_lsn());
         let mut set_aside = asides.unpersisted();
-        if let Some(ReplayFilter { published, .. }) = self.passing.as_deref() {
+        if let Some(ReplayFilter { published, .. }) = self.filter.as_deref() {
             set_aside.extend_from_slice(&published.set_aside);
             return Some(LastPublished { set_aside, kept: kept.max(published.kept), ..published.clone() });
         }
@@ -87,10 +87,10 @@ impl Replay {
         begin: Begin,
         row: u64,
         event: Option<&Event<'_>>,
-    ) -> Result<Earlier, RelayError> {
-        let Some(passing) = self.passing.as_mut().filter(|passing| !passing.is_met) else {
+    ) -> Result<EarlierOutcome, RelayError> {
+        let Some(passing) = self.filter.as_mut().filter(|passing| !passing.is_met) else {
             self.finish();
-            return Ok(Earlier::Nothing);
+            return Ok(EarlierOutcome::Nothing);
         };
         let published = &passing.published;
         let at = RowPosition { commit_lsn: begin.commit_lsn, row };
@@ -107,9 +107,9 @@ impl Replay {
         }
         passing.is_met = at == published.at;
         Ok(match published.set_aside.iter().find(|(set_aside, _)| *set_aside == at) {
-            None => Earlier::Published,
-            Some((_, Disposition::Parked)) => Earlier::Nothing,
-            Some((_, Disposition::DeadLetter)) => Earlier::DeadLetter,
+            None => EarlierOutcome::Published,
+            Some((_, Disposition::Parked)) => EarlierOutcome::Nothing,
+            Some((_, Disposition::DeadLetter)) => EarlierOutcome::DeadLetter,
         })
     }
 
@@ -117,7 +117,7 @@ impl Replay {
     #[inline]
     pub(super) fn settle(&mut self, begin: Begin, event: &Event<'_>, is_sent: bool) {
         let row = event.origin.row;
-        if let Some(passing) = &mut self.passing {
+        if let Some(passing) = &mut self.filter {
             // This event does not become the last one, because later events are already published.
             passing.mark_handled(RowPosition { commit_lsn: begin.commit_lsn, row });
         } else if let Some(last) = self.last.as_mut().filter(|_| is_sent) {
@@ -135,12 +135,12 @@ impl Replay {
     /// the last published event and did not.
     #[inline]
     pub(super) fn reach(&mut self, lsn: Lsn) -> Result<(), RelayError> {
-        if self.passing.is_none() { Ok(()) } else { self.reach_while_filtering(lsn) }
+        if self.filter.is_none() { Ok(()) } else { self.reach_while_filtering(lsn) }
     }
 
     #[cold]
     fn reach_while_filtering(&mut self, lsn: Lsn) -> Result<(), RelayError> {
-        let Some(passing) = &self.passing else { return Ok(()) };
+        let Some(passing) = &self.filter else { return Ok(()) };
         if passing.is_met || passing.left.is_some_and(|left| lsn >= left) {
             self.finish();
         } else if passing.left.is_none() && lsn > passing.published.at.commit_lsn {
@@ -150,7 +150,7 @@ impl Replay {
     }
 
     fn finish(&mut self) {
-        if let Some((passing, last)) = self.passing.take().zip(self.last.as_mut()) {
+        if let Some((passing, last)) = self.filter.take().zip(self.last.as_mut()) {
             // An event that this stream has delivered again is on the current timeline.
             let timeline = if passing.is_met { last.timeline } else { passing.published.timeline };
             last.before = Some(LastPublished { timeline, ..passing.published });

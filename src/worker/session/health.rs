@@ -31,10 +31,10 @@ impl Session {
             in_flight_events: progress.in_flight_events(),
             in_flight_bytes: progress.in_flight_bytes(),
             oldest_commit_micros: progress.front().map(|event| event.commit_time_micros),
-            parked_events: relay.asides().parked_count(),
+            parked_events: relay.quarantine().parked_count(),
             counts: Counts {
                 ignored: relay.ignored(),
-                set_aside: relay.asides().counts(),
+                set_aside: relay.quarantine().counts(),
                 unexpanded: relay.driver.unexpanded.counts,
                 ..course.counts
             },

@@ -89,7 +89,7 @@ impl Session {
                 return Ok(false);
             }
             let message;
-            let outcome = if self.line.relay.waits().is_some() {
+            let outcome = if self.line.relay.waiting_for().is_some() {
                 self.line.relay.resume(now)
             } else {
                 let Some(received) = self.stream.take()? else { return Ok(false) };
