@@ -11,7 +11,7 @@ use outbox_tailer::core::event::{Header, OnPoison};
 use outbox_tailer::core::outbox::{Binding, ColumnName, Mapping};
 use outbox_tailer::core::pgoutput::{self, Message, Tuple};
 use outbox_tailer::core::progress::{InFlight, Position, Progress};
-use outbox_tailer::core::router::{self, Limits, Route, Timestamp, Topic, TopicName};
+use outbox_tailer::core::router::{self, Limits, Route, Timestamp, Topic, TopicMetadata};
 use outbox_tailer::core::routing::Options;
 use outbox_tailer::core::topics::TopicPattern;
 use outbox_tailer::core::{Lsn, Outbox, EventPosition, Relay, Source, Sources, Table};
@@ -137,7 +137,7 @@ fn measure_relay(measure: Measure<'_>, mut relay: Relay) {
 
 fn table() -> Table {
     let limits = Limits { topic: Some(1_048_588), client: 1_000_000, compressed: false };
-    let topic = TopicName { name: "outbox.event.order".into(), partitions: 6, limits };
+    let topic = TopicMetadata { name: "outbox.event.order".into(), partitions: 6, limits };
     let header = |name: &str, column| (name.to_owned(), ColumnName::new(column));
     Table {
         mapping: Mapping {

@@ -7,7 +7,7 @@ use tokio_postgres::GenericClient;
 use crate::catalog::columns::read_columns;
 use crate::catalog::descriptor::Descriptor;
 use crate::config::Config;
-use crate::core::router::{Limits, TopicName};
+use crate::core::router::{Limits, TopicMetadata};
 use crate::core::{Source, Sources};
 use crate::error::{Error, Result};
 use crate::kafka::{Preflight, TopicFacts};
@@ -43,9 +43,9 @@ pub(crate) fn topic(
     partitions: i32,
     max_message_bytes: Option<usize>,
     client_limit_bytes: usize,
-) -> TopicName {
+) -> TopicMetadata {
     let (client, compressed) = (client_limit_bytes, config.kafka.compresses());
-    TopicName {
+    TopicMetadata {
         name: name.to_owned(),
         partitions,
         limits: Limits { topic: max_message_bytes, client, compressed },

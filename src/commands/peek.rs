@@ -23,7 +23,7 @@ use crate::core::driver::{IgnoreReason, Outcome, Report};
 use crate::core::pgoutput::texts;
 use crate::core::plural::counted;
 use crate::core::quote;
-use crate::core::router::{Limits, Record, TopicName, Unpublishable};
+use crate::core::router::{Limits, Record, TopicMetadata, Unpublishable};
 use crate::core::routing::Options;
 use crate::core::start_check::consistent_point::ConsistencyCheck;
 use crate::core::{Lsn, Poison, Relay, RelayError, Sources};
@@ -261,7 +261,7 @@ impl Preview<'_> {
             note(&format!("topic {name} was not found in Kafka; its records are shown as if it had one partition"));
         }
         let limits = Limits { topic: None, client: usize::MAX, compressed: false };
-        self.relay.driver.router.add_topic(TopicName { name, partitions: partitions.unwrap_or(1), limits });
+        self.relay.driver.router.add_topic(TopicMetadata { name, partitions: partitions.unwrap_or(1), limits });
     }
 
     /// Processes one pgoutput message and prints its record, if any. Returns whether to continue.

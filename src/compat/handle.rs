@@ -8,7 +8,7 @@ use crate::core::driver::{IgnoreReason, Outcome};
 use crate::core::session_state::SessionState;
 use crate::core::progress::{InFlight, Position, Seq};
 use crate::core::relay::PendingState;
-use crate::core::router::{Record, Topic, TopicName, Unpublishable};
+use crate::core::router::{Record, Topic, TopicMetadata, Unpublishable};
 use crate::core::routing::Options;
 use crate::core::{Lsn, Outbox, EventPosition, Poison, Relay, RelayError, Source, Sources, Table, Wait};
 
@@ -149,7 +149,7 @@ impl Relay {
     }
 
     #[deprecated(note = "the worker no longer uses it")]
-    pub fn meet(&mut self, topic: TopicName) {
+    pub fn meet(&mut self, topic: TopicMetadata) {
         self.driver.router.add_topic(topic);
     }
 

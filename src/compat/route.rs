@@ -3,7 +3,7 @@
 use crate::core::event::{Header, Outbox, Time};
 use crate::core::outbox::{ColumnName, Mapping, OutboxEvent};
 use crate::core::router::{
-    ID_HEADER, Placement, Record, TopicName, Unpublishable, partition, record, unix_ms,
+    ID_HEADER, Placement, Record, TopicMetadata, Unpublishable, partition, record, unix_ms,
 };
 use crate::core::topics::TopicPattern;
 
@@ -17,7 +17,7 @@ pub struct Route {
 /// How the topic of an event is chosen.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Topic {
-    Fixed(TopicName),
+    Fixed(TopicMetadata),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

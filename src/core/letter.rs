@@ -6,7 +6,7 @@ use crate::core::convert::{Format, Written, write};
 use crate::core::outbox::OutboxEvent;
 use crate::core::pgoutput::texts::unmarked;
 use crate::core::plan::{BoundColumns, TablePlan};
-use crate::core::router::{Placement, Record, TopicName, partition, record};
+use crate::core::router::{Placement, Record, TopicMetadata, partition, record};
 
 /// The dead-letter header that says why the event could not be published.
 pub const REASON: &str = "dead_letter_reason";
@@ -40,7 +40,7 @@ pub(super) struct DeadLetterContents<'a> {
 pub(super) fn build_dead_letter<'a>(
     plan: &'a TablePlan,
     bound: &BoundColumns,
-    topic: &'a TopicName,
+    topic: &'a TopicMetadata,
     event: &OutboxEvent<'a>,
     DeadLetterContents { aside, topic: intended, payload: may_have_payload }: &DeadLetterContents<'_>,
     buffer: &'a mut Vec<u8>,

@@ -7,7 +7,7 @@ use crate::core::convert::{self, Column, Format};
 use crate::core::event::{Header, ColumnLayout, NullKey, OnPoison, Outbox, Time};
 use crate::core::outbox::{BYTEA_OID, BindError, Binding, Mapping, OutboxEvent, SharedOwnership};
 use crate::core::pgoutput::Relation;
-use crate::core::router::{Placement, Record, TopicName, Unpublishable, partition, record, unix_ms};
+use crate::core::router::{Placement, Record, TopicMetadata, Unpublishable, partition, record, unix_ms};
 use crate::core::topics::{TopicCache, TopicIndex, Topics};
 
 /// A table that the relay publishes.
@@ -36,11 +36,11 @@ impl Source {
 #[non_exhaustive]
 pub struct Sources {
     pub tables: Vec<Source>,
-    pub topics: Vec<TopicName>,
+    pub topics: Vec<TopicMetadata>,
 }
 
 impl Sources {
-    pub fn new(tables: Vec<Source>, topics: Vec<TopicName>) -> Self {
+    pub fn new(tables: Vec<Source>, topics: Vec<TopicMetadata>) -> Self {
         Sources { tables, topics }
     }
 }
@@ -186,7 +186,7 @@ impl TablePlan {
     pub(crate) fn record<'a>(
         &'a self,
         bound: &'a BoundColumns,
-        topic: &'a TopicName,
+        topic: &'a TopicMetadata,
         mut event: OutboxEvent<'a>,
         commit_time_micros: i64,
         buffer: &'a mut Vec<u8>,
@@ -272,7 +272,7 @@ impl Outbox {
     }
 }
 
-fn parse_partition(value: &[u8], topic: &TopicName) -> Result<i32, Unpublishable> {
+fn parse_partition(value: &[u8], topic: &TopicMetadata) -> Result<i32, Unpublishable> {
     let text = String::from_utf8_lossy(value);
     let number = text.parse().ok().filter(|number| (0..topic.partitions).contains(number));
     number.ok_or_else(|| Unpublishable::Partition {

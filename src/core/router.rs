@@ -9,7 +9,7 @@ use crate::core::quote;
 
 /// A topic's name, partition count and record size limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TopicName {
+pub struct TopicMetadata {
     pub name: String,
     /// The recorded partition count. Keys keep their partitions when more are added to the topic.
     pub partitions: i32,
@@ -111,7 +111,7 @@ pub const ID_HEADER: &str = "id";
 
 /// The topic, partition and timestamp of a record.
 pub(crate) struct Placement<'a> {
-    pub topic: &'a TopicName,
+    pub topic: &'a TopicMetadata,
     pub partition: i32,
     pub timestamp_ms: Option<i64>,
 }

@@ -11,7 +11,7 @@ use crate::core::outbox::{BindError, OutboxEvent};
 use crate::core::pgoutput::{Relation, texts};
 use crate::core::event_position::EventPosition;
 use crate::core::plan::{TopicLookup, TablePlan, Sources};
-use crate::core::router::{Record, TopicName, Unpublishable};
+use crate::core::router::{Record, TopicMetadata, Unpublishable};
 use crate::core::row::{Event, RowFormat};
 use crate::core::topics::{TopicCache, TopicIndex, Topics};
 
@@ -102,7 +102,7 @@ impl Router {
         Some(plan.bind(&relation).map(|bound| RowFormat { table, bound, relation }))
     }
 
-    pub fn add_topic(&mut self, topic: TopicName) {
+    pub fn add_topic(&mut self, topic: TopicMetadata) {
         self.topics.add(topic);
     }
 

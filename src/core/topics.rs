@@ -7,14 +7,14 @@ use std::sync::Arc;
 
 use regex::Regex;
 
-use crate::core::router::{TopicName, Unpublishable};
+use crate::core::router::{TopicMetadata, Unpublishable};
 
 /// The index of a topic in [`Topics`].
 pub type TopicIndex = usize;
 
 #[derive(Debug, Default)]
 pub struct Topics {
-    known: Vec<TopicName>,
+    known: Vec<TopicMetadata>,
     indexes: HashMap<String, TopicIndex>,
 }
 
@@ -33,7 +33,7 @@ const CACHE_MAX: usize = 10_000;
 impl Topics {
     /// Adds a topic and returns its index. For a known topic, this updates the size limits and
     /// keeps the partition count.
-    pub fn add(&mut self, topic: TopicName) -> TopicIndex {
+    pub fn add(&mut self, topic: TopicMetadata) -> TopicIndex {
         if let Some(&at) = self.indexes.get(&topic.name) {
             self.known[at].limits = topic.limits;
             return at;
@@ -47,7 +47,7 @@ impl Topics {
         self.indexes.get(name).copied()
     }
 
-    pub fn get(&self, at: TopicIndex) -> &TopicName {
+    pub fn get(&self, at: TopicIndex) -> &TopicMetadata {
         &self.known[at]
     }
 }

@@ -21,7 +21,7 @@ use crate::core::driver::Driver;
 use crate::core::event::Time;
 use crate::core::pgoutput::{self, Relation};
 use crate::core::plural::{counted, counted_as};
-use crate::core::router::{ID_HEADER, Limits, Record, TopicName};
+use crate::core::router::{ID_HEADER, Limits, Record, TopicMetadata};
 use crate::core::routing::{Decision, Options, Router};
 use crate::core::row::{self, Event, Origin};
 use crate::core::topics::TopicPattern;
@@ -270,7 +270,7 @@ fn write(
     if let Decision::NeedsTopic(name) = driver.preview(&event) {
         let partitions = count(&name).ok_or_else(|| format!("topic {name} does not exist"))?;
         let limits = Limits { topic: None, client: usize::MAX, compressed: false };
-        driver.router.add_topic(TopicName { name, partitions, limits });
+        driver.router.add_topic(TopicMetadata { name, partitions, limits });
     }
     match driver.preview(&event) {
         Decision::Publish(routed) => {

@@ -24,7 +24,7 @@ use crate::config::{KafkaConfig, WorkerConfig};
 use crate::core::Diagnostic;
 use crate::core::session_state::Report;
 use crate::core::progress::Seq;
-use crate::core::router::{Record, TopicName};
+use crate::core::router::{Record, TopicMetadata};
 use crate::error::{Error, Result};
 use crate::kafka::figures::KafkaFigures;
 use crate::output::Throttle;
@@ -167,7 +167,7 @@ impl Producer {
     }
 
     /// Limits the batches of a topic that was discovered at run time to its `max.message.bytes`.
-    pub(crate) fn add_topic(&mut self, topic: &TopicName) {
+    pub(crate) fn add_topic(&mut self, topic: &TopicMetadata) {
         if let Some(limit) = topic.limits.topic {
             self.limit_batches(&topic.name, limit);
         }

@@ -14,7 +14,7 @@ use crate::catalog::slot::unconfirmed_bytes;
 use crate::catalog::tables::topic;
 use crate::config::{Config, KafkaConfig};
 use crate::core::Diagnostic;
-use crate::core::router::TopicName;
+use crate::core::router::TopicMetadata;
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::kafka::{self, Inquiry, Preflight, TopicFacts, Watched};
 use crate::output::{Throttle, bytes, seconds};
@@ -32,7 +32,7 @@ const STAYS_OPEN: Duration = Duration::from_secs(10);
 const REJECTION_LASTS: Duration = Duration::from_secs(10);
 
 /// A topic's metadata, and its current partition count in Kafka.
-pub(crate) type NewTopic = (TopicName, i32);
+pub(crate) type NewTopic = (TopicMetadata, i32);
 
 /// The result of resolving the topic that an event waits for.
 pub(crate) enum Resolved {

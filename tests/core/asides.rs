@@ -3,7 +3,7 @@
 use outbox_tailer::core::quarantine::{QuarantinedEvent, Quarantine, Limit, Disposition};
 use outbox_tailer::core::event::OnPoison;
 use outbox_tailer::core::outbox::ColumnName;
-use outbox_tailer::core::router::{Limits, TopicName};
+use outbox_tailer::core::router::{Limits, TopicMetadata};
 use outbox_tailer::core::topics::TopicPattern;
 use outbox_tailer::core::{Checks, Input, Lsn, Outbox, Output, Relay, RelayError, Source, Sources, Wait};
 
@@ -17,7 +17,7 @@ fn relay(on_poison: OnPoison, asides: Quarantine) -> Relay {
     outbox.key = ColumnName::new("key");
     outbox.on_poison = on_poison;
     let source = Source::new(outbox, 7);
-    let topic = |name: &str, topic| TopicName {
+    let topic = |name: &str, topic| TopicMetadata {
         name: name.to_owned(),
         partitions: 1,
         limits: Limits { topic: Some(topic), client: 1_000_000, compressed: false },

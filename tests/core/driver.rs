@@ -6,7 +6,7 @@ use outbox_tailer::core::driver::{DeliveryError, Driver, Goal, NextStep, Outcome
 use outbox_tailer::core::event::OnPoison;
 use outbox_tailer::core::outbox::ColumnName;
 use outbox_tailer::core::pgoutput::{Column, Relation};
-use outbox_tailer::core::router::{Limits, TopicName};
+use outbox_tailer::core::router::{Limits, TopicMetadata};
 use outbox_tailer::core::routing::{Options, Router};
 use outbox_tailer::core::row::{Event, Origin, Row};
 use outbox_tailer::core::topics::TopicPattern;
@@ -18,8 +18,8 @@ use crate::wire;
 const NOW: Duration = Duration::ZERO;
 const COLUMNS: [&str; 3] = ["id", "key", "payload"];
 
-fn topic(name: &str) -> TopicName {
-    TopicName {
+fn topic(name: &str) -> TopicMetadata {
+    TopicMetadata {
         name: name.into(),
         partitions: 1,
         limits: Limits { topic: Some(1000), client: 1000, compressed: false },

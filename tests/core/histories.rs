@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use outbox_tailer::core::outbox::{ColumnName, Mapping, SharedOwnership};
-use outbox_tailer::core::router::{Limits, Route, Timestamp, Topic, TopicName};
+use outbox_tailer::core::router::{Limits, Route, Timestamp, Topic, TopicMetadata};
 use outbox_tailer::core::topics::TopicPattern;
 use outbox_tailer::core::{
     Checks, Input, Lsn, Outbox, Output, Relay, RelayError, Source, Sources, Table, Wait,
@@ -25,7 +25,7 @@ const QUEUES: usize = 5 * PARTITIONS as usize;
 
 pub fn tables() -> Vec<Table> {
     let limits = Limits { topic: Some(1000), client: 1000, compressed: false };
-    let topic = TopicName { name: "t".into(), partitions: PARTITIONS, limits };
+    let topic = TopicMetadata { name: "t".into(), partitions: PARTITIONS, limits };
     vec![Table {
         mapping: Mapping {
             schema: "public".into(),
@@ -198,7 +198,7 @@ impl World {
                 self.topics.push(name.clone());
             }
             let Topic::Fixed(known) = &tables()[0].route.topic;
-            self.relay.meet(TopicName { name, ..known.clone() });
+            self.relay.meet(TopicMetadata { name, ..known.clone() });
             self.next -= 1; // the same message must be passed again
         }
     }

@@ -2,15 +2,15 @@
 
 use outbox_tailer::core::event::{Header, NullKey};
 use outbox_tailer::core::outbox::ColumnName;
-use outbox_tailer::core::router::{Limits, TopicName, partition};
+use outbox_tailer::core::router::{Limits, TopicMetadata, partition};
 use outbox_tailer::core::topics::TopicPattern;
 use outbox_tailer::core::{Checks, Input, Outbox, Output, Relay, RelayError, Source, Sources, Wait};
 
 use crate::wire;
 
-fn topic(name: &str, partitions: i32) -> TopicName {
+fn topic(name: &str, partitions: i32) -> TopicMetadata {
     let limits = Limits { topic: None, client: 1_000_000, compressed: false };
-    TopicName { name: name.to_owned(), partitions, limits }
+    TopicMetadata { name: name.to_owned(), partitions, limits }
 }
 
 fn relay(outbox: Outbox) -> Relay {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use arbitrary::{Result, Unstructured};
 use outbox_tailer::core::outbox::{BindError, ColumnName, Mapping};
 use outbox_tailer::core::pgoutput::{Begin, Column, Relation, encode};
-use outbox_tailer::core::router::{Limits, Record, Route, Timestamp, Topic, TopicName, Unpublishable};
+use outbox_tailer::core::router::{Limits, Record, Route, Timestamp, Topic, TopicMetadata, Unpublishable};
 use outbox_tailer::core::{Input, Lsn, Output, Relay, RelayError, Table};
 
 const OID: u32 = 7;
@@ -47,7 +47,7 @@ fn case(u: &mut Unstructured<'_>) -> Result<()> {
     let width = if u.ratio(1, 16)? { u.int_in_range(0..=6)? } else { columns.len() };
     let row = (0..width).map(|_| value(u)).collect::<Result<Vec<_>>>()?;
 
-    let topic = TopicName { name: "t".into(), partitions, limits };
+    let topic = TopicMetadata { name: "t".into(), partitions, limits };
     let route = Route { topic: Topic::Fixed(topic), timestamp };
     let mut relay = Relay::new(vec![Table { mapping: mapping.clone(), route }], BTreeSet::new());
     let begin = Begin { commit_lsn: Lsn::from(90), commit_time_micros: time, xid: 7 };

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use arbitrary::{Result, Unstructured};
 use outbox_tailer::core::outbox::{ColumnName, Mapping};
-use outbox_tailer::core::router::{Limits, Route, Timestamp, Topic, TopicName, Unpublishable};
+use outbox_tailer::core::router::{Limits, Route, Timestamp, Topic, TopicMetadata, Unpublishable};
 use outbox_tailer::core::{Input, Lsn, Output, EventPosition, Relay, RelayError, Table};
 
 use crate::wire::{self, OTHER_OID, OUTBOX_OID};
@@ -55,7 +55,7 @@ impl History {
             .map(|_| Ok((u.int_in_range(0..=3)?, u.int_in_range(0..=3)?)))
             .collect::<Result<_>>()?;
         let limits = Limits { topic: None, client: 200, compressed: false };
-        let topic = TopicName { name: "t".into(), partitions: 3, limits };
+        let topic = TopicMetadata { name: "t".into(), partitions: 3, limits };
         let table = Table {
             mapping: Mapping {
                 schema: "public".into(),

@@ -12,7 +12,7 @@ use outbox_tailer::core::driver;
 use outbox_tailer::core::session_state::{SessionAction, Advance, SessionLimits, DeliveryError, DeliveryFault, SessionState, Report, StatusUpdate};
 use outbox_tailer::core::startup::{Startup, Step, Claim};
 use outbox_tailer::core::outbox::ColumnName;
-use outbox_tailer::core::router::{Limits, Record, TopicName};
+use outbox_tailer::core::router::{Limits, Record, TopicMetadata};
 use outbox_tailer::core::routing::Options;
 use outbox_tailer::core::start_check::consistent_point::{ConsistencyCheck, Verdict};
 use outbox_tailer::core::start_check::{Held, NoStart, Server};
@@ -670,7 +670,7 @@ fn sources(env: &Env) -> Sources {
     let limit = if env.broker.is_mended { 100_000 } else { 3000 };
     let topic = |name: &str, limit| {
         let limits = Limits { topic: Some(limit), client: 100_000, compressed: false };
-        TopicName { name: name.into(), partitions: PARTITIONS as i32, limits }
+        TopicMetadata { name: name.into(), partitions: PARTITIONS as i32, limits }
     };
     let mut outbox = Outbox::new("public", "outbox", TopicPattern::constant("t"));
     outbox.key = ColumnName::new("key");

@@ -8,7 +8,7 @@ use tokio_postgres::Transaction;
 
 use crate::core::Diagnostic;
 use crate::core::driver::Driver;
-use crate::core::router::TopicName;
+use crate::core::router::TopicMetadata;
 use crate::core::routing::{Decision, Options, Router};
 use crate::core::row::{Event, Origin, Row};
 use crate::core::{Poison, Sources, quote};
@@ -24,7 +24,7 @@ pub(crate) async fn check(
     table: &Stored,
     condition: &str,
     sources: Sources,
-    new_topic: impl Fn(&str) -> TopicName,
+    new_topic: impl Fn(&str) -> TopicMetadata,
 ) -> Result<()> {
     let mut driver = Driver::new(Router::new(sources, Options::default()), None);
     let format = driver.router.bind(table.relation()).expect("the scanned table is a configured outbox table");
