@@ -55,5 +55,5 @@ pub use diagnostic::Diagnostic;
 pub use event::Outbox;
 pub use event_position::{Lsn, EventPosition};
 pub use plan::{Source, Sources};
-pub use relay::{Checks, Ignored, Input, Output, Poison, Relay, RelayError, Table, Wait};
+pub use relay::{Checks, Ignored, Input, Output, UnpublishableEvent, Relay, RelayError, Table, Wait};
 pub use explanation::Why;

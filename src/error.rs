@@ -5,7 +5,7 @@ use std::fmt;
 use crate::core::outbox::BindError;
 use crate::core::quote::{self, Command};
 use crate::core::router::Unpublishable;
-use crate::core::{Diagnostic, EventPosition, Poison, RelayError};
+use crate::core::{Diagnostic, EventPosition, UnpublishableEvent, RelayError};
 
 /// An error that ends a command or a session of the worker.
 #[derive(Debug)]
@@ -251,7 +251,7 @@ pub(crate) fn stopped(error: RelayError) -> Error {
 }
 
 /// Describes the event at which the stream halts.
-pub(crate) fn halted_at(event: &Poison, why: impl fmt::Display) -> Diagnostic {
+pub(crate) fn halted_at(event: &UnpublishableEvent, why: impl fmt::Display) -> Diagnostic {
     let mut diagnostic = Diagnostic::new(format!(
         "event {} of {} (key {}, commit LSN {}) cannot be published",
         quote::value(&event.event_id),
@@ -267,7 +267,7 @@ pub(crate) fn halted_at(event: &Poison, why: impl fmt::Display) -> Diagnostic {
     diagnostic.with_hint(format!("to skip the event, run `{skip}`")).suggesting(skip)
 }
 
-fn poison_detail(poison: &Poison) -> serde_json::Value {
+fn poison_detail(poison: &UnpublishableEvent) -> serde_json::Value {
     serde_json::json!({
         "event_id": poison.event_id,
         "table": poison.table,

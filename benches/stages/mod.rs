@@ -12,7 +12,7 @@ use outbox_tailer::core::outbox::{Binding, ColumnName, Mapping};
 use outbox_tailer::core::pgoutput::{self, Message, Tuple};
 use outbox_tailer::core::progress::{InFlight, Position, Progress};
 use outbox_tailer::core::router::{self, Limits, Route, Timestamp, Topic, TopicMetadata};
-use outbox_tailer::core::routing::Options;
+use outbox_tailer::core::routing::RouterOptions;
 use outbox_tailer::core::topics::TopicPattern;
 use outbox_tailer::core::{Lsn, Outbox, EventPosition, Relay, Source, Sources, Table};
 
@@ -101,7 +101,7 @@ fn relay_with_policy(measure: Measure<'_>, on_poison: OnPoison, parked: Option<&
     (outbox.id, outbox.key, outbox.on_poison) = (mapping.id, mapping.key, on_poison);
     outbox.headers = mapping.headers.into_iter().map(|(name, column)| Header::Column(name, column)).collect();
     let source = Source::new(outbox, mapping.oid);
-    let options = Options { apply_on_poison: true, ..Options::default() };
+    let options = RouterOptions { apply_on_poison: true, ..RouterOptions::default() };
     let mut relay = Relay::with_options(Sources::new(vec![source], vec![topic]), options, true);
     let mut asides = Quarantine::default();
     if let Some(key) = parked {

@@ -24,9 +24,9 @@ use crate::core::pgoutput::texts;
 use crate::core::plural::counted;
 use crate::core::quote;
 use crate::core::router::{Limits, Record, TopicMetadata, Unpublishable};
-use crate::core::routing::Options;
+use crate::core::routing::RouterOptions;
 use crate::core::start_check::consistent_point::ConsistencyCheck;
-use crate::core::{Lsn, Poison, Relay, RelayError, Sources};
+use crate::core::{Lsn, UnpublishableEvent, Relay, RelayError, Sources};
 use crate::error::{Error, Refusal, Result, stopped};
 use crate::kafka::{self, Preflight, TopicFacts};
 use crate::output::{print, visible};
@@ -63,7 +63,7 @@ pub(crate) async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
     }
     let encoding = Encoding::of(&config.postgres).await?;
     let skips = audit::skips(&sql.client, &config.postgres.slot).await?;
-    let options = Options { skips, check_text: encoding.is_some(), apply_on_poison: true };
+    let options = RouterOptions { skips, check_text: encoding.is_some(), apply_on_poison: true };
     let mut relay = Relay::with_options(tables, options, true);
     relay.set_quarantine(aside::read(&sql.client, &config.postgres.slot, config.worker.quarantine_limit).await?);
     let (mut stream, end) = stream_slot_copy(&sql, config, encoding.is_some()).await?;
@@ -324,7 +324,7 @@ fn quarantine_note(event: &QuarantinedEvent) -> String {
     let Some(why) = event.why.clone() else {
         return "an event will be parked because an earlier event with the same key is parked".to_owned();
     };
-    let poison = Poison {
+    let poison = UnpublishableEvent {
         table: event.table_name.clone(),
         event_id: event.event_id.clone(),
         key: event.key.as_deref().map(|key| texts::display(key).into_owned()),

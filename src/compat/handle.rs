@@ -9,8 +9,8 @@ use crate::core::session_state::SessionState;
 use crate::core::progress::{InFlight, Position, Seq};
 use crate::core::relay::PendingState;
 use crate::core::router::{Record, Topic, TopicMetadata, Unpublishable};
-use crate::core::routing::Options;
-use crate::core::{Lsn, Outbox, EventPosition, Poison, Relay, RelayError, Source, Sources, Table, Wait};
+use crate::core::routing::RouterOptions;
+use crate::core::{Lsn, Outbox, EventPosition, UnpublishableEvent, Relay, RelayError, Source, Sources, Table, Wait};
 
 /// An input to [`Relay::handle`]: a replication message or a delivery report.
 #[derive(Debug, Clone, Copy)]
@@ -69,7 +69,7 @@ impl Relay {
 
     #[deprecated(note = "the worker no longer uses it")]
     pub fn of(sources: Sources, skip: BTreeSet<(EventPosition, String)>, checks: Checks) -> Self {
-        let options = Options { skips: skip, check_text: checks.texts, apply_on_poison: false };
+        let options = RouterOptions { skips: skip, check_text: checks.texts, apply_on_poison: false };
         Self::with_options(sources, options, checks.names)
     }
 
@@ -136,14 +136,14 @@ impl Relay {
 
     /// Returns whether `on_poison` applies to an event that cannot be published.
     #[deprecated(note = "the worker no longer uses it")]
-    pub fn sets_aside(&self, poison: &Poison) -> bool {
+    pub fn sets_aside(&self, poison: &UnpublishableEvent) -> bool {
         self.driver.quarantines(poison)
     }
 
     /// Marks the event of the last message to be parked or dead-lettered when that message is
     /// passed again.
     #[deprecated(note = "the worker no longer uses it")]
-    pub fn refuse(&mut self, poison: Poison) {
+    pub fn refuse(&mut self, poison: UnpublishableEvent) {
         self.pending.iter_mut().for_each(|pending| pending.message.push(0));
         self.driver.quarantine.record_rejection(poison.place, poison.event_id, poison.why.to_string());
     }
@@ -189,7 +189,7 @@ impl Relay {
         event_id: &str,
         key: Option<String>,
         why: Unpublishable,
-    ) -> Option<Poison> {
+    ) -> Option<UnpublishableEvent> {
         self.driver.poison(seq, event_id, key, why)
     }
 

@@ -20,7 +20,7 @@ use crate::core::event::OnPoison;
 use crate::core::event_position::EventPosition;
 use crate::core::progress::{Progress, Seq};
 use crate::core::router::{Record, Unpublishable};
-use crate::core::routing::{Decision, Partition, Poison, Router, Scratch};
+use crate::core::routing::{RoutingDecision, Partition, UnpublishableEvent, Router, Scratch};
 use crate::core::row::Event;
 use crate::core::window::{Window, WindowLimits};
 
@@ -49,7 +49,7 @@ pub enum Outcome<'a> {
         partition: i32,
     },
     /// Nothing has changed, and submitting the event again would not help.
-    Unpublishable(Box<Poison>),
+    Unpublishable(Box<UnpublishableEvent>),
 }
 
 /// Why a row needs no record.
@@ -96,9 +96,9 @@ pub enum DeliveryError {
 #[derive(Debug)]
 pub enum DeliveryFault {
     /// The broker has rejected this event.
-    Event(Box<Poison>),
+    Event(Box<UnpublishableEvent>),
     /// The broker has rejected this event, and `on_poison` applies to it when it is submitted to the next driver.
-    ToSetAside(Box<Poison>),
+    ToSetAside(Box<UnpublishableEvent>),
     /// The broker has rejected a batch of several events, and has not said which of them is at fault.
     Batch(String),
     Delivery(String),
@@ -227,7 +227,7 @@ impl Driver {
     }
 
     /// Routes an event without acting on the decision.
-    pub fn preview<'a>(&'a mut self, event: &Event<'a>) -> Decision<'a> {
+    pub fn preview<'a>(&'a mut self, event: &Event<'a>) -> RoutingDecision<'a> {
         self.router.route(event, &self.quarantine, &[].into(), &mut self.scratch)
     }
 
@@ -243,7 +243,7 @@ impl Driver {
         let decision = router.route(event, asides, &window.blocked, &mut self.scratch);
         self.blocked_on = None;
         let (quarantined, dead_letter) = match decision {
-            Decision::Publish(routed) => {
+            RoutingDecision::Publish(routed) => {
                 if let Some(reason) = routed.unexpanded {
                     self.unexpanded.record(reason, router.table_name(event.format.table), event.name());
                 }
@@ -252,18 +252,18 @@ impl Driver {
                     record: routed.record,
                 };
             }
-            Decision::Skip => return Outcome::Ignored(IgnoreReason::Skipped(event.origin.place)),
-            Decision::NeedsTopic(topic) => return Outcome::NeedsTopic(topic),
-            Decision::Blocked((topic, partition)) => {
+            RoutingDecision::Skip => return Outcome::Ignored(IgnoreReason::Skipped(event.origin.place)),
+            RoutingDecision::NeedsTopic(topic) => return Outcome::NeedsTopic(topic),
+            RoutingDecision::Blocked((topic, partition)) => {
                 self.blocked_on = Some((topic, partition));
                 return Outcome::Blocked { topic: &router.topics.get(topic).name, partition };
             }
-            Decision::Unpublishable(poison) => return Outcome::Unpublishable(poison),
-            Decision::Park(aside) => (aside, None),
-            Decision::DeadLetter(routed, aside) => (aside, Some(routed)),
+            RoutingDecision::Unpublishable(poison) => return Outcome::Unpublishable(poison),
+            RoutingDecision::Park(aside) => (aside, None),
+            RoutingDecision::DeadLetter(routed, aside) => (aside, Some(routed)),
         };
         if let Err(full) = asides.check_capacity(&quarantined) {
-            return Outcome::Unpublishable(router.poison(event, Unpublishable::Refused(full.to_string())));
+            return Outcome::Unpublishable(router.unpublishable_event(event, Unpublishable::Refused(full.to_string())));
         }
         let quarantined: Arc<QuarantinedEvent> = quarantined.into();
         asides.add(Arc::clone(&quarantined));
@@ -336,7 +336,7 @@ impl Driver {
         id_header: &str,
         key: Option<String>,
         why: Unpublishable,
-    ) -> Option<Poison> {
+    ) -> Option<UnpublishableEvent> {
         let event = self.progress().in_flight(seq)?;
         let plan = &self.router.tables[usize::from(event.table)];
         let event_id = plan.decode_id(id_header);
@@ -346,12 +346,12 @@ impl Driver {
             }
             None => why,
         };
-        Some(Poison { table: plan.name(), event_id, key, place: event.place, why })
+        Some(UnpublishableEvent { table: plan.name(), event_id, key, place: event.place, why })
     }
 
     /// Returns whether `on_poison` has something left to try for a rejected event. A rejected dead letter is tried once
     /// more, without the payload.
-    pub(crate) fn quarantines(&self, poison: &Poison) -> bool {
+    pub(crate) fn quarantines(&self, poison: &UnpublishableEvent) -> bool {
         let table = self.router.tables.iter().find(|table| table.name() == poison.table);
         match (table.map(|table| table.on_poison()), self.quarantine.rejection(poison.place, &poison.event_id)) {
             (None | Some(OnPoison::Stop), _) => false,

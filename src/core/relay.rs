@@ -26,8 +26,8 @@ use crate::core::plan::Sources;
 use crate::core::progress::Position;
 use crate::core::published::{ReplayFilter, LastPublished};
 use crate::core::router::Unpublishable;
-pub use crate::core::routing::Poison;
-use crate::core::routing::{Options, Router};
+pub use crate::core::routing::UnpublishableEvent;
+use crate::core::routing::{RouterOptions, Router};
 use crate::core::row::{Event, Origin, Row, RowFormat};
 
 /// Counts the replication messages that did not produce a Kafka record, by reason.
@@ -168,7 +168,7 @@ impl Relay {
     /// Creates a relay whose driver has no in-flight limits yet. With `check_names`, a row of a
     /// renamed table is an error.
     #[doc(hidden)]
-    pub fn with_options(sources: Sources, options: Options, check_names: bool) -> Self {
+    pub fn with_options(sources: Sources, options: RouterOptions, check_names: bool) -> Self {
         let mut relations = Relations::default();
         relations.check_names = check_names;
         Relay {
@@ -251,11 +251,11 @@ impl Relay {
 
     /// Describes the event that is waiting for its topic, if any, so that an operator can skip it.
     #[doc(hidden)]
-    pub fn event_without_topic(&self) -> Option<Box<Poison>> {
+    pub fn event_without_topic(&self) -> Option<Box<UnpublishableEvent>> {
         let Wait::Topic(topic) = self.waiting_for()? else { return None };
         let PendingEvent { format, origin, message, .. } = self.pending.as_ref()?;
         let why = Unpublishable::Topic { topic: topic.clone(), why: "is not available" };
-        Some(self.driver.router.poison(&pending_event(format, message, *origin), why))
+        Some(self.driver.router.unpublishable_event(&pending_event(format, message, *origin), why))
     }
 
     /// Processes the payload of one XLogData message. Returns the outcome of an insert, and `None`

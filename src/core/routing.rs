@@ -17,7 +17,7 @@ use crate::core::topics::{TopicCache, TopicIndex, Topics};
 
 /// An event that cannot be published however often it is retried, and the reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Poison {
+pub struct UnpublishableEvent {
     pub table: String,
     /// The event's id, or its WAL position if the id is NULL.
     pub event_id: String,
@@ -27,7 +27,7 @@ pub struct Poison {
 }
 
 /// The router's decision on how to handle an event.
-pub enum Decision<'a> {
+pub enum RoutingDecision<'a> {
     Publish(Routed<'a>),
     /// The event is unpublishable, and this dead letter is sent instead.
     DeadLetter(Routed<'a>, Box<QuarantinedEvent>),
@@ -39,7 +39,7 @@ pub enum Decision<'a> {
     /// The record's partition is blocked until an earlier record is acknowledged.
     Blocked(Partition),
     /// The event is unpublishable, and `on_poison` cannot park or dead-letter it.
-    Unpublishable(Box<Poison>),
+    Unpublishable(Box<UnpublishableEvent>),
     /// An operator has skipped the event.
     Skip,
 }
@@ -59,7 +59,7 @@ pub struct Routed<'a> {
 
 /// The router's settings for skipped events, UTF-8 validation and `on_poison`.
 #[derive(Default)]
-pub struct Options {
+pub struct RouterOptions {
     /// The events that an operator has skipped, each with its id.
     pub skips: BTreeSet<(EventPosition, String)>,
     /// Whether to check that values are valid UTF-8, because the server has not converted them.
@@ -83,11 +83,11 @@ pub struct Router {
     pub(crate) topics: Topics,
     /// Topics that cannot be created, each with the reason.
     rejected_topics: BTreeMap<String, String>,
-    options: Options,
+    options: RouterOptions,
 }
 
 impl Router {
-    pub fn new(sources: Sources, options: Options) -> Self {
+    pub fn new(sources: Sources, options: RouterOptions) -> Self {
         let mut topics = Topics::default();
         for topic in sources.topics {
             topics.add(topic);
@@ -130,7 +130,7 @@ impl Router {
         asides: &Quarantine,
         blocked: &BTreeSet<Partition>,
         scratch: &'a mut Scratch,
-    ) -> Decision<'a> {
+    ) -> RoutingDecision<'a> {
         let Scratch { topics, record, letter } = scratch;
         let plan = &self.tables[usize::from(event.format.table)];
         let fields = event.fields(&plan.mapping);
@@ -142,7 +142,7 @@ impl Router {
         let reason = if event.origin.has_dead_letter {
             Some("the event's dead letter was published by an earlier streaming session".to_owned())
         } else if !skips.is_empty() && skips.contains(&(place, event.name())) {
-            return Decision::Skip;
+            return RoutingDecision::Skip;
         } else if !asides.is_empty() && asides.is_parked(plan.mapping.oid, fields.key) {
             None
         } else if !asides.is_empty()
@@ -155,22 +155,22 @@ impl Router {
                 Err(why) if self.options.apply_on_poison && *plan.on_poison() != OnPoison::Stop => {
                     Some(why.to_string())
                 }
-                Err(why) => return Decision::Unpublishable(self.poison(event, why)),
+                Err(why) => return RoutingDecision::Unpublishable(self.unpublishable_event(event, why)),
             }
         };
-        let aside = set_aside(plan, event, reason);
+        let aside = quarantined_event(plan, event, reason);
         match plan.on_poison() {
             OnPoison::DeadLetter(topic) if aside.why.is_some() => {
                 let with_payload = rejected().is_none_or(|rejected| !rejected.dead_letter_rejected);
                 match self.dead_letter(event, aside, topic, with_payload, topics, letter) {
-                    Ok(Decision::DeadLetter(routed, _)) if blocked.contains(&routed.partition()) => {
-                        Decision::Blocked(routed.partition())
+                    Ok(RoutingDecision::DeadLetter(routed, _)) if blocked.contains(&routed.partition()) => {
+                        RoutingDecision::Blocked(routed.partition())
                     }
                     Ok(decision) => decision,
-                    Err(why) => Decision::Unpublishable(self.poison(event, why)),
+                    Err(why) => RoutingDecision::Unpublishable(self.unpublishable_event(event, why)),
                 }
             }
-            _ => Decision::Park(aside),
+            _ => RoutingDecision::Park(aside),
         }
     }
 
@@ -183,7 +183,7 @@ impl Router {
         blocked: &BTreeSet<Partition>,
         cache: &mut TopicCache,
         buffer: &'a mut Vec<u8>,
-    ) -> Result<Decision<'a>, Unpublishable> {
+    ) -> Result<RoutingDecision<'a>, Unpublishable> {
         if self.options.check_text
             && let Some(column) = fields.first_non_utf8_column(&plan.mapping)
         {
@@ -198,9 +198,9 @@ impl Router {
         let (record, bytes) =
             plan.record(&event.format.bound, self.topics.get(topic), fields, time, buffer, &mut unexpanded)?;
         if !blocked.is_empty() && blocked.contains(&(topic, record.partition)) {
-            return Ok(Decision::Blocked((topic, record.partition)));
+            return Ok(RoutingDecision::Blocked((topic, record.partition)));
         }
-        Ok(Decision::Publish(Routed { record, topic, bytes, unexpanded }))
+        Ok(RoutingDecision::Publish(Routed { record, topic, bytes, unexpanded }))
     }
 
     #[cold]
@@ -212,7 +212,7 @@ impl Router {
         payload: bool,
         cache: &mut TopicCache,
         buffer: &'a mut Vec<u8>,
-    ) -> Result<Decision<'a>, Unpublishable> {
+    ) -> Result<RoutingDecision<'a>, Unpublishable> {
         let Some(topic) = self.topics.find(topic) else { return self.needs_topic(topic.to_owned()) };
         let plan = &self.tables[usize::from(event.format.table)];
         let fields = event.fields(&plan.mapping);
@@ -226,20 +226,20 @@ impl Router {
         };
         aside.way = Disposition::DeadLetter;
         aside.messages.take_if(|_| is_whole);
-        Ok(Decision::DeadLetter(Routed { record, topic, bytes, unexpanded: None }, aside))
+        Ok(RoutingDecision::DeadLetter(Routed { record, topic, bytes, unexpanded: None }, aside))
     }
 
     #[cold]
-    fn needs_topic(&self, name: String) -> Result<Decision<'static>, Unpublishable> {
+    fn needs_topic(&self, name: String) -> Result<RoutingDecision<'static>, Unpublishable> {
         match self.rejected_topics.get(&name) {
             Some(why) => Err(Unpublishable::Refused(why.clone())),
-            None => Ok(Decision::NeedsTopic(name)),
+            None => Ok(RoutingDecision::NeedsTopic(name)),
         }
     }
 
     #[cold]
-    pub(super) fn poison(&self, event: &Event<'_>, why: Unpublishable) -> Box<Poison> {
-        Box::new(Poison {
+    pub(super) fn unpublishable_event(&self, event: &Event<'_>, why: Unpublishable) -> Box<UnpublishableEvent> {
+        Box::new(UnpublishableEvent {
             table: self.table_name(event.format.table),
             event_id: event.name(),
             key: event.key().map(|key| texts::display(key).into_owned()),
@@ -256,7 +256,7 @@ impl Routed<'_> {
 }
 
 #[cold]
-fn set_aside(plan: &TablePlan, event: &Event<'_>, why: Option<String>) -> Box<QuarantinedEvent> {
+fn quarantined_event(plan: &TablePlan, event: &Event<'_>, why: Option<String>) -> Box<QuarantinedEvent> {
     let (relation, insert) = event.encode();
     Box::new(QuarantinedEvent {
         table: plan.mapping.oid,

@@ -22,7 +22,7 @@ use crate::core::event::Time;
 use crate::core::pgoutput::{self, Relation};
 use crate::core::plural::{counted, counted_as};
 use crate::core::router::{ID_HEADER, Limits, Record, TopicMetadata};
-use crate::core::routing::{Decision, Options, Router};
+use crate::core::routing::{RoutingDecision, RouterOptions, Router};
 use crate::core::row::{self, Event, Origin};
 use crate::core::topics::TopicPattern;
 use crate::core::{Outbox, RelayError, Source, Sources};
@@ -258,7 +258,7 @@ fn write(
     count: &mut impl FnMut(&str) -> Option<i32>,
 ) -> std::result::Result<Message, String> {
     let sources = Sources { tables: vec![source.clone()], topics: Vec::new() };
-    let mut driver = Driver::new(Router::new(sources, Options::default()), None);
+    let mut driver = Driver::new(Router::new(sources, RouterOptions::default()), None);
     let column = |column: &Column| pgoutput::Column { name: column.name.clone(), type_oid: column.type_oid };
     let Outbox { schema, table, .. } = source.outbox.clone();
     let relation =
@@ -267,16 +267,16 @@ fn write(
     let values: Vec<Option<&[u8]>> = (0..source.columns.len()).map(|at| row.get(at)).collect();
     let event = Event::new(&format, row::Row::Values(&values), Origin::stored(1, 0))
         .expect("one value for each column");
-    if let Decision::NeedsTopic(name) = driver.preview(&event) {
+    if let RoutingDecision::NeedsTopic(name) = driver.preview(&event) {
         let partitions = count(&name).ok_or_else(|| format!("topic {name} does not exist"))?;
         let limits = Limits { topic: None, client: usize::MAX, compressed: false };
         driver.router.add_topic(TopicMetadata { name, partitions, limits });
     }
     match driver.preview(&event) {
-        Decision::Publish(routed) => {
+        RoutingDecision::Publish(routed) => {
             Ok(ours(&routed.record, matches!(source.outbox.timestamp, Time::Column(..))))
         }
-        Decision::Unpublishable(poison) => Err(RelayError::Poison(poison).to_string()),
+        RoutingDecision::Unpublishable(poison) => Err(RelayError::Poison(poison).to_string()),
         _ => unreachable!("the topic is known, and no event is skipped or quarantined"),
     }
 }

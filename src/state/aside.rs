@@ -9,7 +9,7 @@ use tokio_postgres::{Client, GenericClient};
 use crate::config::Config;
 use crate::core::quarantine::{QuarantinedEvent, Quarantine, Limit, Disposition};
 use crate::core::quote::Command;
-use crate::core::{Diagnostic, Lsn, EventPosition, Poison};
+use crate::core::{Diagnostic, Lsn, EventPosition, UnpublishableEvent};
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 use crate::postgres::time::{postgres_micros, system_time};
@@ -199,7 +199,7 @@ forgotten AS (
     AND (a.way = 'refused' OR a.way = 'dead_letter' AND a.message IS NULL AND a.committed_at < now() - interval '30 days'))";
 
 /// Records that the broker rejected an event, so that the next session quarantines it.
-pub(crate) async fn refuse(client: &Client, slot: &str, poison: &Poison) -> Result<()> {
+pub(crate) async fn refuse(client: &Client, slot: &str, poison: &UnpublishableEvent) -> Result<()> {
     let sql = "INSERT INTO outbox_tailer.set_aside
                  (slot, table_oid, event_id, commit_lsn, ordinal, committed_at, way, why, bytes)
                SELECT $1, c.oid, $3, $4, $5, now(), 'refused', $6, 0

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use tokio_postgres::Client;
 
 use crate::core::quote;
-use crate::core::{Diagnostic, Lsn, EventPosition, Poison};
+use crate::core::{Diagnostic, Lsn, EventPosition, UnpublishableEvent};
 use crate::error::{Refusal, Result, skip_command};
 use crate::postgres::sql_error;
 use crate::state::audit;
@@ -36,7 +36,7 @@ pub(crate) struct BlockedEvent {
 }
 
 impl BlockedEvent {
-    pub(crate) fn new(event: &Poison, bytes: Option<u32>) -> Self {
+    pub(crate) fn new(event: &UnpublishableEvent, bytes: Option<u32>) -> Self {
         // A binary key may contain NUL, which jsonb cannot store.
         let shown = |key: &String| key.chars().filter(|c| *c != '\0').take(KEY_CHARACTERS).collect();
         BlockedEvent {

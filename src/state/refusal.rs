@@ -6,7 +6,7 @@ use tokio_postgres::Client;
 
 use crate::core::quote::{self, Command};
 use crate::core::router::Unpublishable;
-use crate::core::{Diagnostic, Lsn, EventPosition, Poison};
+use crate::core::{Diagnostic, Lsn, EventPosition, UnpublishableEvent};
 use crate::error::{Error, RENAMED_AT, Refusal, Result, UNMET, halted_at};
 use crate::state::audit;
 
@@ -80,7 +80,7 @@ impl LastRefusal {
             // The stored line has the id unquoted and the key unescaped, so it is rebuilt.
             (Some(place), Some(event_id), Some(table), Some(why)) => {
                 let unknown = Unpublishable::Refused(String::new());
-                halted_at(&Poison { table, event_id, key: event.key, place, why: unknown }, why)
+                halted_at(&UnpublishableEvent { table, event_id, key: event.key, place, why: unknown }, why)
             }
             _ if matches!(kind, Refusal::Gap | Refusal::Publication) => {
                 self.split_message().suggesting(Command::tailer("recover"))

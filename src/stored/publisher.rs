@@ -13,10 +13,10 @@ use crate::config::Config;
 use crate::core::quarantine::QuarantinedEvent;
 use crate::core::driver::{Driver, DeliveryFault, Goal, NextStep, Outcome, Report};
 use crate::core::pgoutput::{Message, Relation, decode};
-use crate::core::routing::{Options, Router};
+use crate::core::routing::{RouterOptions, Router};
 use crate::core::row::{self, Event, Origin, RowFormat};
 use crate::core::window::WindowLimits;
-use crate::core::{Diagnostic, Poison, Sources, quote};
+use crate::core::{Diagnostic, UnpublishableEvent, Sources, quote};
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::kafka::transactions::{Committed, TRANSACTION_MAX, WitnessRecord, transactional_id};
 use crate::kafka::{self, Preflight, Producer};
@@ -380,7 +380,7 @@ fn new_driver(
 ) -> Driver {
     // A parked copy can hold a value that could not be converted to UTF-8.
     let router =
-        Router::new(sources.clone(), Options { check_text: true, apply_on_poison, ..Options::default() });
+        Router::new(sources.clone(), RouterOptions { check_text: true, apply_on_poison, ..RouterOptions::default() });
     let Some(producer) = producer else { return Driver::new(router, None) };
     sources.topics.iter().for_each(|topic| producer.add_topic(topic));
     let (events, bytes) = kafka::window(&config.kafka, &config.worker);
@@ -427,8 +427,8 @@ fn failed(fault: DeliveryFault, producer: &Producer) -> Error {
 }
 
 /// Returns the refusal for an unpublishable event. Its JSON detail identifies the event.
-fn poisoned(poison: &Poison) -> Error {
-    let Poison { event_id, table, key, why, .. } = poison;
+fn poisoned(poison: &UnpublishableEvent) -> Error {
+    let UnpublishableEvent { event_id, table, key, why, .. } = poison;
     let (id, key) = (quote::value(event_id), quote::value(key.as_deref().unwrap_or("NULL")));
     let text = format!("event {id} of table {} (key {key}) cannot be published: {why}", quote::text(table));
     Error::refusal(Refusal::Poison, text)

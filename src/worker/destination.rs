@@ -8,7 +8,7 @@ use tokio_postgres::Client;
 use crate::catalog::descriptor::Descriptor;
 use crate::catalog::tables::tables;
 use crate::config::Config;
-use crate::core::routing::Options;
+use crate::core::routing::RouterOptions;
 use crate::core::{EventPosition, Relay, Sources};
 use crate::error::Result;
 use crate::kafka::{self, Preflight, Producer, Watched};
@@ -98,7 +98,7 @@ impl Destination {
         if let Some(ownership) = ownership {
             ownership.apply(&mut tables.tables);
         }
-        Ok(Relay::with_options(tables, Options { skips, check_text: texts, apply_on_poison: true }, true))
+        Ok(Relay::with_options(tables, RouterOptions { skips, check_text: texts, apply_on_poison: true }, true))
     }
 
     /// Returns the topics whose metadata is polled during the session.

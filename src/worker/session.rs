@@ -24,7 +24,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use crate::config::TableConfig;
 use crate::core::session_state::{SessionAction, SessionSummary, SessionState, StatusUpdate};
-use crate::core::{Diagnostic, Lsn, EventPosition, Poison, quote};
+use crate::core::{Diagnostic, Lsn, EventPosition, UnpublishableEvent, quote};
 use crate::error::{Error, Kind, Refusal, Result};
 use crate::kafka::witness::Notary;
 use crate::kafka::{Answer, Producer};
@@ -96,7 +96,7 @@ pub(crate) struct Outcome {
     /// The session ended because the witness record could not be written.
     pub unwitnessed: bool,
     /// An event that the broker rejected, and that the next session must quarantine.
-    pub refused: Option<Box<Poison>>,
+    pub refused: Option<Box<UnpublishableEvent>>,
     /// The session ended on purpose, so that the next one applies an operator's skip or retry.
     pub begins_anew: bool,
 }
@@ -137,7 +137,7 @@ struct Course {
     held_up_told: bool,
     server_silent: bool,
     unwitnessed: bool,
-    refused: Option<Box<Poison>>,
+    refused: Option<Box<UnpublishableEvent>>,
     begins_anew: bool,
     /// The result that the session returns once its events in flight are settled.
     why: Result<()>,

@@ -7,7 +7,7 @@ use outbox_tailer::core::event::OnPoison;
 use outbox_tailer::core::outbox::ColumnName;
 use outbox_tailer::core::pgoutput::{Column, Relation};
 use outbox_tailer::core::router::{Limits, TopicMetadata};
-use outbox_tailer::core::routing::{Options, Router};
+use outbox_tailer::core::routing::{RouterOptions, Router};
 use outbox_tailer::core::row::{Event, Origin, Row};
 use outbox_tailer::core::topics::TopicPattern;
 use outbox_tailer::core::window::WindowLimits;
@@ -36,7 +36,7 @@ fn sources(pattern: &str, on_poison: OnPoison) -> Sources {
 /// Returns a driver whose window holds one event.
 fn driver() -> Driver {
     let limits = WindowLimits { events: 1, bytes: 1000, alone_over_bytes: 1000, knows_topic_limits: true };
-    Driver::new(Router::new(sources("t", OnPoison::Stop), Options::default()), Some(limits))
+    Driver::new(Router::new(sources("t", OnPoison::Stop), RouterOptions::default()), Some(limits))
 }
 
 fn publish(driver: &mut Driver, number: u64) -> u64 {
@@ -92,7 +92,7 @@ fn every_goal_fails_after_a_failed_delivery() {
 
 /// Returns a relay whose first event waits for topic `t.a`.
 fn relay_with_pending_event(on_poison: OnPoison) -> Relay {
-    let options = Options { apply_on_poison: true, ..Options::default() };
+    let options = RouterOptions { apply_on_poison: true, ..RouterOptions::default() };
     let mut relay = Relay::with_options(sources("t.{key}", on_poison), options, true);
     for message in [wire::relation(7, "outbox", &COLUMNS), wire::begin(10)] {
         assert!(relay.read(&message, NOW).unwrap().is_none());

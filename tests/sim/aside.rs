@@ -9,10 +9,10 @@ use outbox_tailer::core::quarantine::{QuarantinedEvent, Quarantine, Limit, Dispo
 use outbox_tailer::core::driver::{Driver, Goal, NextStep, Outcome};
 use outbox_tailer::core::event::OnPoison;
 use outbox_tailer::core::pgoutput::{self, Message};
-use outbox_tailer::core::routing::{Options, Router};
+use outbox_tailer::core::routing::{RouterOptions, Router};
 use outbox_tailer::core::row::{self, Origin, Row};
 use outbox_tailer::core::window::WindowLimits;
-use outbox_tailer::core::{Lsn, EventPosition, Poison, Sources};
+use outbox_tailer::core::{Lsn, EventPosition, UnpublishableEvent, Sources};
 
 use crate::broker::Broker;
 use crate::server::{Event, Server};
@@ -103,8 +103,8 @@ pub struct Refused {
     why: String,
 }
 
-impl From<Poison> for Refused {
-    fn from(poison: Poison) -> Self {
+impl From<UnpublishableEvent> for Refused {
+    fn from(poison: UnpublishableEvent) -> Self {
         Refused { place: poison.place, event_id: poison.event_id, why: poison.why.to_string() }
     }
 }
@@ -182,7 +182,7 @@ impl Delivery {
         };
         Delivery {
             producer: env.broker.connect(),
-            driver: Driver::new(Router::new(sources, Options::default()), Some(limits)),
+            driver: Driver::new(Router::new(sources, RouterOptions::default()), Some(limits)),
             is_mended: env.broker.is_mended,
             sent: VecDeque::new(),
             rows: 0,

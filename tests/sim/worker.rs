@@ -13,11 +13,11 @@ use outbox_tailer::core::session_state::{SessionAction, Advance, SessionLimits, 
 use outbox_tailer::core::startup::{Startup, Step, Claim};
 use outbox_tailer::core::outbox::ColumnName;
 use outbox_tailer::core::router::{Limits, Record, TopicMetadata};
-use outbox_tailer::core::routing::Options;
+use outbox_tailer::core::routing::RouterOptions;
 use outbox_tailer::core::start_check::consistent_point::{ConsistencyCheck, Verdict};
 use outbox_tailer::core::start_check::{Held, NoStart, Server};
 use outbox_tailer::core::topics::TopicPattern;
-use outbox_tailer::core::{Lsn, Outbox, Poison, Relay, RelayError, Source, Sources};
+use outbox_tailer::core::{Lsn, Outbox, UnpublishableEvent, Relay, RelayError, Source, Sources};
 
 use crate::aside::{Delivery, LETTERS};
 use crate::broker::PARTITIONS;
@@ -77,7 +77,7 @@ pub struct Session {
     /// The reason to report when the session ends.
     why: Option<End>,
     /// A rejected event that the next session must quarantine.
-    refused: Option<Poison>,
+    refused: Option<UnpublishableEvent>,
     /// Whether the session is restarting because an operator has asked to retry parked events.
     is_restarting: bool,
     began: Duration,
@@ -372,7 +372,7 @@ impl Start {
             panic!("the session begins without having claimed the position row");
         };
         let mut relay =
-            Relay::with_options(sources(env), Options { apply_on_poison: true, ..Options::default() }, false);
+            Relay::with_options(sources(env), RouterOptions { apply_on_poison: true, ..RouterOptions::default() }, false);
         relay.set_quarantine(self.asides.take().expect("the quarantine was loaded"));
         note!(env, "replay filter: {:?}", opening.start().passing);
         if let Some(passing) = &opening.start().passing {

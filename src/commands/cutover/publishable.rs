@@ -9,9 +9,9 @@ use tokio_postgres::Transaction;
 use crate::core::Diagnostic;
 use crate::core::driver::Driver;
 use crate::core::router::TopicMetadata;
-use crate::core::routing::{Decision, Options, Router};
+use crate::core::routing::{RoutingDecision, RouterOptions, Router};
 use crate::core::row::{Event, Origin, Row};
-use crate::core::{Poison, Sources, quote};
+use crate::core::{UnpublishableEvent, Sources, quote};
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::time::postgres_micros;
 use crate::stored::reading;
@@ -26,7 +26,7 @@ pub(crate) async fn check(
     sources: Sources,
     new_topic: impl Fn(&str) -> TopicMetadata,
 ) -> Result<()> {
-    let mut driver = Driver::new(Router::new(sources, Options::default()), None);
+    let mut driver = Driver::new(Router::new(sources, RouterOptions::default()), None);
     let format = driver.router.bind(table.relation()).expect("the scanned table is a configured outbox table");
     let format = format.map_err(|e| Error::refusal(Refusal::Columns, format!("{}: {e}", table.name)))?;
     let commit_time_micros = postgres_micros(SystemTime::now());
@@ -37,17 +37,17 @@ pub(crate) async fn check(
         let values = table.values(&row);
         let event = Event::new(&format, Row::Values(&values), Origin::stored(count, commit_time_micros));
         let event = event.expect("a scanned row has the columns of its table");
-        if let Decision::NeedsTopic(name) = driver.preview(&event) {
+        if let RoutingDecision::NeedsTopic(name) = driver.preview(&event) {
             driver.router.add_topic(new_topic(&name));
         }
-        if let Decision::Unpublishable(poison) = driver.preview(&event) {
+        if let RoutingDecision::Unpublishable(poison) = driver.preview(&event) {
             return Err(unpublishable(&poison));
         }
     }
     Ok(())
 }
 
-fn unpublishable(poison: &Poison) -> Error {
+fn unpublishable(poison: &UnpublishableEvent) -> Error {
     let (id, table) = (quote::value(&poison.event_id), quote::text(&poison.table));
     let why = &poison.why;
     Error::refusal(

@@ -5,7 +5,7 @@ use crate::core::pgoutput::DecodeError;
 use crate::core::event_position::Lsn;
 use crate::core::published::LastPublished;
 use crate::core::quote;
-use crate::core::routing::Poison;
+use crate::core::routing::UnpublishableEvent;
 
 /// The reason why the replication stream cannot continue.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -32,7 +32,7 @@ pub enum RelayError {
         quote::value(&.0.event_id), quote::text(&.0.table), quote::value(.0.key.as_deref().unwrap_or("NULL")),
         .0.place.commit_lsn, .0.why
     )]
-    Poison(Box<Poison>),
+    Poison(Box<UnpublishableEvent>),
     #[error(
         "event {} of {}, transaction at {at}, is not marked as stream-owned, although every row committed since the cutover LSN {fence} must be: the insert bypassed the cutover trigger",
         quote::value(event_id),

@@ -10,7 +10,7 @@ use super::{Publisher, new_driver};
 use crate::core::quarantine::{QuarantinedEvent, Disposition};
 use crate::core::driver::{DeliveryFault, Goal};
 use crate::core::row::RowFormat;
-use crate::core::{Lsn, EventPosition, Poison};
+use crate::core::{Lsn, EventPosition, UnpublishableEvent};
 use crate::error::Result;
 use crate::kafka::{self, Producer};
 use crate::postgres;
@@ -34,7 +34,7 @@ pub(super) struct Resend {
     /// Whether a delivery has failed in a way that a new producer can recover from.
     pub is_needed: bool,
     /// The events that the broker has rejected and to which `on_poison` applies.
-    rejected: Vec<Poison>,
+    rejected: Vec<UnpublishableEvent>,
     /// Batch sizes for topics that have rejected larger batches.
     batch_limits: BTreeMap<String, usize>,
     /// Rows up to this number are sent one at a time, to find the event that made a batch fail.
