@@ -28,7 +28,7 @@ use crate::core::published::{ReplayFilter, LastPublished};
 use crate::core::router::Unpublishable;
 pub use crate::core::routing::UnpublishableEvent;
 use crate::core::routing::{RouterOptions, Router};
-use crate::core::row::{Event, Origin, Row, RowFormat};
+use crate::core::row::{Event, EventOrigin, RawRow, RowFormat};
 
 /// Counts the replication messages that did not produce a Kafka record, by reason.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -148,7 +148,7 @@ struct WalTransaction {
 /// An event that had to wait or was unpublishable when it was first submitted.
 pub(crate) struct PendingEvent {
     format: Arc<RowFormat>,
-    origin: Origin,
+    origin: EventOrigin,
     /// A copy of the event's Insert message. It is empty for an unpublishable event, which may be
     /// of any size.
     pub message: Vec<u8>,
@@ -340,7 +340,7 @@ impl Relay {
         let begin = transaction.begin;
         let is_outbox = matches!(described, RelationState::Outbox(_) | RelationState::Unbound { .. });
         transaction.rows += 1;
-        let mut origin = Origin {
+        let mut origin = EventOrigin {
             place: EventPosition { commit_lsn: begin.commit_lsn, ordinal: transaction.events },
             row: transaction.rows,
             commit_time_micros: begin.commit_time_micros,
@@ -352,7 +352,7 @@ impl Relay {
             // An earlier session has handled this row, so a current problem with its table is
             // ignored.
             let format = described.format(begin.commit_lsn).ok().flatten();
-            let event = format.and_then(|format| Event::new(format, Row::Tuple(row), origin));
+            let event = format.and_then(|format| Event::new(format, RawRow::Tuple(row), origin));
             let earlier = self.replay.classify(begin, origin.row, event.as_ref())?;
             if earlier == EarlierOutcome::Published {
                 self.ignored.passed_over += u64::from(is_outbox);
@@ -364,7 +364,7 @@ impl Relay {
             self.ignored.other_tables += 1;
             return Ok(Outcome::Ignored(IgnoreReason::OtherTable));
         };
-        let event = Event::new(format, Row::Tuple(row), origin)
+        let event = Event::new(format, RawRow::Tuple(row), origin)
             .ok_or_else(|| protocol("Insert and Relation messages have different column counts"))?;
         let table = &self.driver.router.tables[usize::from(format.table)];
         if let Some(shared) = &table.mapping.shared {
@@ -443,11 +443,11 @@ fn settle(
     None
 }
 
-fn pending_event<'a>(format: &'a RowFormat, message: &'a [u8], origin: Origin) -> Event<'a> {
+fn pending_event<'a>(format: &'a RowFormat, message: &'a [u8], origin: EventOrigin) -> Event<'a> {
     let Ok(Message::Insert { new, .. }) = pgoutput::decode(message) else {
         panic!("the event at {} has no Insert message", origin.place);
     };
-    Event::new(format, Row::Tuple(new), origin).expect("the row was checked when it was read")
+    Event::new(format, RawRow::Tuple(new), origin).expect("the row was checked when it was read")
 }
 
 /// Builds the error out of line, so that the hot path need not drop it.

@@ -16,7 +16,7 @@ pub struct RowFormat {
 
 /// The values of a row in text format, in the order of its [`RowFormat`].
 #[derive(Clone, Copy)]
-pub enum Row<'a> {
+pub enum RawRow<'a> {
     Tuple(Tuple<'a>),
     /// One value for each column, where `None` is SQL NULL.
     Values(&'a [Option<&'a [u8]>]),
@@ -24,7 +24,7 @@ pub enum Row<'a> {
 
 /// The WAL position and commit time of an event.
 #[derive(Debug, Clone, Copy)]
-pub struct Origin {
+pub struct EventOrigin {
     pub place: EventPosition,
     /// The row's number among all inserts of its transaction, from 1; 0 if it does not come from the WAL.
     pub row: u64,
@@ -35,12 +35,12 @@ pub struct Origin {
     pub has_dead_letter: bool,
 }
 
-impl Origin {
+impl EventOrigin {
     /// Returns the origin of a row that was read by a table scan. Such a row has no LSN, so its
     /// number in the scan is used instead.
     pub fn stored(number: u64, commit_time_micros: i64) -> Self {
         let place = EventPosition { commit_lsn: number.into(), ordinal: 0 };
-        Origin { place, row: 0, commit_time_micros, has_dead_letter: false }
+        EventOrigin { place, row: 0, commit_time_micros, has_dead_letter: false }
     }
 }
 
@@ -48,17 +48,17 @@ impl Origin {
 #[derive(Clone, Copy)]
 pub struct Event<'a> {
     pub(super) format: &'a RowFormat,
-    pub(super) row: Row<'a>,
-    pub origin: Origin,
+    pub(super) row: RawRow<'a>,
+    pub origin: EventOrigin,
 }
 
 impl<'a> Event<'a> {
     /// Creates an event, or returns `None` if the row's column count differs from its format's.
     #[inline]
-    pub fn new(format: &'a RowFormat, row: Row<'a>, origin: Origin) -> Option<Self> {
+    pub fn new(format: &'a RowFormat, row: RawRow<'a>, origin: EventOrigin) -> Option<Self> {
         let columns = match row {
-            Row::Tuple(tuple) => tuple.len(),
-            Row::Values(values) => values.len(),
+            RawRow::Tuple(tuple) => tuple.len(),
+            RawRow::Values(values) => values.len(),
         };
         (columns == format.relation.columns.len()).then_some(Event { format, row, origin })
     }
@@ -68,8 +68,8 @@ impl<'a> Event<'a> {
     pub(super) fn fields(&self, mapping: &'a Mapping) -> OutboxEvent<'a> {
         let binding = &self.format.bound.binding;
         match self.row {
-            Row::Tuple(tuple) => binding.extract(mapping, tuple.values().map(Value::text)),
-            Row::Values(values) => binding.extract(mapping, values.iter().copied()),
+            RawRow::Tuple(tuple) => binding.extract(mapping, tuple.values().map(Value::text)),
+            RawRow::Values(values) => binding.extract(mapping, values.iter().copied()),
         }
     }
 
@@ -93,8 +93,8 @@ impl<'a> Event<'a> {
         let relation = &self.format.relation;
         let mut insert = Vec::new();
         match self.row {
-            Row::Tuple(tuple) => encode::insert(relation.oid, tuple.values().map(Value::text), &mut insert),
-            Row::Values(values) => encode::insert(relation.oid, values.iter().copied(), &mut insert),
+            RawRow::Tuple(tuple) => encode::insert(relation.oid, tuple.values().map(Value::text), &mut insert),
+            RawRow::Values(values) => encode::insert(relation.oid, values.iter().copied(), &mut insert),
         }
         insert.shrink_to_fit();
         (relation.encode(), insert)
@@ -102,8 +102,8 @@ impl<'a> Event<'a> {
 
     fn value(&self, column: usize) -> Option<&'a [u8]> {
         match self.row {
-            Row::Tuple(tuple) => tuple.values().nth(column)?.text(),
-            Row::Values(values) => values[column],
+            RawRow::Tuple(tuple) => tuple.values().nth(column)?.text(),
+            RawRow::Values(values) => values[column],
         }
     }
 }

@@ -23,7 +23,7 @@ use crate::core::pgoutput::{self, Relation};
 use crate::core::plural::{counted, counted_as};
 use crate::core::router::{ID_HEADER, Limits, Record, TopicMetadata};
 use crate::core::routing::{RoutingDecision, RouterOptions, Router};
-use crate::core::row::{self, Event, Origin};
+use crate::core::row::{self, Event, EventOrigin};
 use crate::core::topics::TopicPattern;
 use crate::core::{Outbox, RelayError, Source, Sources};
 use crate::error::{Error, Result};
@@ -265,7 +265,7 @@ fn write(
         Relation { oid: OID, schema, name: table, columns: source.columns.iter().map(column).collect() };
     let format = driver.router.bind(relation).expect("the source has this OID").map_err(|e| e.to_string())?;
     let values: Vec<Option<&[u8]>> = (0..source.columns.len()).map(|at| row.get(at)).collect();
-    let event = Event::new(&format, row::Row::Values(&values), Origin::stored(1, 0))
+    let event = Event::new(&format, row::RawRow::Values(&values), EventOrigin::stored(1, 0))
         .expect("one value for each column");
     if let RoutingDecision::NeedsTopic(name) = driver.preview(&event) {
         let partitions = count(&name).ok_or_else(|| format!("topic {name} does not exist"))?;

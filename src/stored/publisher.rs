@@ -14,7 +14,7 @@ use crate::core::quarantine::QuarantinedEvent;
 use crate::core::driver::{Driver, DeliveryFault, Goal, NextStep, Outcome, Report};
 use crate::core::pgoutput::{Message, Relation, decode};
 use crate::core::routing::{RouterOptions, Router};
-use crate::core::row::{self, Event, Origin, RowFormat};
+use crate::core::row::{self, Event, EventOrigin, RowFormat};
 use crate::core::window::WindowLimits;
 use crate::core::{Diagnostic, UnpublishableEvent, Sources, quote};
 use crate::error::{Error, Kind, Refusal, Result};
@@ -236,9 +236,9 @@ impl Publisher {
         committed_at: SystemTime,
         room: Goal,
     ) -> Result<Option<Arc<QuarantinedEvent>>> {
-        let origin = Origin::stored(self.rows + 1, postgres_micros(committed_at));
+        let origin = EventOrigin::stored(self.rows + 1, postgres_micros(committed_at));
         let event = match decode(insert) {
-            Ok(Message::Insert { new, .. }) => Event::new(format, row::Row::Tuple(new), origin),
+            Ok(Message::Insert { new, .. }) => Event::new(format, row::RawRow::Tuple(new), origin),
             _ => None,
         };
         let event = event.ok_or_else(|| Error::bug("a stored row does not match its table's column definitions"))?;

@@ -8,7 +8,7 @@ use outbox_tailer::core::outbox::ColumnName;
 use outbox_tailer::core::pgoutput::{Column, Relation};
 use outbox_tailer::core::router::{Limits, TopicMetadata};
 use outbox_tailer::core::routing::{RouterOptions, Router};
-use outbox_tailer::core::row::{Event, Origin, Row};
+use outbox_tailer::core::row::{Event, EventOrigin, RawRow};
 use outbox_tailer::core::topics::TopicPattern;
 use outbox_tailer::core::window::WindowLimits;
 use outbox_tailer::core::{Outbox, Relay, Source, Sources};
@@ -44,7 +44,7 @@ fn publish(driver: &mut Driver, number: u64) -> u64 {
     let relation = Relation { oid: 7, schema: "public".into(), name: "outbox".into(), columns };
     let format = driver.router.bind(relation).unwrap().unwrap();
     let values = [Some(&b"1"[..]), Some(b"k"), None];
-    let event = Event::new(&format, Row::Values(&values), Origin::stored(number, 0)).unwrap();
+    let event = Event::new(&format, RawRow::Values(&values), EventOrigin::stored(number, 0)).unwrap();
     match driver.submit(&event, NOW) {
         Outcome::Publish { seq, .. } => seq,
         other => panic!("{other:?}"),

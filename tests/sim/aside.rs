@@ -10,7 +10,7 @@ use outbox_tailer::core::driver::{Driver, Goal, NextStep, Outcome};
 use outbox_tailer::core::event::OnPoison;
 use outbox_tailer::core::pgoutput::{self, Message};
 use outbox_tailer::core::routing::{RouterOptions, Router};
-use outbox_tailer::core::row::{self, Origin, Row};
+use outbox_tailer::core::row::{self, EventOrigin, RawRow};
 use outbox_tailer::core::window::WindowLimits;
 use outbox_tailer::core::{Lsn, EventPosition, UnpublishableEvent, Sources};
 
@@ -227,7 +227,7 @@ impl Delivery {
             panic!("the copy of event {} is damaged", next.event.id);
         };
         let format = self.driver.router.bind(relation).unwrap().unwrap();
-        let event = row::Event::new(&format, Row::Tuple(new), Origin::stored(self.rows + 1, 0)).unwrap();
+        let event = row::Event::new(&format, RawRow::Tuple(new), EventOrigin::stored(self.rows + 1, 0)).unwrap();
         match self.driver.submit(&event, Duration::ZERO) {
             Outcome::Publish { seq, record } => {
                 self.rows += 1;

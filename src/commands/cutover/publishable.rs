@@ -10,7 +10,7 @@ use crate::core::Diagnostic;
 use crate::core::driver::Driver;
 use crate::core::router::TopicMetadata;
 use crate::core::routing::{RoutingDecision, RouterOptions, Router};
-use crate::core::row::{Event, Origin, Row};
+use crate::core::row::{Event, EventOrigin, RawRow};
 use crate::core::{UnpublishableEvent, Sources, quote};
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::time::postgres_micros;
@@ -35,7 +35,7 @@ pub(crate) async fn check(
     while let Some(row) = reading::next(&mut rows).await? {
         count += 1;
         let values = table.values(&row);
-        let event = Event::new(&format, Row::Values(&values), Origin::stored(count, commit_time_micros));
+        let event = Event::new(&format, RawRow::Values(&values), EventOrigin::stored(count, commit_time_micros));
         let event = event.expect("a scanned row has the columns of its table");
         if let RoutingDecision::NeedsTopic(name) = driver.preview(&event) {
             driver.router.add_topic(new_topic(&name));
