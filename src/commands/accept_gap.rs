@@ -221,13 +221,13 @@ impl GapEvidence {
         let resume = (!is_recreated(accepted, now)).then_some(from);
         if let Some(skips) = self.skips(from) {
             let resume = match skips {
-                point::Gap::Skipped(Some(at)) => resume.map(|_| at),
+                point::ConsistencyGap::Skipped(Some(at)) => resume.map(|_| at),
                 // Rows that the slot does not decode are recorded wherever their transaction commits.
-                point::Gap::Partial(_) => resume,
+                point::ConsistencyGap::Partial(_) => resume,
                 _ => None,
             };
             let causes =
-                [torn.map(|(what, _)| what), changed, Some(skips.why(name, from).cause().to_owned())];
+                [torn.map(|(what, _)| what), changed, Some(skips.explain(name, from).cause().to_owned())];
             let what = causes.into_iter().flatten().collect::<Vec<_>>().join("; ");
             return Ok(AcceptedGap { cause: what, delivered, resume, timeline: self.server.system.timeline });
         }
@@ -253,9 +253,9 @@ impl GapEvidence {
     }
 
     /// Returns why the slot does not decode everything that commits at or after `from`.
-    fn skips(&self, from: Lsn) -> Option<point::Gap> {
+    fn skips(&self, from: Lsn) -> Option<point::ConsistencyGap> {
         match ConsistencyCheck::new(from, self.row.timeline, self.server.system.timeline)
-            .judge(self.search)?
+            .evaluate(self.search)?
         {
             Verdict::Gap(gap) => Some(gap),
             Verdict::Complete => None,

@@ -257,7 +257,7 @@ impl Adoption<'_> {
                     .with_hint("check that postgres.url names the server that the connector reads from"),
             ));
         };
-        if let Some(what) = slot.wrong_kind(name, &database(client).await?) {
+        if let Some(what) = slot.kind_mismatch(name, &database(client).await?) {
             return Err(Error::mistake(format!("{what}, so it cannot be taken over")));
         }
         slot.lost(name).map_or(Ok(slot), |lost| Err(Problem::from(lost).error()))

@@ -126,7 +126,7 @@ async fn refuse_parked(client: &Client, name: &str) -> Result<()> {
 }
 
 async fn refuse_foreign_slot(client: &Client, name: &str, slot: &Slot) -> Result<()> {
-    if let Some(what) = slot.wrong_kind(name, &database(client).await?) {
+    if let Some(what) = slot.kind_mismatch(name, &database(client).await?) {
         return Err(Error::mistake(format!("{what}; the slot was not dropped")));
     }
     match slot.active_pid {

@@ -298,7 +298,7 @@ async fn resume_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> 
         return Err(slot_in_use(name, pid));
     }
     let fits =
-        slot.wrong_kind(name, &database(&init.sql.client).await?).is_none() && slot.lost(name).is_none();
+        slot.kind_mismatch(name, &database(&init.sql.client).await?).is_none() && slot.lost(name).is_none();
     let (Some(confirmed), None, true) =
         (slot.confirmed, now.problem_message(&config.postgres.publication), fits && seal.same_files)
     else {

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use crate::core::event_position::Lsn;
-use crate::core::start_check::{Held, Persisted, Server};
+use crate::core::start_check::{Checkpoint, Persisted, Server};
 
 /// A point in the database's history, such as a failover or a restore, after which events might
 /// have been published that the database no longer has.
@@ -114,7 +114,7 @@ pub enum HistoryLoss {
 pub struct LossEvidence<'a> {
     pub server: &'a Server,
     pub row: Option<Persisted<'a>>,
-    pub witness: Option<&'a Held>,
+    pub witness: Option<&'a Checkpoint>,
     /// Whether the witness record is committed in the same Kafka transaction as the events.
     /// Otherwise it lags behind them.
     pub is_witness_exact: bool,
@@ -232,11 +232,11 @@ mod tests {
             set_aside: Vec::new(),
             kept: None,
         };
-        let checkpoint = witness.map(|(lsn, last)| Held {
+        let checkpoint = witness.map(|(lsn, last)| Checkpoint {
             timeline: 1,
             lsn: Lsn::from(lsn),
             published: last.map(published),
-            ..Held::nothing()
+            ..Checkpoint::empty()
         });
         let position = Lsn::from(100);
         let evidence = LossEvidence {

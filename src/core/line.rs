@@ -9,7 +9,7 @@ use crate::core::flush::Flush;
 use crate::core::event_position::Lsn;
 use crate::core::progress::{Position, Progress, Seq};
 use crate::core::relay::{Relay, RelayError};
-use crate::core::start_check::Held;
+use crate::core::start_check::Checkpoint;
 use crate::core::window::{Window, WindowLimits};
 
 /// WAL without events advances the position only past this size, unless a commit waits for it.
@@ -101,10 +101,10 @@ pub enum SessionAction {
     /// Update the position row, then call [`SessionState::persisted`].
     Persist(Advance),
     /// Write this checkpoint to the witness, then call [`SessionState::witnessed`].
-    Witness(Box<Held>),
+    Witness(Box<Checkpoint>),
     /// Commit the Kafka transaction with this witness record in it, then call
     /// [`SessionState::committed`].
-    Commit(Box<Held>),
+    Commit(Box<Checkpoint>),
     /// Send this standby status update to PostgreSQL.
     Tell(StatusUpdate),
     /// Wait for any input, or until `until`. Read the replication stream only if `reads` is set.
@@ -157,7 +157,7 @@ pub struct SessionState {
     /// The broker rejected a record for a reason outside the event, such as a missing ACL.
     pub untaken: bool,
     /// The checkpoint that was last requested for the witness.
-    record: Held,
+    record: Checkpoint,
     limits: SessionLimits,
     received: Lsn,
     last_write: Duration,
@@ -202,7 +202,7 @@ impl SessionState {
             relay,
             flush,
             untaken: false,
-            record: Held::nothing(),
+            record: Checkpoint::empty(),
             limits: bounds,
             last_write: Duration::ZERO,
             last_offer: (Duration::ZERO, Lsn::from(0)),
@@ -218,7 +218,7 @@ impl SessionState {
     }
 
     /// Sets the checkpoint from which this session's witness records are derived.
-    pub fn set_checkpoint(&mut self, record: Held) {
+    pub fn set_checkpoint(&mut self, record: Checkpoint) {
         self.record = record;
     }
 
@@ -290,7 +290,7 @@ impl SessionState {
         self.status(now, false).map_or(SessionAction::End, SessionAction::Tell)
     }
 
-    fn record_of(&mut self, lsn: Lsn) -> Box<Held> {
+    fn record_of(&mut self, lsn: Lsn) -> Box<Checkpoint> {
         self.record.lsn = lsn;
         self.record.set_aside = self.record.set_aside.max(self.relay.quarantine().last_persisted_lsn());
         Box::new(self.record.clone())
@@ -298,7 +298,7 @@ impl SessionState {
 
     /// Builds the witness record for a Kafka commit. It becomes visible before the position row is
     /// updated, so it also names the last published event.
-    fn record_of_commit(&mut self) -> Box<Held> {
+    fn record_of_commit(&mut self) -> Box<Checkpoint> {
         let (relay, record) = (&self.relay, &mut self.record);
         record.lsn = self.flush.position();
         record.set_aside = record.set_aside.max(relay.quarantine().last_lsn_to_persist(relay.published()));

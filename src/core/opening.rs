@@ -7,7 +7,7 @@ use crate::core::flush::Flush;
 use crate::core::session_state::{SessionLimits, SessionSummary, SessionState};
 use crate::core::event_position::Lsn;
 use crate::core::relay::Relay;
-use crate::core::start_check::{Held, NoStart, Persisted, Server, Slot, Start, System};
+use crate::core::start_check::{Checkpoint, StartError, Persisted, Server, Slot, Start, System};
 
 /// The next action that the caller of [`Startup::next_step`] must perform. Where a step has a
 /// result, its description names the [`Startup`] method that receives it.
@@ -151,7 +151,7 @@ pub struct Startup<C> {
     /// Whether events are published in Kafka transactions (`delivery = "exactly_once"`).
     fences: bool,
     /// The checkpoint of this worker's previous streaming session.
-    last_checkpoint: Option<Held>,
+    last_checkpoint: Option<Checkpoint>,
     /// Whether the broker rejected a batch in the previous session, so that the next one must send
     /// events one by one to find the event at fault.
     one_by_one: bool,
@@ -172,7 +172,7 @@ struct Observations {
     row: Option<OwnedPositionRow>,
     server: Server,
     /// This worker's own checkpoint, if any, followed by the witness record's.
-    checkpoints: Vec<Held>,
+    checkpoints: Vec<Checkpoint>,
     /// The PID of the walsender, once replication has started.
     walsender: Option<i32>,
     start: Start,
@@ -193,12 +193,12 @@ struct OwnedPositionRow {
 #[non_exhaustive]
 pub struct Claim {
     /// The first witness record of the session.
-    pub record: Held,
+    pub record: Checkpoint,
     pub flush: Flush,
 }
 
 impl Observations {
-    fn new(checkpoints: Vec<Held>) -> Self {
+    fn new(checkpoints: Vec<Checkpoint>) -> Self {
         let zero = Lsn::from(0);
         let system = System { identifier: String::new(), timeline: 0, wal_end: zero };
         Observations {
@@ -240,7 +240,7 @@ impl<C> Startup<C> {
 
     /// Returns the next step, or the reason why the stream cannot start. The start check runs
     /// before the slot is acquired, and again before the position row is claimed.
-    pub fn next_step(&mut self) -> Result<Step, NoStart> {
+    pub fn next_step(&mut self) -> Result<Step, StartError> {
         let holds_slot = self.observed.walsender.is_some();
         while !self.fences && holds_slot && matches!(STEPS.get(self.observed.steps), Some(Step::Fence | Step::Witness)) {
             self.observed.steps += 1;
@@ -253,15 +253,15 @@ impl<C> Startup<C> {
         Ok(step)
     }
 
-    fn run_start_check(&mut self) -> Result<(), NoStart> {
+    fn run_start_check(&mut self) -> Result<(), StartError> {
         let observed = &self.observed;
         let row = observed.row.as_ref().map(OwnedPositionRow::persisted);
-        let result = observed.server.judge(&self.slot_name, observed.slot.as_ref(), row, &observed.checkpoints);
+        let result = observed.server.check_start(&self.slot_name, observed.slot.as_ref(), row, &observed.checkpoints);
         let is_witness_pending = self.has_witness && !STEPS[..observed.steps].contains(&Step::Witness);
         match result {
             // The witness record might prove that a worker confirmed this LSN, but Kafka is only
             // read later.
-            Err(NoStart::Ahead(_)) if is_witness_pending => {}
+            Err(StartError::Ahead(_)) if is_witness_pending => {}
             result => self.observed.start = result?,
         }
         Ok(())
@@ -287,7 +287,7 @@ impl<C> Startup<C> {
 
     /// Records the slot's state. Fails if replication has started and the slot is not active for
     /// this worker's walsender.
-    pub fn slot(&mut self, mut now: Option<Slot>) -> Result<(), NoStart> {
+    pub fn slot(&mut self, mut now: Option<Slot>) -> Result<(), StartError> {
         if let (Some(slot), Some(walsender)) = (&mut now, self.observed.walsender) {
             if slot.active_pid != Some(walsender) {
                 return not_yet("the SQL connection and the replication connection reached different servers");
@@ -300,7 +300,7 @@ impl<C> Startup<C> {
 
     /// Records the position row. Fails if the row was deleted or claimed since this startup last
     /// read it, or if it advanced after replication started.
-    pub fn row(&mut self, now: Option<Persisted<'_>>) -> Result<(), NoStart> {
+    pub fn row(&mut self, now: Option<Persisted<'_>>) -> Result<(), StartError> {
         if let Some(before) = &self.observed.row {
             let unmoved = |now: Persisted<'_>| (now.epoch, now.position) == (before.epoch, before.position);
             if self.observed.walsender.is_some() && !now.is_some_and(unmoved) {
@@ -331,7 +331,7 @@ impl<C> Startup<C> {
         self.observed.server.system = now;
     }
 
-    pub fn witness(&mut self, witness: Option<Held>) {
+    pub fn witness(&mut self, witness: Option<Checkpoint>) {
         self.observed.checkpoints.truncate(self.last_checkpoint.iter().len()); // replaces a witness record that this startup read earlier
         self.observed.checkpoints.extend(witness);
     }
@@ -368,7 +368,7 @@ impl<C> Startup<C> {
         // An event at or after the start position belongs to a history that was lost.
         let known =
             self.observed.checkpoints.iter().filter_map(|checkpoint| checkpoint.set_aside).filter(|lsn| *lsn < position).max();
-        let record = Held {
+        let record = Checkpoint {
             system_identifier: system.identifier.clone(),
             timeline: system.timeline,
             history: history.clone(),
@@ -379,7 +379,7 @@ impl<C> Startup<C> {
             set_aside: known.max(kept),
             published: self.observed.checkpoints.iter().rev().find_map(|checkpoint| checkpoint.published.clone()),
         };
-        self.last_checkpoint = Some(Held { requested: Some(position), published: None, ..record.clone() });
+        self.last_checkpoint = Some(Checkpoint { requested: Some(position), published: None, ..record.clone() });
         // The witness record must have the new epoch before any LSN is confirmed to the slot.
         let witnessed = self.has_witness.then_some(Lsn::from(0));
         Claim { record, flush: Flush::new(position, witnessed) }
@@ -406,8 +406,8 @@ impl<C> Startup<C> {
     }
 }
 
-fn not_yet(why: &str) -> Result<(), NoStart> {
-    Err(NoStart::NotYet(why.to_owned()))
+fn not_yet(why: &str) -> Result<(), StartError> {
+    Err(StartError::NotYet(why.to_owned()))
 }
 
 impl OwnedPositionRow {

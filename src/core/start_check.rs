@@ -44,15 +44,15 @@ impl Server {
     }
 
     /// Runs the start check ([`check_start`]) against this server.
-    pub fn judge(
+    pub fn check_start(
         &self,
         slot_name: &str,
         slot: Option<&Slot>,
         row: Option<Persisted<'_>>,
-        held: &[Held],
-    ) -> Result<Start, NoStart> {
+        held: &[Checkpoint],
+    ) -> Result<Start, StartError> {
         let Server { database, system, history } = self;
-        judge(&Facts { slot_name, database, system, history, slot, row, held })
+        check_start(&Facts { slot_name, database, system, history, slot, row, held })
     }
 }
 
@@ -60,7 +60,7 @@ impl Server {
 /// in the witness record. It survives a failover or a restore, and so reveals what the database has
 /// lost.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Held {
+pub struct Checkpoint {
     pub system_identifier: String,
     pub timeline: u32,
     /// Each earlier timeline with the LSN at which the server switched away from it, oldest first.
@@ -79,10 +79,10 @@ pub struct Held {
     pub published: Option<LastPublished>,
 }
 
-impl Held {
+impl Checkpoint {
     /// Returns the checkpoint of a slot from which nothing has been published.
-    pub fn nothing() -> Self {
-        Held {
+    pub fn empty() -> Self {
+        Checkpoint {
             system_identifier: String::new(),
             timeline: 0,
             history: Vec::new(),
@@ -157,7 +157,7 @@ pub struct Facts<'a> {
     pub slot: Option<&'a Slot>,
     pub row: Option<Persisted<'a>>,
     /// The checkpoints from this worker's memory and from the witness record.
-    pub held: &'a [Held],
+    pub held: &'a [Checkpoint],
 }
 
 /// The result of a successful start check: where streaming resumes.
@@ -176,7 +176,7 @@ pub struct Start {
 
 /// The reason why streaming cannot start on this server.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NoStart {
+pub enum StartError {
     /// Neither the slot nor the position row exists, because `outbox-tailer init` has not been run.
     #[error("{0}")]
     NotSetUp(Why),
@@ -204,18 +204,18 @@ pub enum NoStart {
 }
 
 /// Runs the start check, and returns where streaming resumes or why it cannot start.
-pub fn judge(facts: &Facts<'_>) -> Result<Start, NoStart> {
+pub fn check_start(facts: &Facts<'_>) -> Result<Start, StartError> {
     decide(facts, true)
 }
 
 /// Runs the start check for a caller that does not stream, and so ignores whether the slot is in
 /// use.
 #[cfg(feature = "worker")]
-pub(crate) fn judge_history(facts: &Facts<'_>) -> Result<Start, NoStart> {
+pub(crate) fn check_history(facts: &Facts<'_>) -> Result<Start, StartError> {
     decide(facts, false)
 }
 
-fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, NoStart> {
+fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, StartError> {
     let name = facts.slot_name;
     let (slot, row) = facts.slot_and_row().map_err(|problem| facts.prefer_identity_error(problem))?;
     if let Some(problem) = slot.unsuitable(name, facts.database) {
@@ -237,14 +237,14 @@ fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, NoStart> {
         proven = proven.max(Some(survives));
     }
     let position = row.position;
-    let confirmed = slot.confirmed.ok_or_else(|| NoStart::NotYet(format!("replication slot {name} is not ready yet: it has no confirmed_flush_lsn")))?;
+    let confirmed = slot.confirmed.ok_or_else(|| StartError::NotYet(format!("replication slot {name} is not ready yet: it has no confirmed_flush_lsn")))?;
     // After a failover, the synchronized slot can be ahead of the replicated position row. That is
     // safe if a checkpoint proves that a worker confirmed this LSN.
     if confirmed > position && proven.is_none_or(|proven| proven < confirmed) {
         let cause = format!(
             "replication slot {name} is confirmed up to {confirmed}, ahead of the stored position {position}: the slot was advanced or recreated externally, and events in ({position}, {confirmed}] might never be streamed"
         );
-        return Err(NoStart::Ahead(Why::new(cause, RECOVER)));
+        return Err(StartError::Ahead(Why::new(cause, RECOVER)));
     }
     // A quarantined event is committed with the position row and exists nowhere else, so it is lost
     // with that update.
@@ -253,7 +253,7 @@ fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, NoStart> {
         let cause = format!(
             "replication slot {name} was synchronized up to {confirmed}, ahead of the stored position {position}: events that were parked or dead-lettered in between, the last one at {last}, might have been lost with the old primary"
         );
-        return Err(NoStart::Gap(Why::new(cause, RECOVER)));
+        return Err(StartError::Gap(Why::new(cause, RECOVER)));
     }
     let from = position.max(confirmed);
     let passing =
@@ -261,20 +261,20 @@ fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, NoStart> {
     Ok(Start { from, phantom, passing })
 }
 
-fn identity<T>(what: String) -> Result<T, NoStart> {
-    Err(NoStart::Identity(what))
+fn identity<T>(what: String) -> Result<T, StartError> {
+    Err(StartError::Identity(what))
 }
 
 impl<'a> Facts<'a> {
     /// Returns the slot and the position row, or an error if either is missing.
-    fn slot_and_row(&self) -> Result<(&'a Slot, Persisted<'a>), NoStart> {
+    fn slot_and_row(&self) -> Result<(&'a Slot, Persisted<'a>), StartError> {
         let name = self.slot_name;
         match (self.slot, self.row) {
             (Some(slot), Some(row)) => Ok((slot, row)),
             (None, None) => {
                 let cause =
                     format!("neither replication slot {name} nor its position row exists in database {}", self.database);
-                Err(NoStart::NotSetUp(Why::new(cause, "; run `outbox-tailer init`")))
+                Err(StartError::NotSetUp(Why::new(cause, "; run `outbox-tailer init`")))
             }
             (Some(_), None) => {
                 let cause = format!(
@@ -283,21 +283,21 @@ impl<'a> Facts<'a> {
                 let remedy = format!(
                     "; to use the slot as it is, run `outbox-tailer init --adopt-slot {name}`, or `outbox-tailer adopt` if it belongs to a Debezium connector"
                 );
-                Err(NoStart::Gap(Why::new(cause, &remedy)))
+                Err(StartError::Gap(Why::new(cause, &remedy)))
             }
             (None, Some(row)) => {
                 let cause = format!(
                     "replication slot {name} does not exist: unpublished events after position {} can only be recovered from the outbox table",
                     row.position
                 );
-                Err(NoStart::Gap(Why::new(cause, RECOVER)))
+                Err(StartError::Gap(Why::new(cause, RECOVER)))
             }
         }
     }
 
     /// Returns an identity error instead of `problem` if the server is a copy. A copy may lack its
     /// slots, and running `recover` on it would publish alongside the original.
-    fn prefer_identity_error(&self, problem: NoStart) -> NoStart {
+    fn prefer_identity_error(&self, problem: StartError) -> StartError {
         let Some(row) = self.row.filter(|row| row.system_identifier == self.system.identifier) else {
             return problem;
         };
@@ -305,25 +305,25 @@ impl<'a> Facts<'a> {
         checked.err().unwrap_or(problem)
     }
 
-    fn check_slot_is_free(&self, slot: &Slot, row: &Persisted<'_>) -> Result<(), NoStart> {
+    fn check_slot_is_free(&self, slot: &Slot, row: &Persisted<'_>) -> Result<(), StartError> {
         let Some(pid) = slot.active_pid else { return Ok(()) };
         let (name, last) = (self.slot_name, row.instance);
         let is_own =
-            |checkpoint: &Held| checkpoint.requested.is_some() && (checkpoint.epoch, &*checkpoint.instance) == (row.epoch, last);
+            |checkpoint: &Checkpoint| checkpoint.requested.is_some() && (checkpoint.epoch, &*checkpoint.instance) == (row.epoch, last);
         Err(match slot.holder.as_deref() {
-            _ if self.held.iter().any(is_own) => NoStart::NotYet(format!(
+            _ if self.held.iter().any(is_own) => StartError::NotYet(format!(
                 "replication slot {name} is in use by this worker's previous connection, which the server has not closed yet (active for PID {pid})"
             )),
-            None | Some(WORKER_NAME) => NoStart::InUse(format!(
+            None | Some(WORKER_NAME) => StartError::InUse(format!(
                 "replication slot {name} is in use by another worker (active for PID {pid}, last claimed by {last})"
             )),
-            Some(other) => NoStart::NotYet(format!(
+            Some(other) => StartError::NotYet(format!(
                 "replication slot {name} is in use by {other:?}, which is not an outbox-tailer worker (active for PID {pid}): no events are being published"
             )),
         })
     }
 
-    fn check_row_matches_server(&self, row: &Persisted<'_>) -> Result<(), NoStart> {
+    fn check_row_matches_server(&self, row: &Persisted<'_>) -> Result<(), StartError> {
         let system = self.system;
         if row.system_identifier != system.identifier {
             return identity(format!(
@@ -345,15 +345,15 @@ impl<'a> Facts<'a> {
         Ok(())
     }
 
-    fn modified_externally(&self, row: &Persisted<'_>, limit: &str) -> NoStart {
+    fn modified_externally(&self, row: &Persisted<'_>, limit: &str) -> StartError {
         let cause = format!(
             "the position row of replication slot {} was modified externally: its position {} {limit}, so earlier events might not have been published",
             self.slot_name, row.position
         );
-        NoStart::ByHand(Why::new(cause, RECOVER))
+        StartError::ByHand(Why::new(cause, RECOVER))
     }
 
-    fn check_not_modified(&self, row: &Persisted<'_>, checkpoint: &Held) -> Result<(), NoStart> {
+    fn check_not_modified(&self, row: &Persisted<'_>, checkpoint: &Checkpoint) -> Result<(), StartError> {
         if let Some(requested) = checkpoint.requested
             && (checkpoint.epoch, &*checkpoint.instance) == (row.epoch, row.instance)
             && row.position > requested
@@ -366,7 +366,7 @@ impl<'a> Facts<'a> {
     /// Compares a checkpoint with this server's history. Returns the LSN up to which the published
     /// WAL is part of that history, and the published range that was lost with the old primary, if
     /// any.
-    fn surviving_history(&self, row: &Persisted<'_>, checkpoint: &Held) -> Result<(Lsn, Option<(Lsn, Lsn)>), NoStart> {
+    fn surviving_history(&self, row: &Persisted<'_>, checkpoint: &Checkpoint) -> Result<(Lsn, Option<(Lsn, Lsn)>), StartError> {
         let (system, history) = (self.system, self.history);
         if checkpoint.system_identifier != system.identifier {
             return identity(format!(
@@ -404,7 +404,7 @@ impl<'a> Facts<'a> {
 
     /// Returns the filter for already published events that a stream starting at `from` would
     /// deliver again.
-    fn replay_filter(&self, checkpoint: &Held, from: Lsn) -> Result<Option<ReplayFilter>, NoStart> {
+    fn replay_filter(&self, checkpoint: &Checkpoint, from: Lsn) -> Result<Option<ReplayFilter>, StartError> {
         let published = checkpoint.published.as_ref().filter(|published| published.at.commit_lsn >= from);
         let Some(published) = published.cloned() else { return Ok(None) };
         let left = self.history.iter().filter(|(timeline, _)| *timeline >= published.timeline);
@@ -418,7 +418,7 @@ impl<'a> Facts<'a> {
             let cause = format!(
                 "parked or dead-lettered events, the last one at {last}, were lost with the old primary, and the already published events around them would be streamed again"
             );
-            return Err(NoStart::Gap(Why::new(cause, RECOVER)));
+            return Err(StartError::Gap(Why::new(cause, RECOVER)));
         }
         if left.is_none() && at >= self.system.wal_end {
             return identity(format!(
@@ -430,7 +430,7 @@ impl<'a> Facts<'a> {
     }
 
     /// Checks that a server on the checkpoint's own timeline is not an older copy or a clone.
-    fn check_not_a_copy(&self, row: &Persisted<'_>, checkpoint: &Held) -> Result<(), NoStart> {
+    fn check_not_a_copy(&self, row: &Persisted<'_>, checkpoint: &Checkpoint) -> Result<(), StartError> {
         if row.position < checkpoint.lsn {
             return identity(format!(
                 "the stored position is {}, but events were already published up to {}: the database is a restored or older copy",
@@ -448,15 +448,15 @@ impl<'a> Facts<'a> {
 }
 
 impl Slot {
-    fn unsuitable(&self, name: &str, database: &str) -> Option<NoStart> {
-        if let Some(what) = self.wrong_kind(name, database) {
-            return Some(NoStart::Gap(what.into()));
+    fn unsuitable(&self, name: &str, database: &str) -> Option<StartError> {
+        if let Some(what) = self.kind_mismatch(name, database) {
+            return Some(StartError::Gap(what.into()));
         }
         self.lost(name)
     }
 
     /// Returns the hint for a slot that [`Slot::kind_mismatch`] rejects.
-    pub fn right_kind(&self, database: &str) -> String {
+    pub fn kind_mismatch_hint(&self, database: &str) -> String {
         match &self.database {
             Some(other) if other != database => {
                 format!(
@@ -469,7 +469,7 @@ impl Slot {
     }
 
     /// Returns why the worker cannot use this kind of slot, or `None` if it can.
-    pub fn wrong_kind(&self, name: &str, database: &str) -> Option<String> {
+    pub fn kind_mismatch(&self, name: &str, database: &str) -> Option<String> {
         if self.slot_type != "logical" {
             return Some(format!("replication slot {name} is a {} slot, but a logical slot is required", self.slot_type));
         }
@@ -496,7 +496,7 @@ impl Slot {
         None
     }
 
-    pub fn lost(&self, name: &str) -> Option<NoStart> {
+    pub fn lost(&self, name: &str) -> Option<StartError> {
         let lost = self.wal_status.as_deref() == Some("lost");
         (lost || self.invalidation_reason.is_some()).then(|| {
             let reason = self.invalidation_reason.as_deref();
@@ -504,7 +504,7 @@ impl Slot {
                 "replication slot {name} is lost ({}): the server has removed WAL that was not streamed yet",
                 reason.unwrap_or("it exceeded max_slot_wal_keep_size, or was invalidated on a standby server")
             );
-            NoStart::Gap(Why::new(cause, RECOVER))
+            StartError::Gap(Why::new(cause, RECOVER))
         })
     }
 }
@@ -524,7 +524,7 @@ mod tests {
         history: Vec<(u32, Lsn)>,
         slot: Option<Slot>,
         row: Option<Persisted<'static>>,
-        held: Vec<Held>,
+        held: Vec<Checkpoint>,
     }
 
     /// Returns a state in which slot, position row and checkpoint are all at 100 on timeline 1, and
@@ -552,7 +552,7 @@ mod tests {
                 epoch: 5,
                 instance: "a",
             }),
-            held: vec![Held {
+            held: vec![Checkpoint {
                 system_identifier: "7".into(),
                 timeline: 1,
                 history: vec![],
@@ -572,10 +572,10 @@ mod tests {
         }
     }
 
-    fn checked(edit: impl FnOnce(&mut World)) -> Result<Start, NoStart> {
+    fn checked(edit: impl FnOnce(&mut World)) -> Result<Start, StartError> {
         let mut w = world();
         edit(&mut w);
-        judge(&Facts {
+        check_start(&Facts {
             slot_name: "s",
             database: "db",
             system: &w.system,
@@ -592,15 +592,15 @@ mod tests {
         assert_eq!(start, Start { from: lsn(from), phantom, passing: None });
     }
 
-    fn refuses<T: From<String>>(edit: impl FnOnce(&mut World), kind: fn(T) -> NoStart, expected: &str) {
+    fn refuses<T: From<String>>(edit: impl FnOnce(&mut World), kind: fn(T) -> StartError, expected: &str) {
         let error = checked(edit).expect_err("should not start");
         assert_eq!(discriminant(&error), discriminant(&kind(String::new().into())));
         assert!(error.to_string().contains(expected), "{error} does not say {expected:?}");
     }
 
-    const GAP: fn(Why) -> NoStart = NoStart::Gap;
-    const BY_HAND: fn(Why) -> NoStart = NoStart::ByHand;
-    const IDENTITY: fn(String) -> NoStart = NoStart::Identity;
+    const GAP: fn(Why) -> StartError = StartError::Gap;
+    const BY_HAND: fn(Why) -> StartError = StartError::ByHand;
+    const IDENTITY: fn(String) -> StartError = StartError::Identity;
 
     #[test]
     fn the_stream_starts_at_the_persisted_position() {
@@ -616,7 +616,7 @@ mod tests {
         let other = |w: &mut World| {
             (w.row().position, w.row().epoch, w.row().instance) = (lsn(150), 6, "b");
             let witness =
-                Held { lsn: lsn(140), requested: None, epoch: 6, instance: "b".into(), ..w.held[0].clone() };
+                Checkpoint { lsn: lsn(140), requested: None, epoch: 6, instance: "b".into(), ..w.held[0].clone() };
             w.held.push(witness);
         };
         starts(other, 150, None);
@@ -643,7 +643,7 @@ mod tests {
 
     #[test]
     fn a_missing_slot_or_row_is_a_gap_unless_both_are_missing() {
-        refuses(|w| (w.slot, w.row) = (None, None), NoStart::NotSetUp, "init");
+        refuses(|w| (w.slot, w.row) = (None, None), StartError::NotSetUp, "init");
         refuses(|w| w.row = None, GAP, "no position row");
         refuses(|w| w.slot = None, GAP, "slot s does not exist");
     }
@@ -651,8 +651,8 @@ mod tests {
     #[test]
     fn a_slot_ahead_of_the_position_is_a_gap_that_names_both() {
         let advance = |w: &mut World| w.slot.as_mut().unwrap().confirmed = Some(lsn(0x1_0000_0000));
-        refuses(advance, NoStart::Ahead, "(0/64, 1/0]");
-        refuses(|w| (advance(w), w.held.clear()).0, NoStart::Ahead, "(0/64, 1/0]");
+        refuses(advance, StartError::Ahead, "(0/64, 1/0]");
+        refuses(|w| (advance(w), w.held.clear()).0, StartError::Ahead, "(0/64, 1/0]");
     }
 
     #[test]
@@ -660,7 +660,7 @@ mod tests {
         let slot = |edit: fn(&mut Slot)| move |w: &mut World| edit(w.slot.as_mut().unwrap());
         refuses(slot(|s| s.wal_status = Some("lost".into())), GAP, "is lost");
         refuses(slot(|s| s.invalidation_reason = Some("idle_timeout".into())), GAP, "idle_timeout");
-        refuses(slot(|s| s.active_pid = Some(42)), NoStart::NotYet, "previous connection");
+        refuses(slot(|s| s.active_pid = Some(42)), StartError::NotYet, "previous connection");
         let by = |holder: &'static str| {
             move |w: &mut World| {
                 w.held.clear();
@@ -668,8 +668,8 @@ mod tests {
                 (slot.active_pid, slot.holder) = (Some(42), Some(holder.to_owned()));
             }
         };
-        refuses(by(WORKER_NAME), NoStart::InUse, "PID 42, last claimed by a");
-        refuses(by("psql"), NoStart::NotYet, "not an outbox-tailer worker");
+        refuses(by(WORKER_NAME), StartError::InUse, "PID 42, last claimed by a");
+        refuses(by("psql"), StartError::NotYet, "not an outbox-tailer worker");
         refuses(slot(|s| s.plugin = Some("test_decoding".into())), GAP, "test_decoding");
         refuses(slot(|s| s.slot_type = "physical".into()), GAP, "physical");
         refuses(slot(|s| s.database = Some("other".into())), GAP, "database other");
@@ -721,7 +721,7 @@ mod tests {
             }
         };
         starts(synced(90), 90, Some((95, 100)));
-        refuses(synced(97), NoStart::Ahead, "might never be streamed");
+        refuses(synced(97), StartError::Ahead, "might never be streamed");
     }
 
     #[test]
@@ -763,7 +763,7 @@ mod tests {
         assert_eq!(start(Some(99)).unwrap().from, lsn(130), "the position row was replicated together with the event");
         let gap = start(Some(120)).unwrap_err();
         assert!(
-            matches!(&gap, NoStart::Gap(_))
+            matches!(&gap, StartError::Gap(_))
                 && gap.to_string().contains("in between, the last one at 0/78"),
             "{gap}"
         );

@@ -47,7 +47,7 @@ impl Ground {
         let mut snapshot = Snapshot::of(&init.sql.client, config, Some(&mut replication)).await?;
         drop(replication);
         if let Some(what) =
-            snapshot.slot.as_ref().and_then(|slot| slot.wrong_kind(name, &snapshot.server.database))
+            snapshot.slot.as_ref().and_then(|slot| slot.kind_mismatch(name, &snapshot.server.database))
         {
             let diagnostic = Diagnostic::new(what).with_detail_after("; ", "the slot was not changed");
             return Err(Error::mistake(diagnostic.with_hint("choose another name for postgres.slot")));

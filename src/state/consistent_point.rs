@@ -9,7 +9,7 @@ use tokio_postgres::Client;
 use crate::catalog::slot::read_slot;
 use crate::config::Config;
 use crate::core::{Diagnostic, Lsn};
-use crate::core::start_check::consistent_point::{ConsistencyCheck, Gap, Signal, Verdict};
+use crate::core::start_check::consistent_point::{ConsistencyCheck, ConsistencyGap, Signal, Verdict};
 use crate::error::{Error, Refusal, Result};
 use crate::output::{Waiting, note};
 use crate::postgres::replication::{Preamble, Session, Stream};
@@ -41,9 +41,9 @@ impl Search<'_> {
         &mut self,
         check: ConsistencyCheck,
         mut warn: impl FnMut(&str),
-    ) -> Result<Option<Gap>> {
+    ) -> Result<Option<ConsistencyGap>> {
         loop {
-            match check.judge(self.next_signal(&mut warn).await?) {
+            match check.evaluate(self.next_signal(&mut warn).await?) {
                 Some(Verdict::Complete) => return Ok(None),
                 Some(Verdict::Gap(gap)) => return Ok(Some(gap)),
                 None => {}
@@ -133,8 +133,8 @@ pub(crate) async fn release(stream: Stream, client: &Client, config: &Config, sl
 }
 
 /// Returns the refusal for a gap after position `from`.
-pub(crate) fn refusal(gap: Gap, slot: &str, from: Lsn) -> Error {
-    Error::refusal(Refusal::Gap, gap.why(slot, from))
+pub(crate) fn refusal(gap: ConsistencyGap, slot: &str, from: Lsn) -> Error {
+    Error::refusal(Refusal::Gap, gap.explain(slot, from))
 }
 
 /// Prints a warning from PostgreSQL to the user of a command.

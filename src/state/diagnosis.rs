@@ -4,7 +4,7 @@
 
 use crate::catalog::descriptor::{Descriptor, DescriptorDiff, PublicationMember};
 use crate::config::{Config, WitnessConfig};
-use crate::core::start_check::{Facts, Held, NoStart, Server, Slot, Start, judge, judge_history};
+use crate::core::start_check::{Facts, Checkpoint, StartError, Server, Slot, Start, check_start, check_history};
 use crate::error::Refusal;
 use crate::state::position::PositionRow;
 use crate::state::problem::Problem;
@@ -41,8 +41,8 @@ impl Snapshot<'_> {
     /// Compares the slot, the position row, the witness record and the server, even if the slot is
     /// in use.
     pub(crate) fn start(&self) -> Result<Start, Problem> {
-        self.with_facts(judge_history).map_err(|why| match (why, &self.pollers) {
-            (NoStart::NotSetUp(_), Some(pollers)) => Problem::Pollers(pollers.clone()),
+        self.with_facts(check_history).map_err(|why| match (why, &self.pollers) {
+            (StartError::NotSetUp(_), Some(pollers)) => Problem::Pollers(pollers.clone()),
             (why, _) => classify(why, self.slot_name, &self.server, self.slot.as_ref(), self.row.is_some()),
         })
     }
@@ -50,12 +50,12 @@ impl Snapshot<'_> {
     /// Returns the problem that the slot is in use or not ready, if that is what would stop a
     /// starting worker.
     pub(crate) fn holder(&self) -> Option<Problem> {
-        let why = self.with_facts(judge).err()?;
-        matches!(why, NoStart::InUse(_) | NoStart::NotYet(_)).then(|| why.into())
+        let why = self.with_facts(check_start).err()?;
+        matches!(why, StartError::InUse(_) | StartError::NotYet(_)).then(|| why.into())
     }
 
     fn with_facts<T>(&self, decide: fn(&Facts<'_>) -> T) -> T {
-        let held = Vec::from_iter(self.witness.clone().flatten().map(Held::from));
+        let held = Vec::from_iter(self.witness.clone().flatten().map(Checkpoint::from));
         let Server { database, system, history } = &self.server;
         let row = self.row.as_ref().map(PositionRow::persisted);
         let slot = self.slot.as_ref();
@@ -77,7 +77,7 @@ impl Snapshot<'_> {
 
 /// Distinguishes the causes that the start check reports as one kind of gap.
 pub(crate) fn classify(
-    why: NoStart,
+    why: StartError,
     name: &str,
     server: &Server,
     slot: Option<&Slot>,
@@ -98,8 +98,8 @@ pub(crate) fn classify(
 
 /// Returns why no worker can stream from this slot.
 pub(crate) fn unusable(name: &str, slot: &Slot, database: &str) -> Option<Problem> {
-    match slot.wrong_kind(name, database) {
-        Some(what) => Some(Problem::SlotKind { what, hint: slot.right_kind(database) }),
+    match slot.kind_mismatch(name, database) {
+        Some(what) => Some(Problem::SlotKind { what, hint: slot.kind_mismatch_hint(database) }),
         None => slot.lost(name).map(|lost| match lost.into() {
             Problem::Gap(what) => Problem::SlotLost(what),
             other => other,

@@ -14,7 +14,7 @@ use tokio_postgres::types::Json;
 
 use crate::core::Lsn;
 use crate::core::fork::{LossEvidence, Fork, HistoryLoss, PositionUpdate};
-use crate::core::start_check::{Held, Server};
+use crate::core::start_check::{Checkpoint, Server};
 use crate::error::{Error, Refusal, Result};
 use crate::kafka::witness::Record;
 use crate::postgres::sql_error;
@@ -210,7 +210,7 @@ impl Forks {
         all.extend(traces.started_over_ms.map(before));
 
         // Add a fork for any loss since the position last moved.
-        let held = witness.cloned().map(Held::from);
+        let held = witness.cloned().map(Checkpoint::from);
         let evidence = LossEvidence {
             server,
             row: row.map(PositionRow::persisted),

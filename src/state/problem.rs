@@ -3,7 +3,7 @@
 
 use crate::core::Diagnostic;
 use crate::core::quote::{self, Command};
-use crate::core::start_check::NoStart;
+use crate::core::start_check::StartError;
 use crate::error::{Error, Kind, Refusal, other_server};
 use crate::state::refusal::{LastRefusal, publication_refusal};
 
@@ -180,16 +180,16 @@ impl Problem {
     }
 }
 
-impl From<NoStart> for Problem {
-    fn from(why: NoStart) -> Self {
+impl From<StartError> for Problem {
+    fn from(why: StartError) -> Self {
         match why {
-            NoStart::NotSetUp(why) => Problem::NotSetUp(why.cause().to_owned()),
-            NoStart::NotYet(what) => Problem::NotReady(what),
-            NoStart::InUse(what) => Problem::InUse(what),
-            NoStart::Gap(why) => Problem::Gap(why.cause().to_owned()),
-            NoStart::Ahead(why) => Problem::Ahead(why.cause().to_owned()),
-            NoStart::ByHand(why) => Problem::ByHand(why.cause().to_owned()),
-            NoStart::Identity(what) => Problem::Identity(what),
+            StartError::NotSetUp(why) => Problem::NotSetUp(why.cause().to_owned()),
+            StartError::NotYet(what) => Problem::NotReady(what),
+            StartError::InUse(what) => Problem::InUse(what),
+            StartError::Gap(why) => Problem::Gap(why.cause().to_owned()),
+            StartError::Ahead(why) => Problem::Ahead(why.cause().to_owned()),
+            StartError::ByHand(why) => Problem::ByHand(why.cause().to_owned()),
+            StartError::Identity(what) => Problem::Identity(what),
         }
     }
 }

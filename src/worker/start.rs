@@ -17,7 +17,7 @@ use crate::config::{Config, WitnessConfig};
 use crate::core::session_state::SessionLimits;
 use crate::core::startup::{Step, Claim};
 use crate::core::start_check::consistent_point::ConsistencyCheck;
-use crate::core::start_check::{Held, NoStart, Slot};
+use crate::core::start_check::{Checkpoint, StartError, Slot};
 use crate::core::{Lsn, EventPosition, Relay};
 use crate::error::{Error, Result};
 use crate::kafka::transactions::{TRANSACTION_MAX, transactional_id};
@@ -71,10 +71,10 @@ pub(crate) async fn start(config: &Config, board: &Arc<Board>, memory: &mut Memo
                 }
                 bounded(start.go(step)).await??;
             }
-            Err(in_use @ NoStart::InUse(_)) => return Err(bounded(start.stand_by(in_use)).await??),
+            Err(in_use @ StartError::InUse(_)) => return Err(bounded(start.stand_by(in_use)).await??),
             Err(why) => {
-                if matches!(why, NoStart::Gap(_) | NoStart::Ahead(_) | NoStart::Identity(_)) {
-                    bounded(start.check_reused_ids(matches!(why, NoStart::Identity(_)))).await?;
+                if matches!(why, StartError::Gap(_) | StartError::Ahead(_) | StartError::Identity(_)) {
+                    bounded(start.check_reused_ids(matches!(why, StartError::Identity(_)))).await?;
                 }
                 let Start { memory, found, .. } = start;
                 let (name, server) = (&config.postgres.slot, memory.opening.observed_server());
@@ -158,7 +158,7 @@ impl Start<'_> {
                 } else {
                     witness::read_settled(self.config, system).await?
                 };
-                opening.witness(witness.map(Held::from));
+                opening.witness(witness.map(Checkpoint::from));
             }
             Step::System => {
                 opening.system(brought(self.found.replication.as_mut())?.identify_system().await?);
@@ -211,7 +211,7 @@ impl Start<'_> {
 
     /// Returns why this standby worker waits: another worker has the slot, or something would
     /// prevent a takeover.
-    async fn stand_by(self, in_use: NoStart) -> Result<Error> {
+    async fn stand_by(self, in_use: StartError) -> Result<Error> {
         let Start { config, memory, sql, connecting, found, .. } = self;
         let mut replication = brought(found.replication)?;
         let kafka = async { Ok(connecting.unwrap_or_else(|| connect(config, None)).result().await?.1) };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use outbox_tailer::core::Lsn;
-use outbox_tailer::core::start_check::Held;
+use outbox_tailer::core::start_check::Checkpoint;
 use outbox_tailer::internal::config;
 use outbox_tailer::internal::{Notary, Writer};
 
@@ -389,7 +389,7 @@ fn the_witness_is_given_up(bed: &Bed) {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let mut notary = Notary::start(Writer::new(&config).unwrap().unwrap(), "another".to_owned());
         let error = loop {
-            notary.requests.send(Box::new(Held { lsn: Lsn::from(1), ..Held::nothing() })).await.unwrap();
+            notary.requests.send(Box::new(Checkpoint { lsn: Lsn::from(1), ..Checkpoint::empty() })).await.unwrap();
             let written = tokio::time::timeout(Duration::from_secs(60), notary.results.recv()).await;
             if let Err(error) = written.expect("the witness write hangs").unwrap() {
                 break error;

@@ -53,8 +53,8 @@ fn forks(env: &Env, is_torn: bool) -> Vec<Fork> {
         is_logical_copy: false,
     };
     let held: Vec<_> = env.witness.iter().cloned().collect();
-    let judged = evidence.server.judge("slot", None, evidence.row, &held);
-    let loss = if matches!(judged, Err(start_check::NoStart::Identity(_))) {
+    let judged = evidence.server.check_start("slot", None, evidence.row, &held);
+    let loss = if matches!(judged, Err(start_check::StartError::Identity(_))) {
         HistoryLoss::Certain
     } else {
         evidence.loss()

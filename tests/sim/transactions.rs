@@ -3,7 +3,7 @@
 //! All workers of the slot, including a clone's, share one `transactional.id`. A transaction's
 //! records are in the log immediately, and hide all later records until it is committed or aborted.
 
-use outbox_tailer::core::start_check::Held;
+use outbox_tailer::core::start_check::Checkpoint;
 
 use crate::broker::Broker;
 
@@ -32,7 +32,7 @@ pub enum State {
 /// A commit request that may still arrive although its session has ended.
 pub struct Late {
     transaction: usize,
-    pub record: Held,
+    pub record: Checkpoint,
 }
 
 impl Transactions {
@@ -103,7 +103,7 @@ impl Broker {
     }
 
     /// Returns the commit request of a session that has ended, if all of its records had arrived.
-    pub fn late_commit(&self, producer: usize, record: Held) -> Option<Late> {
+    pub fn late_commit(&self, producer: usize, record: Checkpoint) -> Option<Late> {
         let is_sent = self.producers[producer].is_idle() && !self.producers[producer].has_given_up();
         let transaction = self.producers[producer].transaction.filter(|_| is_sent)?;
         Some(Late { transaction, record })

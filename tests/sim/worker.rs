@@ -15,7 +15,7 @@ use outbox_tailer::core::outbox::ColumnName;
 use outbox_tailer::core::router::{Limits, Record, TopicMetadata};
 use outbox_tailer::core::routing::RouterOptions;
 use outbox_tailer::core::start_check::consistent_point::{ConsistencyCheck, Verdict};
-use outbox_tailer::core::start_check::{Held, NoStart, Server};
+use outbox_tailer::core::start_check::{Checkpoint, StartError, Server};
 use outbox_tailer::core::topics::TopicPattern;
 use outbox_tailer::core::{Lsn, Outbox, UnpublishableEvent, Relay, RelayError, Source, Sources};
 
@@ -71,8 +71,8 @@ pub struct Session {
     position: u64,
     pub keeper: Option<Task<Advance>>,
     /// The witness write in progress, with its record.
-    pub notary: Option<Task<Held>>,
-    pub commit: Option<Task<Held>>,
+    pub notary: Option<Task<Checkpoint>>,
+    pub commit: Option<Task<Checkpoint>>,
     buffer: VecDeque<Message>,
     /// The reason to report when the session ends.
     why: Option<End>,
@@ -132,7 +132,7 @@ impl Worker {
                     note!(env, "{} does not start: {why}", self.name);
                     start.abandon(env);
                     match why {
-                        NoStart::NotYet(_) | NoStart::InUse(_) => self.wait(env),
+                        StartError::NotYet(_) | StartError::InUse(_) => self.wait(env),
                         why => {
                             env.refused(self.server, &why);
                             self.phase = Phase::Refused;
@@ -251,8 +251,8 @@ impl Start {
         at: usize,
         opening: &mut Startup<()>,
         published: Lsn,
-    ) -> Result<Option<Session>, NoStart> {
-        let not_yet = |why: &str| Err(NoStart::NotYet(why.to_owned()));
+    ) -> Result<Option<Session>, StartError> {
+        let not_yet = |why: &str| Err(StartError::NotYet(why.to_owned()));
         if env.servers[at].incarnation != self.incarnation || env.faulty(1) {
             return not_yet("the connection is lost");
         }
@@ -286,8 +286,8 @@ impl Start {
         at: usize,
         opening: &mut Startup<()>,
         published: Lsn,
-    ) -> Result<Option<Session>, NoStart> {
-        let not_yet = |why: &str| Err(NoStart::NotYet(why.to_owned()));
+    ) -> Result<Option<Session>, StartError> {
+        let not_yet = |why: &str| Err(StartError::NotYet(why.to_owned()));
         let server = &env.servers[at];
         match opening.next_step()? {
             // The model has no operator decisions or publication changes, and creates the producer
@@ -299,7 +299,7 @@ impl Start {
                 self.row = Some(server.row.clone());
             }
             Step::Allowed if self.row.as_ref().is_some_and(|row| row.sealed) => {
-                return Err(NoStart::Gap("the stream is sealed".into()));
+                return Err(StartError::Gap("the stream is sealed".into()));
             }
             Step::Allowed => {}
             Step::Server => {
@@ -338,16 +338,16 @@ impl Start {
         at: usize,
         opening: &mut Startup<()>,
         published: Lsn,
-    ) -> Result<(), NoStart> {
-        let not_yet = |why: &str| Err(NoStart::NotYet(why.to_owned()));
+    ) -> Result<(), StartError> {
+        let not_yet = |why: &str| Err(StartError::NotYet(why.to_owned()));
         let (Some(seen), Some(connection)) = (&self.row, self.connection) else {
             panic!("the position row is claimed before it was read, or before the slot was acquired");
         };
         let (position, phantom) = (opening.start().from, opening.start().phantom);
         let check = ConsistencyCheck::new(position, seen.timeline, opening.observed_server().system.timeline);
-        let verdict = env.connections[connection].signals.iter().find_map(|signal| check.judge(*signal));
+        let verdict = env.connections[connection].signals.iter().find_map(|signal| check.evaluate(*signal));
         if let Verdict::Gap(gap) = verdict.expect("the last signal is the consistent point") {
-            return Err(NoStart::Gap(gap.why("s", position)));
+            return Err(StartError::Gap(gap.explain("s", position)));
         }
         let (instance, is_reply_lost) = (env.instance(), env.faulty(4));
         let kept = env.servers[at].last_kept(position);
@@ -407,7 +407,7 @@ impl Start {
 enum End {
     Stopped,
     Failed(String),
-    Refused(NoStart),
+    Refused(StartError),
 }
 
 impl std::fmt::Display for End {
@@ -584,7 +584,7 @@ impl Session {
                     ),
                 ) => {}
                 Err(unmet @ RelayError::Unmet(_)) => {
-                    self.why = Some(End::Refused(NoStart::Identity(unmet.to_string())));
+                    self.why = Some(End::Refused(StartError::Identity(unmet.to_string())));
                     self.line.end(now, false);
                     return;
                 }
@@ -617,7 +617,7 @@ impl Session {
             && row.position != self.position
             && row.position != self.requested()
         {
-            return End::Refused(NoStart::ByHand("the position row was modified externally".into()));
+            return End::Refused(StartError::ByHand("the position row was modified externally".into()));
         }
         End::Failed("the position write failed, or its result is unknown".to_owned())
     }

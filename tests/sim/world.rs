@@ -10,7 +10,7 @@ use outbox_tailer::core::Lsn;
 use outbox_tailer::core::quarantine::QuarantinedEvent;
 use outbox_tailer::core::event::OnPoison;
 use outbox_tailer::core::session_state::SessionLimits;
-use outbox_tailer::core::start_check::{Held, NoStart};
+use outbox_tailer::core::start_check::{Checkpoint, StartError};
 
 use crate::aside::Poisoning;
 use crate::broker::{Broker, PARTITIONS};
@@ -162,11 +162,11 @@ pub struct Env {
     pub connections: Vec<Connection>,
     pub broker: Broker,
     /// The current witness record.
-    pub witness: Option<Held>,
+    pub witness: Option<Checkpoint>,
     /// The statements of ended sessions, which may still take effect, as may their witness writes
     /// and commits.
     pub left: Vec<Statement>,
-    pub late_witness: Vec<Held>,
+    pub late_witness: Vec<Checkpoint>,
     pub late_commits: Vec<Late>,
     /// Each event's key, and the value that it got from its server's sequence.
     pub issued: HashMap<u32, (u8, u32)>,
@@ -201,7 +201,7 @@ struct Oracle {
     /// duplicated.
     torn: bool,
     /// The highest-ranking witness record ever written. `witnessed` is the highest position.
-    best: Option<Held>,
+    best: Option<Checkpoint>,
     witnessed: u64,
     /// The timeline switch point and the end of the published events that a promotion has lost.
     phantom: Option<(u64, u64)>,
@@ -287,13 +287,13 @@ impl Env {
         }
     }
 
-    pub fn refused(&mut self, at: usize, why: &NoStart) {
+    pub fn refused(&mut self, at: usize, why: &StartError) {
         self.known.refusals += 1;
         // After a promotion, only a witness record can prove that a worker confirmed a slot that is
         // ahead of the position row.
-        let unproven = self.known.promoted && !self.settings.witness && matches!(why, NoStart::Ahead(_));
-        let unproven = unproven || (self.known.lost_quarantined && matches!(why, NoStart::Gap(_)));
-        let unproven = unproven || (self.servers[at].skips_commits() && matches!(why, NoStart::Gap(_)));
+        let unproven = self.known.promoted && !self.settings.witness && matches!(why, StartError::Ahead(_));
+        let unproven = unproven || (self.known.lost_quarantined && matches!(why, StartError::Gap(_)));
+        let unproven = unproven || (self.servers[at].skips_commits() && matches!(why, StartError::Gap(_)));
         let expected = self.known.foreign.is_some() || self.known.must_refuse[at].is_some() || unproven;
         assert!(expected, "refused without a cause: {why}");
     }
@@ -341,7 +341,7 @@ impl Env {
     }
 
     /// Writes a witness record, and checks that it is not ahead of the position row.
-    fn write_witness(&mut self, at: Option<usize>, record: Held) {
+    fn write_witness(&mut self, at: Option<usize>, record: Checkpoint) {
         let position = u64::from(record.lsn);
         let reached = u64::from(record.reached());
         if let Some(at) = at {
@@ -358,9 +358,9 @@ impl Env {
         let (timeline, row) = (self.servers[0].timeline, self.servers[0].row.position);
         let is_late = self.settings.exactly_once && record.timeline < timeline;
         self.known.lost_quarantined |= is_late && record.set_aside.is_some_and(|at| u64::from(at) >= row);
-        let rank = |record: &Held| (record.epoch, record.timeline, record.lsn);
+        let rank = |record: &Checkpoint| (record.epoch, record.timeline, record.lsn);
         self.known.best = self.known.best.take().into_iter().chain([record.clone()]).max_by_key(rank);
-        self.witness = self.witness.take().into_iter().chain([record]).max_by_key(Held::rank);
+        self.witness = self.witness.take().into_iter().chain([record]).max_by_key(Checkpoint::rank);
     }
 
     /// Processes one status update, and checks that the confirmed LSN is both persisted and

@@ -39,13 +39,13 @@ pub enum Signal {
 pub enum Verdict {
     /// The stream has every transaction that commits at or after the start position.
     Complete,
-    Gap(Gap),
+    Gap(ConsistencyGap),
 }
 
 /// The reason why a slot's consistent point might cause events to be missing from the stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Gap {
+pub enum ConsistencyGap {
     /// The consistent point is after the start position; `None` if the server has not reached it yet.
     Skipped(Option<Lsn>),
     /// Transactions that were open at this LSN lack the rows that they wrote before it.
@@ -70,42 +70,42 @@ impl ConsistencyCheck {
     }
 
     /// Returns the verdict, or `None` if it takes a later signal to reach one.
-    pub fn judge(&self, signal: Signal) -> Option<Verdict> {
+    pub fn evaluate(&self, signal: Signal) -> Option<Verdict> {
         let gap = match signal {
-            Signal::Built(at) | Signal::Restored { at, .. } if at > self.from => Gap::Skipped(Some(at)),
+            Signal::Built(at) | Signal::Restored { at, .. } if at > self.from => ConsistencyGap::Skipped(Some(at)),
             // The snapshot is another slot's. It does not bring back the changes that the server ignored since `restart`
             // (`SnapBuildProcessChange`). On the server that created the slot this is harmless: the creation waited until
             // those transactions had ended.
-            Signal::Restored { at, restart } if self.promoted && at > restart => Gap::Partial(at),
+            Signal::Restored { at, restart } if self.promoted && at > restart => ConsistencyGap::Partial(at),
             Signal::Built(_) | Signal::Restored { .. } => return Some(Verdict::Complete),
             Signal::Searching(at) if at < self.from => return None,
             // The server announces the point while it processes that record, before a keepalive can pass it.
             Signal::ReadUpTo(end) if end <= self.from => return None,
-            Signal::Searching(_) | Signal::ReadUpTo(_) | Signal::Blocked => Gap::Skipped(None),
+            Signal::Searching(_) | Signal::ReadUpTo(_) | Signal::Blocked => ConsistencyGap::Skipped(None),
             // A server that sends no LOG messages must stay usable. After a promotion, `recover`
             // replaces the slot with a newly created one.
             Signal::Silent if !self.promoted => return Some(Verdict::Complete),
-            Signal::Silent | Signal::Decoded => Gap::Unannounced,
+            Signal::Silent | Signal::Decoded => ConsistencyGap::Unannounced,
         };
         Some(Verdict::Gap(gap))
     }
 }
 
-impl Gap {
+impl ConsistencyGap {
     /// Describes the gap after position `from`, and how to repair it.
-    pub fn why(self, slot: &str, from: Lsn) -> Why {
+    pub fn explain(self, slot: &str, from: Lsn) -> Why {
         const COPIED: &str = "this happens when a slot is copied to a standby server, for example by Patroni";
         let cause = match self {
-            Gap::Skipped(Some(at)) => format!(
+            ConsistencyGap::Skipped(Some(at)) => format!(
                 "replication slot {slot} reaches its consistent point at {at}, after the stored position {from}: PostgreSQL skips the events that were committed in between ({COPIED})"
             ),
-            Gap::Skipped(None) => format!(
+            ConsistencyGap::Skipped(None) => format!(
                 "replication slot {slot} has no consistent point at or before the stored position {from}: PostgreSQL skips the events that are committed until it finds one ({COPIED})"
             ),
-            Gap::Partial(at) => format!(
+            ConsistencyGap::Partial(at) => format!(
                 "replication slot {slot} takes its consistent point at {at} from another slot's snapshot: events after the stored position {from} might be missing from transactions that were open at that point ({COPIED})"
             ),
-            Gap::Unannounced => format!(
+            ConsistencyGap::Unannounced => format!(
                 "PostgreSQL did not report the consistent point of replication slot {slot}, so it might skip events that were committed after the stored position {from}"
             ),
         };
@@ -124,12 +124,12 @@ mod tests {
     }
 
     fn judge(promoted: bool, signal: Signal) -> Option<Verdict> {
-        ConsistencyCheck { from: lsn(100), promoted }.judge(signal)
+        ConsistencyCheck { from: lsn(100), promoted }.evaluate(signal)
     }
 
     #[test]
     fn a_consistent_point_after_the_position_is_a_gap() {
-        let skipped = Some(Verdict::Gap(Gap::Skipped(Some(lsn(101)))));
+        let skipped = Some(Verdict::Gap(ConsistencyGap::Skipped(Some(lsn(101)))));
         for promoted in [false, true] {
             for (at, verdict) in [(lsn(99), COMPLETE), (lsn(100), COMPLETE), (lsn(101), skipped)] {
                 assert_eq!(judge(promoted, Signal::Built(at)), verdict);
@@ -140,21 +140,21 @@ mod tests {
 
     #[test]
     fn a_search_that_passes_the_position_is_a_gap() {
-        let skipped = Some(Verdict::Gap(Gap::Skipped(None)));
+        let skipped = Some(Verdict::Gap(ConsistencyGap::Skipped(None)));
         assert_eq!(judge(false, Signal::Searching(lsn(99))), None);
         assert_eq!(judge(false, Signal::Searching(lsn(100))), skipped);
         assert_eq!(judge(false, Signal::ReadUpTo(lsn(100))), None);
         assert_eq!(judge(false, Signal::ReadUpTo(lsn(101))), skipped);
         assert_eq!(judge(false, Signal::Blocked), skipped);
-        assert_eq!(judge(false, Signal::Decoded), Some(Verdict::Gap(Gap::Unannounced)));
+        assert_eq!(judge(false, Signal::Decoded), Some(Verdict::Gap(ConsistencyGap::Unannounced)));
     }
 
     #[test]
     fn doubt_is_a_gap_only_after_a_promotion() {
         let borrowed = Signal::Restored { at: lsn(90), restart: lsn(50) };
         assert_eq!(judge(false, borrowed), COMPLETE);
-        assert_eq!(judge(true, borrowed), Some(Verdict::Gap(Gap::Partial(lsn(90)))));
+        assert_eq!(judge(true, borrowed), Some(Verdict::Gap(ConsistencyGap::Partial(lsn(90)))));
         assert_eq!(judge(false, Signal::Silent), COMPLETE);
-        assert_eq!(judge(true, Signal::Silent), Some(Verdict::Gap(Gap::Unannounced)));
+        assert_eq!(judge(true, Signal::Silent), Some(Verdict::Gap(ConsistencyGap::Unannounced)));
     }
 }

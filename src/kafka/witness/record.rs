@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::core::Lsn;
 use crate::core::published::LastPublished;
-use crate::core::start_check::Held;
+use crate::core::start_check::Checkpoint;
 use crate::error::Error;
 
 /// The witness record of one replication slot: its position and server identity, stored outside the
@@ -41,7 +41,7 @@ pub struct Record {
 }
 
 impl Record {
-    pub fn new(slot: &str, held: Held, in_transaction: bool) -> Self {
+    pub fn new(slot: &str, held: Checkpoint, in_transaction: bool) -> Self {
         Record {
             slot: slot.to_owned(),
             system_identifier: held.system_identifier,
@@ -66,7 +66,7 @@ impl Record {
     /// Returns the sort key that decides which of two witness records is newer; see
     /// [`Checkpoint::rank`].
     pub fn rank(&self) -> (i64, u32, Lsn) {
-        Held::from(self.clone()).rank()
+        Checkpoint::from(self.clone()).rank()
     }
 
     fn parse(bytes: &[u8]) -> Option<Record> {
@@ -84,9 +84,9 @@ pub fn greater(one: Option<Vec<u8>>, next: Vec<u8>) -> Vec<u8> {
     }
 }
 
-impl From<Record> for Held {
+impl From<Record> for Checkpoint {
     fn from(record: Record) -> Self {
-        Held {
+        Checkpoint {
             system_identifier: record.system_identifier,
             timeline: record.timeline,
             history: record.history,

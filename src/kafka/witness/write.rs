@@ -15,7 +15,7 @@ use crate::core::Diagnostic;
 use crate::core::Lsn;
 use crate::core::batches::is_acknowledgement;
 use crate::core::quote::Command;
-use crate::core::start_check::Held;
+use crate::core::start_check::Checkpoint;
 use crate::error::{Error, Result};
 use crate::kafka::client::{Ears, Quiet, with_properties};
 use crate::kafka::lost::Lost;
@@ -121,14 +121,14 @@ impl Writer {
 /// Writes witness records in a background task, one at a time. Send a checkpoint to `requests`;
 /// `results` yields its LSN once the record is durable.
 pub struct Notary {
-    pub requests: mpsc::Sender<Box<Held>>,
+    pub requests: mpsc::Sender<Box<Checkpoint>>,
     pub results: mpsc::Receiver<Result<Lsn>>,
 }
 
 impl Notary {
     /// Spawns the task. It ends at the first error, or when the `WitnessWriter` is dropped.
     pub fn start(writer: Writer, slot: String) -> Self {
-        let (requests, mut wanted) = mpsc::channel::<Box<Held>>(1);
+        let (requests, mut wanted) = mpsc::channel::<Box<Checkpoint>>(1);
         let (done, results) = mpsc::channel(1);
         tokio::spawn(async move {
             while let Some(held) = wanted.recv().await {

@@ -1,7 +1,7 @@
 //! Commits the Kafka transactions of `delivery = "exactly_once"`, each with a witness record.
 
 use super::{Course, Session};
-use crate::core::start_check::Held;
+use crate::core::start_check::Checkpoint;
 use crate::error::{Error, Result};
 use crate::kafka::Producer;
 use crate::kafka::transactions::{Commit, Committed, WitnessRecord};
@@ -16,7 +16,7 @@ pub(crate) struct Transactions {
 }
 
 impl Session {
-    pub(super) fn commit(&mut self, held: Held) -> Result<()> {
+    pub(super) fn commit(&mut self, held: Checkpoint) -> Result<()> {
         let transactions =
             self.transactions.as_mut().ok_or_else(|| Error::bug("a commit was requested, but Kafka transactions are not in use"))?;
         let record = Record::new(&transactions.slot, held, true);
