@@ -182,7 +182,7 @@ impl TopicPattern {
     }
 
     /// Returns whether this pattern might route an event to `topic`.
-    pub fn may_be(&self, topic: &str) -> bool {
+    pub fn may_route_to(&self, topic: &str) -> bool {
         match (&self.fixed, &self.allowed) {
             (Some(fixed), _) => fixed == topic,
             (None, Some(allowed)) => allowed.contains(topic),
@@ -415,7 +415,7 @@ mod tests {
         assert_eq!(pattern.columns().collect::<Vec<_>>(), ["aggregatetype"]);
         assert_eq!(pattern.fixed(), None);
         assert_eq!(TopicPattern::parse("orders").unwrap().fixed(), Some("orders"));
-        assert!(pattern.may_be("outbox.event.x") && !pattern.may_be("outbox.even"));
+        assert!(pattern.may_route_to("outbox.event.x") && !pattern.may_route_to("outbox.even"));
         assert_eq!(topic(&TopicPattern::parse("{a}-{b}").unwrap(), &["x", "y"]).unwrap(), "x-y");
         for wrong in ["a{", "a}", "{}", "{a"] {
             assert!(TopicPattern::parse(wrong).is_err(), "{wrong}");

@@ -94,7 +94,7 @@ fn others(ours: &TableConfig, theirs: &TableConfig) -> Vec<&'static str> {
     let is_text = |form: Format| matches!(form, Format::Text | Format::Connect(_) | Format::Java(_));
     let same_form = |ours: Format, theirs: Format| ours == theirs || (is_text(ours) && is_text(theirs));
     let same_topic = same(&ours.topic.clone().only([]), &theirs.topic.clone().only([]))
-        || ours.topic.fixed().is_some_and(|topic| theirs.topic.may_be(topic)); // the record comparison verifies this
+        || ours.topic.fixed().is_some_and(|topic| theirs.topic.may_route_to(topic)); // the record comparison verifies this
     let keys = [
         ("topic", same_topic),
         ("id", column(&ours.id, &theirs.id)),

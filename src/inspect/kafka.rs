@@ -337,7 +337,7 @@ fn replicas(config: &Config, name: &str, topic: &Topic, least: usize) -> Option<
 
 /// Describes what happens to an event that exceeds the size limit of `topic`.
 fn larger(config: &Config, topic: &str) -> &'static str {
-    let stops = |table: &TableConfig| table.topic.may_be(topic) && table.on_poison == OnPoison::Stop;
+    let stops = |table: &TableConfig| table.topic.may_route_to(topic) && table.on_poison == OnPoison::Stop;
     if config.tables.iter().any(stops) {
         "a larger event halts the worker"
     } else {
@@ -365,7 +365,7 @@ fn client_limit(config: &Config, name: &str, limit: usize) -> Option<Finding> {
 fn time_limit(config: &Config, name: &str, limit: &str) -> Option<Finding> {
     const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
     let of_commit =
-        config.tables.iter().any(|table| table.topic.may_be(name) && table.timestamp != Time::Produce);
+        config.tables.iter().any(|table| table.topic.may_route_to(name) && table.timestamp != Time::Produce);
     let limit: u64 = limit.parse().ok().filter(|limit| of_commit && *limit < WEEK_MS)?;
     Some(Finding::warning(
         "topic_time_limit",

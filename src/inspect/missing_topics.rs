@@ -77,7 +77,7 @@ async fn of_events(config: &Config, led: &Led, brokers: usize, topic: &str, set_
     let (stored, before) = (led.stored.contains(topic), led.before.contains(topic));
     let is_configured = !stored && !before;
     if let Some(why) = kafka::collision(&config.kafka, topic).await {
-        let stops = |table: &TableConfig| table.topic.may_be(topic) && table.on_poison == OnPoison::Stop;
+        let stops = |table: &TableConfig| table.topic.may_route_to(topic) && table.on_poison == OnPoison::Stop;
         let is_fault = is_configured || (stored && config.tables.iter().any(stops));
         let severity = if is_fault { Severity::Fault } else { Severity::Warning };
         let found = format!("an event for topic {topic} cannot be published: {why}");

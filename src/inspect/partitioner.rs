@@ -26,7 +26,7 @@ pub(crate) async fn other_partitioner(
     there: i32,
     placed: i32,
 ) -> Result<Option<Finding>, RDKafkaErrorCode> {
-    if config.tables.iter().any(|table| table.partition.is_some() && table.topic.may_be(topic)) {
+    if config.tables.iter().any(|table| table.partition.is_some() && table.topic.may_route_to(topic)) {
         return Ok(None); // a column chooses the partition
     }
     let (kafka, name) = (config.kafka.clone(), topic.to_owned());

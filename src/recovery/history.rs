@@ -70,7 +70,7 @@ impl Recovery<'_> {
     /// Returns the topics to which events of the outbox tables might have been routed.
     async fn event_topics(&self) -> Result<BTreeSet<String>> {
         let all = self.recorded.keys().chain(&self.topics).cloned().chain(self.config.topics());
-        let known = all.filter(|topic| self.tables.iter().any(|table| table.topic.may_be(topic)));
+        let known = all.filter(|topic| self.tables.iter().any(|table| table.topic.may_route_to(topic)));
         Ok(routed_topics(self.config).await?.into_iter().chain(known).collect())
     }
 

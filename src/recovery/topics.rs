@@ -40,7 +40,7 @@ impl Recovery<'_> {
         // A deleted row can be in any topic to which its table has routed events.
         let with_gaps = || self.tables.iter().zip(&rows.gaps).filter(|(_, gaps)| !gaps.is_empty());
         let met = self.recorded.keys().cloned().chain(self.config.topics());
-        topics.extend(met.filter(|topic| with_gaps().any(|(table, _)| table.topic.may_be(topic))));
+        topics.extend(met.filter(|topic| with_gaps().any(|(table, _)| table.topic.may_route_to(topic))));
         self.wait_for_transactions(&topics).await?;
         let known = self.passed.as_ref().map_or(rows.since, |passed| passed.since);
         let facts = kafka::found(&self.config.kafka, topics.iter().cloned().collect()).await?.topics;
@@ -66,12 +66,12 @@ impl Recovery<'_> {
         facts: &BTreeMap<String, TopicFacts>,
         gaps: &[Gaps],
     ) -> Wanted {
-        let tables = || self.config.tables.iter().filter(|table| table.topic.may_be(topic));
+        let tables = || self.config.tables.iter().filter(|table| table.topic.may_route_to(topic));
         // Timestamps from a column can have any value, so they cannot limit the scan.
         let has_times = has_column_timestamps(self.config, topic);
         let start = known.filter(|_| !self.args.whole_topic && !has_times);
         let all = self.tables.iter().zip(&self.config.tables).enumerate();
-        let numbers = all.filter(|(at, (_, table))| !gaps[*at].is_empty() && table.topic.may_be(topic));
+        let numbers = all.filter(|(at, (_, table))| !gaps[*at].is_empty() && table.topic.may_route_to(topic));
         let numbers = numbers.filter_map(|(at, (stored, table))| {
             Some((at, (stored.number_header.clone()?, table.outbox.clone())))
         });

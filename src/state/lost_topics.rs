@@ -62,7 +62,7 @@ impl TopicNotes {
 
 /// Returns whether events or dead letters of the table can go to the topic.
 pub(crate) fn publishes_to(table: &TableConfig, topic: &str) -> bool {
-    table.topic.may_be(topic) || has_dead_letters(std::slice::from_ref(table), topic)
+    table.topic.may_route_to(topic) || has_dead_letters(std::slice::from_ref(table), topic)
 }
 
 /// Returns whether the topic is the dead-letter topic of one of the tables.

@@ -135,7 +135,7 @@ pub(crate) async fn routed_topics(config: &Config) -> Result<BTreeSet<String>> {
     let all = all.map_err(|e| Error::bug("the task that lists topics failed").because(e))??;
     Ok(all
         .into_keys()
-        .filter(|name| !is_internal(name) && patterns.iter().any(|pattern| pattern.may_be(name)))
+        .filter(|name| !is_internal(name) && patterns.iter().any(|pattern| pattern.may_route_to(name)))
         .collect())
 }
 
@@ -262,7 +262,7 @@ fn scan(
     for topic in topics {
         let has_column_timestamps = has_column_timestamps(config, topic);
         for (at, NumberedTable { table, .. }) in
-            tables.iter().enumerate().filter(|(_, t)| t.table.topic.may_be(topic))
+            tables.iter().enumerate().filter(|(_, t)| t.table.topic.may_route_to(topic))
         {
             let groups = writers.entry(topic).or_default();
             match groups
@@ -324,7 +324,7 @@ fn scan(
 
 /// Returns whether the timestamps of records in `topic` can come from a column.
 pub(crate) fn has_column_timestamps(config: &Config, topic: &str) -> bool {
-    config.tables.iter().any(|table| table.topic.may_be(topic) && matches!(table.timestamp, Time::Column(..)))
+    config.tables.iter().any(|table| table.topic.may_route_to(topic) && matches!(table.timestamp, Time::Column(..)))
 }
 
 impl Sequence {

@@ -168,8 +168,8 @@ impl Stored {
     /// Returns whether events of this table and of `other` can be routed to the same topic.
     pub(crate) fn may_share(&self, other: &Stored) -> bool {
         match (self.topic.fixed(), other.topic.fixed()) {
-            (Some(topic), _) => other.topic.may_be(topic),
-            (None, Some(topic)) => self.topic.may_be(topic),
+            (Some(topic), _) => other.topic.may_route_to(topic),
+            (None, Some(topic)) => self.topic.may_route_to(topic),
             (None, None) => true,
         }
     }

@@ -35,7 +35,7 @@ pub(crate) async fn compare(config: &Config, client: &Client) -> Result<bool> {
     }
     // Skip topics whose events specify their partition explicitly.
     let has_partitions = |topic: &String| {
-        config.tables.iter().any(|table| table.partition.is_some() && table.topic.may_be(topic))
+        config.tables.iter().any(|table| table.partition.is_some() && table.topic.may_route_to(topic))
     };
     topics.retain(|topic| !has_partitions(topic));
     let settings = config.kafka.clone();

@@ -77,7 +77,7 @@ impl PositionRow {
         let patterns =
             || config.tables.iter().map(|table| &table.topic).filter(|topic| topic.fixed().is_none());
         let may_be =
-            |topic: &&String| !named.contains(topic) && patterns().any(|pattern| pattern.may_be(topic));
+            |topic: &&String| !named.contains(topic) && patterns().any(|pattern| pattern.may_route_to(topic));
         self.partitions.keys().filter(may_be).cloned().collect()
     }
 
