@@ -56,4 +56,4 @@ pub use event::Outbox;
 pub use event_position::{Lsn, EventPosition};
 pub use plan::{Source, Sources};
 pub use relay::{Checks, Ignored, Input, Output, UnpublishableEvent, Relay, RelayError, Table, Wait};
-pub use explanation::Why;
+pub use explanation::Explanation;

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::quote::{self, Command};
-use super::explanation::Why;
+use super::explanation::Explanation;
 
 /// Describes a problem in the three parts of PostgreSQL's error style guide.
 ///
@@ -118,9 +118,9 @@ impl<T: Into<String>> From<T> for Diagnostic {
     }
 }
 
-impl From<Why> for Diagnostic {
-    fn from(why: Why) -> Self {
-        let hint = why.remedy().map(str::to_owned);
+impl From<Explanation> for Diagnostic {
+    fn from(why: Explanation) -> Self {
+        let hint = why.hint().map(str::to_owned);
         Diagnostic { reason: why.to_string(), hint, ..Diagnostic::new(why.cause()) }
     }
 }

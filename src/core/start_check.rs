@@ -12,7 +12,7 @@ pub mod consistent_point;
 use crate::core::event_position::Lsn;
 use crate::core::published::{ReplayFilter, LastPublished};
 use crate::core::quote;
-use crate::core::explanation::Why;
+use crate::core::explanation::Explanation;
 
 /// The `application_name` of the worker's PostgreSQL connections.
 pub const WORKER_NAME: &str = "outbox-tailer";
@@ -179,7 +179,7 @@ pub struct Start {
 pub enum StartError {
     /// Neither the slot nor the position row exists, because `outbox-tailer init` has not been run.
     #[error("{0}")]
-    NotSetUp(Why),
+    NotSetUp(Explanation),
     /// The slot or the position row is temporarily unavailable, so the startup should be retried.
     #[error("{0}")]
     NotYet(String),
@@ -188,15 +188,15 @@ pub enum StartError {
     InUse(String),
     /// Events might be missing from the replication stream.
     #[error("{0}")]
-    Gap(Why),
+    Gap(Explanation),
     /// The slot is confirmed beyond the stored position. This is a gap, unless a witness record
     /// that has not been read yet proves that a worker confirmed that LSN.
     #[error("{0}")]
-    Ahead(Why),
+    Ahead(Explanation),
     /// The position row was modified externally. A later check could not detect this again, so the
     /// refusal must be stored.
     #[error("{0}")]
-    ByHand(Why),
+    ByHand(Explanation),
     /// This is a different server, a copy, or a server whose history lacks events that were
     /// published.
     #[error("{0}")]
@@ -244,7 +244,7 @@ fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, StartError> {
         let cause = format!(
             "replication slot {name} is confirmed up to {confirmed}, ahead of the stored position {position}: the slot was advanced or recreated externally, and events in ({position}, {confirmed}] might never be streamed"
         );
-        return Err(StartError::Ahead(Why::new(cause, RECOVER)));
+        return Err(StartError::Ahead(Explanation::new(cause, RECOVER)));
     }
     // A quarantined event is committed with the position row and exists nowhere else, so it is lost
     // with that update.
@@ -253,7 +253,7 @@ fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, StartError> {
         let cause = format!(
             "replication slot {name} was synchronized up to {confirmed}, ahead of the stored position {position}: events that were parked or dead-lettered in between, the last one at {last}, might have been lost with the old primary"
         );
-        return Err(StartError::Gap(Why::new(cause, RECOVER)));
+        return Err(StartError::Gap(Explanation::new(cause, RECOVER)));
     }
     let from = position.max(confirmed);
     let passing =
@@ -274,7 +274,7 @@ impl<'a> Facts<'a> {
             (None, None) => {
                 let cause =
                     format!("neither replication slot {name} nor its position row exists in database {}", self.database);
-                Err(StartError::NotSetUp(Why::new(cause, "; run `outbox-tailer init`")))
+                Err(StartError::NotSetUp(Explanation::new(cause, "; run `outbox-tailer init`")))
             }
             (Some(_), None) => {
                 let cause = format!(
@@ -283,14 +283,14 @@ impl<'a> Facts<'a> {
                 let remedy = format!(
                     "; to use the slot as it is, run `outbox-tailer init --adopt-slot {name}`, or `outbox-tailer adopt` if it belongs to a Debezium connector"
                 );
-                Err(StartError::Gap(Why::new(cause, &remedy)))
+                Err(StartError::Gap(Explanation::new(cause, &remedy)))
             }
             (None, Some(row)) => {
                 let cause = format!(
                     "replication slot {name} does not exist: unpublished events after position {} can only be recovered from the outbox table",
                     row.position
                 );
-                Err(StartError::Gap(Why::new(cause, RECOVER)))
+                Err(StartError::Gap(Explanation::new(cause, RECOVER)))
             }
         }
     }
@@ -350,7 +350,7 @@ impl<'a> Facts<'a> {
             "the position row of replication slot {} was modified externally: its position {} {limit}, so earlier events might not have been published",
             self.slot_name, row.position
         );
-        StartError::ByHand(Why::new(cause, RECOVER))
+        StartError::ByHand(Explanation::new(cause, RECOVER))
     }
 
     fn check_not_modified(&self, row: &Persisted<'_>, checkpoint: &Checkpoint) -> Result<(), StartError> {
@@ -418,7 +418,7 @@ impl<'a> Facts<'a> {
             let cause = format!(
                 "parked or dead-lettered events, the last one at {last}, were lost with the old primary, and the already published events around them would be streamed again"
             );
-            return Err(StartError::Gap(Why::new(cause, RECOVER)));
+            return Err(StartError::Gap(Explanation::new(cause, RECOVER)));
         }
         if left.is_none() && at >= self.system.wal_end {
             return identity(format!(
@@ -504,7 +504,7 @@ impl Slot {
                 "replication slot {name} is lost ({}): the server has removed WAL that was not streamed yet",
                 reason.unwrap_or("it exceeded max_slot_wal_keep_size, or was invalidated on a standby server")
             );
-            StartError::Gap(Why::new(cause, RECOVER))
+            StartError::Gap(Explanation::new(cause, RECOVER))
         })
     }
 }
@@ -598,8 +598,8 @@ mod tests {
         assert!(error.to_string().contains(expected), "{error} does not say {expected:?}");
     }
 
-    const GAP: fn(Why) -> StartError = StartError::Gap;
-    const BY_HAND: fn(Why) -> StartError = StartError::ByHand;
+    const GAP: fn(Explanation) -> StartError = StartError::Gap;
+    const BY_HAND: fn(Explanation) -> StartError = StartError::ByHand;
     const IDENTITY: fn(String) -> StartError = StartError::Identity;
 
     #[test]

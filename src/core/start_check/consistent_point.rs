@@ -10,7 +10,7 @@
 //! confirm anything before [`Verdict::Complete`].
 
 use crate::core::event_position::Lsn;
-use crate::core::explanation::Why;
+use crate::core::explanation::Explanation;
 
 /// A message from the server that reveals the progress of its search for the slot's consistent
 /// point.
@@ -93,7 +93,7 @@ impl ConsistencyCheck {
 
 impl ConsistencyGap {
     /// Describes the gap after position `from`, and how to repair it.
-    pub fn explain(self, slot: &str, from: Lsn) -> Why {
+    pub fn explain(self, slot: &str, from: Lsn) -> Explanation {
         const COPIED: &str = "this happens when a slot is copied to a standby server, for example by Patroni";
         let cause = match self {
             ConsistencyGap::Skipped(Some(at)) => format!(
@@ -109,7 +109,7 @@ impl ConsistencyGap {
                 "PostgreSQL did not report the consistent point of replication slot {slot}, so it might skip events that were committed after the stored position {from}"
             ),
         };
-        Why::new(cause, "; run `outbox-tailer recover`")
+        Explanation::new(cause, "; run `outbox-tailer recover`")
     }
 }
 
