@@ -1,7 +1,7 @@
 //! Translates a Debezium connector's configuration into the worker's, and compares the records that
 //! each produces.
 
-pub(crate) mod alike;
+pub(crate) mod differences;
 pub(crate) mod columns;
 pub(crate) mod compare;
 pub(crate) mod connector;
@@ -10,7 +10,7 @@ mod database;
 mod delivery;
 mod event_router;
 mod file;
-mod ledger;
+mod tracker;
 mod new_topics;
 mod outbox;
 pub(crate) mod plan;

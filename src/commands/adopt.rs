@@ -26,10 +26,10 @@ use crate::config::{self, Config, TableConfig};
 use crate::core::quote::Command;
 use crate::core::start_check::{Slot, WORKER_NAME};
 use crate::core::{Diagnostic, Lsn};
-use crate::debezium::alike::Noticed;
-use crate::debezium::compare::Compared;
-use crate::debezium::plan::Plan;
-use crate::debezium::{alike, compare, connector};
+use crate::debezium::differences::RecordDifference;
+use crate::debezium::compare::RecordComparison;
+use crate::debezium::plan::AdoptionPlan;
+use crate::debezium::{differences, compare, connector};
 use crate::error::{Error, Kind, Result};
 use crate::inspect::postgres::require_replication;
 use crate::output::{print, print_verbatim, tell, visible};
@@ -83,7 +83,7 @@ pub(crate) async fn adopt(common: &GlobalArgs, args: &AdoptArgs) -> Result<()> {
 }
 
 /// Formats one line, marked with `!`, for each difference that consumers would notice.
-fn format_differences(noticed: &[Noticed]) -> String {
+fn format_differences(noticed: &[RecordDifference]) -> String {
     noticed.iter().map(|(place, what)| format!("! {}: {}\n", visible(place), visible(what))).collect()
 }
 
@@ -92,7 +92,7 @@ fn with_rerun_hint(e: Error) -> Error {
     if e.kind == Kind::Wait { Error::wait(e.diagnostic().with_hint("run this command again to resume")) } else { e }
 }
 
-fn output_configuration(plan: &Plan, to: Option<&Path>) -> Result<()> {
+fn output_configuration(plan: &AdoptionPlan, to: Option<&Path>) -> Result<()> {
     let Some(path) = to else {
         return print_verbatim(&plan.file).map(drop);
     };
@@ -113,7 +113,7 @@ fn output_configuration(plan: &Plan, to: Option<&Path>) -> Result<()> {
 
 /// Returns instructions for creating a second slot if Debezium's slot uses an output plugin other
 /// than pgoutput.
-fn second_slot_advice(plan: &Plan) -> Option<String> {
+fn second_slot_advice(plan: &AdoptionPlan) -> Option<String> {
     let plugin = plan.other_plugin.as_ref()?;
     Some(format!(
         "replication slot {} uses output plugin {}, which only Debezium can read, so it cannot be taken over; run `outbox-tailer init --from-now` to create a second slot, wait until the confirmed_flush_lsn of Debezium's slot has passed the position that it prints, then stop the connector permanently and start the worker",
@@ -122,15 +122,15 @@ fn second_slot_advice(plan: &Plan) -> Option<String> {
     ))
 }
 
-async fn take_over(config: &Config, args: &AdoptArgs, plan: &Plan) -> Result<()> {
+async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Result<()> {
     check_configuration(config, plan)?;
-    let mut noticed = alike::configured(&config.tables, plan);
+    let mut noticed = differences::in_configuration(&config.tables, plan);
     if plan.exactly_once && !config.kafka.exactly_once {
         let why = "Debezium delivers exactly once; unless this is set to \"exactly_once\", consumers will see duplicates after a crash";
         noticed.push(("kafka.delivery".to_owned(), why.to_owned()));
     }
     let (unsure, sure): (Vec<String>, Vec<String>) =
-        plan.differences.iter().cloned().partition(|name| plan.unsure.contains(name));
+        plan.differences.iter().cloned().partition(|name| plan.unconfirmed.contains(name));
     // A dry run defers this error, so that it still compares records.
     let mut settings_verdict = check_differences(args, &sure, &noticed);
     if !args.dry_run {
@@ -159,7 +159,7 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &Plan) -> Result<()>
     noticed.extend(compared.differences.iter().cloned());
     print(&format!("{compared}\n"))?;
     // Records that match settle the differences that the connector's file could not rule out.
-    check_differences(args, if compared.proves() { &[] } else { &unsure }, &noticed)?;
+    check_differences(args, if compared.all_equal() { &[] } else { &unsure }, &noticed)?;
     settings_verdict?;
     adoption.init.prepare_witness().await?;
     adoption.init.migrate().await?;
@@ -182,7 +182,7 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &Plan) -> Result<()>
     print(&format!("start the worker with `outbox-tailer run`\n{compared}\n")).map(drop)
 }
 
-fn check_configuration(config: &Config, plan: &Plan) -> Result<()> {
+fn check_configuration(config: &Config, plan: &AdoptionPlan) -> Result<()> {
     if let Some(beside) = second_slot_advice(plan) {
         return Err(Error::mistake(beside));
     }
@@ -203,7 +203,7 @@ fn check_configuration(config: &Config, plan: &Plan) -> Result<()> {
 
 /// Prints `noticed`, and fails if there are differences and `--accept-differences` is not given.
 /// The differences in `already_printed` count too.
-fn check_differences(args: &AdoptArgs, already_printed: &[String], noticed: &[Noticed]) -> Result<()> {
+fn check_differences(args: &AdoptArgs, already_printed: &[String], noticed: &[RecordDifference]) -> Result<()> {
     print(&format_differences(noticed))?;
     let places: Vec<&str> =
         already_printed.iter().chain(noticed.iter().map(|(place, _)| place)).map(String::as_str).collect();
@@ -243,7 +243,7 @@ impl PollTimer {
 }
 
 struct Adoption<'a> {
-    plan: &'a Plan,
+    plan: &'a AdoptionPlan,
     init: Init<'a>,
 }
 
@@ -288,15 +288,15 @@ impl Adoption<'_> {
         Ok(())
     }
 
-    async fn differences(&self) -> Result<Vec<Noticed>> {
+    async fn differences(&self) -> Result<Vec<RecordDifference>> {
         let (now, client) = (self.init.describe().await?, &self.init.sql.client);
         let mut noticed = Vec::new();
         for table in &self.init.config.tables {
             let oid = now.table(&table.name()).map_or(0, |table| table.oid);
-            noticed.extend(alike::stored(client, table, oid, self.plan).await?);
+            noticed.extend(differences::in_column_types(client, table, oid, self.plan).await?);
             // With `postgres.row_filter`, the worker's user-created publication is filtered too.
             if !self.init.config.postgres.row_filter {
-                noticed.extend(alike::published(client, table, oid, &self.plan.publication).await?);
+                noticed.extend(differences::in_publication(client, table, oid, &self.plan.publication).await?);
             }
         }
         Ok(noticed)
@@ -304,10 +304,10 @@ impl Adoption<'_> {
 
     /// Compares Debezium's records with the worker's. A failure to read topics or rows is reported
     /// in the result.
-    async fn compare(&mut self) -> Compared {
-        let theirs = |table: &TableConfig| alike::theirs(self.plan, table).map(|theirs| theirs.outbox.topic);
+    async fn compare(&mut self) -> RecordComparison {
+        let theirs = |table: &TableConfig| differences::connector_table_config(self.plan, table).map(|theirs| theirs.outbox.topic);
         let compared = compare::compare(self.init.config, &mut self.init.sql.client, theirs).await;
-        compared.unwrap_or_else(|e| Compared::failed(&e))
+        compared.unwrap_or_else(|e| RecordComparison::failed(&e))
     }
 
     /// Returns the barrier LSN, before which every transaction older than the worker's publication

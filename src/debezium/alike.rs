@@ -6,9 +6,9 @@ use std::fmt::Debug;
 
 use tokio_postgres::Client;
 
-use super::columns::ByType;
-use super::outbox::Outbox;
-use super::plan::{Part, Plan};
+use super::columns::TypeSetting;
+use super::outbox::OutboxSection;
+use super::plan::{RouterPlan, AdoptionPlan};
 use crate::config::{self, Overrides, TableConfig};
 use crate::core::convert::{Decimals, Format};
 use crate::core::event::{Header, NullKey};
@@ -17,21 +17,21 @@ use crate::error::Result;
 use crate::postgres::sql_error;
 
 /// A difference that consumers would notice, as (setting or column that causes it, description).
-pub(crate) type Noticed = (String, String);
+pub(crate) type RecordDifference = (String, String);
 
 /// Returns the table configuration that is equivalent to the connector. Returns `None` if only
 /// Debezium can apply the connector's topic expression.
-pub(crate) fn theirs(plan: &Plan, table: &TableConfig) -> Option<TableConfig> {
-    let part = plan.part(&table.name())?;
+pub(crate) fn connector_table_config(plan: &AdoptionPlan, table: &TableConfig) -> Option<TableConfig> {
+    let part = plan.router_for(&table.name())?;
     configuration(part, part.tables.first().map(std::slice::from_ref).unwrap_or_default()).pop()
 }
 
 /// Returns the table configurations generated for one event router's tables.
-pub(crate) fn made(part: &Part) -> Vec<TableConfig> {
+pub(crate) fn generated_table_configs(part: &RouterPlan) -> Vec<TableConfig> {
     configuration(part, &part.tables)
 }
 
-fn configuration(part: &Part, tables: &[String]) -> Vec<TableConfig> {
+fn configuration(part: &RouterPlan, tables: &[String]) -> Vec<TableConfig> {
     let servers = "[postgres]\nurl = 'postgres://u:p@localhost/db'\n[kafka]\nbrokers = 'localhost:9092'\n";
     let file = format!("{servers}{}", part.outbox.sections(tables));
     let read =
@@ -41,16 +41,16 @@ fn configuration(part: &Part, tables: &[String]) -> Vec<TableConfig> {
 
 /// Returns the differences between the configured tables and the configuration generated from the
 /// connector.
-pub(crate) fn configured(tables: &[TableConfig], plan: &Plan) -> Vec<Noticed> {
+pub(crate) fn in_configuration(tables: &[TableConfig], plan: &AdoptionPlan) -> Vec<RecordDifference> {
     let mut noticed = Vec::new();
     for table in tables {
-        let Some((theirs, part)) = theirs(plan, table).zip(plan.part(&table.name())) else { continue };
+        let Some((theirs, part)) = connector_table_config(plan, table).zip(plan.router_for(&table.name())) else { continue };
         let keys: BTreeMap<&str, String> = part.outbox.keys().into_iter().collect();
         // If the connector's file does not name a converter, the record comparison decides.
-        let is_open = |key: &&str| {
-            converter(key).is_some_and(|converter| plan.unsure.iter().any(|name| name == converter))
+        let is_undetermined = |key: &&str| {
+            converter(key).is_some_and(|converter| plan.unconfirmed.iter().any(|name| name == converter))
         };
-        for key in others(table, &theirs).into_iter().filter(|key| !is_open(key)) {
+        for key in differing_keys(table, &theirs).into_iter().filter(|key| !is_undetermined(key)) {
             let value = keys.get(key).map_or("the default".to_owned(), |value| format!("{key} = {value}"));
             noticed.push((
                 format!("outbox.{key}"),
@@ -79,7 +79,7 @@ fn converter(key: &str) -> Option<&'static str> {
 
 /// Returns the configuration keys whose values differ. Differences that depend on stored rows or
 /// column types are checked elsewhere.
-fn others(ours: &TableConfig, theirs: &TableConfig) -> Vec<&'static str> {
+fn differing_keys(ours: &TableConfig, theirs: &TableConfig) -> Vec<&'static str> {
     // The worker's configuration can give a column several alternative names.
     let column = |ours: &ColumnName, theirs: &ColumnName| theirs.0.iter().all(|name| ours.0.contains(name));
     let header = |(ours, theirs): (&Header, &Header)| match (ours, theirs) {
@@ -123,7 +123,7 @@ fn same(ours: &impl Debug, theirs: &impl Debug) -> bool {
 }
 
 /// One use of a column in a record: as the key, in the value or in a header.
-struct Use<'a> {
+struct ColumnUse<'a> {
     column: &'a ColumnName,
     form: Format,
     /// The part of the record, which selects the converter: `key`, `value` or `header`.
@@ -132,14 +132,14 @@ struct Use<'a> {
     bytes: bool,
 }
 
-fn uses<'a>(table: &'a TableConfig, theirs: Option<&Outbox>) -> Vec<Use<'a>> {
+fn uses<'a>(table: &'a TableConfig, theirs: Option<&OutboxSection>) -> Vec<ColumnUse<'a>> {
     let key_bytes = theirs.is_some_and(|theirs| theirs.key_format == "text"); // a byte converter for keys is translated to "text"
     let value_bytes = theirs.is_some_and(|theirs| theirs.payload_format == "bytes");
-    let header = |column| Use { column, form: table.header_form, part: "header", bytes: false };
-    let member = |(_, column)| Use { column, form: table.payload_form, part: "value", bytes: false };
+    let header = |column| ColumnUse { column, form: table.header_form, part: "header", bytes: false };
+    let member = |(_, column)| ColumnUse { column, form: table.payload_form, part: "value", bytes: false };
     let mut uses = vec![
-        Use { column: &table.key, form: table.key_form, part: "key", bytes: key_bytes },
-        Use { column: &table.payload, form: table.payload_form, part: "value", bytes: value_bytes },
+        ColumnUse { column: &table.key, form: table.key_form, part: "key", bytes: key_bytes },
+        ColumnUse { column: &table.payload, form: table.payload_form, part: "value", bytes: value_bytes },
     ];
     uses.extend(table.headers.iter().filter_map(Header::column).map(header));
     uses.extend(table.envelope.iter().map(|(name, column)| (name, column)).map(member));
@@ -147,12 +147,12 @@ fn uses<'a>(table: &'a TableConfig, theirs: Option<&Outbox>) -> Vec<Use<'a>> {
 }
 
 /// Returns the differences that the table's column types cause.
-pub(crate) async fn stored(
+pub(crate) async fn in_column_types(
     client: &Client,
     table: &TableConfig,
     oid: u32,
-    plan: &Plan,
-) -> Result<Vec<Noticed>> {
+    plan: &AdoptionPlan,
+) -> Result<Vec<RecordDifference>> {
     let sql = "SELECT a.attname::text, format_type(a.atttypid, a.atttypmod), a.attnotnull, t.typname::text,
                       t.typcategory IN ('S', 'E', 'I') OR t.typname IN ('int2', 'int4', 'int8', 'uuid', 'json', 'jsonb')
                         OR (t.typname = 'numeric' AND a.atttypmod > 0),
@@ -163,23 +163,23 @@ pub(crate) async fn stored(
                LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
                WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum";
     let columns = client.query(sql, &[&oid]).await.map_err(|e| sql_error("could not read the columns of an outbox table", e))?;
-    let printed = printed(client).await?;
+    let printed = output_settings(client).await?;
     let mut noticed = Vec::new();
-    let uses = uses(table, plan.part(&table.name()).map(|part| &part.outbox));
+    let uses = uses(table, plan.router_for(&table.name()).map(|part| &part.outbox));
     for column in &columns {
         let (name, kind, never_null): (String, String, bool) = (column.get(0), column.get(1), column.get(2));
         let (type_name, same, default): (String, bool, Option<bool>) =
             (column.get(3), column.get(4), column.get(5));
-        let unlike: bool = column.get(6); // differs in every format
+        let always_differs: bool = column.get(6); // differs in every format
         let place = format!("{}.{name}", table.name());
         let mut notice = |why: String| noticed.push((place.clone(), why));
-        let used: Vec<&Use<'_>> = uses.iter().filter(|used| used.column.0.contains(&name)).collect();
+        let used: Vec<&ColumnUse<'_>> = uses.iter().filter(|used| used.column.0.contains(&name)).collect();
         if used.is_empty() {
             continue;
         }
         let is_bytea = type_name == "bytea";
         let as_printed = used.iter().any(|used| used.form == Format::Text && !(is_bytea && used.bytes));
-        if unlike {
+        if always_differs {
             notice(format!("Debezium encodes type {kind} in a way that no outbox-tailer format reproduces"));
         } else if !same && as_printed {
             notice(format!(
@@ -193,12 +193,12 @@ pub(crate) async fn stored(
         if kind == "numeric" && is_precise && used.iter().any(|used| matches!(used.form, Format::Java(_))) {
             notice("StringConverter does not write a numeric without a declared scale as a number, and outbox-tailer halts at such a value; set decimals = \"string\" to write the number".to_owned());
         }
-        let concerns = |by_type: &&ByType| {
-            by_type.kind == type_name
+        let concerns = |by_type: &&TypeSetting| {
+            by_type.type_name == type_name
                 && by_type.part().is_none_or(|part| used.iter().any(|used| used.part == part))
                 && !(by_type.needs_scale() && (kind == "numeric" || !is_precise))
         };
-        for by_type in plan.by_type.iter().chain(&printed).filter(concerns) {
+        for by_type in plan.type_settings.iter().chain(&printed).filter(concerns) {
             noticed.push((by_type.setting.clone(), format!("column {} has type {kind}: {}", place, by_type.why)));
         }
         if default == Some(true) && !never_null && as_printed {
@@ -217,7 +217,7 @@ pub(crate) async fn stored(
 
 /// Returns the database or role settings that make PostgreSQL output values in a format that
 /// Debezium misreads. The worker's sessions override these settings.
-async fn printed(client: &Client) -> Result<Vec<ByType>> {
+async fn output_settings(client: &Client) -> Result<Vec<TypeSetting>> {
     let sql = "SELECT bool_or(lower(name) = 'bytea_output' AND lower(value) = 'escape'),
                       bool_or(lower(name) = 'intervalstyle' AND lower(value) <> 'postgres')
                FROM pg_db_role_setting, unnest(setconfig) AS set, split_part(set, '=', 1) AS name, split_part(set, '=', 2) AS value
@@ -228,16 +228,16 @@ async fn printed(client: &Client) -> Result<Vec<ByType>> {
     let why = "this database or role setting changes the type's text output, so Debezium writes a different value";
     let kinds = [("bytea_output", "bytea"), ("intervalstyle", "interval")].into_iter().enumerate();
     let set = kinds.filter(|(at, _)| row.get::<_, Option<bool>>(*at) == Some(true));
-    Ok(set.map(|(_, (setting, kind))| ByType { setting: setting.to_owned(), kind, why }).collect())
+    Ok(set.map(|(_, (setting, kind))| TypeSetting { setting: setting.to_owned(), type_name: kind, why }).collect())
 }
 
 /// Returns the differences caused by row filters and column lists in Debezium's publication.
-pub(crate) async fn published(
+pub(crate) async fn in_publication(
     client: &Client,
     table: &TableConfig,
     oid: u32,
     publication: &str,
-) -> Result<Vec<Noticed>> {
+) -> Result<Vec<RecordDifference>> {
     // `rowfilter` and `attnames` exist from PostgreSQL 15 on. The publication might list the
     // partitions instead of the table.
     let sql = "SELECT to_jsonb(t)->>'rowfilter', ARRAY(

@@ -2,19 +2,19 @@
 
 use regex::Regex;
 
-use super::ledger::{Ledger, listed};
-use super::outbox::{From, Outbox};
+use super::tracker::{SettingTracker, split_list};
+use super::outbox::{HeaderSource, OutboxSection};
 
 /// A connector setting that affects records only if a published column has a particular type.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ByType {
+pub(crate) struct TypeSetting {
     pub setting: String,
     /// The affected type, as in `pg_type.typname`.
-    pub kind: &'static str,
+    pub type_name: &'static str,
     pub why: &'static str,
 }
 
-impl ByType {
+impl TypeSetting {
     /// Returns `key`, `value` or `header` if this is an option of that converter.
     pub(crate) fn part(&self) -> Option<&str> {
         Some(self.setting.split_once(".converter.")?.0)
@@ -29,7 +29,7 @@ impl ByType {
 
 /// Type-dependent settings as (name, default, type, effect of another value). The worker's output
 /// matches the defaults.
-const BY_TYPE: &[(&str, &str, &str, &str)] = &[
+const TYPE_SETTINGS: &[(&str, &str, &str, &str)] = &[
     ("binary.handling.mode", "bytes", "bytea", "Debezium writes bytea as text"),
     ("interval.handling.mode", "numeric", "interval", "Debezium writes interval as text"),
     ("money.fraction.digits", "2", "money", "Debezium writes money with a different number of fraction digits"),
@@ -38,17 +38,17 @@ const BY_TYPE: &[(&str, &str, &str, &str)] = &[
     ("value.converter.decimal.format", "BASE64", "numeric", "Debezium writes numeric as a number"),
 ];
 
-pub(crate) fn read(ledger: &mut Ledger, tables: &[String], outbox: &mut Outbox) {
-    hidden(ledger, tables, outbox);
-    changed(ledger, tables, outbox);
+pub(crate) fn read(ledger: &mut SettingTracker, tables: &[String], outbox: &mut OutboxSection) {
+    column_lists(ledger, tables, outbox);
+    masks(ledger, tables, outbox);
 }
 
 /// Consumes the type-dependent settings and returns those with a non-default value. Call it before
 /// the converters consume their options.
-pub(crate) fn options(ledger: &mut Ledger) -> Vec<ByType> {
+pub(crate) fn options(ledger: &mut SettingTracker) -> Vec<TypeSetting> {
     let mut by_type = Vec::new();
-    for (name, default, kind, why) in BY_TYPE {
-        if !ledger.left.contains_key(*name) {
+    for (name, default, kind, why) in TYPE_SETTINGS {
+        if !ledger.remaining.contains_key(*name) {
             continue;
         }
         if ledger.is(name, default) {
@@ -56,14 +56,14 @@ pub(crate) fn options(ledger: &mut Ledger) -> Vec<ByType> {
             continue;
         }
         ledger.note(name, &format!("matters only if a published column has type {kind}: {why}"));
-        by_type.push(ByType { setting: (*name).to_owned(), kind, why });
+        by_type.push(TypeSetting { setting: (*name).to_owned(), type_name: kind, why });
     }
     by_type
 }
 
 /// Translates `decimal.handling.mode` to `outbox.decimals`. The mode also affects `money`, for
 /// which the worker has no equivalent.
-pub(crate) fn decimals(ledger: &mut Ledger, by_type: &mut Vec<ByType>) -> Option<String> {
+pub(crate) fn decimals(ledger: &mut SettingTracker, by_type: &mut Vec<TypeSetting>) -> Option<String> {
     const MODE: &str = "decimal.handling.mode";
     if ledger.is(MODE, "precise") {
         ledger.note(MODE, "not needed");
@@ -71,28 +71,28 @@ pub(crate) fn decimals(ledger: &mut Ledger, by_type: &mut Vec<ByType>) -> Option
     }
     let mode = ledger.becomes(MODE, "outbox.decimals")?;
     let why = "Debezium encodes money differently in this mode";
-    by_type.push(ByType { setting: MODE.to_owned(), kind: "money", why });
+    by_type.push(TypeSetting { setting: MODE.to_owned(), type_name: "money", why });
     Some(mode.trim().to_lowercase())
 }
 
 /// Returns whether a pattern in `list` matches the column in any of the tables. Debezium matches
 /// whole names, ignoring case (`Strings.setOfRegex`).
 fn matches(list: &str, tables: &[String], column: &str) -> bool {
-    listed(list).any(|pattern| {
+    split_list(list).any(|pattern| {
         let whole = Regex::new(&format!("(?i)^(?:{pattern})$"));
         // Assume that a pattern matches if the regex crate cannot parse it.
         whole.map_or(true, |whole| tables.iter().any(|table| whole.is_match(&format!("{table}.{column}"))))
     })
 }
 
-fn hidden(ledger: &mut Ledger, tables: &[String], outbox: &mut Outbox) {
+fn column_lists(ledger: &mut SettingTracker, tables: &[String], outbox: &mut OutboxSection) {
     for (name, shows) in [("column.include.list", true), ("column.exclude.list", false)] {
-        let Some(list) = ledger.left.get(name).cloned() else { continue };
+        let Some(list) = ledger.remaining.get(name).cloned() else { continue };
         let hides = |column: &str| matches(&list, tables, column) != shows;
-        if !outbox.shown().any(hides) {
+        if !outbox.published_columns().any(hides) {
             ledger.note(name, "not needed: it excludes no column that the records use");
         } else if outbox.missing_ignored && !hides(&outbox.payload) && !hides(&outbox.id) {
-            outbox.headers.retain(|header| !matches!(&header.from, From::Column(column) if hides(column)));
+            outbox.headers.retain(|header| !matches!(&header.from, HeaderSource::Column(column) if hides(column)));
             outbox.envelope.retain(|(_, column)| !hides(column));
             ledger.note(name, "the excluded columns are also left out of outbox.headers and outbox.envelope");
         } else {
@@ -102,13 +102,13 @@ fn hidden(ledger: &mut Ledger, tables: &[String], outbox: &mut Outbox) {
 }
 
 /// Reports masking and truncation settings, such as `column.mask.with.12.chars`.
-fn changed(ledger: &mut Ledger, tables: &[String], outbox: &Outbox) {
+fn masks(ledger: &mut SettingTracker, tables: &[String], outbox: &OutboxSection) {
     let kinds = ["column.mask.", "column.truncate."];
     let names: Vec<String> =
-        ledger.left.keys().filter(|name| kinds.iter().any(|kind| name.starts_with(kind))).cloned().collect();
+        ledger.remaining.keys().filter(|name| kinds.iter().any(|kind| name.starts_with(kind))).cloned().collect();
     for name in names {
-        let list = ledger.left.get(&name).cloned().unwrap_or_default();
-        if outbox.shown().chain([outbox.key.as_str()]).any(|column| matches(&list, tables, column)) {
+        let list = ledger.remaining.get(&name).cloned().unwrap_or_default();
+        if outbox.published_columns().chain([outbox.key.as_str()]).any(|column| matches(&list, tables, column)) {
             ledger.differs(&name, "not supported: outbox-tailer does not mask or truncate values");
         } else {
             ledger.note(&name, "not needed: it matches no column that the records use");

@@ -13,7 +13,7 @@ use rdkafka::message::{BorrowedMessage, Headers as _, Message as _};
 use serde_json::Value;
 use tokio_postgres::{Client, Row};
 
-use super::alike::Noticed;
+use super::differences::RecordDifference;
 use crate::catalog::columns::read_columns;
 use crate::config::{Config, KafkaConfig, TableConfig, qualified};
 use crate::core::convert::{Column, Format};
@@ -41,14 +41,14 @@ const MESSAGES: i64 = 1000;
 const OID: u32 = 1;
 /// The maximum number of differences, and of topic names, to print.
 const SHOWN: usize = 5;
-const ASK_TIMEOUT: Duration = Duration::from_secs(10);
+const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
 /// The prefix of the headers in which Debezium describes the connector
 /// (`extended.headers.enabled`). The comparison ignores them.
 const CONTEXT: &str = "__debezium.context.";
 
 /// A Kafka record as a consumer sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Message {
+struct ComparedRecord {
     topic: String,
     partition: i32,
     key: Option<Vec<u8>>,
@@ -58,19 +58,19 @@ struct Message {
 }
 
 /// The record that the worker would write for a row, or the reason why it cannot.
-struct Written {
+struct ExpectedRecord {
     /// The topic to which Debezium publishes the row.
     topic: String,
     /// The event id as PostgreSQL prints it. Debezium's converter might have encoded it
     /// differently.
     id: String,
-    message: std::result::Result<Message, String>,
+    message: std::result::Result<ComparedRecord, String>,
     /// Whether the payload is expanded to JSON, in which case field order is ignored.
     expanded: bool,
 }
 
 /// An outbox table with its newest rows.
-struct Read {
+struct TableSample {
     ours: Source,
     /// The topic pattern with which Debezium publishes the table's events.
     theirs: TopicPattern,
@@ -79,7 +79,7 @@ struct Read {
 
 /// The result of comparing Debezium's records with the worker's.
 #[derive(Debug, Default)]
-pub(crate) struct Compared {
+pub(crate) struct RecordComparison {
     /// The number of records compared.
     pub records: usize,
     /// The number of records that differ. `differences` describes the first few.
@@ -87,14 +87,14 @@ pub(crate) struct Compared {
     /// The number of records whose JSON fields are in a different order. Debezium's own order
     /// changes at each start.
     reordered: usize,
-    pub differences: Vec<Noticed>,
+    pub differences: Vec<RecordDifference>,
     /// The error that prevented the comparison, if any.
     failed: Option<String>,
     rows: usize,
     topics: BTreeSet<String>,
 }
 
-impl std::fmt::Display for Compared {
+impl std::fmt::Display for RecordComparison {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if let Some(why) = &self.failed {
             return write!(f, "compared no records: {}", visible(why));
@@ -134,13 +134,13 @@ impl std::fmt::Display for Compared {
     }
 }
 
-impl Compared {
+impl RecordComparison {
     pub(crate) fn failed(e: &Error) -> Self {
-        Compared { failed: Some(e.line()), ..Compared::default() }
+        RecordComparison { failed: Some(e.line()), ..RecordComparison::default() }
     }
 
     /// Returns whether at least one record was compared and none differed.
-    pub(crate) fn proves(&self) -> bool {
+    pub(crate) fn all_equal(&self) -> bool {
         self.records > 0 && self.differ == 0
     }
 }
@@ -154,13 +154,13 @@ pub(crate) async fn compare(
     config: &Config,
     client: &mut Client,
     theirs: impl Fn(&TableConfig) -> Option<TopicPattern>,
-) -> Result<Compared> {
+) -> Result<RecordComparison> {
     let mut read = Vec::new();
     for table in &config.tables {
         let columns = read_columns(client, table).await?;
         let rows = newest(client, table, &columns).await?;
         let theirs = theirs(table).unwrap_or_else(|| table.topic.clone());
-        read.push(Read {
+        read.push(TableSample {
             ours: Source { outbox: table.outbox.clone(), oid: OID, shared: None, columns },
             theirs,
             rows,
@@ -190,28 +190,28 @@ async fn newest(client: &mut Client, table: &TableConfig, columns: &[Column]) ->
     Ok(rows)
 }
 
-fn compare_with_topics(kafka: &KafkaConfig, tables: &[Read]) -> Result<Compared> {
+fn compare_with_topics(kafka: &KafkaConfig, tables: &[TableSample]) -> Result<RecordComparison> {
     let reader = kafka::consumer(kafka, &[])?;
     let mut partitions: HashMap<String, Option<i32>> = HashMap::new();
     let mut count = |topic: &str| {
         *partitions.entry(topic.to_owned()).or_insert_with(|| {
-            let metadata = reader.fetch_metadata(Some(topic), ASK_TIMEOUT).ok()?;
+            let metadata = reader.fetch_metadata(Some(topic), METADATA_TIMEOUT).ok()?;
             let found =
                 metadata.topics().iter().find(|found| found.name() == topic && found.error().is_none())?;
             i32::try_from(found.partitions().len()).ok().filter(|count| *count > 0)
         })
     };
-    let mut compared = Compared::default();
+    let mut compared = RecordComparison::default();
     let mut written = Vec::new();
-    for Read { ours, theirs, rows } in tables {
+    for TableSample { ours, theirs, rows } in tables {
         compared.rows += rows.len();
         let mut debezium = ours.clone();
         debezium.outbox.topic = theirs.clone();
         for row in rows {
-            let message = write(ours, row, &mut count);
-            let topic = write(&debezium, row, &mut count).map(|message| message.topic).unwrap_or_default();
+            let message = expected_record(ours, row, &mut count);
+            let topic = expected_record(&debezium, row, &mut count).map(|message| message.topic).unwrap_or_default();
             let expanded = matches!(ours.outbox.payload_form, Format::Expanded { .. });
-            written.push(Written { topic, id: id(ours, row), message, expanded });
+            written.push(ExpectedRecord { topic, id: id(ours, row), message, expanded });
         }
     }
     compared.topics =
@@ -220,10 +220,10 @@ fn compare_with_topics(kafka: &KafkaConfig, tables: &[Read]) -> Result<Compared>
     let mut found = HashMap::new();
     for topic in compared.topics.iter().filter(|topic| count(topic).is_some()) {
         read_topic(kafka, topic, Since::Last(MESSAGES), |message| {
-            let message = theirs(message, has_time);
+            let message = from_debezium(message, has_time);
             let named = message.headers.iter().find(|(name, _)| name == ID_HEADER);
             if let Some((_, Some(id))) = named.or(message.headers.first()) {
-                found.insert((topic.clone(), plain(id)), message);
+                found.insert((topic.clone(), decode_id(id)), message);
             }
         })?;
     }
@@ -252,11 +252,11 @@ fn id(source: &Source, row: &Row) -> String {
     String::from_utf8_lossy(id.unwrap_or_default()).into_owned()
 }
 
-fn write(
+fn expected_record(
     source: &Source,
     row: &Row,
     count: &mut impl FnMut(&str) -> Option<i32>,
-) -> std::result::Result<Message, String> {
+) -> std::result::Result<ComparedRecord, String> {
     let sources = Sources { tables: vec![source.clone()], topics: Vec::new() };
     let mut driver = Driver::new(Router::new(sources, RouterOptions::default()), None);
     let column = |column: &Column| pgoutput::Column { name: column.name.clone(), type_oid: column.type_oid };
@@ -274,16 +274,16 @@ fn write(
     }
     match driver.preview(&event) {
         RoutingDecision::Publish(routed) => {
-            Ok(ours(&routed.record, matches!(source.outbox.timestamp, Time::Column(..))))
+            Ok(from_worker(&routed.record, matches!(source.outbox.timestamp, Time::Column(..))))
         }
         RoutingDecision::Unpublishable(poison) => Err(RelayError::Poison(poison).to_string()),
         _ => unreachable!("the topic is known, and no event is skipped or quarantined"),
     }
 }
 
-fn ours(record: &Record<'_>, has_time: bool) -> Message {
+fn from_worker(record: &Record<'_>, has_time: bool) -> ComparedRecord {
     let bytes = |bytes: Option<&[u8]>| bytes.map(<[u8]>::to_vec);
-    Message {
+    ComparedRecord {
         topic: record.topic.to_owned(),
         partition: record.partition,
         key: record.has_key.then(|| record.key.to_vec()),
@@ -293,11 +293,11 @@ fn ours(record: &Record<'_>, has_time: bool) -> Message {
     }
 }
 
-fn theirs(message: &BorrowedMessage<'_>, has_time: bool) -> Message {
+fn from_debezium(message: &BorrowedMessage<'_>, has_time: bool) -> ComparedRecord {
     let bytes = |bytes: Option<&[u8]>| bytes.map(<[u8]>::to_vec);
     let headers = message.headers().into_iter().flat_map(|headers| headers.iter());
     let headers = headers.filter(|header| !header.key.starts_with(CONTEXT));
-    Message {
+    ComparedRecord {
         topic: message.topic().to_owned(),
         partition: message.partition(),
         key: bytes(message.key()),
@@ -308,7 +308,7 @@ fn theirs(message: &BorrowedMessage<'_>, has_time: bool) -> Message {
 }
 
 /// Decodes an id header to the text that PostgreSQL prints, whichever converter wrote it.
-fn plain(id: &[u8]) -> String {
+fn decode_id(id: &[u8]) -> String {
     let text = String::from_utf8_lossy(id).into_owned();
     match serde_json::from_slice(id) {
         Ok(serde_json::Value::String(id)) => id,
@@ -346,7 +346,7 @@ fn sort_fields(schema: &mut Value) {
 }
 
 /// Describes the first part in which the two records differ, or returns `None` if they are equal.
-fn difference(theirs: &Message, ours: std::result::Result<&Message, &String>) -> Option<String> {
+fn difference(theirs: &ComparedRecord, ours: std::result::Result<&ComparedRecord, &String>) -> Option<String> {
     let ours = match ours {
         Ok(ours) => ours,
         Err(why) => return Some(why.clone()),
@@ -355,7 +355,7 @@ fn difference(theirs: &Message, ours: std::result::Result<&Message, &String>) ->
         return Some(format!("outbox-tailer would write it to topic {}", ours.topic));
     }
     if theirs.key != ours.key {
-        return Some(beside("key", theirs.key.as_deref(), ours.key.as_deref()));
+        return Some(side_by_side("key", theirs.key.as_deref(), ours.key.as_deref()));
     }
     // A record without a key can go to any partition.
     if theirs.partition != ours.partition && theirs.key.is_some() {
@@ -365,25 +365,25 @@ fn difference(theirs: &Message, ours: std::result::Result<&Message, &String>) ->
         ));
     }
     if theirs.value != ours.value {
-        return Some(beside("value", theirs.value.as_deref(), ours.value.as_deref()));
+        return Some(side_by_side("value", theirs.value.as_deref(), ours.value.as_deref()));
     }
     if theirs.headers != ours.headers {
         let names =
-            |message: &Message| message.headers.iter().map(|(name, _)| name.clone()).collect::<Vec<_>>();
+            |message: &ComparedRecord| message.headers.iter().map(|(name, _)| name.clone()).collect::<Vec<_>>();
         let (there, here) = (names(theirs), names(ours));
         if there != here {
             return Some(format!("Debezium wrote the headers {}, but outbox-tailer would write {}", there.join(", "), here.join(", ")));
         }
         let mut pairs = theirs.headers.iter().zip(&ours.headers);
         let ((name, theirs), (_, ours)) = pairs.find(|(theirs, ours)| theirs != ours)?;
-        return Some(beside(&format!("header {name}"), theirs.as_deref(), ours.as_deref()));
+        return Some(side_by_side(&format!("header {name}"), theirs.as_deref(), ours.as_deref()));
     }
     (theirs.timestamp_ms != ours.timestamp_ms)
         .then(|| format!("Debezium wrote the timestamp {:?}, but outbox-tailer would write {:?}", theirs.timestamp_ms, ours.timestamp_ms))
 }
 
 /// Formats both values, starting shortly before the first byte that differs.
-fn beside(part: &str, theirs: Option<&[u8]>, ours: Option<&[u8]>) -> String {
+fn side_by_side(part: &str, theirs: Option<&[u8]>, ours: Option<&[u8]>) -> String {
     const BEFORE: usize = 20;
     const LENGTH: usize = 60;
     let (there, here) = (theirs.unwrap_or_default(), ours.unwrap_or_default());
@@ -402,10 +402,10 @@ fn beside(part: &str, theirs: Option<&[u8]>, ours: Option<&[u8]>) -> String {
 mod tests {
     use super::*;
 
-    fn message(key: &str, value: &str) -> Message {
+    fn message(key: &str, value: &str) -> ComparedRecord {
         let bytes = |text: &str| Some(text.as_bytes().to_vec());
         let headers = vec![("id".to_owned(), bytes("1"))];
-        Message {
+        ComparedRecord {
             topic: "t".to_owned(),
             partition: 0,
             key: bytes(key),
@@ -424,12 +424,12 @@ mod tests {
         let long = format!("{}x{}", "a".repeat(100), "b".repeat(100));
         let what = difference(&message("k", &long), Ok(&message("k", &long.replace('x', "y")))).unwrap();
         assert!(what.contains("...aaaaaaaaaaaaaaaaaaaaxbbb") && what.len() < 220, "{what}");
-        let elsewhere = Message { partition: 3, ..there.clone() };
+        let elsewhere = ComparedRecord { partition: 3, ..there.clone() };
         assert_eq!(
             difference(&there, Ok(&elsewhere)).unwrap(),
             "Debezium wrote it to partition 0, but outbox-tailer would use partition 3"
         );
-        let without_key = |partition| Message { key: None, partition, ..there.clone() };
+        let without_key = |partition| ComparedRecord { key: None, partition, ..there.clone() };
         assert_eq!(difference(&without_key(1), Ok(&without_key(2))), None);
     }
 
@@ -447,20 +447,20 @@ mod tests {
     #[test]
     fn an_id_is_recognized_in_every_converter_format() {
         for id in ["7f", "\"7f\"", "{\"schema\":{\"type\":\"string\"},\"payload\":\"7f\"}"] {
-            assert_eq!(plain(id.as_bytes()), "7f");
+            assert_eq!(decode_id(id.as_bytes()), "7f");
         }
-        assert_eq!(plain(b"42"), "42");
+        assert_eq!(decode_id(b"42"), "42");
     }
 
     #[test]
     fn an_empty_comparison_is_not_reported_as_equal() {
-        let none = Compared { rows: 3, topics: ["t".to_owned()].into(), ..Compared::default() };
+        let none = RecordComparison { rows: 3, topics: ["t".to_owned()].into(), ..RecordComparison::default() };
         assert_eq!(
             none.to_string(),
             "compared no records: the newest records in t do not include the newest 3 outbox rows"
         );
-        assert!(Compared::default().to_string().contains("no rows"));
-        let nowhere = Compared { rows: 3, ..Compared::default() }.to_string();
+        assert!(RecordComparison::default().to_string().contains("no rows"));
+        let nowhere = RecordComparison { rows: 3, ..RecordComparison::default() }.to_string();
         assert_eq!(nowhere, "compared no records: no topic exists for the newest 3 outbox rows");
     }
 }

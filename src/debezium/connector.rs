@@ -6,13 +6,13 @@ use std::path::Path;
 
 use super::columns;
 use super::converters;
-use super::database::Database;
-use super::file::{self, Connector, Settings, Way};
-use super::ledger::Ledger;
-use super::outbox::{Outbox, text};
-use super::plan::{Part, Plan};
+use super::database::ConnectorDatabase;
+use super::file::{self, ConnectorFile, ConnectSettings, ConnectorRuntime};
+use super::tracker::SettingTracker;
+use super::outbox::{OutboxSection, toml_string};
+use super::plan::{RouterPlan, AdoptionPlan};
 use super::server::{server, set};
-use super::tables::{self, Tables};
+use super::tables::{self, ConnectorTables};
 use super::{delivery, event_router, new_topics, predicates, transforms};
 use crate::config::PostgresConfig;
 use crate::error::{Error, Result};
@@ -123,7 +123,7 @@ pub(crate) async fn read(
     worker: Option<&Path>,
     brokers: Option<&str>,
     ours: Option<&PostgresConfig>,
-) -> Result<(Plan, Result<Database>)> {
+) -> Result<(AdoptionPlan, Result<ConnectorDatabase>)> {
     let mut connector = file::read(path, worker)?;
     // Debezium 1 called this setting `table.whitelist`.
     if let Some(list) = connector.settings.get("table.whitelist").cloned() {
@@ -132,15 +132,15 @@ pub(crate) async fn read(
     let mistake = |what| Error::mistake(format!("{}: {what}", path.display()));
     check(&connector.settings).map_err(mistake)?;
     let database = match ours {
-        Some(ours) => Ok(Database::open(ours).await?),
-        None => Database::of(&connector.settings).await,
+        Some(ours) => Ok(ConnectorDatabase::open(ours).await?),
+        None => ConnectorDatabase::connect_as_connector(&connector.settings).await,
     };
     let tables = match (tables::named(&connector.settings), &database) {
-        (Some(named), Ok(database)) => database.spelled(named),
+        (Some(named), Ok(database)) => database.with_actual_case(named),
         (Some(named), Err(_)) => named,
         (None, Ok(database)) => tables::find(&connector.settings, &database.tables).map_err(mistake)?,
         (None, Err(e)) => {
-            let why = format!("{} (the tables could not be looked up in the database: {})", tables::UNKNOWN, e.line());
+            let why = format!("{} (the tables could not be looked up in the database: {})", tables::UNRESOLVED_TABLES, e.line());
             return Err(mistake(why));
         }
     };
@@ -148,7 +148,7 @@ pub(crate) async fn read(
 }
 
 /// Checks that this is a kind of connector whose slot can be taken over.
-fn check(settings: &Settings) -> Result<(), String> {
+fn check(settings: &ConnectSettings) -> Result<(), String> {
     let is = |name: &str, value: &str| {
         settings.get(name).is_some_and(|found| found.trim().eq_ignore_ascii_case(value))
     };
@@ -158,22 +158,22 @@ fn check(settings: &Settings) -> Result<(), String> {
     if is("slot.drop.on.stop", "true") {
         return Err("slot.drop.on.stop is true, so stopping Debezium would drop the replication slot; set it to false and restart the connector first".to_owned());
     }
-    transforms::find(&mut Ledger::new(settings.clone())).map(drop)
+    transforms::find(&mut SettingTracker::new(settings.clone())).map(drop)
 }
 
-fn plan(connector: Connector, mut tables: Tables, brokers: Option<&str>) -> Result<Plan, String> {
-    let Connector { settings, worker, brokers: known, way } = connector;
+fn plan(connector: ConnectorFile, mut tables: ConnectorTables, brokers: Option<&str>) -> Result<AdoptionPlan, String> {
+    let ConnectorFile { settings, worker, brokers: known, runtime: way } = connector;
     let brokers = brokers.or(known.as_deref());
-    let source = |settings: &Settings, table: &str| sources(settings, &[table.to_owned()]).remove(0);
+    let source = |settings: &ConnectSettings, table: &str| source_topics(settings, &[table.to_owned()]).remove(0);
     let has_predicates = settings.contains_key("predicates");
-    let own = tables::take_own(&settings, &mut tables);
-    let (shares, left) = predicates::share(settings.clone(), tables, source)?;
+    let own = tables::take_auxiliary(&settings, &mut tables);
+    let (shares, left) = predicates::assign_tables(settings.clone(), tables, source)?;
     let plans = shares
         .into_iter()
-        .map(|(settings, tables)| of_router(settings, &worker, way, tables, brokers, has_predicates));
-    let plans = plans.collect::<Result<Vec<_>, _>>()?.into_iter().reduce(Plan::and);
+        .map(|(settings, tables)| translate_router(settings, &worker, way, tables, brokers, has_predicates));
+    let plans = plans.collect::<Result<Vec<_>, _>>()?.into_iter().reduce(AdoptionPlan::merge);
     let mut plan = plans.ok_or("no outbox event router receives the events of the connector's tables")?;
-    let mut ledger = Ledger::new(settings);
+    let mut ledger = SettingTracker::new(settings);
     for table in own {
         ledger
             .lines
@@ -182,31 +182,31 @@ fn plan(connector: Connector, mut tables: Tables, brokers: Option<&str>) -> Resu
     for table in left {
         ledger.differs("transforms", &format!("Debezium also publishes change events for table {table}, which does not go through the outbox event router; outbox-tailer will not publish them"));
     }
-    tables::later(&mut ledger);
+    tables::report_future_tables(&mut ledger);
     tables::excluded(&mut ledger);
-    let topics: Vec<&str> = plan.parts.iter().map(|part| part.outbox.led_to()).collect();
+    let topics: Vec<&str> = plan.routers.iter().map(|part| part.outbox.topic_pattern()).collect();
     plan.file.push_str(&new_topics::read(&mut ledger, &topics));
     plan.lines.extend(ledger.lines);
     plan.differences.extend(ledger.differences);
-    let sections = plan.parts.iter().map(|part| part.outbox.sections(&part.tables));
+    let sections = plan.routers.iter().map(|part| part.outbox.sections(&part.tables));
     plan.file = sections.fold(plan.file.clone(), |file, section| file + &section);
     Ok(plan)
 }
 
 /// Translates a connector that has exactly one event router.
-fn of_router(
-    settings: Settings,
-    worker: &Settings,
-    way: Way,
-    tables: Tables,
+fn translate_router(
+    settings: ConnectSettings,
+    worker: &ConnectSettings,
+    way: ConnectorRuntime,
+    tables: ConnectorTables,
     brokers: Option<&str>,
     has_predicates: bool,
-) -> Result<Plan, String> {
-    let mut ledger = Ledger::new(settings);
-    ledger.take(new_topics::BEFORE); // topic creation is translated once, for all routers
+) -> Result<AdoptionPlan, String> {
+    let mut ledger = SettingTracker::new(settings);
+    ledger.take(new_topics::PREFIX); // topic creation is translated once, for all routers
     let chain = transforms::find(&mut ledger)?;
-    let connector = ledger.left.get("name").cloned().unwrap_or_else(|| "?".to_owned());
-    let database = ledger.left.get("database.dbname").cloned();
+    let connector = ledger.remaining.get("name").cloned().unwrap_or_else(|| "?".to_owned());
+    let database = ledger.remaining.get("database.dbname").cloned();
     let mut file = String::from("[postgres]\n");
     let plugin = ledger.get("plugin.name").unwrap_or("decoderbufs").to_owned();
     let other_plugin = Some(plugin).filter(|plugin| plugin != "pgoutput");
@@ -216,11 +216,11 @@ fn of_router(
     let exactly_once = delivery::exactly_once(&mut ledger, worker);
     kafka(&mut ledger, &mut file, brokers, exactly_once);
     ledger.becomes("table.include.list", "outbox.table");
-    let Tables { names: tables, captured } = tables;
-    let sources = sources(&ledger.left, &captured);
+    let ConnectorTables { names: tables, captured } = tables;
+    let sources = source_topics(&ledger.remaining, &captured);
     let mut by_type = columns::options(&mut ledger);
     let decimals = columns::decimals(&mut ledger, &mut by_type);
-    let set: Vec<String> = ledger.left.keys().chain(worker.keys()).cloned().collect();
+    let set: Vec<String> = ledger.remaining.keys().chain(worker.keys()).cloned().collect();
     // Comparing records can settle a setting that the file omits, but not a delivery guarantee.
     let is_set = |name: &String| set.contains(name) || name.starts_with("exactly.once.");
     let forms = converters::read(&mut ledger, worker);
@@ -231,21 +231,21 @@ fn of_router(
     event_router::check_topic(&mut ledger, &chain.router, &outbox);
     columns::read(&mut ledger, &tables, &mut outbox);
     outbox.decimals = decimals;
-    outbox.name_schema();
-    if ledger.left.contains_key("time.precision.mode") {
+    outbox.keep_routing_value_for_schema();
+    if ledger.remaining.contains_key("time.precision.mode") {
         let mode = ledger.becomes("time.precision.mode", "outbox.time_precision");
         outbox.time_precision = mode.filter(|mode| mode != "adaptive");
     }
-    besides(&mut ledger);
+    auxiliary_records(&mut ledger);
     delivery::read(&mut ledger, has_predicates || outbox.has_envelope_schema());
-    dropped(&mut ledger);
-    rest(&mut ledger, &chain.router, &outbox);
-    let Ledger { lines, differences, .. } = ledger;
-    Ok(Plan {
+    error_tolerance(&mut ledger);
+    remaining_settings(&mut ledger, &chain.router, &outbox);
+    let SettingTracker { lines, differences, .. } = ledger;
+    Ok(AdoptionPlan {
         lines,
         differences,
-        unsure,
-        by_type,
+        unconfirmed: unsure,
+        type_settings: by_type,
         connector,
         exactly_once,
         slot,
@@ -253,11 +253,11 @@ fn of_router(
         publication: publication.unwrap_or_else(|| "dbz_publication".to_owned()),
         database,
         file,
-        parts: vec![Part { tables, outbox }],
+        routers: vec![RouterPlan { tables, outbox }],
     })
 }
 
-fn kafka(ledger: &mut Ledger, file: &mut String, brokers: Option<&str>, exactly_once: bool) {
+fn kafka(ledger: &mut SettingTracker, file: &mut String, brokers: Option<&str>, exactly_once: bool) {
     file.push_str("\n[kafka]\n");
     match brokers {
         Some(brokers) => set(file, "brokers", brokers),
@@ -270,14 +270,14 @@ fn kafka(ledger: &mut Ledger, file: &mut String, brokers: Option<&str>, exactly_
     for name in PRODUCER {
         let theirs = format!("producer.override.{name}");
         if let Some(value) = ledger.becomes(&theirs, "kafka.properties") {
-            let _ = writeln!(properties, "\"{name}\" = {}", text(&value));
+            let _ = writeln!(properties, "\"{name}\" = {}", toml_string(&value));
         }
     }
     if !properties.is_empty() {
         let _ = write!(file, "\n[kafka.properties]\n{properties}");
     }
     let others: Vec<String> =
-        ledger.left.keys().filter(|name| name.starts_with("producer.override.")).cloned().collect();
+        ledger.remaining.keys().filter(|name| name.starts_with("producer.override.")).cloned().collect();
     for name in others {
         if name.starts_with("producer.override.partitioner.") {
             ledger.differs(
@@ -292,7 +292,7 @@ fn kafka(ledger: &mut Ledger, file: &mut String, brokers: Option<&str>, exactly_
 
 /// Returns the topics to which Debezium would publish the tables' change events
 /// (`SchemaTopicNamingStrategy`).
-fn sources(settings: &Settings, tables: &[String]) -> Vec<String> {
+fn source_topics(settings: &ConnectSettings, tables: &[String]) -> Vec<String> {
     let get = |name: &str| settings.get(name).map(|value| value.trim());
     let prefix = get("topic.prefix").or(get("database.server.name")).unwrap_or_default();
     let delimiter = get("topic.delimiter").unwrap_or(".");
@@ -302,7 +302,7 @@ fn sources(settings: &Settings, tables: &[String]) -> Vec<String> {
 }
 
 /// Reports `errors.tolerance = all`, with which Kafka Connect skips records that it cannot convert.
-fn dropped(ledger: &mut Ledger) {
+fn error_tolerance(ledger: &mut SettingTracker) {
     if ledger.is("errors.tolerance", "all") {
         ledger.note("errors.tolerance", "Kafka Connect skips a record that it cannot convert; outbox-tailer halts at such an event and reports it, until you run `outbox-tailer skip`");
     }
@@ -310,7 +310,7 @@ fn dropped(ledger: &mut Ledger) {
 
 /// Reports the settings for Debezium's additional output, such as heartbeats and transaction
 /// metadata.
-fn besides(ledger: &mut Ledger) {
+fn auxiliary_records(ledger: &mut SettingTracker) {
     let prefix = ledger.get("topic.prefix").unwrap_or_default().to_owned();
     if ledger.get("heartbeat.interval.ms").is_some_and(|interval| interval != "0") {
         let before = ledger.get("topic.heartbeat.prefix").unwrap_or("__debezium-heartbeat").to_owned();
@@ -322,7 +322,7 @@ fn besides(ledger: &mut Ledger) {
             ),
         );
     }
-    if ledger.left.contains_key("heartbeat.action.query") {
+    if ledger.remaining.contains_key("heartbeat.action.query") {
         ledger.note("heartbeat.action.query", "not needed: outbox-tailer does not run this statement");
     }
     if ledger.is("provide.transaction.metadata", "true") {
@@ -332,7 +332,7 @@ fn besides(ledger: &mut Ledger) {
             &format!("outbox-tailer writes no transaction metadata to topic {}", visible(&format!("{prefix}.{topic}"))),
         );
     }
-    if ledger.left.contains_key("message.key.columns") {
+    if ledger.remaining.contains_key("message.key.columns") {
         let why = "not needed: it only sets the key of change events. If an UPDATE changes that key, Debezium publishes the event again and outbox-tailer does not";
         ledger.note("message.key.columns", why);
     }
@@ -347,7 +347,7 @@ fn besides(ledger: &mut Ledger) {
 }
 
 /// Reports every remaining setting as not needed, unsupported or unknown.
-fn rest(ledger: &mut Ledger, router: &str, outbox: &Outbox) {
+fn remaining_settings(ledger: &mut SettingTracker, router: &str, outbox: &OutboxSection) {
     let known = |name: &str| {
         let matches = |list: &[&str], name: &str| {
             list.iter().any(|known| name == *known || (known.ends_with('.') && name.starts_with(known)))
@@ -359,7 +359,7 @@ fn rest(ledger: &mut Ledger, router: &str, outbox: &Outbox) {
         .iter()
         .any(|form| form.ends_with("-schema"));
     let has_members = outbox.payload_format.starts_with("expanded");
-    let names: BTreeSet<String> = ledger.left.keys().cloned().collect();
+    let names: BTreeSet<String> = ledger.remaining.keys().cloned().collect();
     for name in names {
         let own = name.strip_prefix(router).unwrap_or(&name);
         let is_off = ledger.is(&name, "none") || ledger.is(&name, "false");
@@ -398,7 +398,7 @@ mod tests {
         ";
 
     /// Translates `SETTINGS` followed by `more`, which overrides them.
-    fn planned(more: &str) -> Plan {
+    fn planned(more: &str) -> AdoptionPlan {
         let connector = file::parse(&format!("{SETTINGS}\n{more}")).unwrap();
         let tables = tables::named(&connector.settings).unwrap();
         plan(connector, tables, Some("k:9092")).unwrap()
@@ -407,7 +407,7 @@ mod tests {
     /// Asserts that a router setting translates to the given configuration keys.
     fn becomes(setting: &str, keys: &[(&str, &str)]) {
         let plan = planned(&format!("transforms.outbox.{setting}"));
-        let found = plan.parts[0].outbox.keys();
+        let found = plan.routers[0].outbox.keys();
         for (key, value) in keys {
             let is =
                 found.iter().find(|(name, _)| name == key).map(|(_, value)| value.trim_matches(['"', '\'']));
@@ -459,7 +459,7 @@ mod tests {
     fn converters_determine_the_formats() {
         let of = |more: &str| {
             let mut plan = planned(more);
-            let Outbox { key_format, payload_format, header_format, .. } = plan.parts.remove(0).outbox;
+            let OutboxSection { key_format, payload_format, header_format, .. } = plan.routers.remove(0).outbox;
             ([key_format, payload_format, header_format], plan.differences)
         };
         let json = "value.converter=a.JsonConverter\n";
@@ -487,22 +487,22 @@ mod tests {
     #[test]
     fn an_unset_converter_is_reported_unless_the_connect_workers_settings_are_known() {
         let unset = SETTINGS.replace("key.converter=", "not.a.key=");
-        let read = |worker: Settings| {
+        let read = |worker: ConnectSettings| {
             let mut connector = file::parse(&format!("{unset}\nkey.converter.schemas.enable=false")).unwrap();
             connector.settings.remove("not.a.key");
             connector.worker = worker;
             let tables = tables::named(&connector.settings).unwrap();
             plan(connector, tables, None).unwrap()
         };
-        let alone = read(Settings::new());
+        let alone = read(ConnectSettings::new());
         assert_eq!(
-            (alone.parts[0].outbox.key_format, &*alone.unsure),
+            (alone.routers[0].outbox.key_format, &*alone.unconfirmed),
             ("json-schema", &["key.converter".to_owned()][..])
         );
         let worker = [("key.converter", "a.JsonConverter"), ("key.converter.schemas.enable", "false")];
         let known = read(worker.map(|(name, value)| (name.to_owned(), value.to_owned())).into());
         assert_eq!(
-            (known.parts[0].outbox.key_format, known.differences.len()),
+            (known.routers[0].outbox.key_format, known.differences.len()),
             ("json", 0),
             "{:?}",
             known.lines
@@ -555,7 +555,7 @@ mod tests {
              transforms.outbox.predicate=o\ntransforms.users.predicate=u"
         );
         let plan = planned(&two);
-        let keys: Vec<_> = plan.parts.iter().map(|part| (&*part.tables[0], &*part.outbox.key)).collect();
+        let keys: Vec<_> = plan.routers.iter().map(|part| (&*part.tables[0], &*part.outbox.key)).collect();
         assert_eq!(keys, [("public.orders", "aggregateid"), ("public.users", "user_id")]);
         assert_eq!(plan.differences, ["transforms"], "no router receives public.notes: {:?}", plan.lines);
         assert!(plan.file.contains("table = \"public.users\"\ntopic = \"outbox.event.{aggregatetype}\"\nid = \"id\"\nkey = \"user_id\""));
@@ -581,7 +581,7 @@ mod tests {
             (orders, &["transforms"]),
         ] {
             let plan = planned(&more);
-            assert_eq!(plan.parts[0].tables, ["public.outbox"], "{more}");
+            assert_eq!(plan.routers[0].tables, ["public.outbox"], "{more}");
             assert_eq!(plan.differences, named, "{more}: {:?}", plan.lines);
         }
     }
@@ -594,7 +594,7 @@ mod tests {
         );
         let rewrite = Some((".*".to_owned(), "orders".to_owned()));
         assert_eq!(
-            (&*plan.parts[0].outbox.topic, plan.parts[0].outbox.rewrite.clone()),
+            (&*plan.routers[0].outbox.topic, plan.routers[0].outbox.rewrite.clone()),
             ("{aggregatetype}", rewrite)
         );
         assert!(plan.file.contains("envelope_schema = \"shop.public.outbox\""), "{}", plan.file);

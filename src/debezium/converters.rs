@@ -1,12 +1,12 @@
 //! Maps Kafka Connect's key, value and header converters to record formats.
 
-use super::file::Settings;
-use super::ledger::Ledger;
+use super::file::ConnectSettings;
+use super::tracker::SettingTracker;
 use crate::output::visible;
 
 /// The output format of a Kafka Connect converter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum ConverterFormat {
     Text,
     /// The output of `SimpleHeaderConverter`, which prints some types differently from
     /// `StringConverter`.
@@ -19,39 +19,39 @@ pub(crate) enum Form {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Forms {
-    pub key: Form,
-    pub value: Form,
-    pub header: Form,
+pub(crate) struct ConverterFormats {
+    pub key: ConverterFormat,
+    pub value: ConverterFormat,
+    pub header: ConverterFormat,
 }
 
-impl Form {
+impl ConverterFormat {
     /// Returns the name of this format in the worker's configuration.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Form::Text => "java", // replaces NULL with the column's DEFAULT, unlike "text"
-            Form::Header => "connect",
-            Form::Bytes => "bytes",
-            Form::Integer => "integer",
-            Form::Json { schema: false } => "json",
-            Form::Json { schema: true } => "json-schema",
+            ConverterFormat::Text => "java", // replaces NULL with the column's DEFAULT, unlike "text"
+            ConverterFormat::Header => "connect",
+            ConverterFormat::Bytes => "bytes",
+            ConverterFormat::Integer => "integer",
+            ConverterFormat::Json { schema: false } => "json",
+            ConverterFormat::Json { schema: true } => "json-schema",
         }
     }
 }
 
 /// Consumes the converter settings and returns their formats. `worker` holds the Connect worker's
 /// settings, or is empty if they are unknown.
-pub(crate) fn read(ledger: &mut Ledger, worker: &Settings) -> Forms {
-    Forms {
+pub(crate) fn read(ledger: &mut SettingTracker, worker: &ConnectSettings) -> ConverterFormats {
+    ConverterFormats {
         key: converter(ledger, worker, "key.converter"),
         value: converter(ledger, worker, "value.converter"),
         header: converter(ledger, worker, "header.converter"),
     }
 }
 
-fn converter(ledger: &mut Ledger, worker: &Settings, name: &str) -> Form {
+fn converter(ledger: &mut SettingTracker, worker: &ConnectSettings, name: &str) -> ConverterFormat {
     let mut options = ledger.take(&format!("{name}."));
-    let (class, place) = match (ledger.left.remove(name), worker.get(name)) {
+    let (class, place) = match (ledger.remaining.remove(name), worker.get(name)) {
         (Some(class), _) => (class, ""),
         (None, theirs) => {
             // Connect reads a converter's options only from the configuration that sets the
@@ -79,22 +79,22 @@ fn converter(ledger: &mut Ledger, worker: &Settings, name: &str) -> Form {
         ledger.differs(&format!("outbox-tailer always encodes text as UTF-8"), "here all text is UTF-8");
     }
     let form = match class.trim().rsplit('.').next().unwrap_or_default() {
-        "StringConverter" => Form::Text,
-        "SimpleHeaderConverter" => Form::Header,
-        "JsonConverter" => Form::Json { schema },
-        "ShortConverter" | "IntegerConverter" | "LongConverter" => Form::Integer,
-        "ByteArrayConverter" | "ByteBufferConverter" | "BinaryDataConverter" => Form::Bytes,
+        "StringConverter" => ConverterFormat::Text,
+        "SimpleHeaderConverter" => ConverterFormat::Header,
+        "JsonConverter" => ConverterFormat::Json { schema },
+        "ShortConverter" | "IntegerConverter" | "LongConverter" => ConverterFormat::Integer,
+        "ByteArrayConverter" | "ByteBufferConverter" | "BinaryDataConverter" => ConverterFormat::Bytes,
         _ => {
             ledger.differs(name, &format!("{} is not supported; outbox-tailer writes the value as text instead", visible(&class)));
-            return Form::Text;
+            return ConverterFormat::Text;
         }
     };
     let what = match form {
-        Form::Text | Form::Header => "written as text",
-        Form::Bytes => "written as raw bytes",
-        Form::Integer => "written as a binary integer",
-        Form::Json { schema: false } => "written as JSON without schemas",
-        Form::Json { schema: true } => "written as JSON with schemas",
+        ConverterFormat::Text | ConverterFormat::Header => "written as text",
+        ConverterFormat::Bytes => "written as raw bytes",
+        ConverterFormat::Integer => "written as a binary integer",
+        ConverterFormat::Json { schema: false } => "written as JSON without schemas",
+        ConverterFormat::Json { schema: true } => "written as JSON with schemas",
     };
     ledger.lines.push(format!("  {name} = {}{place}: {what}", visible(&class)));
     form
@@ -103,10 +103,10 @@ fn converter(ledger: &mut Ledger, worker: &Settings, name: &str) -> Form {
 /// Returns the format to assume for a converter that is not set. Kafka's
 /// `connect-distributed.properties` and Debezium's image use `JsonConverter` with schemas for keys
 /// and values. Headers have a default in Connect (`WorkerConfig`).
-fn not_set(ledger: &mut Ledger, name: &str) -> Form {
+fn not_set(ledger: &mut SettingTracker, name: &str) -> ConverterFormat {
     if name == "header.converter" {
         ledger.note(name, "not set; assuming Kafka Connect's default, SimpleHeaderConverter");
-        return Form::Header;
+        return ConverterFormat::Header;
     }
     let what =
         if name == "key.converter" { "the key's bytes and its partition" } else { "the value's bytes" };
@@ -116,5 +116,5 @@ fn not_set(ledger: &mut Ledger, name: &str) -> Form {
             "not set in the connector, so the Kafka Connect worker's setting determines {what}; assuming JsonConverter with schemas, as in Kafka's connect-distributed.properties. If yours differs, pass the Connect worker's configuration file with --worker"
         ),
     );
-    Form::Json { schema: true }
+    ConverterFormat::Json { schema: true }
 }

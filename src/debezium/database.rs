@@ -6,40 +6,40 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tokio_postgres::Row;
 
-use super::alike::{self, Noticed};
-use super::file::Settings;
-use super::plan::Plan;
+use super::differences::{self, RecordDifference};
+use super::file::ConnectSettings;
+use super::plan::AdoptionPlan;
 use super::server::login;
-use super::tables::{Captured, Tables};
+use super::tables::{CapturableTable, ConnectorTables};
 use crate::config::{self, Overrides, PostgresConfig};
 use crate::error::{Error, Result};
 use crate::postgres::{self, Sql, sql_error};
 
 /// The connection timeout. It is short because the host might be reachable only from where the
 /// connector runs.
-const LIMIT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) struct Database {
+pub(crate) struct ConnectorDatabase {
     sql: Sql,
-    pub tables: Vec<Captured>,
+    pub tables: Vec<CapturableTable>,
 }
 
-impl Database {
+impl ConnectorDatabase {
     /// Connects with the connector's own credentials. Fails if they contain unresolved
     /// placeholders.
-    pub(crate) async fn of(settings: &Settings) -> Result<Self> {
-        let is_open = |name: &&str| settings.get(*name).is_some_and(|value| value.contains("${"));
+    pub(crate) async fn connect_as_connector(settings: &ConnectSettings) -> Result<Self> {
+        let has_placeholder = |name: &&str| settings.get(*name).is_some_and(|value| value.contains("${"));
         if let Some(name) = ["database.hostname", "database.port", "database.user", "database.dbname"]
             .into_iter()
-            .find(is_open)
+            .find(has_placeholder)
         {
             return Err(Error::mistake(format!("{name} contains a ${{...}} placeholder that only the connector can resolve")));
         }
         let file = format!("{}\n[kafka]\nbrokers = 'localhost:9092'\n", login(settings));
         let place = "the connector's database".to_owned();
         let config = config::parse(Some(&file), place, config::environment(), &Overrides::default())?;
-        let late = |_| Error::wait(format!("the server did not respond within {} s", LIMIT.as_secs()));
-        timeout(LIMIT, Self::open(&config.postgres)).await.map_err(late)?
+        let late = |_| Error::wait(format!("the server did not respond within {} s", CONNECT_TIMEOUT.as_secs()));
+        timeout(CONNECT_TIMEOUT, Self::open(&config.postgres)).await.map_err(late)?
     }
 
     /// Connects with `settings` and lists the tables that a connector could capture.
@@ -53,7 +53,7 @@ impl Database {
                       WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND n.nspname !~ '^pg_' AND n.nspname <> 'information_schema'
                       ORDER BY 1, 2";
         let rows = sql.client.query(tables, &[]).await;
-        let captured = |row: &Row| Captured {
+        let captured = |row: &Row| CapturableTable {
             schema: row.get(0),
             table: row.get(1),
             root: row.get(2),
@@ -61,11 +61,11 @@ impl Database {
         };
         let tables =
             rows.map_err(|e| sql_error("could not list the database's tables", e))?.iter().map(captured).collect();
-        Ok(Database { sql, tables })
+        Ok(ConnectorDatabase { sql, tables })
     }
 
     /// Corrects the case of the table names. Debezium ignores case, but PostgreSQL does not.
-    pub(crate) fn spelled(&self, tables: Tables) -> Tables {
+    pub(crate) fn with_actual_case(&self, tables: ConnectorTables) -> ConnectorTables {
         let spelled = |name: String| {
             let known = || self.tables.iter().flat_map(|table| [table.name(), table.root.clone()]);
             let alike = |other: &String| other.to_lowercase() == name.to_lowercase();
@@ -73,14 +73,14 @@ impl Database {
         };
         let [names, captured] =
             [tables.names, tables.captured].map(|names| names.into_iter().map(spelled).collect());
-        Tables { names, captured }
+        ConnectorTables { names, captured }
     }
 
     /// Returns how the worker's records would differ from Debezium's with the generated
     /// configuration.
-    pub(crate) async fn differences(&self, plan: &Plan) -> Result<Vec<Noticed>> {
+    pub(crate) async fn differences(&self, plan: &AdoptionPlan) -> Result<Vec<RecordDifference>> {
         let mut noticed = Vec::new();
-        for table in plan.parts.iter().flat_map(alike::made) {
+        for table in plan.routers.iter().flat_map(differences::generated_table_configs) {
             let oid = "SELECT coalesce(to_regclass(format('%I.%I', $1::text, $2::text)), 0)::oid";
             let oid = self.sql.client.query_one(oid, &[&table.schema, &table.table]).await;
             let oid: u32 = oid.map_err(|e| sql_error("could not look up an outbox table", e))?.get(0);
@@ -90,8 +90,8 @@ impl Database {
                     .push((place, format!("table {} does not exist in the connector's database", table.name())));
                 continue;
             }
-            noticed.extend(alike::stored(&self.sql.client, &table, oid, plan).await?);
-            noticed.extend(alike::published(&self.sql.client, &table, oid, &plan.publication).await?);
+            noticed.extend(differences::in_column_types(&self.sql.client, &table, oid, plan).await?);
+            noticed.extend(differences::in_publication(&self.sql.client, &table, oid, &plan.publication).await?);
         }
         Ok(noticed)
     }

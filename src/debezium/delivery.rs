@@ -4,32 +4,32 @@
 //! The source is Debezium's manual: "Connector properties" of the PostgreSQL connector, and
 //! "Exactly once delivery". Most of these settings matter only if they have a non-default value.
 
-use super::file::Settings;
-use super::ledger::{Ledger, listed};
+use super::file::ConnectSettings;
+use super::tracker::{SettingTracker, split_list};
 use crate::output::visible;
 
 const EXACTLY_ONCE: &str = "exactly.once.support";
 /// The Connect worker's setting for exactly-once delivery. It applies to every source connector of
 /// that worker (KIP-618).
-const OF_WORKER: &str = "exactly.once.source.support";
+const WORKER_EXACTLY_ONCE: &str = "exactly.once.source.support";
 
 /// Returns whether the connector delivers exactly once. `worker` is empty if the Connect worker's settings are unknown.
-pub(crate) fn exactly_once(ledger: &mut Ledger, worker: &Settings) -> bool {
-    let is_enabled = worker.get(OF_WORKER).is_some_and(|value| value.trim().eq_ignore_ascii_case("enabled"));
+pub(crate) fn exactly_once(ledger: &mut SettingTracker, worker: &ConnectSettings) -> bool {
+    let is_enabled = worker.get(WORKER_EXACTLY_ONCE).is_some_and(|value| value.trim().eq_ignore_ascii_case("enabled"));
     if is_enabled || ledger.is(EXACTLY_ONCE, "required") {
-        let name = if ledger.left.contains_key(EXACTLY_ONCE) { EXACTLY_ONCE } else { OF_WORKER };
+        let name = if ledger.remaining.contains_key(EXACTLY_ONCE) { EXACTLY_ONCE } else { WORKER_EXACTLY_ONCE };
         ledger.differs(
             name,
             "becomes kafka.delivery = \"exactly_once\", but the takeover itself is at least once: events that Debezium has published and not yet confirmed to the slot are published again. To avoid that, pause the producers until the slot has caught up",
         );
         return true;
     }
-    if worker.is_empty() && ledger.left.contains_key(EXACTLY_ONCE) {
+    if worker.is_empty() && ledger.remaining.contains_key(EXACTLY_ONCE) {
         ledger.differs(
             EXACTLY_ONCE,
             "Debezium delivers exactly once if the Kafka Connect worker has exactly.once.source.support = enabled; pass that worker's configuration file with --worker, or set kafka.delivery = \"exactly_once\"",
         );
-    } else if ledger.left.contains_key(EXACTLY_ONCE) {
+    } else if ledger.remaining.contains_key(EXACTLY_ONCE) {
         ledger.note(EXACTLY_ONCE, "has no effect: the Connect worker does not enable exactly-once delivery");
     }
     false
@@ -37,9 +37,9 @@ pub(crate) fn exactly_once(ledger: &mut Ledger, worker: &Settings) -> bool {
 
 /// Reports the settings whose value changes which records are published. `uses_source_topics` is
 /// true if predicates or schema names depend on the names of Debezium's change topics.
-pub(crate) fn read(ledger: &mut Ledger, uses_source_topics: bool) {
+pub(crate) fn read(ledger: &mut SettingTracker, uses_source_topics: bool) {
     logical_messages(ledger);
-    let names: Vec<String> = ledger.left.keys().cloned().collect();
+    let names: Vec<String> = ledger.remaining.keys().cloned().collect();
     for name in names {
         let value = ledger.get(&name).unwrap_or_default().to_ascii_lowercase();
         if let Some(why) = difference(&name, &value, uses_source_topics) {
@@ -52,9 +52,9 @@ pub(crate) fn read(ledger: &mut Ledger, uses_source_topics: bool) {
 
 /// Reports that logical decoding messages will no longer be published. Debezium publishes each one
 /// unless a prefix list excludes it, and the event router passes it on.
-fn logical_messages(ledger: &mut Ledger) {
+fn logical_messages(ledger: &mut SettingTracker) {
     const LISTS: [&str; 2] = ["message.prefix.include.list", "message.prefix.exclude.list"];
-    if ledger.get(LISTS[1]).is_some_and(|list| listed(list).any(|pattern| pattern == ".*")) {
+    if ledger.get(LISTS[1]).is_some_and(|list| split_list(list).any(|pattern| pattern == ".*")) {
         return ledger.note(LISTS[1], "not needed: outbox-tailer publishes no logical decoding messages either");
     }
     let prefix = ledger.get("topic.prefix").or(ledger.get("database.server.name")).unwrap_or_default();
@@ -79,7 +79,7 @@ fn difference(name: &str, value: &str, uses_source_topics: bool) -> Option<&'sta
         parameter.is_empty() || parameter == "origin=any" || parameter.starts_with("debug-mode=")
     };
     Some(match (name, value) {
-        ("skipped.operations", _) if listed(value).any(|operation| operation == "c") => {
+        ("skipped.operations", _) if split_list(value).any(|operation| operation == "c") => {
             "Debezium skips inserts, but outbox-tailer publishes every insert"
         }
         ("slot.stream.params", _) if !value.split(';').all(is_harmless) => {

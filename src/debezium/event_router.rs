@@ -1,18 +1,18 @@
 //! Translates the settings of the outbox event router
 //! (`io.debezium.transforms.outbox.EventRouterConfigDefinition`).
 
-use super::converters::{Form, Forms};
-use super::file::Way;
-use super::ledger::{Ledger, listed};
-use super::outbox::{From, Header, Outbox};
+use super::converters::{ConverterFormat, ConverterFormats};
+use super::file::ConnectorRuntime;
+use super::tracker::{SettingTracker, split_list};
+use super::outbox::{HeaderSource, SectionHeader, OutboxSection};
 use crate::core::topics::TopicPattern;
 
 /// The name of the header that holds the event id.
 const ID: &str = "id";
 
 /// Translates the event router's settings, whose names start with the prefix `router`.
-pub(crate) fn read(ledger: &mut Ledger, router: &str, forms: Forms, way: Way) -> Outbox {
-    let mut outbox = Outbox::default();
+pub(crate) fn read(ledger: &mut SettingTracker, router: &str, forms: ConverterFormats, way: ConnectorRuntime) -> OutboxSection {
+    let mut outbox = OutboxSection::default();
     topic(ledger, router, &mut outbox);
     let mut column = |theirs: &str, default: &str, ours: &str| {
         let value = ledger.becomes(&format!("{router}table.field.event.{theirs}"), &format!("outbox.{ours}"));
@@ -21,15 +21,15 @@ pub(crate) fn read(ledger: &mut Ledger, router: &str, forms: Forms, way: Way) ->
     outbox.id = column("id", "id", "id");
     outbox.key = column("key", "aggregateid", "key");
     outbox.payload = column("payload", "payload", "payload");
-    ledger.left.remove(&format!("{router}table.field.event.type")); // Debezium never reads it
+    ledger.remaining.remove(&format!("{router}table.field.event.type")); // Debezium never reads it
     placements(ledger, router, way, &mut outbox);
-    missing(ledger, router, &mut outbox);
+    missing_columns(ledger, router, &mut outbox);
     timestamp(ledger, router, way, &mut outbox);
-    if switched(ledger, &format!("{router}route.tombstone.on.empty.payload"), "outbox.empty_payload") {
+    if is_enabled(ledger, &format!("{router}route.tombstone.on.empty.payload"), "outbox.empty_payload") {
         outbox.tombstones = true;
     }
     outbox.key_format = forms.key.name();
-    if forms.key == Form::Bytes {
+    if forms.key == ConverterFormat::Bytes {
         outbox.key_format = "text"; // "text" writes a bytea key as raw bytes
     }
     outbox.header_format = forms.header.name();
@@ -39,17 +39,17 @@ pub(crate) fn read(ledger: &mut Ledger, router: &str, forms: Forms, way: Way) ->
 
 /// Consumes a boolean setting and returns whether it is true. False is the default and needs no
 /// translation.
-fn switched(ledger: &mut Ledger, name: &str, ours: &str) -> bool {
+fn is_enabled(ledger: &mut SettingTracker, name: &str, ours: &str) -> bool {
     if ledger.is(name, "true") {
         return ledger.becomes(name, ours).is_some();
     }
-    if ledger.left.contains_key(name) {
+    if ledger.remaining.contains_key(name) {
         ledger.note(name, "not needed");
     }
     false
 }
 
-fn topic(ledger: &mut Ledger, router: &str, outbox: &mut Outbox) {
+fn topic(ledger: &mut SettingTracker, router: &str, outbox: &mut OutboxSection) {
     let regex_name = format!("{router}route.topic.regex");
     let column = ledger.becomes(&format!("{router}route.by.field"), "outbox.topic");
     let column = column.map_or("aggregatetype".to_owned(), |column| column.trim().to_owned());
@@ -58,7 +58,7 @@ fn topic(ledger: &mut Ledger, router: &str, outbox: &mut Outbox) {
     let regex = regex.unwrap_or_else(|| "(?<routedByValue>.*)".to_owned());
     let replacement = replacement.unwrap_or_else(|| "outbox.event.${routedByValue}".to_owned());
     outbox.routed_by.clone_from(&column);
-    match replaced(&column, &regex, &replacement) {
+    match as_topic_pattern(&column, &regex, &replacement) {
         Some(topic) => outbox.topic = topic,
         None => {
             outbox.topic = format!("{{{column}}}");
@@ -70,11 +70,11 @@ fn topic(ledger: &mut Ledger, router: &str, outbox: &mut Outbox) {
 /// Applies a regex replacement to the topic. A Java-only expression is still written to the
 /// generated file, where `init` will reject it.
 pub(crate) fn rewrite(
-    ledger: &mut Ledger,
+    ledger: &mut SettingTracker,
     name: &str,
     regex: String,
     replacement: String,
-    outbox: &mut Outbox,
+    outbox: &mut OutboxSection,
 ) {
     let tried = TopicPattern::parse(&outbox.topic).and_then(|topic| topic.rewritten(&regex, &replacement));
     match tried {
@@ -91,7 +91,7 @@ pub(crate) fn rewrite(
 }
 
 /// Marks a topic that the configuration would reject, after all transforms have been applied to it.
-pub(crate) fn check_topic(ledger: &mut Ledger, router: &str, outbox: &Outbox) {
+pub(crate) fn check_topic(ledger: &mut SettingTracker, router: &str, outbox: &OutboxSection) {
     let topic = TopicPattern::parse(&outbox.topic).and_then(|topic| match &outbox.rewrite {
         Some((regex, replacement)) => topic.rewritten(regex, replacement),
         None => Ok(topic),
@@ -104,7 +104,7 @@ pub(crate) fn check_topic(ledger: &mut Ledger, router: &str, outbox: &Outbox) {
 
 /// Converts the replacement to a topic pattern if `regex` matches every value as a whole. Returns
 /// `None` if the regex has to be applied at run time.
-fn replaced(column: &str, regex: &str, replacement: &str) -> Option<String> {
+fn as_topic_pattern(column: &str, regex: &str, replacement: &str) -> Option<String> {
     let named = regex.strip_prefix("(?<").and_then(|rest| rest.strip_suffix(">.*)"));
     let groups: &[&str] = match (regex, named) {
         (_, Some(name)) => &["$0", "$1", &format!("${{{name}}}")],
@@ -137,9 +137,9 @@ fn replaced(column: &str, regex: &str, replacement: &str) -> Option<String> {
 
 /// Translates `table.fields.additional.placement`, a comma-separated list of
 /// `column:placement:alias`.
-fn placements(ledger: &mut Ledger, router: &str, way: Way, outbox: &mut Outbox) {
+fn placements(ledger: &mut SettingTracker, router: &str, way: ConnectorRuntime, outbox: &mut OutboxSection) {
     let name = format!("{router}table.fields.additional.placement");
-    let placements = ledger.left.get(&name).cloned().unwrap_or_default();
+    let placements = ledger.remaining.get(&name).cloned().unwrap_or_default();
     let lower = placements.to_lowercase();
     let places = [("header", "headers"), ("envelope", "envelope"), ("partition", "partition")];
     let ours: Vec<String> = places
@@ -149,16 +149,16 @@ fn placements(ledger: &mut Ledger, router: &str, way: Way, outbox: &mut Outbox) 
         .collect();
     let ours = if ours.is_empty() { "no setting".to_owned() } else { ours.join(", ") };
     ledger.becomes(&name, &ours);
-    for placement in listed(&placements) {
+    for placement in split_list(&placements) {
         let mut parts = placement.split(':').map(str::trim);
         let (column, place) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
         let alias = parts.next().unwrap_or(column).to_owned();
         match place.to_ascii_lowercase().as_str() {
             "header" => {
-                header(ledger, &name, Header { name: alias, from: From::Column(column.to_owned()) }, outbox);
+                header(ledger, &name, SectionHeader { name: alias, from: HeaderSource::Column(column.to_owned()) }, outbox);
             }
             "envelope" => outbox.envelope.push((alias, column.to_owned())),
-            "partition" if way == Way::Server => ledger
+            "partition" if way == ConnectorRuntime::Server => ledger
                 .lines
                 .push(format!("  {column}:partition: not needed: Debezium Server ignores this placement and partitions by key, as outbox-tailer does")),
             "partition" => outbox.partition = Some(column.to_owned()),
@@ -169,7 +169,7 @@ fn placements(ledger: &mut Ledger, router: &str, way: Way, outbox: &mut Outbox) 
 
 /// Adds a header, replacing an earlier one of the same name. Connect would write both, but
 /// consumers read the last one.
-pub(crate) fn header(ledger: &mut Ledger, setting: &str, header: Header, outbox: &mut Outbox) {
+pub(crate) fn header(ledger: &mut SettingTracker, setting: &str, header: SectionHeader, outbox: &mut OutboxSection) {
     let name = &header.name;
     if name == ID {
         ledger.differs(
@@ -185,19 +185,19 @@ pub(crate) fn header(ledger: &mut Ledger, setting: &str, header: Header, outbox:
     outbox.headers.push(header);
 }
 
-fn missing(ledger: &mut Ledger, router: &str, outbox: &mut Outbox) {
-    let now = format!("{router}table.field.additional.missing");
-    let before = format!("{router}table.fields.additional.error.on.missing");
-    outbox.missing_ignored = ledger.is(&now, "ignore") || ledger.is(&before, "false");
-    for name in [now, before] {
+fn missing_columns(ledger: &mut SettingTracker, router: &str, outbox: &mut OutboxSection) {
+    let current_name = format!("{router}table.field.additional.missing");
+    let legacy_name = format!("{router}table.fields.additional.error.on.missing");
+    outbox.missing_ignored = ledger.is(&current_name, "ignore") || ledger.is(&legacy_name, "false");
+    for name in [current_name, legacy_name] {
         ledger.becomes(&name, "outbox.missing_columns");
     }
 }
 
-fn timestamp(ledger: &mut Ledger, router: &str, way: Way, outbox: &mut Outbox) {
+fn timestamp(ledger: &mut SettingTracker, router: &str, way: ConnectorRuntime, outbox: &mut OutboxSection) {
     let name = format!("{router}table.field.event.timestamp");
-    if way == Way::Server {
-        if ledger.left.contains_key(&name) {
+    if way == ConnectorRuntime::Server {
+        if ledger.remaining.contains_key(&name) {
             ledger.note(&name, "not needed: Debezium Server does not use it as the record timestamp");
         }
         return;
@@ -206,28 +206,28 @@ fn timestamp(ledger: &mut Ledger, router: &str, way: Way, outbox: &mut Outbox) {
         ledger.becomes(&name, "outbox.timestamp_column").map(|column| column.trim().to_owned());
 }
 
-fn payload(ledger: &mut Ledger, router: &str, form: Form, outbox: &mut Outbox) {
+fn payload(ledger: &mut SettingTracker, router: &str, form: ConverterFormat, outbox: &mut OutboxSection) {
     let name = format!("{router}table.expand.json.payload");
-    let expanded = switched(
+    let expanded = is_enabled(
         ledger,
         &name,
         "outbox.payload_format, which matches Debezium's output: null fields and empty arrays are dropped, numbers are formatted as in Java, and field order can vary in an array of objects with different fields; use \"text\" to publish the payload as stored",
     );
     let enveloped = !outbox.envelope.is_empty();
-    if form == Form::Text && (expanded || enveloped) {
+    if form == ConverterFormat::Text && (expanded || enveloped) {
         ledger.lines.push("  value.converter: StringConverter writes an object as Struct{...}, which is not JSON, and outbox-tailer does the same; set outbox.payload_format = \"expanded\" for JSON".to_owned());
     }
-    if form == Form::Bytes && enveloped {
+    if form == ConverterFormat::Bytes && enveloped {
         ledger.differs("value.converter", "a byte converter cannot write an envelope; outbox-tailer writes it as JSON");
     }
-    let schema = form == Form::Json { schema: true };
+    let schema = form == ConverterFormat::Json { schema: true };
     outbox.payload_format = match form {
-        Form::Bytes | Form::Integer if !enveloped => form.name(),
-        Form::Text if expanded => "expanded-java",
-        Form::Text => form.name(),
+        ConverterFormat::Bytes | ConverterFormat::Integer if !enveloped => form.name(),
+        ConverterFormat::Text if expanded => "expanded-java",
+        ConverterFormat::Text => form.name(),
         _ if expanded && schema => "expanded-schema",
         _ if expanded => "expanded",
-        _ => Form::Json { schema }.name(),
+        _ => ConverterFormat::Json { schema }.name(),
     };
     for (option, value, kept) in [
         ("table.json.payload.null.behavior", "optional_bytes", "nulls"),
@@ -243,7 +243,7 @@ fn payload(ledger: &mut Ledger, router: &str, form: Form, outbox: &mut Outbox) {
         ledger.lines.push(format!("  outbox-tailer names the value schema after each event's {}; Debezium keeps the name from the first event after it starts", outbox.routed_by));
     }
     let version = format!("{router}table.field.event.schema.version");
-    if ledger.left.contains_key(&version) && enveloped && schema {
+    if ledger.remaining.contains_key(&version) && enveloped && schema {
         ledger.differs(&version, "outbox-tailer omits \"version\" from the value schema; the rest is identical");
     }
 }

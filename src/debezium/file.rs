@@ -12,37 +12,37 @@ use crate::config;
 use crate::error::{Error, Result};
 
 /// A connector's settings, keyed by their Kafka Connect names.
-pub(crate) type Settings = BTreeMap<String, String>;
+pub(crate) type ConnectSettings = BTreeMap<String, String>;
 
 /// The runtime that hosts the connector. It affects which router settings reach the producer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum ConnectorRuntime {
     Connect,
     /// Debezium Server, whose Kafka sink passes neither the partition nor the timestamp to the
     /// producer (`KafkaChangeConsumer`).
     Server,
 }
 
-pub(crate) struct Connector {
-    pub settings: Settings,
+pub(crate) struct ConnectorFile {
+    pub settings: ConnectSettings,
     /// The Connect worker's settings, or empty if they are unknown. They supply the defaults for
     /// the connector.
-    pub worker: Settings,
+    pub worker: ConnectSettings,
     /// The bootstrap servers of the Connect worker or Debezium Server, if known.
     pub brokers: Option<String>,
-    pub way: Way,
+    pub runtime: ConnectorRuntime,
 }
 
 /// Reads the connector from `path`, and the Connect worker's settings from `worker` if given. It is
 /// a configuration error if a file is unreadable, if `path` does not define exactly one connector,
 /// or if `worker` sets no key converter.
-pub(crate) fn read(path: &Path, worker: Option<&Path>) -> Result<Connector> {
+pub(crate) fn read(path: &Path, worker: Option<&Path>) -> Result<ConnectorFile> {
     let connector = read_connector(path)?;
     let Some(path) = worker else { return Ok(connector) };
     let bytes = bytes(path)?;
     let worker = parse_worker(&config::decode(&bytes).unwrap_or_else(|_| latin1(&bytes)))
         .ok_or_else(|| Error::mistake(format!("{}: key.converter is not set in this file; pass the Kafka Connect worker's configuration, such as connect-distributed.properties", path.display())))?;
-    Ok(Connector {
+    Ok(ConnectorFile {
         brokers: worker.get("bootstrap.servers").cloned().or(connector.brokers),
         worker,
         ..connector
@@ -54,7 +54,7 @@ fn bytes(path: &Path) -> Result<Vec<u8>> {
         .map_err(|e| Error::mistake(format!("could not read {}", path.display())).because(e))
 }
 
-fn read_connector(path: &Path) -> Result<Connector> {
+fn read_connector(path: &Path) -> Result<ConnectorFile> {
     let bytes = bytes(path)?;
     let text = config::decode(&bytes).or_else(|what| {
         // Kafka Connect reads a properties file as Latin-1 (`Properties.load(InputStream)`). JSON and YAML are Unicode.
@@ -75,16 +75,16 @@ fn latin1(bytes: &[u8]) -> String {
 
 /// Parses a Connect worker's settings from properties, a `KafkaConnect` resource, or container
 /// variables such as `CONNECT_KEY_CONVERTER`.
-fn parse_worker(text: &str) -> Option<Settings> {
+fn parse_worker(text: &str) -> Option<ConnectSettings> {
     let documents: Vec<Value> = serde_saphyr::from_multiple(text).unwrap_or_default();
     let mut found = Vec::new();
     documents.iter().for_each(|document| collect(document, &mut found));
     found.push(properties(text));
-    found.into_iter().map(connects).find(|settings: &Settings| settings.contains_key("key.converter"))
+    found.into_iter().map(from_variables).find(|settings: &ConnectSettings| settings.contains_key("key.converter"))
 }
 
 /// Renames the environment variables of a Kafka Connect image to the settings that they stand for.
-fn connects(settings: Settings) -> Settings {
+fn from_variables(settings: ConnectSettings) -> ConnectSettings {
     let name =
         |name: String| match name.strip_prefix("CONNECT_").or(VARIABLES.contains(&&*name).then_some(&name)) {
             Some(variable) => variable.to_lowercase().replace('_', "."),
@@ -114,7 +114,7 @@ fn is_json(text: &str) -> bool {
     text.trim_start().starts_with(['{', '['])
 }
 
-pub(crate) fn parse(text: &str) -> Result<Connector, String> {
+pub(crate) fn parse(text: &str) -> Result<ConnectorFile, String> {
     let other = |why| match other_format(text) {
         Some(format) => format!(
             "the file is {format}, which is not supported; save the JSON that Kafka Connect returns for GET /connectors/NAME, and use that file"
@@ -124,7 +124,7 @@ pub(crate) fn parse(text: &str) -> Result<Connector, String> {
     parse_connector(text).map_err(|why| if is_connector(&properties(text)) { why } else { other(why) })
 }
 
-fn parse_connector(text: &str) -> Result<Connector, String> {
+fn parse_connector(text: &str) -> Result<ConnectorFile, String> {
     let mut found = Vec::new();
     if is_json(text) {
         // serde's message gives a line and column and never a value, so it cannot leak a password.
@@ -137,7 +137,7 @@ fn parse_connector(text: &str) -> Result<Connector, String> {
         let documents: Vec<Value> = serde_saphyr::from_multiple(text).unwrap_or_default();
         documents.iter().for_each(|document| collect(document, &mut found));
         let settings = properties(text);
-        if found.is_empty() && !settings.keys().any(|name| names_class(name)) {
+        if found.is_empty() && !settings.keys().any(|name| is_class_setting(name)) {
             return Err("connector.class was not found; provide Kafka Connect JSON (without comments), a Strimzi KafkaConnector (YAML without tabs), or a properties file".to_owned());
         }
         if found.is_empty() {
@@ -145,8 +145,8 @@ fn parse_connector(text: &str) -> Result<Connector, String> {
         }
     }
     let (found, mut workers): (Vec<_>, Vec<_>) =
-        found.into_iter().partition(|settings: &Settings| settings.keys().any(|name| names_class(name)));
-    let mut connectors: Vec<Connector> = found.into_iter().map(connector).collect::<Result<_, _>>()?;
+        found.into_iter().partition(|settings: &ConnectSettings| settings.keys().any(|name| is_class_setting(name)));
+    let mut connectors: Vec<ConnectorFile> = found.into_iter().map(connector).collect::<Result<_, _>>()?;
     if connectors.len() > 1 {
         connectors.retain(|connector| is_connector(&connector.settings));
     }
@@ -155,7 +155,7 @@ fn parse_connector(text: &str) -> Result<Connector, String> {
         1 if workers.len() == 1 => {
             let worker = workers.remove(0);
             let brokers = worker.get("bootstrap.servers").cloned();
-            Ok(Connector { worker, brokers, ..connectors.remove(0) })
+            Ok(ConnectorFile { worker, brokers, ..connectors.remove(0) })
         }
         1 => Ok(connectors.remove(0)),
         _ => Err("the file defines several Debezium PostgreSQL connectors; put each into its own file and adopt them one at a time".to_owned()),
@@ -164,30 +164,30 @@ fn parse_connector(text: &str) -> Result<Connector, String> {
 
 /// Returns whether `name` is `connector.class`, including its Debezium Server property and variable
 /// forms.
-fn names_class(name: &str) -> bool {
+fn is_class_setting(name: &str) -> bool {
     name.to_lowercase().replace('_', ".").ends_with("connector.class")
 }
 
-fn is_connector(settings: &Settings) -> bool {
-    settings.iter().any(|(name, value)| names_class(name) && value.trim_end().ends_with("PostgresConnector"))
+fn is_connector(settings: &ConnectSettings) -> bool {
+    settings.iter().any(|(name, value)| is_class_setting(name) && value.trim_end().ends_with("PostgresConnector"))
 }
 
 /// Collects the connector and Connect worker settings in a document. A connector can be bare,
 /// wrapped in `{"name": ..., "config": {...}}`, a `KafkaConnector`, or in a list of these. A worker
 /// can be a `KafkaConnect` or bare settings.
-fn collect(value: &Value, found: &mut Vec<Settings>) {
+fn collect(value: &Value, found: &mut Vec<ConnectSettings>) {
     let Some(object) = value.as_object() else {
-        let variables: Settings = value.as_array().into_iter().flatten().filter_map(variable).collect();
+        let variables: ConnectSettings = value.as_array().into_iter().flatten().filter_map(variable).collect();
         if variables.keys().any(|name| is_variable(name)) {
-            return found.push(connects(variables));
+            return found.push(from_variables(variables));
         }
         return value.as_array().into_iter().flatten().for_each(|value| collect(value, found));
     };
     if value["kind"] == "DebeziumServer" {
-        return found.push(of_operator(&value["spec"]));
+        return found.push(from_operator_resource(&value["spec"]));
     }
     if value["kind"] == "KafkaConnect" {
-        let mut settings = Settings::new();
+        let mut settings = ConnectSettings::new();
         flatten("", &value["spec"]["config"], &mut settings);
         settings.insert("bootstrap.servers".to_owned(), text(&value["spec"]["bootstrapServers"]));
         found.push(settings);
@@ -195,13 +195,13 @@ fn collect(value: &Value, found: &mut Vec<Settings>) {
     }
     let of_strimzi = (value["kind"] == "KafkaConnector").then(|| &value["spec"]);
     let envelope = of_strimzi.unwrap_or(value);
-    let named = |settings: &mut Settings, name: &str, value: &Value| {
+    let named = |settings: &mut ConnectSettings, name: &str, value: &Value| {
         if !value.is_null() {
             settings.entry(name.to_owned()).or_insert_with(|| text(value));
         }
     };
     if of_strimzi.is_some() || envelope["config"].is_object() {
-        let mut settings = Settings::new();
+        let mut settings = ConnectSettings::new();
         flatten("", &envelope["config"], &mut settings);
         named(&mut settings, "connector.class", &envelope["class"]);
         named(
@@ -212,11 +212,11 @@ fn collect(value: &Value, found: &mut Vec<Settings>) {
         found.push(settings);
     } else if object
         .keys()
-        .any(|key| is_server(key, &value[key]) || is_variable(key) || SETTINGS.contains(&key.as_str()))
+        .any(|key| is_server(key, &value[key]) || is_variable(key) || IDENTIFYING_KEYS.contains(&key.as_str()))
     {
-        let mut settings = Settings::new();
+        let mut settings = ConnectSettings::new();
         flatten("", value, &mut settings);
-        found.push(connects(settings));
+        found.push(from_variables(settings));
     } else {
         object.values().for_each(|value| collect(value, found));
     }
@@ -247,8 +247,8 @@ fn is_variable(name: &str) -> bool {
 
 /// Converts a `DebeziumServer` resource to the properties that Debezium's operator generates from
 /// it.
-fn of_operator(spec: &Value) -> Settings {
-    let mut settings = Settings::new();
+fn from_operator_resource(spec: &Value) -> ConnectSettings {
+    let mut settings = ConnectSettings::new();
     let mut put = |name: String, value: &Value| flatten(&format!("debezium.{name}"), value, &mut settings);
     put("source.connector.class".to_owned(), &spec["source"]["class"]);
     put("source".to_owned(), &spec["source"]["config"]);
@@ -276,19 +276,19 @@ fn of_operator(spec: &Value) -> Settings {
 }
 
 /// Keys that identify an object as the settings of a connector or of a Connect worker.
-const SETTINGS: [&str; 2] = ["connector.class", "bootstrap.servers"];
+const IDENTIFYING_KEYS: [&str; 2] = ["connector.class", "bootstrap.servers"];
 
 /// Flattens nested objects into dotted names, so that `{"a": {"b": 1}}` becomes `a.b = 1`.
-fn flatten(before: &str, value: &Value, settings: &mut Settings) {
+fn flatten(prefix: &str, value: &Value, settings: &mut ConnectSettings) {
     match value {
         Value::Null => {}
         Value::Object(inner) => {
             for (name, value) in inner {
-                let dot = if before.is_empty() { "" } else { "." };
-                flatten(&format!("{before}{dot}{name}"), value, settings);
+                let dot = if prefix.is_empty() { "" } else { "." };
+                flatten(&format!("{prefix}{dot}{name}"), value, settings);
             }
         }
-        _ => drop(settings.insert(before.to_owned(), text(value))),
+        _ => drop(settings.insert(prefix.to_owned(), text(value))),
     }
 }
 
@@ -302,31 +302,31 @@ fn text(value: &Value) -> String {
 
 /// Builds a connector from raw settings, renaming those of Debezium Server to their Kafka Connect
 /// names.
-fn connector(settings: Settings) -> Result<Connector, String> {
-    let mut theirs = Settings::new();
+fn connector(settings: ConnectSettings) -> Result<ConnectorFile, String> {
+    let mut theirs = ConnectSettings::new();
     for (name, value) in &settings {
         // Debezium Server also reads its settings from environment variables.
         let shell = name.starts_with("DEBEZIUM_");
         let name = if shell { name.to_lowercase().replace('_', ".") } else { name.clone() };
         if name.starts_with("debezium.") {
-            theirs.entry(name).or_insert_with(|| written_out(value));
+            theirs.entry(name).or_insert_with(|| expand_placeholders(value));
         }
     }
     // A profile-specific value takes precedence, and containers run with the `prod` profile.
     for (name, value) in &settings {
         if let Some(name) = name.strip_prefix("%prod.").filter(|name| name.starts_with("debezium.")) {
-            theirs.insert(name.to_owned(), written_out(value));
+            theirs.insert(name.to_owned(), expand_placeholders(value));
         }
     }
     if theirs.is_empty() {
-        return Ok(Connector { settings, worker: Settings::new(), brokers: None, way: Way::Connect });
+        return Ok(ConnectorFile { settings, worker: ConnectSettings::new(), brokers: None, runtime: ConnectorRuntime::Connect });
     }
     let sink = theirs.get("debezium.sink.type").map_or("kafka", |sink| sink.trim());
     if sink != "kafka" {
         return Err("debezium.sink.type is not kafka, and outbox-tailer publishes to Kafka only".to_owned());
     }
     let brokers = theirs.remove("debezium.sink.kafka.producer.bootstrap.servers");
-    let mut settings = Settings::from([("name".to_owned(), "in Debezium Server".to_owned())]);
+    let mut settings = ConnectSettings::from([("name".to_owned(), "in Debezium Server".to_owned())]);
     for part in ["key", "value", "header"] {
         format(&mut theirs, part, &mut settings)?;
     }
@@ -340,12 +340,12 @@ fn connector(settings: Settings) -> Result<Connector, String> {
             settings.insert(name, value);
         }
     }
-    Ok(Connector { settings, worker: Settings::new(), brokers, way: Way::Server })
+    Ok(ConnectorFile { settings, worker: ConnectSettings::new(), brokers, runtime: ConnectorRuntime::Server })
 }
 
 /// Maps a setting such as `debezium.format.key = json` to a converter (`ConverterBuilder`). An
 /// option such as `debezium.format.schemas.enable` applies to all converters.
-fn format(theirs: &mut Settings, part: &str, settings: &mut Settings) -> Result<(), String> {
+fn format(theirs: &mut ConnectSettings, part: &str, settings: &mut ConnectSettings) -> Result<(), String> {
     let name = format!("debezium.format.{part}");
     let format = theirs.remove(&name);
     let format = format.as_deref().map_or("json", str::trim).to_lowercase();
@@ -377,7 +377,7 @@ fn format(theirs: &mut Settings, part: &str, settings: &mut Settings) -> Result<
 
 /// Replaces each Quarkus placeholder `${NAME:default}` with its default. Escaped placeholders
 /// belong to Debezium and are only unescaped.
-fn written_out(value: &str) -> String {
+fn expand_placeholders(value: &str) -> String {
     let (mut out, mut rest) = (String::new(), value);
     while let Some((before, after)) = rest.split_once("${") {
         if let Some(before) = ["\\$", "$", "\\"].iter().find_map(|escape| before.strip_suffix(escape)) {
@@ -396,8 +396,8 @@ fn written_out(value: &str) -> String {
 }
 
 /// Parses Java's properties format (`java.util.Properties`, "load").
-fn properties(text: &str) -> Settings {
-    let mut settings = Settings::new();
+fn properties(text: &str) -> ConnectSettings {
+    let mut settings = ConnectSettings::new();
     // A line ends with LF, CR LF or CR.
     let text = text.replace("\r\n", "\n");
     let mut lines = text.split(['\n', '\r']).map(str::trim_start);
@@ -459,7 +459,7 @@ mod tests {
 
     const CLASS: &str = "io.debezium.connector.postgresql.PostgresConnector";
 
-    fn settings(text: &str) -> Settings {
+    fn settings(text: &str) -> ConnectSettings {
         parse(text).unwrap_or_else(|e| panic!("{text}: {e}")).settings
     }
 
@@ -557,7 +557,7 @@ mod tests {
     #[test]
     fn escaped_placeholders_are_kept() {
         for escaped in ["$${x}", "\\${x}", "\\$${x}"] {
-            assert_eq!(written_out(&format!("a.{escaped}.{escaped}")), "a.${x}.${x}", "{escaped}");
+            assert_eq!(expand_placeholders(&format!("a.{escaped}.{escaped}")), "a.${x}.${x}", "{escaped}");
         }
     }
 
@@ -610,7 +610,7 @@ spec:
 "
         );
         let found = parse(&text).unwrap();
-        assert_eq!((found.brokers.as_deref(), found.way), (Some("k:9092"), Way::Server));
+        assert_eq!((found.brokers.as_deref(), found.runtime), (Some("k:9092"), ConnectorRuntime::Server));
         for (name, value) in [
             ("connector.class", CLASS),
             ("slot.name", "s"),

@@ -8,19 +8,19 @@ use std::fmt::Write as _;
 
 use regex::Regex;
 
-use super::ledger::{Ledger, listed};
-use super::outbox::text;
+use super::tracker::{SettingTracker, split_list};
+use super::outbox::toml_string;
 
-pub(crate) const BEFORE: &str = "topic.creation.";
+pub(crate) const PREFIX: &str = "topic.creation.";
 const DEFAULT: &str = "topic.creation.default.";
 const COMMENTED_OUT: &str = "\n# Uncomment to create missing topics with the brokers' defaults, like auto.create.topics.enable\n# [kafka.new_topics]\n";
 
 /// Returns the `[kafka.new_topics]` section of the generated file. `topics` are the outbox topic
 /// patterns, with columns in braces.
-pub(crate) fn read(ledger: &mut Ledger, topics: &[&str]) -> String {
+pub(crate) fn read(ledger: &mut SettingTracker, topics: &[&str]) -> String {
     let group = group(ledger, topics);
     let mut section = String::from("\n[kafka.new_topics]\n");
-    if !ledger.left.keys().any(|name| name.starts_with(DEFAULT)) {
+    if !ledger.remaining.keys().any(|name| name.starts_with(DEFAULT)) {
         // Without these settings Connect creates no topics, but its producer lets the brokers
         // auto-create them. The worker's producer never does.
         ledger.note(
@@ -31,7 +31,7 @@ pub(crate) fn read(ledger: &mut Ledger, topics: &[&str]) -> String {
     }
     for (theirs, ours) in [("partitions", "partitions"), ("replication.factor", "replication_factor")] {
         let own = format!("{group}{theirs}");
-        let name = if ledger.left.contains_key(&own) { own } else { format!("{DEFAULT}{theirs}") };
+        let name = if ledger.remaining.contains_key(&own) { own } else { format!("{DEFAULT}{theirs}") };
         let Some(value) = ledger.becomes(&name, &format!("kafka.new_topics.{ours}")) else { continue };
         match value.trim().parse::<i32>() {
             Ok(-1) => {} // -1 means the brokers' default, which the worker also uses
@@ -45,24 +45,24 @@ pub(crate) fn read(ledger: &mut Ledger, topics: &[&str]) -> String {
     settings.retain(|name, _| !["include", "exclude", "partitions", "replication.factor"].contains(&&**name));
     if !settings.is_empty() {
         let settings: Vec<String> =
-            settings.iter().map(|(name, value)| format!("{} = {}", text(name), text(value))).collect();
+            settings.iter().map(|(name, value)| format!("{} = {}", toml_string(name), toml_string(value))).collect();
         ledger.lines.push(format!("  {group}*: becomes kafka.new_topics.settings"));
         let _ = writeln!(section, "settings = {{ {} }}", settings.join(", "));
     }
-    ledger.take(BEFORE);
+    ledger.take(PREFIX);
     section
 }
 
 /// Returns the settings prefix of the group that applies to all outbox topics. Connect uses the
 /// first group that matches a topic.
-fn group(ledger: &mut Ledger, topics: &[&str]) -> String {
-    let groups = ledger.left.remove(&format!("{BEFORE}groups")).unwrap_or_default();
+fn group(ledger: &mut SettingTracker, topics: &[&str]) -> String {
+    let groups = ledger.remaining.remove(&format!("{PREFIX}groups")).unwrap_or_default();
     let mut chosen = None;
-    for group in listed(&groups).filter(|group| *group != "default") {
-        let before = format!("{BEFORE}{group}.");
+    for group in split_list(&groups).filter(|group| *group != "default") {
+        let before = format!("{PREFIX}{group}.");
         let list = |name: &str| ledger.get(&format!("{before}{name}")).unwrap_or_default();
         let means =
-            if chosen.is_some() { Some(false) } else { meant(list("include"), list("exclude"), topics) };
+            if chosen.is_some() { Some(false) } else { group_matches(list("include"), list("exclude"), topics) };
         if means == Some(true) {
             chosen = Some(before);
             continue;
@@ -83,7 +83,7 @@ fn group(ledger: &mut Ledger, topics: &[&str]) -> String {
 
 /// Returns whether a group matches all topics (`true`) or none (`false`). Returns `None` if it
 /// matches only some, or if that cannot be determined.
-fn meant(include: &str, exclude: &str, topics: &[&str]) -> Option<bool> {
+fn group_matches(include: &str, exclude: &str, topics: &[&str]) -> Option<bool> {
     let one = |topic: &&str| match (matches(include, topic), matches(exclude, topic)) {
         (Some(false), _) | (_, Some(true)) => Some(false),
         (Some(true), Some(false)) => Some(true),
@@ -98,7 +98,7 @@ fn meant(include: &str, exclude: &str, topics: &[&str]) -> Option<bool> {
 fn matches(list: &str, topic: &str) -> Option<bool> {
     /// A stand-in for column values that only a wildcard is likely to match.
     const ANYTHING: &str = "Zq7";
-    let whole = Regex::new(&format!("^(?:{})$", listed(list).collect::<Vec<_>>().join("|"))).ok()?;
+    let whole = Regex::new(&format!("^(?:{})$", split_list(list).collect::<Vec<_>>().join("|"))).ok()?;
     let Some((before, _)) = topic.split_once('{') else { return Some(whole.is_match(topic)) };
     let mut filled = String::new();
     for part in topic.split('}') {
@@ -106,18 +106,18 @@ fn matches(list: &str, topic: &str) -> Option<bool> {
         filled.extend([text, column]);
     }
     let may_begin = |pattern: &str| {
-        let literal = literal(pattern);
+        let literal = literal_prefix(pattern);
         before.starts_with(&literal) || literal.starts_with(before)
     };
     match whole.is_match(&filled) {
         true => Some(true),
-        false if !listed(list).any(may_begin) => Some(false),
+        false if !split_list(list).any(may_begin) => Some(false),
         false => None,
     }
 }
 
 /// Returns the literal prefix that every match of `pattern` starts with.
-fn literal(pattern: &str) -> String {
+fn literal_prefix(pattern: &str) -> String {
     if pattern.contains('|') {
         return String::new();
     }
@@ -148,10 +148,10 @@ mod tests {
     /// Returns the generated section and the settings that are reported as differences.
     fn read(settings: &str, topics: &[&str]) -> (String, Vec<String>) {
         let settings = settings.split_whitespace().map(|line| line.split_once('=').unwrap());
-        let settings = settings.map(|(name, value)| (format!("{BEFORE}{name}"), value.to_owned()));
-        let mut ledger = Ledger::new(settings.collect());
+        let settings = settings.map(|(name, value)| (format!("{PREFIX}{name}"), value.to_owned()));
+        let mut ledger = SettingTracker::new(settings.collect());
         let section = super::read(&mut ledger, topics);
-        assert!(ledger.left.is_empty(), "{:?}", ledger.left);
+        assert!(ledger.remaining.is_empty(), "{:?}", ledger.remaining);
         (section.trim_start().replace('\n', ";"), ledger.differences)
     }
 

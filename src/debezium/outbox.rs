@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 /// The `[[outbox]]` settings that apply to all tables of one event router.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub(crate) struct Outbox {
+pub(crate) struct OutboxSection {
     pub topic: String,
     /// The column by which Debezium chooses the topic.
     pub routed_by: String,
@@ -25,7 +25,7 @@ pub(crate) struct Outbox {
     pub envelope: Vec<(String, String)>,
     /// The prefix that precedes the table name in the name of the envelope's schema.
     pub prefix: String,
-    pub headers: Vec<Header>,
+    pub headers: Vec<SectionHeader>,
     pub header_format: &'static str,
     pub time_precision: Option<String>,
     pub decimals: Option<String>,
@@ -34,25 +34,25 @@ pub(crate) struct Outbox {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Header {
+pub(crate) struct SectionHeader {
     pub name: String,
-    pub from: From,
+    pub from: HeaderSource,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum From {
+pub(crate) enum HeaderSource {
     Column(String),
     Constant(String),
 }
 
-impl Outbox {
+impl OutboxSection {
     pub(crate) fn has_envelope_schema(&self) -> bool {
         !self.envelope.is_empty() && self.payload_format.ends_with("-schema")
     }
 
     /// Rewrites a fixed topic as a pattern with a replacement if there is an envelope schema. The
     /// schema's name includes the routing value even when all events go to one topic.
-    pub(crate) fn name_schema(&mut self) {
+    pub(crate) fn keep_routing_value_for_schema(&mut self) {
         if self.has_envelope_schema() && !self.topic.contains('{') {
             let column = format!("{{{}}}", self.routed_by);
             self.rewrite = Some((".*".to_owned(), std::mem::replace(&mut self.topic, column)));
@@ -61,12 +61,12 @@ impl Outbox {
 
     /// Returns the topic pattern, with columns in braces. A regex replacement can produce any name,
     /// so it yields a bare placeholder.
-    pub(crate) fn led_to(&self) -> &str {
+    pub(crate) fn topic_pattern(&self) -> &str {
         if self.rewrite.is_some() { "{topic}" } else { &self.topic }
     }
 
     /// Returns the columns that appear in the records, except for the key.
-    pub(crate) fn shown(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn published_columns(&self) -> impl Iterator<Item = &str> {
         let envelope = self.envelope.iter().map(|(_, column)| column);
         [&self.id, &self.payload]
             .into_iter()
@@ -77,33 +77,33 @@ impl Outbox {
 
     fn columns_in_headers(&self) -> impl Iterator<Item = &String> {
         self.headers.iter().filter_map(|header| match &header.from {
-            From::Column(column) => Some(column),
-            From::Constant(_) => None,
+            HeaderSource::Column(column) => Some(column),
+            HeaderSource::Constant(_) => None,
         })
     }
 
     /// Returns the keys of an `[[outbox]]` section with their TOML values. Defaults are omitted,
     /// except for column names.
     pub(crate) fn keys(&self) -> Vec<(&'static str, String)> {
-        let mut keys = vec![("topic", text(&self.topic))];
+        let mut keys = vec![("topic", toml_string(&self.topic))];
         if let Some((regex, replacement)) = &self.rewrite {
-            keys.extend([("topic_regex", text(regex)), ("topic_replacement", text(replacement))]);
+            keys.extend([("topic_regex", toml_string(regex)), ("topic_replacement", toml_string(replacement))]);
         }
-        keys.extend([("id", text(&self.id)), ("key", text(&self.key))]);
-        let form = |key, form: &str| (form != "text").then(|| (key, text(form)));
+        keys.extend([("id", toml_string(&self.id)), ("key", toml_string(&self.key))]);
+        let form = |key, form: &str| (form != "text").then(|| (key, toml_string(form)));
         keys.extend(form("key_format", self.key_format));
         // Debezium also publishes events without a key.
-        keys.push(("null_key", text("spread")));
-        keys.extend(self.partition.as_ref().map(|column| ("partition", text(column))));
-        keys.push(("payload", text(&self.payload)));
+        keys.push(("null_key", toml_string("spread")));
+        keys.extend(self.partition.as_ref().map(|column| ("partition", toml_string(column))));
+        keys.push(("payload", toml_string(&self.payload)));
         keys.extend(form("payload_format", self.payload_format));
         if !self.expanded_keeps.is_empty() {
-            let kept: Vec<String> = self.expanded_keeps.iter().map(|kept| text(kept)).collect();
+            let kept: Vec<String> = self.expanded_keeps.iter().map(|kept| toml_string(kept)).collect();
             keys.push(("expanded_keeps", format!("[{}]", kept.join(", "))));
         }
-        keys.extend(self.tombstones.then(|| ("empty_payload", text("tombstone"))));
+        keys.extend(self.tombstones.then(|| ("empty_payload", toml_string("tombstone"))));
         let pair = |name: &str, kind: &str, value: &str| {
-            format!("{{ name = {}, {kind} = {} }}", text(name), text(value))
+            format!("{{ name = {}, {kind} = {} }}", toml_string(name), toml_string(value))
         };
         if !self.envelope.is_empty() {
             let members: Vec<String> =
@@ -111,18 +111,18 @@ impl Outbox {
             keys.push(("envelope", format!("[{}]", members.join(", "))));
         }
         let headers = self.headers.iter().map(|header| match &header.from {
-            From::Column(column) => pair(&header.name, "column", column),
-            From::Constant(value) => pair(&header.name, "value", value),
+            HeaderSource::Column(column) => pair(&header.name, "column", column),
+            HeaderSource::Constant(value) => pair(&header.name, "value", value),
         });
         keys.push(("headers", format!("[{}]", headers.collect::<Vec<_>>().join(", "))));
         // All text formats print an id identically, so the format matters only for other headers.
         let is_text = matches!(self.header_format, "connect" | "java");
         let converted = !is_text || self.columns_in_headers().next().is_some();
         keys.extend(form("header_format", self.header_format).filter(|_| converted));
-        keys.extend(self.time_precision.as_ref().map(|mode| ("time_precision", text(mode))));
-        keys.extend(self.decimals.as_ref().map(|mode| ("decimals", text(mode))));
-        keys.extend(self.missing_ignored.then(|| ("missing_columns", text("ignore"))));
-        keys.extend(self.timestamp_column.as_ref().map(|column| ("timestamp_column", text(column))));
+        keys.extend(self.time_precision.as_ref().map(|mode| ("time_precision", toml_string(mode))));
+        keys.extend(self.decimals.as_ref().map(|mode| ("decimals", toml_string(mode))));
+        keys.extend(self.missing_ignored.then(|| ("missing_columns", toml_string("ignore"))));
+        keys.extend(self.timestamp_column.as_ref().map(|column| ("timestamp_column", toml_string(column))));
         keys
     }
 
@@ -131,9 +131,9 @@ impl Outbox {
         let mut file = String::new();
         for table in tables {
             // Writing to a string cannot fail.
-            let _ = writeln!(file, "\n[[outbox]]\ntable = {}", text(table));
+            let _ = writeln!(file, "\n[[outbox]]\ntable = {}", toml_string(table));
             if self.has_envelope_schema() {
-                let _ = writeln!(file, "envelope_schema = {}", text(&format!("{}.{table}", self.prefix)));
+                let _ = writeln!(file, "envelope_schema = {}", toml_string(&format!("{}.{table}", self.prefix)));
             }
             for (key, value) in self.keys() {
                 let _ = writeln!(file, "{key} = {value}");
@@ -147,6 +147,6 @@ impl Outbox {
 }
 
 /// Quotes `text` as a TOML string.
-pub(crate) fn text(text: &str) -> String {
+pub(crate) fn toml_string(text: &str) -> String {
     toml::Value::String(text.to_owned()).to_string()
 }

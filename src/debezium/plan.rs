@@ -1,20 +1,20 @@
 //! The result of translating a Debezium connector.
 
-use super::columns::ByType;
-use super::outbox::Outbox;
+use super::columns::TypeSetting;
+use super::outbox::OutboxSection;
 
 /// A connector's translation: the per-setting report, the generated configuration, and the facts
 /// that the takeover needs.
-pub(crate) struct Plan {
+pub(crate) struct AdoptionPlan {
     /// The report, with one line for each connector setting.
     pub lines: Vec<String>,
     /// The names of the settings that cause a difference that consumers would notice.
     pub differences: Vec<String>,
     /// The subset of `differences` that is only suspected, because the connector's file omits the
     /// setting.
-    pub unsure: Vec<String>,
+    pub unconfirmed: Vec<String>,
     /// The settings that cause a difference only for columns of particular types.
-    pub by_type: Vec<ByType>,
+    pub type_settings: Vec<TypeSetting>,
     pub connector: String,
     /// Whether the connector delivers exactly once.
     pub exactly_once: bool,
@@ -27,38 +27,38 @@ pub(crate) struct Plan {
     pub database: Option<String>,
     /// The text of the generated configuration file.
     pub file: String,
-    pub parts: Vec<Part>,
+    pub routers: Vec<RouterPlan>,
 }
 
 /// The tables of one event router, and the `[[outbox]]` settings that correspond to that router.
-pub(crate) struct Part {
+pub(crate) struct RouterPlan {
     pub tables: Vec<String>,
-    pub outbox: Outbox,
+    pub outbox: OutboxSection,
 }
 
-impl Plan {
+impl AdoptionPlan {
     pub(crate) fn tables(&self) -> impl Iterator<Item = &String> {
-        self.parts.iter().flat_map(|part| &part.tables)
+        self.routers.iter().flat_map(|part| &part.tables)
     }
 
     /// Returns the router that handles `table`, or the first router if the connector does not name
     /// that table.
-    pub(crate) fn part(&self, table: &str) -> Option<&Part> {
-        let own = self.parts.iter().find(|part| part.tables.iter().any(|name| name == table));
-        own.or(self.parts.first())
+    pub(crate) fn router_for(&self, table: &str) -> Option<&RouterPlan> {
+        let own = self.routers.iter().find(|part| part.tables.iter().any(|name| name == table));
+        own.or(self.routers.first())
     }
 
     /// Merges in the plan of another event router of the same connector.
-    pub(crate) fn and(mut self, other: Plan) -> Self {
+    pub(crate) fn merge(mut self, other: AdoptionPlan) -> Self {
         fn add<T: PartialEq>(all: &mut Vec<T>, more: Vec<T>) {
             let new: Vec<T> = more.into_iter().filter(|one| !all.contains(one)).collect();
             all.extend(new);
         }
         add(&mut self.lines, other.lines);
         add(&mut self.differences, other.differences);
-        add(&mut self.unsure, other.unsure);
-        add(&mut self.by_type, other.by_type);
-        self.parts.extend(other.parts);
+        add(&mut self.unconfirmed, other.unconfirmed);
+        add(&mut self.type_settings, other.type_settings);
+        self.routers.extend(other.routers);
         self
     }
 }

@@ -2,20 +2,20 @@
 
 use std::fmt::Write as _;
 
-use super::file::Settings;
-use super::ledger::{Ledger, trimmed};
-use super::outbox::text;
+use super::file::ConnectSettings;
+use super::tracker::{SettingTracker, trimmed};
+use super::outbox::toml_string;
 
 /// Returns a `[postgres]` section, including the password, for querying the connector's database.
-pub(crate) fn login(settings: &Settings) -> String {
+pub(crate) fn login(settings: &ConnectSettings) -> String {
     let mut section = String::from("[postgres]\n");
     // Only the connector can resolve a `${...}` placeholder.
     if let Some(password) = settings.get("database.password").filter(|password| !password.contains("${")) {
         set(&mut section, "password", password);
     }
-    let mut ledger = Ledger::new(settings.clone());
-    ledger.left.remove("slot.name");
-    ledger.left.remove("slot.failover");
+    let mut ledger = SettingTracker::new(settings.clone());
+    ledger.remaining.remove("slot.name");
+    ledger.remaining.remove("slot.failover");
     server(&mut ledger, &mut section, Some("any"));
     section
 }
@@ -28,7 +28,7 @@ const URL: [(&str, &str); 4] = [
     ("database.dbname", "dbname"),
 ];
 
-fn url(settings: &Settings) -> String {
+fn url(settings: &ConnectSettings) -> String {
     let part =
         |(theirs, ours): &(&str, &str)| Some(format!("{ours}={}", quoted(trimmed(settings.get(*theirs)?))));
     URL.iter().filter_map(part).collect::<Vec<_>>().join(" ")
@@ -36,8 +36,8 @@ fn url(settings: &Settings) -> String {
 
 /// Appends the keys of the `[postgres]` section to `file`, and returns the name of the connector's
 /// slot.
-pub(crate) fn server(ledger: &mut Ledger, file: &mut String, other_plugin: Option<&str>) -> String {
-    set(file, "url", &url(&ledger.left));
+pub(crate) fn server(ledger: &mut SettingTracker, file: &mut String, other_plugin: Option<&str>) -> String {
+    set(file, "url", &url(&ledger.remaining));
     for (theirs, _) in URL {
         if let Some(value) = ledger.becomes(theirs, "postgres.url")
             && value.contains("${")
@@ -45,7 +45,7 @@ pub(crate) fn server(ledger: &mut Ledger, file: &mut String, other_plugin: Optio
             ledger.lines.push(format!("  {theirs} contains a placeholder; write its actual value into the generated configuration"));
         }
     }
-    if ledger.left.contains_key("database.password") {
+    if ledger.remaining.contains_key("database.password") {
         ledger
             .note("database.password", "not copied; store it in a file and set postgres.password_file to that file");
         file.push_str("# password_file = \"/run/secrets/postgres\"\n");
@@ -77,7 +77,7 @@ pub(crate) fn server(ledger: &mut Ledger, file: &mut String, other_plugin: Optio
 
 pub(crate) fn set(file: &mut String, name: &str, value: &str) {
     // Writing to a string cannot fail.
-    let _ = writeln!(file, "{name} = {}", text(value));
+    let _ = writeln!(file, "{name} = {}", toml_string(value));
 }
 
 /// Quotes a value for a connection string (PostgreSQL manual, "Connection Strings").

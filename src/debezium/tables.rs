@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 
 use regex::Regex;
 
-use super::file::Settings;
-use super::ledger::{Ledger, listed};
+use super::file::ConnectSettings;
+use super::tracker::{SettingTracker, split_list};
 
 /// A table or partition that a connector could capture.
 #[derive(Debug, Clone)]
-pub(crate) struct Captured {
+pub(crate) struct CapturableTable {
     pub schema: String,
     pub table: String,
     /// The root of the table's partition tree, or the table itself if it is not a partition.
@@ -18,7 +18,7 @@ pub(crate) struct Captured {
     pub columns: Vec<String>,
 }
 
-impl Captured {
+impl CapturableTable {
     pub(crate) fn name(&self) -> String {
         format!("{}.{}", self.schema, self.table)
     }
@@ -26,7 +26,7 @@ impl Captured {
 
 /// The tables that a connector captures.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Tables {
+pub(crate) struct ConnectorTables {
     /// The table names for the worker's configuration.
     pub names: Vec<String>,
     /// The names in Debezium's change topics, where a partition appears under its own name.
@@ -35,16 +35,16 @@ pub(crate) struct Tables {
 
 /// Returns the tables if `table.include.list`, which holds regular expressions, consists only of
 /// literal names.
-pub(crate) fn named(settings: &Settings) -> Option<Tables> {
+pub(crate) fn named(settings: &ConnectSettings) -> Option<ConnectorTables> {
     let list = settings.get("table.include.list")?;
-    let names: Vec<String> = listed(list).flat_map(alternatives).collect();
+    let names: Vec<String> = split_list(list).flat_map(alternatives).collect();
     let is_name = |name: &String| name.chars().all(|c| c.is_alphanumeric() || matches!(c, '.' | '_' | '-'));
     let all = !names.is_empty() && names.iter().all(is_name);
-    all.then(|| Tables { captured: names.clone(), names })
+    all.then(|| ConnectorTables { captured: names.clone(), names })
 }
 
 /// Removes and returns the tables that the connector captures only for its heartbeats or signals.
-pub(crate) fn take_own(settings: &Settings, tables: &mut Tables) -> Vec<String> {
+pub(crate) fn take_auxiliary(settings: &ConnectSettings, tables: &mut ConnectorTables) -> Vec<String> {
     let of =
         |name: &str| settings.get(name).map(|text| text.replace('"', "").to_lowercase()).unwrap_or_default();
     let (statement, signals) = (of("heartbeat.action.query"), of("signal.data.collection"));
@@ -78,26 +78,26 @@ fn alternatives(pattern: &str) -> Vec<String> {
     }
 }
 
-pub(crate) const UNKNOWN: &str = "could not determine the outbox table from table.include.list; in a copy of the file, replace the pattern with schema.table";
+pub(crate) const UNRESOLVED_TABLES: &str = "could not determine the outbox table from table.include.list; in a copy of the file, replace the pattern with schema.table";
 
 /// Returns the tables that match the connector's patterns and have the event id and payload
 /// columns. Fails if there are none.
-pub(crate) fn find(settings: &Settings, all: &[Captured]) -> Result<Tables, String> {
-    let rule = Rule::of(settings);
+pub(crate) fn find(settings: &ConnectSettings, all: &[CapturableTable]) -> Result<ConnectorTables, String> {
+    let rule = TableFilter::of(settings);
     let events = [("id", "id"), ("payload", "payload")].map(|(field, default)| {
         let setting =
             settings.iter().find(|(name, _)| name.ends_with(&format!(".table.field.event.{field}")));
         setting.map_or(default, |(_, column)| column.trim())
     });
-    let has = |table: &&Captured, column: &str| table.columns.iter().any(|name| name == column);
-    let meant = all.iter().filter(|table| rule.takes(&table.schema, &table.table));
-    let meant: Vec<&Captured> =
+    let has = |table: &&CapturableTable, column: &str| table.columns.iter().any(|name| name == column);
+    let meant = all.iter().filter(|table| rule.includes(&table.schema, &table.table));
+    let meant: Vec<&CapturableTable> =
         meant.filter(|table| events.iter().all(|column| has(table, column))).collect();
     if meant.is_empty() {
-        return Err(format!("{UNKNOWN} (no matching table has the columns {})", events.join(" and ")));
+        return Err(format!("{UNRESOLVED_TABLES} (no matching table has the columns {})", events.join(" and ")));
     }
     let names: BTreeSet<String> = meant.iter().map(|table| table.root.clone()).collect();
-    Ok(Tables {
+    Ok(ConnectorTables {
         names: names.into_iter().collect(),
         captured: meant.iter().map(|table| table.name()).collect(),
     })
@@ -105,10 +105,10 @@ pub(crate) fn find(settings: &Settings, all: &[Captured]) -> Result<Tables, Stri
 
 /// Reports that a pattern also matches future tables, whereas the worker publishes only the tables
 /// that it is configured with.
-pub(crate) fn later(ledger: &mut Ledger) {
+pub(crate) fn report_future_tables(ledger: &mut SettingTracker) {
     const LIST: &str = "table.include.list";
-    let Some(list) = ledger.left.get(LIST).filter(|_| named(&ledger.left).is_none()).cloned() else { return };
-    if listed(&list).all(names_schema) {
+    let Some(list) = ledger.remaining.get(LIST).filter(|_| named(&ledger.remaining).is_none()).cloned() else { return };
+    if split_list(&list).all(names_schema) {
         let why = "the pattern was resolved to the tables that match now; add future tables to [[outbox]] and run `outbox-tailer init`";
         ledger.note(LIST, why);
     } else {
@@ -118,10 +118,10 @@ pub(crate) fn later(ledger: &mut Ledger) {
 }
 
 /// Marks each table that `table.include.list` names but that another list keeps Debezium from capturing.
-pub(crate) fn excluded(ledger: &mut Ledger) {
-    let rule = Rule::of(&ledger.left);
-    for name in named(&ledger.left).map(|tables| tables.names).unwrap_or_default() {
-        if name.split_once('.').is_some_and(|(schema, table)| !rule.takes(schema, table)) {
+pub(crate) fn excluded(ledger: &mut SettingTracker) {
+    let rule = TableFilter::of(&ledger.remaining);
+    for name in named(&ledger.remaining).map(|tables| tables.names).unwrap_or_default() {
+        if name.split_once('.').is_some_and(|(schema, table)| !rule.includes(schema, table)) {
             let why = format!(
                 "the connector's schema and table lists exclude {name}, but outbox-tailer would publish it; remove it from [[outbox]]"
             );
@@ -142,39 +142,39 @@ fn names_schema(pattern: &str) -> bool {
 
 /// The connector's schema and table include and exclude lists. They match whole names, ignoring
 /// case (`io.debezium.relational.RelationalTableFilters`).
-struct Rule {
+struct TableFilter {
     schemas: Vec<(Regex, bool)>,
     tables: Vec<(Regex, bool)>,
     /// Whether there is an include list for schemas and for tables, respectively.
-    only: [bool; 2],
+    has_include_list: [bool; 2],
 }
 
-impl Rule {
-    fn of(settings: &Settings) -> Self {
+impl TableFilter {
+    fn of(settings: &ConnectSettings) -> Self {
         let read = |kind: &str| {
             let mut all = Vec::new();
             for (list, includes) in [("include", true), ("exclude", false)] {
                 let text =
                     settings.get(&format!("{kind}.{list}.list")).map(String::as_str).unwrap_or_default();
                 let whole = |pattern: &str| Regex::new(&format!("(?i)^(?:{pattern})$")).ok();
-                all.extend(listed(text).filter_map(whole).map(|whole| (whole, includes)));
+                all.extend(split_list(text).filter_map(whole).map(|whole| (whole, includes)));
             }
             all
         };
         let (schemas, tables) = (read("schema"), read("table"));
         let only = [&schemas, &tables].map(|all| all.iter().any(|(_, includes)| *includes));
-        Rule { schemas, tables, only }
+        TableFilter { schemas, tables, has_include_list: only }
     }
 
-    fn takes(&self, schema: &str, table: &str) -> bool {
+    fn includes(&self, schema: &str, table: &str) -> bool {
         let by = |all: &[(Regex, bool)], name: &str, only: bool| {
             let found = |wanted: bool| {
                 all.iter().any(|(whole, includes)| *includes == wanted && whole.is_match(name))
             };
             !found(false) && (!only || found(true))
         };
-        by(&self.schemas, schema, self.only[0])
-            && by(&self.tables, &format!("{schema}.{table}"), self.only[1])
+        by(&self.schemas, schema, self.has_include_list[0])
+            && by(&self.tables, &format!("{schema}.{table}"), self.has_include_list[1])
     }
 }
 
@@ -182,7 +182,7 @@ impl Rule {
 mod tests {
     use super::*;
 
-    fn settings(pairs: &[(&str, &str)]) -> Settings {
+    fn settings(pairs: &[(&str, &str)]) -> ConnectSettings {
         pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
     }
 
@@ -201,7 +201,7 @@ mod tests {
                 names.map(|all| all.into_iter().map(str::to_owned).collect())
             );
         }
-        assert_eq!(named(&Settings::new()), None);
+        assert_eq!(named(&ConnectSettings::new()), None);
     }
 
     #[test]
@@ -215,8 +215,8 @@ mod tests {
             (r"tenant_\d+\.outbox", true),
             (r"public.outbox, (a|b.*)\.outbox", true),
         ] {
-            let mut ledger = Ledger::new(settings(&[("table.include.list", list)]));
-            later(&mut ledger);
+            let mut ledger = SettingTracker::new(settings(&[("table.include.list", list)]));
+            report_future_tables(&mut ledger);
             assert_eq!(!ledger.differences.is_empty(), named, "{list}: {:?}", ledger.lines);
         }
     }
@@ -235,8 +235,8 @@ mod tests {
             ("signal.data.collection", "public.beats", &["public.beats"]),
         ] {
             let all = vec!["public.outbox".to_owned(), "public.beats".to_owned()];
-            let mut tables = Tables { captured: all.clone(), names: all };
-            assert_eq!(take_own(&settings(&[(setting, value)]), &mut tables), own, "{value}");
+            let mut tables = ConnectorTables { captured: all.clone(), names: all };
+            assert_eq!(take_auxiliary(&settings(&[(setting, value)]), &mut tables), own, "{value}");
             assert_eq!((tables.names.len(), tables.captured.len()), (2 - own.len(), 2 - own.len()));
         }
     }
@@ -244,15 +244,15 @@ mod tests {
     #[test]
     fn lists_match_whole_names_case_insensitively() {
         let rule =
-            Rule::of(&settings(&[("table.include.list", "public.OutBox.*"), ("schema.exclude.list", "old")]));
-        assert!(rule.takes("public", "outbox_2024") && !rule.takes("public", "an_outbox"));
-        assert!(!rule.takes("old", "outbox"));
-        let all = Rule::of(&settings(&[
+            TableFilter::of(&settings(&[("table.include.list", "public.OutBox.*"), ("schema.exclude.list", "old")]));
+        assert!(rule.includes("public", "outbox_2024") && !rule.includes("public", "an_outbox"));
+        assert!(!rule.includes("old", "outbox"));
+        let all = TableFilter::of(&settings(&[
             ("table.exclude.list", "public.orders"),
             ("schema.include.list", "public"),
         ]));
         assert!(
-            all.takes("public", "outbox") && !all.takes("public", "orders") && !all.takes("other", "outbox")
+            all.includes("public", "outbox") && !all.includes("public", "orders") && !all.includes("other", "outbox")
         );
     }
 }

@@ -3,17 +3,17 @@
 
 use regex::Regex;
 
-use super::converters::{Form, Forms};
+use super::converters::{ConverterFormat, ConverterFormats};
 use super::event_router;
-use super::file::Settings;
-use super::ledger::{Ledger, listed, trimmed};
-use super::outbox::{From, Header, Outbox};
+use super::file::ConnectSettings;
+use super::tracker::{SettingTracker, split_list, trimmed};
+use super::outbox::{HeaderSource, SectionHeader, OutboxSection};
 use crate::output::visible;
 
 pub(crate) const ROUTER: &str = "io.debezium.transforms.outbox.EventRouter";
 
 /// The connector's transforms in order, each identified by the prefix of its settings.
-pub(crate) struct Chain {
+pub(crate) struct TransformChain {
     before: Vec<String>,
     pub router: String,
     after: Vec<String>,
@@ -21,7 +21,7 @@ pub(crate) struct Chain {
 
 /// The outbox events that a transform's predicate selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Gets {
+enum PredicateMatch {
     All,
     None,
     /// The predicate selects only some events, or cannot be evaluated in advance.
@@ -29,37 +29,37 @@ enum Gets {
 }
 
 /// Splits the connector's transforms at the outbox event router. Fails if there is no router.
-pub(crate) fn find(ledger: &mut Ledger) -> Result<Chain, String> {
-    let names = ledger.left.remove("transforms").unwrap_or_default();
-    let mut transforms: Vec<String> = listed(&names).map(|name| format!("transforms.{name}.")).collect();
+pub(crate) fn find(ledger: &mut SettingTracker) -> Result<TransformChain, String> {
+    let names = ledger.remaining.remove("transforms").unwrap_or_default();
+    let mut transforms: Vec<String> = split_list(&names).map(|name| format!("transforms.{name}.")).collect();
     let is_router = |prefix: &String| ledger.is(&format!("{prefix}type"), ROUTER);
     let at = transforms.iter().position(is_router).ok_or_else(|| {
         format!("the connector has no {ROUTER} transform, so it publishes row changes and not outbox events")
     })?;
     let after = transforms.split_off(at + 1);
     let router = transforms.pop().unwrap_or_default();
-    ledger.left.remove(&format!("{router}type"));
-    Ok(Chain { before: transforms, router, after })
+    ledger.remaining.remove(&format!("{router}type"));
+    Ok(TransformChain { before: transforms, router, after })
 }
 
 /// Translates the other transforms, and reports whether the router receives all events. `sources`
 /// are the topics to which Debezium would publish the tables' change events.
 pub(crate) fn read(
-    ledger: &mut Ledger,
-    chain: &Chain,
+    ledger: &mut SettingTracker,
+    chain: &TransformChain,
     sources: &[String],
-    forms: Forms,
-    outbox: &mut Outbox,
+    forms: ConverterFormats,
+    outbox: &mut OutboxSection,
 ) {
     let predicates = ledger.take("predicates");
-    let gets = |ledger: &mut Ledger, prefix: &str, topics: Option<&[String]>| {
-        gets(ledger, &predicates, prefix, topics)
+    let gets = |ledger: &mut SettingTracker, prefix: &str, topics: Option<&[String]>| {
+        consume_predicate(ledger, &predicates, prefix, topics)
     };
     let name = format!("{}predicate", chain.router);
-    let is_there = ledger.left.contains_key(&name);
+    let is_there = ledger.remaining.contains_key(&name);
     match gets(ledger, &chain.router, Some(sources)) {
-        Gets::All if is_there => ledger.note(&name, "not needed: it selects all outbox events"),
-        Gets::All => {}
+        PredicateMatch::All if is_there => ledger.note(&name, "not needed: it selects all outbox events"),
+        PredicateMatch::All => {}
         _ => ledger.differs(
             &name,
             "some outbox rows might bypass the event router and go to Debezium's change topics; outbox-tailer publishes all of them as events",
@@ -78,27 +78,27 @@ pub(crate) fn read(
 
 /// Returns whether transform `name` applies to the change events for `topic`, or `None` if that
 /// cannot be determined.
-pub(crate) fn gets_all(settings: &Settings, name: &str, topic: &str) -> Option<bool> {
-    let mut ledger = Ledger::new(settings.clone());
+pub(crate) fn applies_to_topic(settings: &ConnectSettings, name: &str, topic: &str) -> Option<bool> {
+    let mut ledger = SettingTracker::new(settings.clone());
     let predicates = ledger.take("predicates");
-    match gets(&mut ledger, &predicates, &format!("transforms.{name}."), Some(&[topic.to_owned()])) {
-        Gets::All => Some(true),
-        Gets::None => Some(false),
-        Gets::Some => None,
+    match consume_predicate(&mut ledger, &predicates, &format!("transforms.{name}."), Some(&[topic.to_owned()])) {
+        PredicateMatch::All => Some(true),
+        PredicateMatch::None => Some(false),
+        PredicateMatch::Some => None,
     }
 }
 
-fn gets(ledger: &mut Ledger, predicates: &Settings, prefix: &str, topics: Option<&[String]>) -> Gets {
+fn consume_predicate(ledger: &mut SettingTracker, predicates: &ConnectSettings, prefix: &str, topics: Option<&[String]>) -> PredicateMatch {
     let of = |option: &str| predicates.get(option).map(|value| value.trim());
-    let predicate = ledger.left.remove(&format!("{prefix}predicate"));
-    let negated = ledger.left.remove(&format!("{prefix}negate")).is_some_and(|value| value.trim() == "true");
-    let Some(predicate) = predicate else { return Gets::All };
+    let predicate = ledger.remaining.remove(&format!("{prefix}predicate"));
+    let negated = ledger.remaining.remove(&format!("{prefix}negate")).is_some_and(|value| value.trim() == "true");
+    let Some(predicate) = predicate else { return PredicateMatch::All };
     let predicate = predicate.trim();
     let kind = of(&format!(".{predicate}.type")).unwrap_or_default();
-    picked(kind, of(&format!(".{predicate}.pattern")), topics, negated)
+    evaluate_predicate(kind, of(&format!(".{predicate}.pattern")), topics, negated)
 }
 
-fn picked(kind: &str, pattern: Option<&str>, topics: Option<&[String]>, negated: bool) -> Gets {
+fn evaluate_predicate(kind: &str, pattern: Option<&str>, topics: Option<&[String]>, negated: bool) -> PredicateMatch {
     let picks = match kind.rsplit('.').next().unwrap_or_default() {
         // The router drops deletes and the tombstones that follow them.
         "RecordIsTombstone" if topics.is_some() => Some(false),
@@ -112,21 +112,21 @@ fn picked(kind: &str, pattern: Option<&str>, topics: Option<&[String]>, negated:
         _ => None,
     };
     match picks {
-        Some(picks) if picks != negated => Gets::All,
-        Some(_) => Gets::None,
-        None => Gets::Some,
+        Some(picks) if picks != negated => PredicateMatch::All,
+        Some(_) => PredicateMatch::None,
+        None => PredicateMatch::Some,
     }
 }
 
-fn transform(ledger: &mut Ledger, prefix: &str, gets: Gets, before: bool, forms: Forms, outbox: &mut Outbox) {
+fn transform(ledger: &mut SettingTracker, prefix: &str, gets: PredicateMatch, before: bool, forms: ConverterFormats, outbox: &mut OutboxSection) {
     let settings = ledger.take(prefix);
     let of = |name: &str| settings.get(name).map(String::as_str).unwrap_or_default();
     let setting = prefix.trim_end_matches('.');
     let class = of("type").trim();
     let kind = class.rsplit('.').next().unwrap_or_default().trim_end_matches("$Value").to_owned();
     match (kind.as_str(), gets) {
-        (_, Gets::None) => ledger.note(setting, "not needed: its predicate selects no outbox events"),
-        ("InsertHeader", Gets::All) => {
+        (_, PredicateMatch::None) => ledger.note(setting, "not needed: its predicate selects no outbox events"),
+        ("InsertHeader", PredicateMatch::All) => {
             // Connect trims every setting (`ConfigDef.parseType`).
             let (name, literal) = (of("header").trim().to_owned(), of("value.literal").trim());
             ledger.note(setting, "becomes outbox.headers");
@@ -134,14 +134,14 @@ fn transform(ledger: &mut Ledger, prefix: &str, gets: Gets, before: bool, forms:
                 ledger.differs(setting, &format!("Kafka Connect might format the literal {} differently from outbox-tailer", visible(literal)));
                 literal.to_owned()
             });
-            event_router::header(ledger, setting, Header { name, from: From::Constant(value) }, outbox);
+            event_router::header(ledger, setting, SectionHeader { name, from: HeaderSource::Constant(value) }, outbox);
             if before {
                 ledger.differs(setting, "Debezium writes this header before the id header, but outbox-tailer writes it after");
             }
         }
-        ("DropHeaders", Gets::All) if before => ledger.note(setting, "not needed: records have no headers before the event router"),
-        ("DropHeaders", Gets::All) => {
-            let dropped: Vec<&str> = listed(of("headers")).collect();
+        ("DropHeaders", PredicateMatch::All) if before => ledger.note(setting, "not needed: records have no headers before the event router"),
+        ("DropHeaders", PredicateMatch::All) => {
+            let dropped: Vec<&str> = split_list(of("headers")).collect();
             outbox.headers.retain(|header| !dropped.contains(&header.name.as_str()));
             if dropped.contains(&"id") {
                 ledger.differs(setting, "outbox-tailer keeps the id header, because `outbox-tailer recover` identifies events by it");
@@ -149,7 +149,7 @@ fn transform(ledger: &mut Ledger, prefix: &str, gets: Gets, before: bool, forms:
                 ledger.note(setting, "the dropped headers are left out of outbox.headers");
             }
         }
-        ("RegexRouter", Gets::All) if !before && outbox.rewrite.is_none() => {
+        ("RegexRouter", PredicateMatch::All) if !before && outbox.rewrite.is_none() => {
             ledger.note(setting, "becomes outbox.topic_regex");
             let (regex, replacement) =
                 (trimmed(of("regex")).to_owned(), trimmed(of("replacement")).to_owned());
@@ -174,20 +174,20 @@ fn transform(ledger: &mut Ledger, prefix: &str, gets: Gets, before: bool, forms:
 
 /// Returns whether the part of the record that the transform applies to (key or value) has a
 /// schema.
-fn has_schema(class: &str, forms: Forms) -> bool {
+fn has_schema(class: &str, forms: ConverterFormats) -> bool {
     let form = if class.ends_with("$Key") { forms.key } else { forms.value };
-    form == Form::Json { schema: true }
+    form == ConverterFormat::Json { schema: true }
 }
 
 /// Returns the header value that Connect writes for a literal, which it parses
 /// (`Values.parseString`) and formats again. Returns `None` if the result cannot be predicted.
-fn constant(literal: &str, form: Form) -> Option<String> {
+fn constant(literal: &str, form: ConverterFormat) -> Option<String> {
     // Connect parses this as a date, and only `SimpleHeaderConverter` formats a date the same way.
     let is_date = literal.len() == 10
         && literal
             .char_indices()
             .all(|(at, c)| if matches!(at, 4 | 7) { c == '-' } else { c.is_ascii_digit() });
-    if (is_date && form != Form::Header) || form == Form::Integer {
+    if (is_date && form != ConverterFormat::Header) || form == ConverterFormat::Integer {
         return None;
     }
     let is_number = literal.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '+' | '-'));
@@ -203,7 +203,7 @@ fn constant(literal: &str, form: Form) -> Option<String> {
         },
         _ => ("string", literal.to_owned()),
     };
-    let Form::Json { schema } = form else { return Some(printed) };
+    let ConverterFormat::Json { schema } = form else { return Some(printed) };
     let json = if kind == "string" { serde_json::Value::from(printed).to_string() } else { printed };
     Some(if schema {
         format!("{{\"schema\":{{\"type\":\"{kind}\",\"optional\":false}},\"payload\":{json}}}")
@@ -254,13 +254,13 @@ mod tests {
             ("v1: a", "v1: a"),
             ("", ""),
         ] {
-            assert_eq!(constant(literal, Form::Header).as_deref(), Some(printed), "{literal}");
+            assert_eq!(constant(literal, ConverterFormat::Header).as_deref(), Some(printed), "{literal}");
         }
         for unknown in ["null", "[1,2]", "{}", "10:30", "1e3", "2024-01-01"] {
-            assert_eq!(constant(unknown, Form::Text), None, "{unknown}");
+            assert_eq!(constant(unknown, ConverterFormat::Text), None, "{unknown}");
         }
-        assert_eq!(constant("a", Form::Json { schema: false }).as_deref(), Some("\"a\""));
-        let schema = constant("300", Form::Json { schema: true });
+        assert_eq!(constant("a", ConverterFormat::Json { schema: false }).as_deref(), Some("\"a\""));
+        let schema = constant("300", ConverterFormat::Json { schema: true });
         assert_eq!(schema.as_deref(), Some(r#"{"schema":{"type":"int16","optional":false},"payload":300}"#));
     }
 
@@ -268,19 +268,19 @@ mod tests {
     fn a_predicate_selects_all_some_or_no_events() {
         let topics = ["grid.public.outbox".to_owned(), "grid.public.returns".to_owned()];
         let by = |pattern, negated| {
-            picked(
+            evaluate_predicate(
                 "org.apache.kafka.connect.transforms.predicates.TopicNameMatches",
                 Some(pattern),
                 Some(&topics),
                 negated,
             )
         };
-        assert_eq!(by(r"grid\.public\..*", false), Gets::All);
-        assert_eq!(by(r"grid\.public\..*", true), Gets::None);
-        assert_eq!(by("__debezium-heartbeat.*", true), Gets::All);
-        assert_eq!(by("grid.public.outbox", false), Gets::Some);
-        assert_eq!(by("(?!x)", false), Gets::Some);
-        assert_eq!(picked("a.RecordIsTombstone", None, Some(&topics), true), Gets::All);
-        assert_eq!(picked("a.HasHeaderKey", None, Some(&topics), false), Gets::Some);
+        assert_eq!(by(r"grid\.public\..*", false), PredicateMatch::All);
+        assert_eq!(by(r"grid\.public\..*", true), PredicateMatch::None);
+        assert_eq!(by("__debezium-heartbeat.*", true), PredicateMatch::All);
+        assert_eq!(by("grid.public.outbox", false), PredicateMatch::Some);
+        assert_eq!(by("(?!x)", false), PredicateMatch::Some);
+        assert_eq!(evaluate_predicate("a.RecordIsTombstone", None, Some(&topics), true), PredicateMatch::All);
+        assert_eq!(evaluate_predicate("a.HasHeaderKey", None, Some(&topics), false), PredicateMatch::Some);
     }
 }
