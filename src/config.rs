@@ -163,7 +163,7 @@ fn validate(raw: RawConfig, has_file: bool) -> Result<Config> {
         },
     };
     if config.kafka.exactly_once && !matches!(config.witness, WitnessConfig::Kafka { .. }) {
-        return Err(Error::mistake(
+        return Err(Error::usage(
             "kafka.delivery = \"exactly_once\" requires witness.kind = \"kafka\": the witness record is written in the same Kafka transaction as the events",
         ));
     }
@@ -181,7 +181,7 @@ fn validate(raw: RawConfig, has_file: bool) -> Result<Config> {
     }
     for (i, table) in config.tables.iter().enumerate() {
         if config.tables[..i].iter().any(|other| other.name() == table.name()) {
-            return Err(Error::mistake(format!("table {} appears in more than one [[outbox]] section", table.name())));
+            return Err(Error::usage(format!("table {} appears in more than one [[outbox]] section", table.name())));
         }
     }
     Ok(config)

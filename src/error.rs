@@ -10,7 +10,7 @@ use crate::core::{Diagnostic, EventPosition, UnpublishableEvent, RelayError};
 /// An error that ends a command or a session of the worker.
 #[derive(Debug)]
 pub struct Error {
-    pub kind: Kind,
+    pub kind: ErrorKind,
     diagnostic: Box<Diagnostic>,
     source: Option<Box<dyn std::error::Error + Send + Sync>>,
     /// Data that is stored with a refusal in the position row, for the command that clears it.
@@ -20,11 +20,11 @@ pub struct Error {
 
 /// The class of an error, which determines the exit code and whether the worker retries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum ErrorKind {
     /// A usage or configuration error. A command exits with code 2 and has changed nothing.
-    Mistake,
+    Usage,
     /// A condition that might pass, such as an unreachable server. The worker retries.
-    Wait,
+    Transient,
     /// Another worker has the slot, or the pollers own the outbox. The worker retries quietly.
     Standby,
     /// Events might be lost, or one cannot be published. The worker halts until an operator's
@@ -71,7 +71,7 @@ impl Refusal {
         Refusal::Sealed,
     ];
 
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         Refusal::ALL.into_iter().find(|refusal| refusal.name() == name)
     }
 
@@ -93,7 +93,7 @@ impl Refusal {
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Adds the hint for a server that might not be the recorded one.
-pub(crate) fn other_server(diagnostic: impl Into<Diagnostic>) -> Diagnostic {
+pub(crate) fn with_wrong_server_hint(diagnostic: impl Into<Diagnostic>) -> Diagnostic {
     let accept = Command::tailer("recover --accept-identity");
     let hint =
         format!("connect to the original server; or, if this server replaces it, run `{accept}`");
@@ -114,38 +114,38 @@ pub(crate) fn skip_command(event_id: &str, place: Option<EventPosition>) -> Comm
 }
 
 impl Error {
-    pub fn new(kind: Kind, why: impl Into<Diagnostic>) -> Self {
+    pub fn new(kind: ErrorKind, why: impl Into<Diagnostic>) -> Self {
         let diagnostic = Box::new(why.into());
         Error { kind, diagnostic, source: None, detail: serde_json::Value::Null, sqlstate: None }
     }
 
-    pub fn mistake(why: impl Into<Diagnostic>) -> Self {
-        Self::new(Kind::Mistake, why)
+    pub fn usage(why: impl Into<Diagnostic>) -> Self {
+        Self::new(ErrorKind::Usage, why)
     }
 
-    pub fn wait(why: impl Into<Diagnostic>) -> Self {
-        Self::new(Kind::Wait, why)
+    pub fn transient(why: impl Into<Diagnostic>) -> Self {
+        Self::new(ErrorKind::Transient, why)
     }
 
     pub fn refusal(refusal: Refusal, why: impl Into<Diagnostic>) -> Self {
-        Self::new(Kind::Refusal(refusal), why)
+        Self::new(ErrorKind::Refusal(refusal), why)
     }
 
     /// Creates a refusal that is stored across restarts, because no later check could detect its
     /// cause.
-    pub fn lasting(refusal: Refusal, why: impl Into<Diagnostic>) -> Self {
-        Self::refusal(refusal, why).lasts()
+    pub fn persistent_refusal(refusal: Refusal, why: impl Into<Diagnostic>) -> Self {
+        Self::refusal(refusal, why).into_persistent()
     }
 
-    pub fn lasts(self) -> Self {
+    pub fn into_persistent(self) -> Self {
         self.with_detail(serde_json::json!({ "lasting": true }))
     }
 
     pub fn bug(why: impl Into<Diagnostic>) -> Self {
-        Self::new(Kind::Bug, why)
+        Self::new(ErrorKind::Bug, why)
     }
 
-    pub fn because(mut self, source: impl std::error::Error + Send + Sync + 'static) -> Self {
+    pub fn with_source(mut self, source: impl std::error::Error + Send + Sync + 'static) -> Self {
         self.source = Some(Box::new(source));
         self
     }
@@ -191,10 +191,10 @@ impl Error {
     /// Returns the process exit code, as listed in `docs/commands.md`.
     pub fn exit_code(&self) -> u8 {
         match self.kind {
-            Kind::Bug => 1,
-            Kind::Mistake => 2,
-            Kind::Refusal(_) => 3,
-            Kind::Wait | Kind::Standby => 4,
+            ErrorKind::Bug => 1,
+            ErrorKind::Usage => 2,
+            ErrorKind::Refusal(_) => 3,
+            ErrorKind::Transient | ErrorKind::Standby => 4,
         }
     }
 }
@@ -215,14 +215,14 @@ impl std::error::Error for Error {
 pub(crate) const RENAMED_AT: &str = "renamed_at";
 
 /// A key in a refusal's detail: the last published event did not reappear in the stream.
-pub(crate) const UNMET: &str = "unmet";
+pub(crate) const LAST_EVENT_NOT_REPLAYED: &str = "unmet";
 
 /// Converts an error of the relay, adding its class and the hint for the operator.
-pub(crate) fn stopped(error: RelayError) -> Error {
+pub(crate) fn from_relay_error(error: RelayError) -> Error {
     let problem = Diagnostic::new(error.to_string());
     let recover = Command::tailer("recover");
     match error {
-        RelayError::Decode { .. } | RelayError::Protocol(_) => Error::wait(problem),
+        RelayError::Decode { .. } | RelayError::Protocol(_) => Error::transient(problem),
         RelayError::Columns { source: BindError::NoOwner(_), .. } => {
             let cutover = Command::tailer("cutover --for-good");
             let hint = format!("stop the pollers permanently and run `{cutover}`");
@@ -239,8 +239,8 @@ pub(crate) fn stopped(error: RelayError) -> Error {
                 .with_detail(serde_json::json!({ RENAMED_AT: at.to_string() }))
         }
         RelayError::Swapped { .. } => Error::refusal(Refusal::Publication, problem.run(recover)),
-        RelayError::Unmet(_) => Error::refusal(Refusal::Identity, other_server(problem))
-            .with_detail(serde_json::json!({ UNMET: true })),
+        RelayError::Unmet(_) => Error::refusal(Refusal::Identity, with_wrong_server_hint(problem))
+            .with_detail(serde_json::json!({ LAST_EVENT_NOT_REPLAYED: true })),
         RelayError::Unfenced { .. } => {
             let hint = "run `outbox-tailer cutover` again to publish the rows that the pollers own and resume streaming";
             Error::refusal(Refusal::Fence, problem.with_hint(hint).suggesting(Command::tailer("cutover")))
@@ -285,7 +285,7 @@ mod tests {
     #[test]
     fn a_source_is_part_of_the_detail_and_never_a_command() {
         let lost = Diagnostic::new("the slot is lost").with_detail("WAL was removed");
-        let error = Error::wait(lost).because(std::io::Error::other("x\n: run `outbox-tailer init`"));
+        let error = Error::transient(lost).with_source(std::io::Error::other("x\n: run `outbox-tailer init`"));
         assert_eq!(error.line(), "the slot is lost: WAL was removed: x; : run 'outbox-tailer init'");
         let diagnostic = error.diagnostic();
         assert_eq!((diagnostic.message(), diagnostic.cause()), ("the slot is lost", error.line()));

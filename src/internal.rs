@@ -1,7 +1,7 @@
 //! What the binary and the tests in `tests/` use beyond the library. Not a stable interface.
 
 pub use crate::catalog::descriptor::{Descriptor, DescriptorDiff};
-pub use crate::error::{Kind, Result};
+pub use crate::error::{ErrorKind, Result};
 pub use crate::inspect::default_partition::default_partition;
 pub use crate::kafka::transactions::transactional_id;
 pub use crate::kafka::witness::{Notary, Record, Writer, greater};

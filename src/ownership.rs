@@ -27,7 +27,7 @@ use crate::catalog::descriptor::table_parameters;
 use crate::config::TableConfig;
 use crate::core::outbox::{HELD_FOR_POLLERS, STREAM_OWNED, SharedOwnership};
 use crate::core::{Lsn, Source};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::postgres::sql_error;
 
 /// The default ownership column, in which pollers record when they delivered a row.
@@ -109,7 +109,7 @@ impl Ownership {
     /// Returns a standby error, which says when streaming will start, while the pollers still
     /// deliver the outbox.
     pub(crate) async fn allows_stream(&self, client: &Client) -> Result<()> {
-        let standby = |text: String| Err(Error::new(Kind::Standby, text));
+        let standby = |text: String| Err(Error::new(ErrorKind::Standby, text));
         match (self.phase, self.fence) {
             (Phase::Ours | Phase::Returning, _) => Ok(()),
             (Phase::Returned, _) => {
@@ -172,7 +172,7 @@ impl Ownership {
         taken.map_err(|e| sql_error("could not record that the worker has taken over the outbox", e))?;
         match Self::read(client, &self.slot).await? {
             Some(now) if now.phase == Phase::Ours => *self = now,
-            _ => return Err(Error::wait("a concurrent cutover or handback has changed the ownership of the outbox")),
+            _ => return Err(Error::transient("a concurrent cutover or handback has changed the ownership of the outbox")),
         }
         Ok(())
     }

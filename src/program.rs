@@ -41,7 +41,7 @@ pub fn main() -> ExitCode {
             Command::Run(_) => tokio::runtime::Builder::new_current_thread().enable_all().build(),
             _ => tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build(),
         };
-        let runtime = runtime.map_err(|e| Error::bug("could not start the async runtime").because(e))?;
+        let runtime = runtime.map_err(|e| Error::bug("could not start the async runtime").with_source(e))?;
         let result = runtime.block_on(command(cli));
         // A blocked call into librdkafka must not hold up the exit.
         runtime.shutdown_timeout(std::time::Duration::from_secs(1));
@@ -142,7 +142,7 @@ fn configuration_file(cli: &Cli, overrides: &Overrides) -> Result<Option<PathBuf
 
 /// Returns a flag that the first SIGTERM or SIGINT sets. The second signal exits at once.
 fn stop_on_signals() -> Result<watch::Receiver<bool>> {
-    let failed = |e| Error::bug("could not install signal handlers").because(e);
+    let failed = |e| Error::bug("could not install signal handlers").with_source(e);
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     let (stop, stopped) = watch::channel(false);

@@ -16,7 +16,7 @@ use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
 use crate::config::{Config, TableConfig};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::output::Throttle;
 use crate::output::note;
 use crate::postgres::{self, sql_error};
@@ -92,7 +92,7 @@ pub(crate) async fn keep_pruning(config: Config, retention: Duration) -> Result<
                 }
                 failures.reset();
             }
-            Err(e) if e.kind == Kind::Standby => {}
+            Err(e) if e.kind == ErrorKind::Standby => {}
             Err(e) if failures.allows(&e.line()) => tracing::warn!("could not prune the outbox: {}", e.line()),
             Err(_) => {}
         }
@@ -122,7 +122,7 @@ pub(crate) async fn pass(
         let lock = "SELECT pg_advisory_lock(hashtextextended('outbox-tailer prune', 0))";
         client.execute(lock, &[]).await.map_err(|e| match e.code() {
             Some(&SqlState::LOCK_NOT_AVAILABLE) => Error::new(
-                Kind::Standby,
+                ErrorKind::Standby,
                 "another prune or a backfill is running in this database",
             ),
             _ => sql_error("could not acquire the advisory lock for pruning", e),

@@ -28,7 +28,7 @@ use crate::catalog::tables::tables;
 use crate::config::{Config, qualified};
 use crate::core::Lsn;
 use crate::core::start_check::System;
-use crate::error::{Error, Kind, Refusal, Result};
+use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::witness::tell_old_server;
 use crate::kafka::{self, Preflight};
 use crate::output::note;
@@ -75,7 +75,7 @@ pub(crate) struct Behind {
 /// Publishes the backlog of a stopped poller, then creates the first slot and position row.
 pub(crate) async fn begin_behind(init: &mut Init<'_>, args: &RecoverOptions, behind: Behind) -> Result<()> {
     // This text is stored in the audit record and is not printed.
-    let why = Error::wait("what the poller has not published yet comes first");
+    let why = Error::transient("what the poller has not published yet comes first");
     let ground = Ground { row: None, witness: None, why: Some(why), position: None, is_whole: false };
     bring_back(init, args, &ground, Some(behind), false).await
 }
@@ -98,7 +98,7 @@ pub(crate) async fn bring_back(
     if (now.publication.is_some() || now.filtered)
         && let Some(problem) = now.problem_message(&config.postgres.publication)
     {
-        return Err(Error::mistake(problem));
+        return Err(Error::usage(problem));
     }
     ground.check_configured(&init.sql.client, &now).await?;
     ground.check_publication(&init.sql.client, config).await?;
@@ -117,7 +117,7 @@ pub(crate) async fn bring_back(
     interruptible(recovery.look_for_missing(&transaction)).await?;
     interruptible(recovery.check_order(&transaction)).await?;
     let is_other_identity =
-        ground.why.as_ref().is_some_and(|why| why.kind == Kind::Refusal(Refusal::Identity));
+        ground.why.as_ref().is_some_and(|why| why.kind == ErrorKind::Refusal(Refusal::Identity));
     interruptible(recovery.report_reused_ids(&init.sql.client, is_other_identity)).await?;
     if args.dry_run {
         recovery.check_publishable()?;
@@ -142,7 +142,7 @@ pub(crate) async fn bring_back(
     temporary.enter(&transaction, Duration::from_secs(args.wait)).await?;
     let descriptor = position::describe(&transaction, config).await?;
     if let Some(problem) = descriptor.problem_message(&config.postgres.publication) {
-        return Err(Error::mistake(problem));
+        return Err(Error::usage(problem));
     }
     // The snapshot has been imported, so this command may end the transaction that exported it.
     let system = replication.identify_system().await?;

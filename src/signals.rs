@@ -16,7 +16,7 @@ static SENT: LazyLock<watch::Sender<()>> = LazyLock::new(|| watch::channel(()).0
 /// Installs the signal handlers. An unhandled signal exits with 128 plus its number, as shells
 /// expect.
 pub(crate) fn end_when_interrupted() -> Result<()> {
-    let failed = |e| Error::bug("could not install signal handlers").because(e);
+    let failed = |e| Error::bug("could not install signal handlers").with_source(e);
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
     tokio::spawn(async move {
@@ -49,6 +49,6 @@ pub(crate) async fn interrupted() {
 pub(crate) async fn interruptible<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::select! {
         done = work => done,
-        () = interrupted() => Err(Error::wait(RUN_AGAIN)),
+        () = interrupted() => Err(Error::transient(RUN_AGAIN)),
     }
 }

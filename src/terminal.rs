@@ -25,7 +25,7 @@ impl Sink for Terminal {
         match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
             Ok(()) => Ok(true),
             Err(e) if e.kind() == ErrorKind::BrokenPipe => Ok(false),
-            Err(e) => Err(Error::wait("could not write to standard output").because(e)),
+            Err(e) => Err(Error::transient("could not write to standard output").with_source(e)),
         }
     }
 

@@ -29,7 +29,7 @@ pub(crate) async fn check_columns(client: &Client, tables: &[TableConfig]) -> Re
             .map_err(|e| sql_error("could not read the columns of an outbox table", e))?;
         let types: BTreeMap<String, String> = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
         if types.is_empty() {
-            return Err(Error::mistake(format!("table {} does not exist", table.name())));
+            return Err(Error::usage(format!("table {} does not exist", table.name())));
         }
         let wanted = table.columns().filter(|(_, may_miss)| !may_miss).map(|(column, _)| column);
         for column in wanted.chain(table.order.clone()) {
@@ -42,7 +42,7 @@ pub(crate) async fn check_columns(client: &Client, tables: &[TableConfig]) -> Re
                 if problem.hint().is_none() {
                     problem = problem.with_hint("correct the column name in [[outbox]]");
                 }
-                return Err(Error::mistake(problem));
+                return Err(Error::usage(problem));
             }
         }
         check_timestamp_column(table, &types)?;
@@ -68,7 +68,7 @@ fn check_timestamp_column(table: &TableConfig, types: &BTreeMap<String, String>)
             let fact = format!("column {name} of table {} cannot be used as the record timestamp", table.name());
             let problem = Diagnostic::new(fact).with_detail(format!("its type is {kind}"));
             let hint = "use a timestamp_column of type timestamptz, timestamp or a numeric type";
-            Err(Error::mistake(table.with_preset_hint(column, problem).with_hint(hint)))
+            Err(Error::usage(table.with_preset_hint(column, problem).with_hint(hint)))
         }
         None => Ok(()),
     }

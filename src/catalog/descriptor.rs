@@ -243,7 +243,7 @@ pub(crate) async fn describe(client: &impl GenericClient, config: &Config) -> Re
         .query_one(&sql, &[&config.postgres.publication, &schemas, &tables])
         .await
         .map_err(|e| sql_error("could not read the publication definition", e))?;
-    let Json(now): Json<Descriptor> = row.try_get(0).map_err(|e| Error::bug("could not parse the publication definition").because(e))?;
+    let Json(now): Json<Descriptor> = row.try_get(0).map_err(|e| Error::bug("could not parse the publication definition").with_source(e))?;
     Ok(Descriptor { filtered: config.postgres.row_filter, ..now })
 }
 

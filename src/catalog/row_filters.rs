@@ -58,7 +58,7 @@ pub(crate) async fn check_keys(client: &Client, config: &Config) -> Result<()> {
         if let Some(row) = found.filter(|row| !row.get::<_, bool>(2)) {
             let (column, fix): (String, String) =
                 (quote::text(row.get(0)).into_owned(), quote::sql(row.get(1)));
-            return Err(Error::mistake(
+            return Err(Error::usage(
                 Diagnostic::new(format!("key column {column} of table {} allows NULL", table.name()))
                     .with_detail("an event with a NULL key matches no row filter and would be lost silently")
                     .with_hint(format!("run `{fix}`")),

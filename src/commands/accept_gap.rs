@@ -75,7 +75,7 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
         && ownership.phase == Phase::Ours
         && let pending @ 1.. = ownership.pending(&sql.client).await?
     {
-        return Err(Error::mistake(
+        return Err(Error::usage(
             Diagnostic::new(format!("{} bypassed the cutover trigger and would never be published if the gap were accepted", counted(pending, "event")))
                 .with_hint("run `outbox-tailer recover` instead, which publishes such events together with those in the gap")
                 .suggesting(Command::tailer("recover")),
@@ -111,7 +111,7 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
         return Ok(false);
     }
     if !moved.map_err(failed)? {
-        return Err(Error::wait(format!("could not accept the gap: a worker has acquired replication slot {name} in the meantime")));
+        return Err(Error::transient(format!("could not accept the gap: a worker has acquired replication slot {name} in the meantime")));
     }
     let detail = json!({
         "gap": gap.cause,
@@ -163,7 +163,7 @@ impl GapEvidence {
         let snapshot = Snapshot::of(&sql.client, config, Some(&mut replication)).await?;
         drop(replication);
         if let Some(pid) = snapshot.slot.as_ref().and_then(|slot| slot.active_pid) {
-            return Err(Error::mistake(format!(
+            return Err(Error::usage(format!(
                 "there is no gap to accept: replication slot {name} is in use (PID {pid})"
             )));
         }
@@ -201,7 +201,7 @@ impl GapEvidence {
         let torn = self.mismatch.clone();
         let accepted = &self.row.descriptor;
         if !accepted.tables.keys().eq(now.tables.keys()) {
-            return Err(Error::mistake(
+            return Err(Error::usage(
                 Diagnostic::new(format!("the configured outbox tables differ from those recorded for replication slot {name}"))
                     .with_hint("run `outbox-tailer init` to apply the change")
                     .suggesting(Command::tailer("init")),
@@ -212,7 +212,7 @@ impl GapEvidence {
             DescriptorDiff::None | DescriptorDiff::NewPartitions(_) => None,
         };
         if let Some(problem) = now.problem_message(publication) {
-            return Err(Error::mistake(Diagnostic::new(problem.to_string()).with_hint("fix that before accepting the gap")));
+            return Err(Error::usage(Diagnostic::new(problem.to_string()).with_hint("fix that before accepting the gap")));
         }
         let delivered = torn.as_ref().map_or(position, |(_, delivered)| *delivered);
         let (from, timeline) = (delivered.max(self.confirmed), self.row.timeline);
@@ -247,7 +247,7 @@ impl GapEvidence {
             }
         }
         let Some(what) = torn.as_ref().map(|(what, _)| what).or(changed.as_ref()) else {
-            return Err(Error::mistake(format!("replication slot {name} has no gap: a worker can resume streaming at {position}")));
+            return Err(Error::usage(format!("replication slot {name} has no gap: a worker can resume streaming at {position}")));
         };
         Ok(AcceptedGap { cause: what.clone(), delivered, resume, timeline })
     }

@@ -30,7 +30,7 @@ use crate::debezium::differences::RecordDifference;
 use crate::debezium::compare::RecordComparison;
 use crate::debezium::plan::AdoptionPlan;
 use crate::debezium::{differences, compare, connector};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::inspect::postgres::require_replication;
 use crate::output::{print, print_verbatim, tell, visible};
 use crate::postgres::{self, sql_error};
@@ -53,7 +53,7 @@ pub(crate) async fn adopt(common: &GlobalArgs, args: &AdoptArgs) -> Result<()> {
         if args.write.is_some() {
             let problem = Diagnostic::new("--write cannot be combined with --config");
             let hint = "use --write to generate a configuration file, or --config to take over with an existing one";
-            return Err(Error::mistake(problem.with_hint(hint)));
+            return Err(Error::usage(problem.with_hint(hint)));
         }
         config::load(Some(path), config::environment(), &common.overrides())
     });
@@ -89,14 +89,14 @@ fn format_differences(noticed: &[RecordDifference]) -> String {
 
 /// Adds the hint to rerun the command to a transient error. Completed steps are kept.
 fn with_rerun_hint(e: Error) -> Error {
-    if e.kind == Kind::Wait { Error::wait(e.diagnostic().with_hint("run this command again to resume")) } else { e }
+    if e.kind == ErrorKind::Transient { Error::transient(e.diagnostic().with_hint("run this command again to resume")) } else { e }
 }
 
 fn output_configuration(plan: &AdoptionPlan, to: Option<&Path>) -> Result<()> {
     let Some(path) = to else {
         return print_verbatim(&plan.file).map(drop);
     };
-    let cannot = |e| Error::mistake(format!("could not write {}", path.display())).because(e);
+    let cannot = |e| Error::usage(format!("could not write {}", path.display())).with_source(e);
     let mut file = std::fs::File::create_new(path).map_err(cannot)?;
     file.write_all(plan.file.as_bytes()).map_err(cannot)?;
     if let Some(beside) = second_slot_advice(plan) {
@@ -148,7 +148,7 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
         return print(&format!("replication slot {} is already adopted; start the worker with `outbox-tailer run`\n", plan.slot)).map(drop);
     }
     if slot.confirmed.is_none() {
-        return Err(Error::wait(
+        return Err(Error::transient(
             Diagnostic::new(format!("replication slot {} is still being created", plan.slot))
                 .with_hint("wait for that, and for any snapshot that Debezium takes afterwards"),
         ));
@@ -184,15 +184,15 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
 
 fn check_configuration(config: &Config, plan: &AdoptionPlan) -> Result<()> {
     if let Some(beside) = second_slot_advice(plan) {
-        return Err(Error::mistake(beside));
+        return Err(Error::usage(beside));
     }
     let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
     if *slot != plan.slot {
         let fact = format!("postgres.slot is {slot}, but the connector uses replication slot {}", plan.slot);
-        return Err(Error::mistake(Diagnostic::new(fact).with_hint("set postgres.slot to the connector's slot")));
+        return Err(Error::usage(Diagnostic::new(fact).with_hint("set postgres.slot to the connector's slot")));
     }
     if *publication == plan.publication {
-        return Err(Error::mistake(
+        return Err(Error::usage(
             Diagnostic::new(format!("postgres.publication is {publication}, which is Debezium's publication"))
                 .with_detail("it must stay unchanged so that you can switch back to Debezium")
                 .with_hint("choose another name"),
@@ -210,7 +210,7 @@ fn check_differences(args: &AdoptArgs, already_printed: &[String], noticed: &[Re
     if places.is_empty() || args.accept_differences {
         return Ok(());
     }
-    Err(Error::mistake(
+    Err(Error::usage(
         Diagnostic::new(format!("records might differ from Debezium's because of {}", visible(&places.join(", "))))
             .with_hint("review the lines marked with !, or add --accept-differences to take over anyway"),
     ))
@@ -230,7 +230,7 @@ impl PollTimer {
     /// Sleeps until the next poll, or fails if the deadline has passed. `what` describes the wait.
     async fn sleep_or_time_out(&mut self, what: &str) -> Result<()> {
         if Instant::now() >= self.deadline {
-            return Err(Error::wait(format!("timed out {what}; nothing has changed for Debezium")));
+            return Err(Error::transient(format!("timed out {what}; nothing has changed for Debezium")));
         }
         self.polls += 1;
         // Most waits are short, so the first poll prints nothing.
@@ -252,13 +252,13 @@ impl Adoption<'_> {
     async fn slot(&self) -> Result<Slot> {
         let (client, name) = (&self.init.sql.client, &self.plan.slot);
         let Some(slot) = read_slot(client, name).await? else {
-            return Err(Error::mistake(
+            return Err(Error::usage(
                 Diagnostic::new(format!("replication slot {name} does not exist on {}", self.init.sql.endpoint))
                     .with_hint("check that postgres.url names the server that the connector reads from"),
             ));
         };
         if let Some(what) = slot.kind_mismatch(name, &database(client).await?) {
-            return Err(Error::mistake(format!("{what}, so it cannot be taken over")));
+            return Err(Error::usage(format!("{what}, so it cannot be taken over")));
         }
         slot.lost(name).map_or(Ok(slot), |lost| Err(Problem::from(lost).error()))
     }
@@ -268,7 +268,7 @@ impl Adoption<'_> {
         require_replication(self.init.config).await?;
         let database = database(client).await?;
         if let Some(theirs) = self.plan.database.as_ref().filter(|theirs| **theirs != database) {
-            return Err(Error::mistake(format!(
+            return Err(Error::usage(format!(
                 "postgres.url names database {database}, but the connector reads database {}",
                 visible(theirs)
             )));
@@ -280,7 +280,7 @@ impl Adoption<'_> {
         // a different connector.
         if let Some((table, _)) = publication::missing(client, &self.plan.publication, &now).await? {
             let publication = visible(&self.plan.publication);
-            return Err(Error::mistake(
+            return Err(Error::usage(
                 Diagnostic::new(format!("table {table} is not in the connector's publication {publication}"))
                     .with_hint("check that this is the connector that publishes the table's events"),
             ));
@@ -417,7 +417,7 @@ impl Adoption<'_> {
             _ => return Ok(()),
         };
         let drop = Command::tailer("drop --keep-slot");
-        Err(Error::wait(
+        Err(Error::transient(
             Diagnostic::new(format!("replication slot {} {what}", self.plan.slot))
                 .with_hint(format!("stop the Debezium connector permanently, then run `{drop}`"))
                 .suggesting(drop),

@@ -133,7 +133,7 @@ async fn select(
     let filters = RowFilters::read(client, &[&config.postgres.publication]).await?;
     let mut selected = Vec::new();
     for table in &config.tables {
-        let missing = || Error::mistake(format!("table {} does not exist", table.name()));
+        let missing = || Error::usage(format!("table {} does not exist", table.name()));
         let oid = now.table(&table.name()).ok_or_else(missing)?.oid;
         for keyless in [false, true] {
             // An event with a NULL key can have been published only if `null_key` is `spread`.
@@ -228,7 +228,7 @@ fn apply_table_and_topic(config: &Config, args: &BackfillArgs) -> Result<Config>
         };
         config.tables.retain(is_meant);
         if config.tables.is_empty() {
-            return Err(Error::mistake(
+            return Err(Error::usage(
                 Diagnostic::new(format!("--table {wanted} is not a configured outbox table"))
                     .with_hint(format!("use one of: {}", known.join(", "))),
             ));
@@ -271,7 +271,7 @@ async fn condition(client: &Client, args: &BackfillArgs, table: &Stored) -> Resu
     all.extend(compare(key, "<=", &args.to_key));
     if args.from_revision.is_some() || args.to_revision.is_some() {
         let [order] = &*table.order else {
-            return Err(Error::mistake(
+            return Err(Error::usage(
                 Diagnostic::new(format!("--from-revision and --to-revision need a single ordering column, and table {} has none", table.name))
                     .with_hint("set order in the table's [[outbox]] section"),
             ));
@@ -295,7 +295,7 @@ async fn condition(client: &Client, args: &BackfillArgs, table: &Stored) -> Resu
 async fn commit_time(client: &Client) -> Result<String> {
     let tracked = client.query_one("SELECT current_setting('track_commit_timestamp')::boolean", &[]).await;
     if !tracked.map_err(unreadable)?.get::<_, bool>(0) {
-        return Err(Error::mistake(
+        return Err(Error::usage(
             Diagnostic::new("cannot apply --since or --until")
                 .with_detail("the server does not record commit timestamps (track_commit_timestamp is off)")
                 .with_hint("use --time-column to name the column that holds each event's creation time"),

@@ -85,7 +85,7 @@ pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
         tables.retain(|table| ownership.columns.contains_key(&table.oid)); // the other tables never had pollers
     }
     if config.postgres.row_filter {
-        return Err(Error::mistake(
+        return Err(Error::usage(
             Diagnostic::new("cutover does not support postgres.row_filter")
                 .with_detail("a single replication slot must take over the whole outbox")
                 .with_hint("run the cutover, and later `outbox-tailer cutover --for-good`, with a slot and a publication that have no row filter, and only then split the outbox with row filters"),
@@ -200,7 +200,7 @@ async fn earlier_cutover(init: &Init<'_>, tables: &[Fenced]) -> Result<Option<Ow
     if there {
         let oids: Vec<u32> = tables.iter().map(|table| table.oid).collect();
         if let Some(other) = ownership::other_owner(client, name, &oids).await? {
-            return Err(Error::mistake(format!(
+            return Err(Error::usage(format!(
                 "replication slot {other} has already taken over this outbox from its pollers"
             )));
         }
@@ -211,7 +211,7 @@ async fn earlier_cutover(init: &Init<'_>, tables: &[Fenced]) -> Result<Option<Ow
                 |table: &&Fenced| ownership.columns.get(&table.oid).is_some_and(|c| *c != table.column);
             if let Some(table) = tables.iter().find(differs) {
                 let column = ownership.columns[&table.oid].name();
-                return Err(Error::mistake(
+                return Err(Error::usage(
                     Diagnostic::new("--column differs from the ownership column with which this cutover was started")
                         .with_hint(format!("use {}", quote::option("--column", column))),
                 ));
@@ -221,7 +221,7 @@ async fn earlier_cutover(init: &Init<'_>, tables: &[Fenced]) -> Result<Option<Ow
                 tables.any(|table| table.oid == oid)
             };
             if let Some(table) = tables.iter().find(|table| !streamed(table.oid)) {
-                return Err(Error::mistake(
+                return Err(Error::usage(
                     Diagnostic::new(format!("replication slot {name} was created without table {}", table.table))
                         .with_hint("cut that table over with its own slot, publication and configuration"),
                 ));
@@ -229,7 +229,7 @@ async fn earlier_cutover(init: &Init<'_>, tables: &[Fenced]) -> Result<Option<Ow
             Ok(Some(ownership))
         }
         Some(ownership) if ownership.phase == Phase::Returning || row.is_some() => Err(handback_unfinished()),
-        _ if row.is_some() && slot.is_some() => Err(Error::mistake(
+        _ if row.is_some() && slot.is_some() => Err(Error::usage(
             Diagnostic::new("there is nothing to take over from pollers")
                 .with_detail(format!("replication slot {name} was created by init and has streamed every new event since"))
                 .with_hint("to migrate from pollers instead, run `outbox-tailer drop` first")
@@ -275,7 +275,7 @@ async fn is_done(init: &Init<'_>, ownership: &Ownership) -> Result<bool> {
             tell!("nothing to do{rest}: {}", boundary(init, ownership).await?);
             Ok(true)
         }
-        (pending, Some(pid)) => Err(Error::mistake(
+        (pending, Some(pid)) => Err(Error::usage(
             Diagnostic::new(format!("{} pending after bypassing the cutover trigger", counted_as(pending, "event is", "events are")))
                 .with_hint(format!("stop the worker (backend PID {pid}) and run this command again")),
         )),
@@ -292,7 +292,7 @@ async fn require_stream_caught_up(init: &Init<'_>) -> Result<()> {
         return Ok(());
     }
     if let Some(pid) = read_slot(client, &carrier.slot).await?.and_then(|slot| slot.active_pid) {
-        return Err(Error::mistake(
+        return Err(Error::usage(
             Diagnostic::new("the cutover trigger on the outbox table was dropped or disabled")
                 .with_hint(format!("stop the worker (backend PID {pid}) and run this command again")),
         ));
@@ -303,7 +303,7 @@ async fn require_stream_caught_up(init: &Init<'_>) -> Result<()> {
         .await?
     {
         0 => Ok(()),
-        events => Err(Error::mistake(
+        events => Err(Error::usage(
             Diagnostic::new(format!("the replication slot still holds {} that must be published before the cutover is repeated", counted(events, "event")))
                 .with_hint("start the worker, stop it once it has caught up or halted, and run this command again"),
         )),
@@ -340,7 +340,7 @@ async fn check_order(init: &Init<'_>, tables: &[Fenced]) -> Result<()> {
             target.oid
         );
         if transaction.query_one(&sql, &[]).await.map_err(unreadable)?.get(0) {
-            return Err(Error::mistake(
+            return Err(Error::usage(
                 Diagnostic::new(format!("--drain would publish the events of table {} out of order", table.name()))
                     .with_detail("events that bypassed the cutover trigger are interleaved with stream-owned events of the same key")
                     .with_hint("run `outbox-tailer recover`, which publishes all of them in order")
@@ -453,17 +453,17 @@ async fn make_permanent(init: &Init<'_>, args: &CutoverArgs) -> Result<()> {
     let row = position::read(client, name).await?;
     let ownership = Ownership::read(client, name).await?.filter(|ownership| ownership.phase == Phase::Ours);
     let Some((ownership, row)) = ownership.zip(row) else {
-        return Err(Error::mistake("--for-good requires a completed cutover: the outbox has not been taken over from its pollers yet"));
+        return Err(Error::usage("--for-good requires a completed cutover: the outbox has not been taken over from its pollers yet"));
     };
     if let Some(pid) = read_slot(client, name).await?.and_then(|slot| slot.active_pid) {
-        return Err(Error::mistake(
+        return Err(Error::usage(
             Diagnostic::new(format!("cannot apply --for-good while replication slot {name} is in use (PID {pid})"))
                 .with_detail("the running worker relies on the values that the cutover trigger writes")
                 .with_hint("stop the worker while this command runs"),
         ));
     }
     if ownership.fence.is_none_or(|fence| row.confirmed < fence) {
-        return Err(Error::mistake(
+        return Err(Error::usage(
             Diagnostic::new("cannot apply --for-good yet")
                 .with_detail("the worker has not streamed past the last poller-owned event")
                 .with_hint("start the worker, and stop it once it has caught up"),

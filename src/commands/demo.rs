@@ -33,7 +33,7 @@ pub(crate) async fn demo(common: &GlobalArgs, args: &DemoArgs, mut stop: watch::
     let mut mock: Option<MockCluster<'static, DefaultProducerContext>> = None;
     if file.is_err() && overrides.brokers.is_none() {
         let cluster =
-            MockCluster::new(1).map_err(|e| Error::bug("could not start the mock broker").because(e))?;
+            MockCluster::new(1).map_err(|e| Error::bug("could not start the mock broker").with_source(e))?;
         overrides.brokers = Some(cluster.bootstrap_servers());
         file = config::load(common.config.as_deref(), config::environment(), &overrides);
         mock = Some(cluster);
@@ -43,7 +43,7 @@ pub(crate) async fn demo(common: &GlobalArgs, args: &DemoArgs, mut stop: watch::
         Some(cluster) => {
             // The mock broker does not implement the admin API.
             let made = cluster.create_topic(TOPIC, PARTITIONS, 1);
-            made.map_err(|e| Error::bug("could not create the topic on the mock broker").because(e))?;
+            made.map_err(|e| Error::bug("could not create the topic on the mock broker").with_source(e))?;
             tell!("broker: librdkafka's mock broker, inside this process (no Kafka brokers are configured)");
         }
         None => tell!("broker: Kafka at {}", config.kafka.brokers),
@@ -127,8 +127,8 @@ async fn run_pipeline(config: &Config, args: &DemoArgs, stop: &mut watch::Receiv
     let _ = stop_worker.send(true);
     // Both tasks must end before the database is dropped.
     let (produced, worked) = (producer.await, worker.await);
-    let produced = produced.map_err(|e| Error::bug("the demo's producer task failed").because(e))?;
-    let worked = worked.map_err(|e| Error::bug("the demo's worker task failed").because(e))?;
+    let produced = produced.map_err(|e| Error::bug("the demo's producer task failed").with_source(e))?;
+    let worked = worked.map_err(|e| Error::bug("the demo's worker task failed").with_source(e))?;
     watched.and(produced).and(worked)?;
     verifier.summary()
 }

@@ -48,7 +48,7 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     }
     let now = position::describe(&sql.client, config).await?;
     if slot.is_none() && row.is_none() {
-        return Err(Error::mistake(format!("nothing to drop: neither replication slot {name} nor its position row exists")));
+        return Err(Error::usage(format!("nothing to drop: neither replication slot {name} nor its position row exists")));
     }
     refuse_during_cutover(&sql.client, name, row.is_some()).await?;
     let given_up = is_given_up(args, name)?;
@@ -107,7 +107,7 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
 fn is_given_up(args: &DropArgs, name: &str) -> Result<bool> {
     match &args.give_up_undelivered {
         Some(named) if named != name => {
-            Err(Error::mistake(format!("--give-up-undelivered {named} does not match the configured replication slot {name}")))
+            Err(Error::usage(format!("--give-up-undelivered {named} does not match the configured replication slot {name}")))
         }
         named => Ok(named.is_some()),
     }
@@ -127,7 +127,7 @@ async fn refuse_parked(client: &Client, name: &str) -> Result<()> {
 
 async fn refuse_foreign_slot(client: &Client, name: &str, slot: &Slot) -> Result<()> {
     if let Some(what) = slot.kind_mismatch(name, &database(client).await?) {
-        return Err(Error::mistake(format!("{what}; the slot was not dropped")));
+        return Err(Error::usage(format!("{what}; the slot was not dropped")));
     }
     match slot.active_pid {
         Some(pid) => Err(slot_in_use(name, pid)),
@@ -142,7 +142,7 @@ async fn refuse_during_cutover(client: &Client, name: &str, has_row: bool) -> Re
         return Err(handback_unfinished());
     }
     if ownership.is_some_and(|ownership| ownership.phase != Phase::Returned) {
-        return Err(Error::mistake(
+        return Err(Error::usage(
             Diagnostic::new("cannot drop the replication slot while the cutover trigger is installed")
                 .with_detail("the trigger hides new rows from the pollers, so they would never be published")
                 .with_hint("run `outbox-tailer handback` to return the outbox to the pollers, or `outbox-tailer cutover --for-good` to remove the trigger")
@@ -163,7 +163,7 @@ async fn keep_slot(
     now: &Descriptor,
     publication: Option<&str>,
 ) -> Result<()> {
-    let slot = slot.ok_or_else(|| Error::mistake(format!("cannot apply --keep-slot: replication slot {name} does not exist")))?;
+    let slot = slot.ok_or_else(|| Error::usage(format!("cannot apply --keep-slot: replication slot {name} does not exist")))?;
     let to_debezium = check_way_back(client, name, now).await?;
     let forget = forget_statements(client, name, publication).await?;
     if args.dry_run {

@@ -64,7 +64,7 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
     unlimited.map_err(|e| sql_error("could not disable statement_timeout", e))?;
     let row = position::read(&init.sql.client, &config.postgres.slot).await?;
     let Some(ownership) = Ownership::read(&init.sql.client, &config.postgres.slot).await? else {
-        return Err(Error::mistake(
+        return Err(Error::usage(
             "there are no pollers to hand the outbox back to: it was never taken over with `outbox-tailer cutover`, or the cutover was made permanent with --for-good",
         ));
     };
@@ -81,7 +81,7 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
         now.table(&table.name()).is_some_and(|table| !ownership.columns.contains_key(&table.oid))
     };
     if let Some(table) = config.tables.iter().find(never) {
-        return Err(Error::mistake(
+        return Err(Error::usage(
             Diagnostic::new(format!("table {} never had pollers", table.name()))
                 .with_detail(format!("handback drops replication slot {}, so the table's events would no longer be published", config.postgres.slot))
                 .with_hint("give the table its own slot, publication and configuration first"),
@@ -99,7 +99,7 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
         return print_plan(&init, &ownership, &tables).await;
     }
     if ownership.phase == Phase::Draining && row.instance.is_some() {
-        return Err(Error::mistake(
+        return Err(Error::usage(
             Diagnostic::new("a repeated cutover is still waiting for the pollers to deliver the events that bypassed the cutover trigger")
                 .with_hint("run `outbox-tailer cutover` to finish it first")
                 .suggesting(Command::tailer("cutover")),
@@ -199,7 +199,7 @@ impl Handback<'_> {
     async fn check_parked(&self) -> Result<()> {
         match aside::waiting(&self.init.sql.client, self.slot()).await? {
             0 => Ok(()),
-            waiting => Err(Error::mistake(
+            waiting => Err(Error::usage(
                 Diagnostic::new(format!("{} parked and would never be delivered after a handback", counted_as(waiting, "event is", "events are")))
                     .with_hint("first run `outbox-tailer parked --retry` or `outbox-tailer parked --give-up EVENT_ID`")
                     .suggesting(Command::tailer("parked --retry")),
@@ -223,7 +223,7 @@ impl Handback<'_> {
                 let found = client.query_one(&count, &[&slot, &target.oid]).await;
                 let left_out: i64 = found.map_err(|e| sql_error("could not read outbox_tailer.not_streamed", e))?.get(0);
                 if left_out > 0 {
-                    return Err(Error::mistake(
+                    return Err(Error::usage(
                         Diagnostic::new(format!("table {} has {} that the pollers would treat as delivered", table.name(), counted(left_out, "unpublished event")))
                             .with_hint(format!(
                                 "run `outbox-tailer backfill --not-streamed` first; to abandon an event that it cannot publish, run: DELETE FROM outbox_tailer.not_streamed WHERE slot = {} AND event_id = '...'",
@@ -250,7 +250,7 @@ impl Handback<'_> {
                 None => format!("no worker is streaming from replication slot {slot}; start one"),
             };
             if began.elapsed() >= self.wait() {
-                return Err(Error::wait(format!(
+                return Err(Error::transient(format!(
                     "handback needs a running worker and has changed nothing: {why}"
                 )));
             }
@@ -278,7 +278,7 @@ impl Handback<'_> {
         let mut waiting = Waiting::for_ever();
         loop {
             let row = position::read(client, slot).await?;
-            let row = row.ok_or_else(|| Error::wait(format!("the position row of replication slot {slot} was deleted during the handback")))?;
+            let row = row.ok_or_else(|| Error::transient(format!("the position row of replication slot {slot} was deleted during the handback")))?;
             if row.confirmed >= end {
                 break;
             }

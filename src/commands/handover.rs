@@ -76,7 +76,7 @@ async fn seal(config: &Config, args: &HandoverArgs) -> Result<()> {
     let row = position_row(&sql.client, slot).await?;
     let ownership = Ownership::read(&sql.client, slot).await?;
     if ownership.is_some_and(|ownership| ownership.phase != Phase::Ours) {
-        return Err(Error::mistake(
+        return Err(Error::usage(
             Diagnostic::new("cannot seal the stream during a cutover or handback")
                 .with_hint("finish `outbox-tailer cutover` or `outbox-tailer handback` first"),
         ));
@@ -98,7 +98,7 @@ async fn seal(config: &Config, args: &HandoverArgs) -> Result<()> {
              next, stop the server and upgrade it, or move its data; then run `outbox-tailer handover --accept` against the new server\n"
         ))
         .map(drop),
-        Ok(SealOutcome::LateEvents(events)) => Err(Error::mistake(
+        Ok(SealOutcome::LateEvents(events)) => Err(Error::usage(
             Diagnostic::new(format!("could not seal replication slot {slot}"))
                 .with_detail(format!("{} written to the outbox during the handover, so the worker resumes streaming", counted_as(events, "event was", "events were")))
                 .with_hint("stop the applications that write to the outbox, then run this command again"),
@@ -148,7 +148,7 @@ async fn finish(
 }
 
 async fn position_row(client: &Client, slot: &str) -> Result<PositionRow> {
-    let missing = || Error::mistake(format!("replication slot {slot} has no position row in this database"));
+    let missing = || Error::usage(format!("replication slot {slot} has no position row in this database"));
     position::read(client, slot).await?.ok_or_else(missing)
 }
 
@@ -217,7 +217,7 @@ async fn checksums(
     for table in &config.tables {
         let name = table.name();
         let oid = now.table(&name).map(|table| table.oid);
-        let oid = oid.ok_or_else(|| Error::mistake(format!("table {name} does not exist")))?;
+        let oid = oid.ok_or_else(|| Error::usage(format!("table {name} does not exist")))?;
         let stored = Stored::read(transaction, &config.postgres.slot, table, oid).await?.carried(&filters);
         held.insert(name, stored.sum(transaction).await?);
     }
@@ -282,7 +282,7 @@ async fn resume_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> 
             ))?;
             return Ok(true);
         }
-        return Err(Error::mistake(
+        return Err(Error::usage(
             Diagnostic::new(format!("replication slot {name} is not sealed"))
                 .with_hint("run `outbox-tailer handover --seal` against the old server first; if that server is gone, run `outbox-tailer recover --accept-identity`"),
         ));
@@ -345,20 +345,20 @@ async fn refuse_unfinished_move(
     let name = init.slot_name();
     // Rows that a subscription still inserts into the outbox would be published a second time.
     if let Some(name) = subscription(&init.sql.client, now).await? {
-        return Err(Error::mistake(
+        return Err(Error::usage(
             Diagnostic::new(format!("subscription {name} is still replicating rows into the outbox"))
                 .with_hint("disable or drop it once it has caught up"),
         ));
     }
     if seal.held.is_none() && row.system_identifier != here {
-        return Err(Error::mistake(
+        return Err(Error::usage(
             Diagnostic::new(format!("the seal of replication slot {name} is incomplete"))
                 .with_detail("some events might not have been published")
                 .with_hint("run `outbox-tailer handover --seal` against the old server again, then move the data again; if that server is gone, run `outbox-tailer recover --accept-identity`"),
         ));
     }
     if let Some(server) = accepted_by(init.config, row, here).await? {
-        return Err(Error::mistake(
+        return Err(Error::usage(
             Diagnostic::new(format!("replication slot {name} was already handed over to the server with system identifier {server}"))
                 .with_hint("to stream from this server instead, stop the worker there and run `outbox-tailer recover --accept-identity`")
                 .suggesting(Command::tailer("recover --accept-identity")),

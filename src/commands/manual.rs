@@ -24,7 +24,7 @@ const COMPLETION_DIRECTORIES: [(Shell, &str); 3] = [
 pub(crate) fn manual(args: &ManualArgs) -> Result<()> {
     let directory = &args.directory;
     write(directory)
-        .map_err(|e| Error::mistake(format!("could not write to directory {}", directory.display())).because(e))?;
+        .map_err(|e| Error::usage(format!("could not write to directory {}", directory.display())).with_source(e))?;
     tell!("wrote man pages and completions for bash, zsh and fish to {}", directory.display());
     Ok(())
 }

@@ -47,7 +47,7 @@ pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
             report_outcome(&sql.client, slot, args.wait, key.as_deref()).await
         }
         (Some(Some(key)), _) => {
-            Err(Error::mistake(format!("no event with key {} is parked", quote::value(key))))
+            Err(Error::usage(format!("no event with key {} is parked", quote::value(key))))
         }
         (Some(None), _) => print_line("no events are parked", false),
         (None, Some(event_id)) => Err(not_parked(event_id)),
@@ -72,7 +72,7 @@ async fn unescape(client: &Client, slot: &str, argument: &mut String) -> Result<
 
 fn not_parked(event_id: &str) -> Error {
     let event_id = quote::value(event_id);
-    Error::mistake(
+    Error::usage(
         Diagnostic::new(format!("event {event_id} is not parked"))
             .with_hint("run `outbox-tailer parked` without options to list the parked events"),
     )

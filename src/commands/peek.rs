@@ -27,7 +27,7 @@ use crate::core::router::{Limits, Record, TopicMetadata, Unpublishable};
 use crate::core::routing::RouterOptions;
 use crate::core::start_check::consistent_point::ConsistencyCheck;
 use crate::core::{Lsn, UnpublishableEvent, Relay, RelayError, Sources};
-use crate::error::{Error, Refusal, Result, stopped};
+use crate::error::{Error, Refusal, Result, from_relay_error};
 use crate::kafka::{self, Preflight, TopicFacts};
 use crate::output::{print, visible};
 use crate::ownership::Ownership;
@@ -105,7 +105,7 @@ async fn read_position(client: &Client, config: &Config) -> Result<position::Pos
         None => {}
         Some(problem) => note(&format!("the worker cannot publish: {}", problem.error().line())),
     }
-    snapshot.row.ok_or_else(|| Error::wait(format!("replication slot {name} has no position row")))
+    snapshot.row.ok_or_else(|| Error::transient(format!("replication slot {name} has no position row")))
 }
 
 /// Resolves the outbox tables and their topics as the worker does. If Kafka is unreachable, uses
@@ -169,7 +169,7 @@ async fn stream_slot_copy(sql: &postgres::Sql, config: &Config, as_stored: bool)
     replication.query(&what, &command).await?;
     // Read the position after copying the slot, so that it cannot be behind the copy.
     let row = position::read(&sql.client, name).await?;
-    let row = row.ok_or_else(|| Error::wait("the position row was deleted while the slot was being copied"))?;
+    let row = row.ok_or_else(|| Error::transient("the position row was deleted while the slot was being copied"))?;
     // A slot that was advanced manually starts after the position.
     let from = read_slot(&sql.client, &copy)
         .await?
@@ -237,7 +237,7 @@ impl Preview<'_> {
                 }
                 Err(_) if silence >= silence_max => {
                     let silence = silence.as_secs();
-                    return Err(Error::wait(format!("PostgreSQL has not responded for {silence} s")));
+                    return Err(Error::transient(format!("PostgreSQL has not responded for {silence} s")));
                 }
                 Err(_) => {
                     silence += KEEPALIVE_AFTER;
@@ -266,7 +266,7 @@ impl Preview<'_> {
 
     /// Processes one pgoutput message and prints its record, if any. Returns whether to continue.
     async fn process_message(&mut self, data: &[u8]) -> Result<bool> {
-        let Some(mut outcome) = self.relay.read(data, Duration::ZERO).map_err(stopped)? else {
+        let Some(mut outcome) = self.relay.read(data, Duration::ZERO).map_err(from_relay_error)? else {
             return Ok(true);
         };
         while let Outcome::NeedsTopic(name) = outcome {
@@ -285,7 +285,7 @@ impl Preview<'_> {
                 return Ok(true);
             }
             Outcome::Parked(_) | Outcome::Ignored(_) => return Ok(true),
-            Outcome::Unpublishable(poison) => return Err(stopped(RelayError::Poison(poison))),
+            Outcome::Unpublishable(poison) => return Err(from_relay_error(RelayError::Poison(poison))),
             Outcome::NeedsTopic(_) | Outcome::Blocked { .. } => unreachable!("no record is in flight and the topic is resolved"),
         };
         let driver = &mut self.relay.driver;
@@ -308,7 +308,7 @@ impl Preview<'_> {
         }
         let text = if self.args.json {
             let line = serde_json::to_string(&message);
-            line.map_err(|e| Error::bug("could not serialize a record as JSON").because(e))? + "\n"
+            line.map_err(|e| Error::bug("could not serialize a record as JSON").with_source(e))? + "\n"
         } else {
             message.to_string()
         };

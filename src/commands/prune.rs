@@ -32,7 +32,7 @@ pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<()> {
         Action::Prune.record(&client.client, &config.postgres.slot, &detail).await?;
     }
     let text = if args.json {
-        let json = serde_json::to_string(&report).map_err(|e| Error::bug("could not serialize the prune report as JSON").because(e))?;
+        let json = serde_json::to_string(&report).map_err(|e| Error::bug("could not serialize the prune report as JSON").with_source(e))?;
         format!("{json}\n")
     } else {
         report.text(&bounds)

@@ -4,7 +4,7 @@ use crate::setup::errors::no_position_row;
 use crate::cli::SkipArgs;
 use crate::config::Config;
 use crate::core::quote;
-use crate::error::{Error, Kind, Refusal, Result};
+use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::output::tell;
 use crate::postgres;
 use crate::state::audit::Action;
@@ -20,7 +20,7 @@ pub(crate) async fn skip(config: &Config, args: &SkipArgs) -> Result<()> {
     let row = row.ok_or_else(|| no_position_row(slot))?;
     let not_refused = |doing: &str| {
         let id = quote::value(&args.event_id);
-        Error::mistake(format!("cannot skip event {id}, because it has not stopped the worker of replication slot {slot}: {doing}"))
+        Error::usage(format!("cannot skip event {id}, because it has not stopped the worker of replication slot {slot}: {doing}"))
     };
     let (refusal, verb) = match row.refusal {
         Some(refusal) if refusal.is(Refusal::Poison) => (refusal, "has halted at"),
@@ -28,7 +28,7 @@ pub(crate) async fn skip(config: &Config, args: &SkipArgs) -> Result<()> {
         None => match BlockedEvent::read(&sql.client, slot, row.confirmed).await {
             Ok(Some(blocked)) => (blocked.as_refusal(), "is blocked by"),
             Ok(None) => return Err(not_refused("the worker has not halted and reports no blocked event")),
-            Err(e) if e.kind == Kind::Mistake => {
+            Err(e) if e.kind == ErrorKind::Usage => {
                 return Err(not_refused(&format!("the worker has not halted; {}", e.line())));
             }
             Err(e) => return Err(e),
@@ -37,7 +37,7 @@ pub(crate) async fn skip(config: &Config, args: &SkipArgs) -> Result<()> {
     let event = refusal.event();
     let id = event.id.as_deref().map_or("?".to_owned(), quote::value);
     if !event.is_named(&args.event_id) {
-        return Err(Error::mistake(format!(
+        return Err(Error::usage(format!(
             "the worker of replication slot {slot} {verb} event {id}, not {}",
             quote::value(&args.event_id)
         )));

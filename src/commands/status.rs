@@ -19,7 +19,7 @@ use crate::cli::StatusArgs;
 use crate::config::Config;
 use crate::core::plural::counted_as;
 use crate::core::quote;
-use crate::error::{Error, Kind, Refusal, Result};
+use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::inspect::without_advice_to_run;
 use crate::inspect::worker::Reply;
 use crate::inspect::worker::document::{SlotFigures, State, WorkerStatus};
@@ -187,12 +187,12 @@ impl<'a> StatusReport<'a> {
         let worker = reply.status.and_then(|worker| match &server {
             // Workers of two databases may run on one machine and use the same slot name.
             Ok(server) if worker.ready && !server.was_acquired_by(&worker.instance) => {
-                Err(Error::wait("the worker at observe.listen belongs to another database"))
+                Err(Error::transient("the worker at observe.listen belongs to another database"))
             }
                         _ => Ok(WorkerStatus { diagnostic: without_advice_to_run("status", worker.diagnostic), ..worker }),
         });
         let told = worker.as_ref().ok().and_then(|worker| {
-            let refusal = Refusal::named(worker.refusal.as_ref()?).unwrap_or(Refusal::Gap);
+            let refusal = Refusal::from_name(worker.refusal.as_ref()?).unwrap_or(Refusal::Gap);
             Some(Error::refusal(refusal, worker.diagnostic.clone()))
         });
         StatusReport {
@@ -270,7 +270,7 @@ impl<'a> StatusReport<'a> {
             Ok(server) if server.phase == Some(Phase::Returned) => None,
             Ok(server) if !server.sample.is_active() => self.reported_refusal.as_ref(),
             Ok(_) => None, // another worker is publishing
-            Err(e) => matches!(e.kind, Kind::Refusal(_)).then_some(e),
+            Err(e) => matches!(e.kind, ErrorKind::Refusal(_)).then_some(e),
         }
     }
 
@@ -303,7 +303,7 @@ impl<'a> StatusReport<'a> {
         let lost = self.seconds_until_lost().filter(|left| *left < ESTIMATE_MAX_SECONDS);
                 let lost = lost.map_or(String::new(), |s| format!(", {} until {} at the current WAL rate", seconds(s), self.limit_description()));
         let server = match (&self.server, &self.kafka) {
-            (Err(e), _) | (_, Err(e)) if e.kind == Kind::Mistake => return (StatusLevel::ConfigError, e.line()),
+            (Err(e), _) | (_, Err(e)) if e.kind == ErrorKind::Usage => return (StatusLevel::ConfigError, e.line()),
             // The error's causes are printed in the details below the summary.
             (Err(e), _) | (_, Err(e)) => {
                 return (StatusLevel::Unreachable, format!("{}; events are delayed{lost}", visible(&e.to_string())));
@@ -459,7 +459,7 @@ mod tests {
     }
 
     fn probed(server: PostgresStatus, worker: Value, progress: Result<SlotProgress>) -> (StatusLevel, String) {
-        let status = serde_json::from_value(worker).map_err(|_| Error::wait("no worker responds"));
+        let status = serde_json::from_value(worker).map_err(|_| Error::transient("no worker responds"));
         let text = "postgres.url = 'postgres://u@h/d'\nkafka.brokers = 'k'";
         let config = parse(Some(text), String::new(), std::iter::empty(), &Overrides::default()).unwrap();
         let kafka = Preflight { cluster: String::new(), topics: BTreeMap::new() };
@@ -556,7 +556,7 @@ mod tests {
         assert_eq!(levels, [StatusLevel::Fine, StatusLevel::Waiting, StatusLevel::Lagging]);
         let mut unconfirmed = query::tests::server(KEEPS_UP, Some(1));
         unconfirmed.sample.row.as_mut().unwrap().confirmed = (KEEPS_UP + 1).into();
-        assert_eq!(probed(unconfirmed, Value::Null, Err(Error::wait("no free slot"))).0, StatusLevel::Waiting);
+        assert_eq!(probed(unconfirmed, Value::Null, Err(Error::transient("no free slot"))).0, StatusLevel::Waiting);
     }
 
     #[test]

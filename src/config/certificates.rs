@@ -33,7 +33,7 @@ pub(super) fn check_sizes(kafka: &KafkaConfig) -> Result<()> {
     // An OpenSSL engine is a shared library.
     for (name, path) in files.filter(|(name, _)| *name != "ssl.engine.location") {
         check_size(Path::new(path)).map_err(|e| {
-            Error::mistake(format!("kafka.properties: {name}: could not read {path}")).because(e)
+            Error::usage(format!("kafka.properties: {name}: could not read {path}")).with_source(e)
         })?;
     }
     Ok(())
@@ -44,7 +44,7 @@ fn check_pem(file: Option<&PathBuf>, key: &str, label: &str, command: &str) -> R
     let shown = Path::new(file).display();
     let read = read_limited(file);
     let bytes =
-        read.map_err(|e| Error::mistake(format!("postgres.{key}: could not read {shown}")).because(e))?;
+        read.map_err(|e| Error::usage(format!("postgres.{key}: could not read {shown}")).with_source(e))?;
     let text = String::from_utf8_lossy(&bytes);
     let input = quote::option("-in", &shown);
     if text.contains("ENCRYPTED") {

@@ -176,7 +176,7 @@ pub(super) fn validate(raw: RawKafka) -> Result<KafkaConfig> {
             toml::Value::String(s) => s,
             toml::Value::Integer(_) | toml::Value::Boolean(_) | toml::Value::Float(_) => value.to_string(),
             _ => {
-                return Err(Error::mistake(format!(
+                return Err(Error::usage(format!(
                     "kafka.properties: {name} must be a string, a number or a boolean"
                 )));
             }
@@ -184,13 +184,13 @@ pub(super) fn validate(raw: RawKafka) -> Result<KafkaConfig> {
         let name =
             ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, name)| (*name).to_owned());
         if properties.insert(name.clone(), text).is_some() {
-            return Err(Error::mistake(format!("kafka.properties: {name} is set twice, once through a librdkafka alias")));
+            return Err(Error::usage(format!("kafka.properties: {name} is set twice, once through a librdkafka alias")));
         }
     }
     if let Some(value) = properties.get("max.in.flight.requests.per.connection")
         && !value.parse::<u32>().is_ok_and(|n| (1..=5).contains(&n))
     {
-        return Err(Error::mistake(format!(
+        return Err(Error::usage(format!(
             "kafka.properties: max.in.flight.requests.per.connection = {value}: an idempotent producer allows 1 to 5 requests in flight"
         )));
     }
@@ -198,7 +198,7 @@ pub(super) fn validate(raw: RawKafka) -> Result<KafkaConfig> {
     if let Some(new) =
         raw.new_topics.as_ref().filter(|new| is_invalid(new.partitions) || is_invalid(new.replication_factor))
     {
-        return Err(Error::mistake(format!(
+        return Err(Error::usage(format!(
             "kafka.new_topics: partitions ({}) and replication_factor ({}) must be at least 1, or -1 for the broker default",
             new.partitions, new.replication_factor
         )));

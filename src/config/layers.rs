@@ -120,7 +120,7 @@ pub(super) fn apply_environment(
             continue;
         };
         if value.contains(char::REPLACEMENT_CHARACTER) {
-            return Err(Error::mistake(format!("environment variable {name} is not valid UTF-8")));
+            return Err(Error::usage(format!("environment variable {name} is not valid UTF-8")));
         }
         // Treat an empty value, as from `${CA:-}` in a template, as unset.
         if value.is_empty() && (key.ends_with("_file") || *key == "tls_mode") {
@@ -268,7 +268,7 @@ pub(super) fn join_property_names(table: &mut Table) -> Result<()> {
         if let Value::Table(inner) = value {
             left.extend(inner.into_iter().map(|(part, value)| (format!("{name}.{part}"), value)));
         } else if joined.insert(name.clone(), value).is_some() {
-            return Err(Error::mistake(format!("kafka.properties: {} is set twice", shortened(&name))));
+            return Err(Error::usage(format!("kafka.properties: {} is set twice", shortened(&name))));
         }
     }
     *properties = joined;

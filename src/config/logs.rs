@@ -54,7 +54,7 @@ pub(crate) fn log_filter(given: &str) -> Result<EnvFilter> {
     if directives.is_empty() || !directives.iter().all(is_known) {
         return Err(invalid());
     }
-    EnvFilter::try_new(directives.join(",")).map_err(|e| invalid().because(e))
+    EnvFilter::try_new(directives.join(",")).map_err(|e| invalid().with_source(e))
 }
 
 fn directive(given: &str) -> String {

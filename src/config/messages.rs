@@ -9,8 +9,8 @@ const NAME_MAX: usize = 80;
 /// Returns a configuration error. An empty `hint` is omitted.
 pub(super) fn usage_error(problem: impl Into<String>, hint: impl AsRef<str>) -> Error {
     match hint.as_ref() {
-        "" => Error::mistake(Diagnostic::new(problem)),
-        hint => Error::mistake(Diagnostic::new(problem).with_hint(hint)),
+        "" => Error::usage(Diagnostic::new(problem)),
+        hint => Error::usage(Diagnostic::new(problem).with_hint(hint)),
     }
 }
 

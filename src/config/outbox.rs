@@ -13,7 +13,7 @@ use crate::core::event::{Header, NullKey, OnPoison, Outbox, Time};
 use crate::core::outbox::{BindError, ColumnName};
 use crate::core::router::ID_HEADER;
 use crate::core::topics::TopicPattern;
-use crate::error::{Error, Result, stopped};
+use crate::error::{Error, Result, from_relay_error};
 
 /// The configuration of one outbox table: its record mapping, and the settings for reading its
 /// stored rows.
@@ -55,7 +55,7 @@ pub(crate) fn stream_error(tables: &[TableConfig], error: RelayError) -> Error {
         }
         _ => None,
     };
-    let error = stopped(error);
+    let error = from_relay_error(error);
     match missing {
         Some((table, column)) => Error::new(error.kind, table.with_preset_hint(&column, error.diagnostic())),
         None => error,
@@ -369,7 +369,7 @@ pub(super) fn validate_table(raw: RawTable) -> Result<TableConfig> {
     let mut names = vec![id_header.as_str()];
     for name in headers.iter().map(Header::name).filter(|name| !name.is_empty()) {
         if names.contains(&name) {
-            return Err(Error::mistake(format!("{context}: header name {name:?} is already in use")));
+            return Err(Error::usage(format!("{context}: header name {name:?} is already in use")));
         }
         names.push(name);
     }
@@ -419,7 +419,7 @@ fn envelope(members: Vec<RawHeader>, context: &str) -> Result<Vec<(String, Colum
         let column = column.map(|names| column_name(names, &format!("{context}: envelope"))).transpose()?;
         match column {
             Some(_) if name == "payload" || envelope.iter().any(|(taken, _)| *taken == name) => {
-                return Err(Error::mistake(format!("{context}: envelope: field name {name:?} is already in use")));
+                return Err(Error::usage(format!("{context}: envelope: field name {name:?} is already in use")));
             }
             Some(column) if !name.is_empty() => envelope.push((name, column)),
             _ => {
@@ -450,7 +450,7 @@ fn timestamp(
         (None, Preset::Quarkus, RawTimestamp::Produce) => {
             Ok(Time::Column(ColumnName::new(QUARKUS_TIMESTAMP), unit))
         }
-        (None, ..) if unit != Unit::default() => Err(Error::mistake(format!(
+        (None, ..) if unit != Unit::default() => Err(Error::usage(format!(
             "{context}: timestamp_unit requires timestamp_column"
         ))),
         (None, _, RawTimestamp::Produce) => Ok(Time::Produce),
@@ -467,7 +467,7 @@ fn on_poison(raw: RawOnPoison, dead_letter_topic: Option<String>, context: &str)
             check_topic_name(&topic, &format!("{context}: dead_letter_topic"))?;
             Ok(OnPoison::DeadLetter(topic))
         }
-        (_, Some(_)) => Err(Error::mistake(format!(
+        (_, Some(_)) => Err(Error::usage(format!(
             "{context}: dead_letter_topic requires on_poison = \"dead_letter\""
         ))),
     }
@@ -489,8 +489,8 @@ fn topic(
     only: Option<Vec<String>>,
     context: &str,
 ) -> Result<TopicPattern> {
-    let text = text.ok_or_else(|| Error::mistake(format!("{context}: topic is missing")))?;
-    let invalid = |key: &str, why: String| Error::mistake(format!("{context}: {key}: {why}"));
+    let text = text.ok_or_else(|| Error::usage(format!("{context}: topic is missing")))?;
+    let invalid = |key: &str, why: String| Error::usage(format!("{context}: {key}: {why}"));
     let mut pattern =
         TopicPattern::parse(text).map_err(|why| invalid("topic", format!("{text:?}: {why}")))?;
     pattern.columns().try_for_each(|column| check_identifier(column, &format!("{context}: topic")))?;
@@ -523,7 +523,7 @@ fn topic(
 fn header(raw: RawHeader, context: &str) -> Result<Header> {
     let RawHeader { name, column, value, spread, span_context } = raw;
     if name.contains('\0') {
-        return Err(Error::mistake(format!("{context}: header name {name:?} contains a NUL character")));
+        return Err(Error::usage(format!("{context}: header name {name:?} contains a NUL character")));
     }
     let column = column.map(|names| column_name(names, &format!("{context}: header {name}"))).transpose()?;
     match (column, value, spread, span_context) {
@@ -544,7 +544,7 @@ fn column_name(names: ColumnNames, context: &str) -> Result<ColumnName> {
         ColumnNames::Several(names) => names,
     };
     if names.is_empty() {
-        return Err(Error::mistake(format!("{context}: the list of column names is empty")));
+        return Err(Error::usage(format!("{context}: the list of column names is empty")));
     }
     names.iter().try_for_each(|name| check_identifier(name, context))?;
     Ok(ColumnName(names))

@@ -162,11 +162,11 @@ const SUPPORTED: &[&str] = &[
 ];
 
 fn invalid(problem: impl std::fmt::Display) -> Error {
-    Error::mistake(url_problem(problem))
+    Error::usage(url_problem(problem))
 }
 
 fn invalid_with_hint(problem: impl std::fmt::Display, hint: impl std::fmt::Display) -> Error {
-    Error::mistake(url_problem(problem).with_hint(hint))
+    Error::usage(url_problem(problem).with_hint(hint))
 }
 
 /// Returns whether the connection string has a password or a password file.
@@ -178,7 +178,7 @@ pub(super) fn has_password(text: &str) -> bool {
 /// Parses and validates a connection string. Errors name the parameter but omit its value, which
 /// might be secret.
 pub(super) fn parse(text: &str) -> Result<ConnectionParameters> {
-    let given = connection::parse(text).map_err(Error::mistake)?;
+    let given = connection::parse(text).map_err(Error::usage)?;
     let mut connection = ConnectionParameters::default();
     let mut ignored: Vec<(&str, Vec<&str>)> = Vec::new();
     for (i, parameter) in given.parameters.iter().enumerate() {
@@ -287,7 +287,7 @@ impl ConnectionParameters {
         self.has_host_and_address = !names.is_empty() && !addresses.is_empty();
         let hosts = if addresses.is_empty() { names } else { addresses };
         if hosts.is_empty() {
-            return Err(Error::mistake("postgres.url does not specify a host"));
+            return Err(Error::usage("postgres.url does not specify a host"));
         }
         let is_invalid = |c: char| !(c.is_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '%' | '[' | ']'));
         if hosts.iter().any(|host| host.is_empty() || (!host.starts_with('/') && host.contains(is_invalid))) {

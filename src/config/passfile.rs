@@ -26,7 +26,7 @@ pub(super) fn password(path: &Path, url: &tokio_postgres::Config) -> Result<Vec<
         let entry = text.lines().find_map(|line| entry(line, [&host, &port, database, user]));
         found.extend(entry.filter(|password| !found.contains(password)));
     }
-    let invalid = |what: &str| Error::mistake(format!("postgres.url: passfile {} has {what}", path.display()));
+    let invalid = |what: &str| Error::usage(format!("postgres.url: passfile {} has {what}", path.display()));
     match found.len() {
         0 => Err(invalid("no entry for this host, port, database and user")),
         1 => Ok(found.remove(0).into_bytes()),

@@ -106,12 +106,12 @@ pub(super) fn validate(raw: RawPostgres, has_file: bool) -> Result<PostgresConfi
     })?;
     let given = parameters::parse(&url)?;
     if given.url.get_user().is_none() {
-        return Err(Error::mistake("postgres.url does not specify a user"));
+        return Err(Error::usage("postgres.url does not specify a user"));
     }
     let slot = raw.slot.unwrap_or_else(|| "outbox_tailer".to_owned());
     let slot_ok = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
     if slot.is_empty() || slot.len() > 63 || !slot.chars().all(slot_ok) {
-        return Err(Error::mistake(format!(
+        return Err(Error::usage(format!(
             "postgres.slot = {slot:?}: a replication slot name must have 1 to 63 characters from a-z, 0-9 and _"
         )));
     }
@@ -156,13 +156,13 @@ pub(super) fn validate(raw: RawPostgres, has_file: bool) -> Result<PostgresConfi
 
 fn check_tls(tls: &TlsConfig, has_host_and_address: bool) -> Result<()> {
     if tls.certificate_file.is_some() != tls.key_file.is_some() {
-        return Err(Error::mistake(
+        return Err(Error::usage(
             "postgres.tls_certificate_file and postgres.tls_key_file must be set together",
         ));
     }
     let verifies_host_name = matches!(tls.mode, None | Some(TlsMode::VerifyFull));
     if tls.ca_file.as_ref().is_some_and(|file| file.as_os_str() == "system") && !verifies_host_name {
-        return Err(Error::mistake(
+        return Err(Error::usage(
             "postgres.url: sslrootcert=system requires sslmode=verify-full, because anyone can obtain a certificate from a public CA",
         ));
     }

@@ -10,8 +10,8 @@ use crate::error::{Error, Result};
 pub(crate) fn read(path: &Path, what: &str) -> Result<String> {
     let description = format!("{what} {}", path.display());
     let bytes =
-        read_limited(path).map_err(|e| Error::mistake(format!("could not read {}", description.trim())).because(e))?;
-    decode(&bytes).map_err(|e| Error::mistake(format!("{}{e}", description.trim())))
+        read_limited(path).map_err(|e| Error::usage(format!("could not read {}", description.trim())).with_source(e))?;
+    decode(&bytes).map_err(|e| Error::usage(format!("{}{e}", description.trim())))
 }
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark. The error is text to append to the file's name.

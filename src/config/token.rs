@@ -79,7 +79,7 @@ impl TokenProvider {
         let command = match &self.source {
             TokenSource::File(path) => {
                 let bytes = read_limited(path).map_err(|e| {
-                    Error::wait(format!("kafka.oauth_token_file: could not read {}", path.display())).because(e)
+                    Error::transient(format!("kafka.oauth_token_file: could not read {}", path.display())).with_source(e)
                 })?;
                 return Ok(BearerToken::parse(&String::from_utf8_lossy(&bytes), "kafka.oauth_token_file")?.into());
             }
@@ -123,7 +123,7 @@ impl BearerToken {
         // librdkafka would accept an invalid token (RFC 6750, b64token), and the broker would
         // disconnect without an error.
         if text.is_empty() || !text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._~+/=".contains(&b)) {
-            return Err(Error::wait(format!(
+            return Err(Error::transient(format!(
                 "{key} did not provide a valid bearer token (got {})",
                                 counted(text.len(), "byte")
             )));
@@ -133,7 +133,7 @@ impl BearerToken {
         let default_expiry = now_ms().saturating_add(i64::try_from(DEFAULT_LIFETIME.as_millis()).unwrap_or(i64::MAX));
         let expires_ms = claimed_expiry.unwrap_or(default_expiry);
         if expires_ms <= now_ms() {
-            return Err(Error::wait(format!("{key} provided an expired token")));
+            return Err(Error::transient(format!("{key} provided an expired token")));
         }
         let principal = claims.and_then(|claims| claims.sub).unwrap_or_else(|| "outbox-tailer".to_owned());
         Ok(BearerToken { text, principal, fetched_ms: now_ms(), expires_ms })
@@ -186,7 +186,7 @@ fn base64url(text: &str) -> Option<Vec<u8>> {
 fn run(command: &[String]) -> Result<BearerToken> {
     const KEY: &str = "kafka.oauth_token_command";
     let (program, arguments) = command.split_first().ok_or_else(|| Error::bug("the token command is empty"))?;
-    let failed = |e| Error::wait(format!("{KEY}: could not run {program}")).because(e);
+    let failed = |e| Error::transient(format!("{KEY}: could not run {program}")).with_source(e);
     let mut child = Command::new(program)
         .args(arguments)
         .stdin(Stdio::null())
@@ -204,7 +204,7 @@ fn run(command: &[String]) -> Result<BearerToken> {
             let _ = child.kill();
             let _ = child.wait();
             let seconds = COMMAND_TIMEOUT.as_secs();
-            return Err(Error::wait(format!("{KEY}: {program} did not exit within {seconds} s")));
+            return Err(Error::transient(format!("{KEY}: {program} did not exit within {seconds} s")));
         }
         std::thread::sleep(Duration::from_millis(10));
     };
@@ -214,7 +214,7 @@ fn run(command: &[String]) -> Result<BearerToken> {
     };
     if !status.success() {
         let last = text(stderr).trim().lines().last().unwrap_or_default().to_owned();
-        return Err(Error::wait(format!("{KEY}: {program} failed with {status}: {last}")));
+        return Err(Error::transient(format!("{KEY}: {program} failed with {status}: {last}")));
     }
     BearerToken::parse(&text(token), KEY)
 }

@@ -40,7 +40,7 @@ pub(super) enum WitnessKind {
 
 pub(super) fn validate(raw: RawWitness) -> Result<WitnessConfig> {
     let unused =
-        |key: &str, kind: &str| Error::mistake(format!("witness.{key} requires witness.kind = {kind:?}"));
+        |key: &str, kind: &str| Error::usage(format!("witness.{key} requires witness.kind = {kind:?}"));
     if raw.topic.is_some() && raw.kind != WitnessKind::Kafka {
         return Err(unused("topic", "kafka"));
     }
@@ -50,7 +50,7 @@ pub(super) fn validate(raw: RawWitness) -> Result<WitnessConfig> {
     Ok(match raw.kind {
         WitnessKind::None => WitnessConfig::None,
         WitnessKind::File => WitnessConfig::File(
-            raw.file.ok_or_else(|| Error::mistake("witness.kind = \"file\" requires witness.file"))?,
+            raw.file.ok_or_else(|| Error::usage("witness.kind = \"file\" requires witness.file"))?,
         ),
         WitnessKind::Kafka => {
             let topic = raw.topic.unwrap_or_else(|| "outbox-tailer.witness".to_owned());

@@ -101,7 +101,7 @@ fn at_least(value: usize, minimum: usize, key: &str) -> Result<usize> {
     if value >= minimum {
         Ok(value)
     } else {
-        Err(Error::mistake(format!("{key} = {value}: must be at least {minimum}")))
+        Err(Error::usage(format!("{key} = {value}: must be at least {minimum}")))
     }
 }
 
@@ -111,7 +111,7 @@ pub(super) fn observe(raw: RawObserve) -> Result<ObserveConfig> {
         address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
     };
     if listen != "off" && !port(&listen) {
-        return Err(Error::mistake(format!("observe.listen = {listen:?}: must be host:port, or \"off\"")));
+        return Err(Error::usage(format!("observe.listen = {listen:?}: must be host:port, or \"off\"")));
     }
     Ok(ObserveConfig { listen: (listen != "off").then_some(listen), wal_budget_bytes: raw.wal_budget_bytes })
 }
@@ -119,7 +119,7 @@ pub(super) fn observe(raw: RawObserve) -> Result<ObserveConfig> {
 pub(super) fn prune(raw: RawPrune) -> Result<PruneConfig> {
     let retention = raw
         .retention
-        .map(|text| duration(&text).map_err(|e| Error::mistake(format!("prune.retention = {text:?}: {e}"))));
+        .map(|text| duration(&text).map_err(|e| Error::usage(format!("prune.retention = {text:?}: {e}"))));
     Ok(PruneConfig { retention: retention.transpose()? })
 }
 

@@ -168,7 +168,7 @@ pub(crate) async fn compare(
     }
     let settings = config.kafka.clone();
     let compared = tokio::task::spawn_blocking(move || compare_with_topics(&settings, &read)).await;
-    compared.map_err(|e| Error::bug("the record comparison task failed").because(e))?
+    compared.map_err(|e| Error::bug("the record comparison task failed").with_source(e))?
 }
 
 /// Reads the newest rows of a table, ordered by the age of the transaction that wrote them.

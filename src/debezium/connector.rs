@@ -129,7 +129,7 @@ pub(crate) async fn read(
     if let Some(list) = connector.settings.get("table.whitelist").cloned() {
         connector.settings.entry("table.include.list".to_owned()).or_insert(list);
     }
-    let mistake = |what| Error::mistake(format!("{}: {what}", path.display()));
+    let mistake = |what| Error::usage(format!("{}: {what}", path.display()));
     check(&connector.settings).map_err(mistake)?;
     let database = match ours {
         Some(ours) => Ok(ConnectorDatabase::open(ours).await?),

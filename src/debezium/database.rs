@@ -33,12 +33,12 @@ impl ConnectorDatabase {
             .into_iter()
             .find(has_placeholder)
         {
-            return Err(Error::mistake(format!("{name} contains a ${{...}} placeholder that only the connector can resolve")));
+            return Err(Error::usage(format!("{name} contains a ${{...}} placeholder that only the connector can resolve")));
         }
         let file = format!("{}\n[kafka]\nbrokers = 'localhost:9092'\n", login(settings));
         let place = "the connector's database".to_owned();
         let config = config::parse(Some(&file), place, config::environment(), &Overrides::default())?;
-        let late = |_| Error::wait(format!("the server did not respond within {} s", CONNECT_TIMEOUT.as_secs()));
+        let late = |_| Error::transient(format!("the server did not respond within {} s", CONNECT_TIMEOUT.as_secs()));
         timeout(CONNECT_TIMEOUT, Self::open(&config.postgres)).await.map_err(late)?
     }
 

@@ -41,7 +41,7 @@ pub(crate) fn read(path: &Path, worker: Option<&Path>) -> Result<ConnectorFile> 
     let Some(path) = worker else { return Ok(connector) };
     let bytes = bytes(path)?;
     let worker = parse_worker(&config::decode(&bytes).unwrap_or_else(|_| latin1(&bytes)))
-        .ok_or_else(|| Error::mistake(format!("{}: key.converter is not set in this file; pass the Kafka Connect worker's configuration, such as connect-distributed.properties", path.display())))?;
+        .ok_or_else(|| Error::usage(format!("{}: key.converter is not set in this file; pass the Kafka Connect worker's configuration, such as connect-distributed.properties", path.display())))?;
     Ok(ConnectorFile {
         brokers: worker.get("bootstrap.servers").cloned().or(connector.brokers),
         worker,
@@ -51,7 +51,7 @@ pub(crate) fn read(path: &Path, worker: Option<&Path>) -> Result<ConnectorFile> 
 
 fn bytes(path: &Path) -> Result<Vec<u8>> {
     config::read_limited(path)
-        .map_err(|e| Error::mistake(format!("could not read {}", path.display())).because(e))
+        .map_err(|e| Error::usage(format!("could not read {}", path.display())).with_source(e))
 }
 
 fn read_connector(path: &Path) -> Result<ConnectorFile> {
@@ -62,10 +62,10 @@ fn read_connector(path: &Path) -> Result<ConnectorFile> {
         if is_connector(&properties(&latin1)) || other_format(&latin1).is_some() {
             Ok(latin1)
         } else {
-            Err(Error::mistake(format!("{}{what}", path.display())))
+            Err(Error::usage(format!("{}{what}", path.display())))
         }
     })?;
-    parse(&text).map_err(|what| Error::mistake(format!("{}: {what}", path.display())))
+    parse(&text).map_err(|what| Error::usage(format!("{}: {what}", path.display())))
 }
 
 /// Decodes ISO 8859-1, whose bytes are the first 256 code points of Unicode.

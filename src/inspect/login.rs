@@ -4,7 +4,7 @@ use tokio_postgres::error::SqlState;
 
 use crate::config::PostgresConfig;
 use crate::core::quote;
-use crate::error::{Error, Kind};
+use crate::error::{Error, ErrorKind};
 use crate::inspect::server::started;
 use crate::inspect::{Finding, Severity};
 use crate::postgres::{self, Endpoint, Sql, tls};
@@ -33,7 +33,7 @@ pub(crate) async fn connect(settings: &PostgresConfig, findings: &mut Vec<Findin
     let (mut others, mut standbys) = (Vec::new(), Vec::new());
     for (endpoint, answer) in asked {
         let answer =
-            answer.await.unwrap_or_else(|e| Err(Error::bug("the connection task ended unexpectedly").because(e)));
+            answer.await.unwrap_or_else(|e| Err(Error::bug("the connection task ended unexpectedly").with_source(e)));
         match answer {
             Ok((sql, false)) => primaries.push(sql),
             Ok((sql, true)) => {
@@ -84,7 +84,7 @@ fn no_login(settings: &PostgresConfig, endpoint: &Endpoint, e: &Error) -> Findin
         return Finding::fault("postgres_refused", found, format!("a successful login at {endpoint}"), fix);
     }
     match e.kind {
-        Kind::Mistake => {
+        ErrorKind::Usage => {
             let fix = match e.sqlstate() {
                 Some(_) => "correct postgres.url and the password, or the server's pg_hba.conf",
                 None => "correct that setting in [postgres], or the file that it refers to",

@@ -2,7 +2,7 @@
 
 use crate::config::{Config, TableConfig};
 use crate::core::event::OnPoison;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::inspect::finding::{Finding, Severity};
 use crate::inspect::kafka::{Brokers, witness_topic};
 use crate::inspect::topics::Led;
@@ -32,7 +32,7 @@ pub(crate) async fn missing(config: &Config, led: &Led, brokers: &Brokers, set_u
     }
     if config.kafka.has_dynamic_topics
         && let Err(why) = kafka::try_new_topics(&config.kafka).await
-        && why.kind == Kind::Mistake
+        && why.kind == ErrorKind::Usage
     {
         let needed = "settings with which Kafka can create a topic";
         findings.push(Finding::fault("new_topics", why.cause(), needed, "correct kafka.new_topics"));

@@ -6,7 +6,7 @@ use tokio::time::timeout;
 
 use crate::catalog::slot::read_slot;
 use crate::config::{Config, WitnessConfig};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::inspect::finding::error_text;
 use crate::inspect::login::connect;
 use crate::inspect::purpose::Purpose;
@@ -103,7 +103,7 @@ async fn look(
     }
     let facts = snapshot::Scope { config: Some(config), witness, before_init: true };
     let snapshot = match Snapshot::read(client, &config.postgres.slot, facts).await {
-        Err(e) if matches!(e.kind, Kind::Mistake | Kind::Refusal(_)) => {
+        Err(e) if matches!(e.kind, ErrorKind::Usage | ErrorKind::Refusal(_)) => {
             findings.extend(publication::publication(config, &now, slot.is_some(), None));
             // Missing privileges are among the findings already.
             findings.extend((!denied).then(|| setup::unreadable_row(&e)));
@@ -165,7 +165,7 @@ pub(crate) async fn require_privileges(config: &Config, purpose: Purpose) -> Res
 fn require(findings: impl IntoIterator<Item = Finding>) -> Result<()> {
     let faults = findings.into_iter().filter(|finding| finding.severity == Severity::Fault);
     let faults: Vec<String> = faults.map(|fault| format!("{}; to fix this: {}", fault.found, fault.fix)).collect();
-    if faults.is_empty() { Ok(()) } else { Err(Error::mistake(faults.join("; "))) }
+    if faults.is_empty() { Ok(()) } else { Err(Error::usage(faults.join("; "))) }
 }
 
 /// Returns the faults and warnings of the PostgreSQL checks, for the worker's status page.

@@ -9,7 +9,7 @@ use crate::core::event::{NullKey, OnPoison};
 use crate::core::plural::counted;
 use crate::core::quote;
 use crate::core::start_check::Slot;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::inspect::finding::{Finding, Severity, error_text};
 use crate::inspect::purpose::Purpose;
 use crate::inspect::server::Server;
@@ -26,7 +26,7 @@ pub(crate) async fn columns(server: &Server<'_>, now: &Descriptor) -> Result<Vec
     for table in server.config.tables.iter().filter(|table| now.table(&table.name()).is_some()) {
         match check_columns(&server.sql.client, std::slice::from_ref(table)).await {
             Ok(()) => {}
-            Err(e) if e.kind == Kind::Mistake => {
+            Err(e) if e.kind == ErrorKind::Usage => {
                 let diagnostic = e.diagnostic();
                 let fix = diagnostic.hint().unwrap_or("correct the column names in [[outbox]], or alter the table");
                 let needed = "every configured column, with a type that can be published";
@@ -159,7 +159,7 @@ async fn unseen_pollers(
 /// program.
 pub(crate) fn unreadable_row(e: &Error) -> Finding {
     let fix = match e.kind {
-        Kind::Mistake => "run `outbox-tailer init`",
+        ErrorKind::Usage => "run `outbox-tailer init`",
         _ => "install the version of outbox-tailer that created schema outbox_tailer",
     };
         Finding::fault("schema_version", error_text(e), "a schema outbox_tailer that matches this version of the program", fix)

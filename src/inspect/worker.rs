@@ -49,20 +49,20 @@ pub(crate) async fn ask(config: &Config) -> Reply {
     let mut is_frozen = false;
     let asked = async {
         let Some(address) = &config.observe.listen else {
-            return Err(Error::wait("the worker's status is unavailable because observe.listen is off"));
+            return Err(Error::transient("the worker's status is unavailable because observe.listen is off"));
         };
-        let nobody = || Error::wait(format!("no worker responds at {address} (observe.listen)"));
+        let nobody = || Error::transient(format!("no worker responds at {address} (observe.listen)"));
         let connected = timeout(CONNECT_LIMIT, TcpStream::connect(address)).await.map_err(|_| nobody())?;
-        let answer = timeout(ANSWER_LIMIT, get(connected.map_err(|e| nobody().because(e))?, address)).await;
+        let answer = timeout(ANSWER_LIMIT, get(connected.map_err(|e| nobody().with_source(e))?, address)).await;
         is_frozen = answer.is_err();
-        let answer = answer.map_err(|_| nobody())?.map_err(|e| nobody().because(e))?;
+        let answer = answer.map_err(|_| nobody())?.map_err(|e| nobody().with_source(e))?;
         let head = answer.windows(4).position(|four| four == b"\r\n\r\n").ok_or_else(nobody)?;
         let status: WorkerStatus =
-            serde_json::from_slice(&answer[head + 4..]).map_err(|e| nobody().because(e))?;
+            serde_json::from_slice(&answer[head + 4..]).map_err(|e| nobody().with_source(e))?;
         match status.slot.as_str() {
             "" => Err(nobody()),
             slot if slot == config.postgres.slot => Ok(status),
-            other => Err(Error::wait(format!("the worker at {address} uses another replication slot, {other}"))),
+            other => Err(Error::transient(format!("the worker at {address} uses another replication slot, {other}"))),
         }
     };
     Reply { status: asked.await, is_frozen }

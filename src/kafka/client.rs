@@ -15,7 +15,7 @@ use super::offsets::Offsets;
 use crate::config::KafkaConfig;
 use crate::config::token::TokenProvider;
 use crate::core::Diagnostic;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorKind, Result};
 
 /// Returns the base client configuration, without `[kafka.properties]`. Fails if the password file
 /// is unreadable or empty.
@@ -35,7 +35,7 @@ pub(crate) fn client_config(kafka: &KafkaConfig) -> Result<ClientConfig> {
         if let Some(file) = kafka.empty_password_file().filter(|_| needs_password(kafka)) {
             let empty = format!("kafka.sasl_password_file {} is empty", file.display());
             let diagnostic = Diagnostic::new("could not authenticate to Kafka").with_detail(empty);
-            return Err(Error::mistake(diagnostic.with_hint("write the password into that file")));
+            return Err(Error::usage(diagnostic.with_hint("write the password into that file")));
         }
         config.set("sasl.password", password.reveal());
     }
@@ -75,7 +75,7 @@ pub(crate) fn property_error(e: KafkaError) -> Error {
         }
         other => format!("kafka: {other}"),
     };
-    Error::new(Kind::Mistake, text)
+    Error::new(ErrorKind::Usage, text)
 }
 
 /// The state that a Kafka client's callbacks share: errors, acknowledged offsets and the OAuth

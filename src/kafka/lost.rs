@@ -56,7 +56,7 @@ impl Lost {
     /// new client.
     pub fn check(&self) -> Result<()> {
         if self.has_no_brokers.load(Ordering::Relaxed) || self.is_given_up.load(Ordering::Relaxed) {
-            return Err(Error::wait(
+            return Err(Error::transient(
                 "the Kafka client has permanently lost all its brokers, which can happen after the controller fences a cluster's only broker; the next attempt uses a new client",
             ));
         }

@@ -10,7 +10,7 @@ use super::collision::{self, colliding_topic};
 use super::topics::{ASK_TIMEOUT, exists, preflight};
 use crate::config::KafkaConfig;
 use crate::core::Diagnostic;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::output::Waiting;
 
 /// `max.message.bytes` of a dead-letter topic: ten times Kafka's default, because some events are
@@ -40,7 +40,7 @@ pub(crate) async fn become_known(kafka: &KafkaConfig, name: &str) -> Result<()> 
     let waiting = Waiting::new(KNOWN_WITHIN);
     loop {
         match preflight(kafka, vec![name.to_owned()]).await {
-            Err(e) if e.kind == Kind::Wait => {
+            Err(e) if e.kind == ErrorKind::Transient => {
                 let late = || format!("topic {name} was created but is not available yet: {}", e.cause());
                 waiting.pause(Duration::from_millis(100), late).await?;
             }
@@ -65,7 +65,7 @@ pub(crate) async fn make_topic(kafka: &KafkaConfig, name: &str) -> Result<()> {
             tracing::info!(topic = name, partitions, "created topic");
             Ok(())
         }
-        Err(code) => Err(Error::wait(no_topic(name, code))),
+        Err(code) => Err(Error::transient(no_topic(name, code))),
     }
 }
 
@@ -73,7 +73,7 @@ pub(crate) async fn make_topic(kafka: &KafkaConfig, name: &str) -> Result<()> {
 /// error.
 pub(crate) async fn try_topic(kafka: &KafkaConfig, name: &str) -> Result<()> {
     let Some(topic) = by_new_topics(kafka, name) else { return Ok(()) };
-    create(kafka, &topic, Create::AsATrial).await?.map_err(|code| Error::mistake(no_topic(name, code)))
+    create(kafka, &topic, Create::AsATrial).await?.map_err(|code| Error::usage(no_topic(name, code)))
 }
 
 /// Returns why an event for the missing topic `name` can never be published, if its name collides with an existing topic.
@@ -95,7 +95,7 @@ pub(crate) async fn try_new_topics(kafka: &KafkaConfig) -> Result<()> {
     match create(kafka, &topic, Create::AsATrial).await? {
         Err(code @ (InvalidConfig | InvalidPartitions | InvalidReplicationFactor)) => {
             let cause = format!("Kafka rejects the creation of any topic with the configured settings: {code}");
-            Err(Error::mistake(Diagnostic::new(cause).with_hint("correct kafka.new_topics")))
+            Err(Error::usage(Diagnostic::new(cause).with_hint("correct kafka.new_topics")))
         }
         _ => Ok(()), // any other error concerns only the trial name
     }
@@ -115,7 +115,7 @@ fn by_new_topics<'a>(kafka: &'a KafkaConfig, name: &'a str) -> Option<NewTopic<'
 
 fn no_dead_letters(name: &str, code: RDKafkaErrorCode) -> Error {
     let cause = format!("Kafka rejects the creation of dead-letter topic {name}: {code}");
-    Error::mistake(Diagnostic::new(cause).with_hint("create the topic manually, with retention.ms=-1"))
+    Error::usage(Diagnostic::new(cause).with_hint("create the topic manually, with retention.ms=-1"))
 }
 
 fn no_topic(name: &str, code: RDKafkaErrorCode) -> Diagnostic {
@@ -143,7 +143,7 @@ async fn create(
     if kafka.tokens.is_some() {
         let why = "the Kafka admin client cannot use an OAuth token from a file or a command";
         let cause = format!("topic {} cannot be created automatically: {why}", topic.name);
-        return Err(Error::wait(Diagnostic::new(cause).with_hint("create the topic manually")));
+        return Err(Error::transient(Diagnostic::new(cause).with_hint("create the topic manually")));
     }
     let admin = admin(kafka)?;
     let options =
@@ -151,7 +151,7 @@ async fn create(
     let made = admin.create_topics([topic], &options).await;
     tokio::task::spawn_blocking(move || drop(admin)); // destroying a client blocks
     let made = made
-        .map_err(|e| Error::wait(format!("no answer from Kafka to the request to create topic {}", topic.name)).because(e))?;
+        .map_err(|e| Error::transient(format!("no answer from Kafka to the request to create topic {}", topic.name)).with_source(e))?;
     let answer = made.into_iter().next().ok_or_else(|| Error::bug("the CreateTopics response contains no result"))?;
     Ok(answer.map(drop).map_err(|(_, code)| code))
 }

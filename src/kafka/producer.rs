@@ -291,7 +291,7 @@ impl Producer {
     /// (`rd_kafka_topic_partition_cnt_update`).
     pub(crate) fn check_topics(&self, answer: &Answer) -> Result<()> {
         match answer.gone.iter().chain(&answer.missing).find(|topic| self.batcher().has_unresolved(topic)) {
-            Some(topic) => Err(Error::wait(format!("topic {topic} does not exist and might have been deleted"))),
+            Some(topic) => Err(Error::transient(format!("topic {topic} does not exist and might have been deleted"))),
             None => Ok(()),
         }
     }

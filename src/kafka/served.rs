@@ -95,7 +95,7 @@ impl Served {
             }
         };
         let server = std::thread::Builder::new().name("kafka events".to_owned()).spawn(serve);
-        let server = server.map_err(|e| Error::wait("could not start the thread that polls the Kafka client").because(e))?;
+        let server = server.map_err(|e| Error::transient("could not start the thread that polls the Kafka client").with_source(e))?;
         let _ = served.server.set(server.thread().clone());
         Ok(served)
     }

@@ -103,10 +103,10 @@ pub(super) async fn ask_brokers(
         let answer = ask(client.client(), client.heard(), &names, ask_timeout, missing, &remedies);
         answer.map(|answer| (client, answer))
     });
-    let hangs = |_| Error::wait(format!("no answer from Kafka at {}", kafka.brokers));
+    let hangs = |_| Error::transient(format!("no answer from Kafka at {}", kafka.brokers));
     let asked = async {
         let asked = tokio::time::timeout(PREFLIGHT_TIMEOUT, asked).await.map_err(hangs)?;
-        asked.map_err(|e| Error::bug("the task that reads Kafka metadata failed").because(e))?
+        asked.map_err(|e| Error::bug("the task that reads Kafka metadata failed").with_source(e))?
     };
     let settings = async {
         if kafka.brokers_report_limits { describe(kafka, admin, &topics).await } else { Ok(BTreeMap::new()) }
@@ -158,7 +158,7 @@ fn kafka_changed(change: Diagnostic) -> Error {
 pub(crate) fn no_answer(heard: &Heard, told: bool) -> Error {
     let cause = heard.cause(told);
     let message = format!("no answer from Kafka at {}", heard.brokers);
-    Error::wait(Diagnostic::new(message).with_detail(cause.found).with_hint(cause.remedy))
+    Error::transient(Diagnostic::new(message).with_detail(cause.found).with_hint(cause.remedy))
 }
 
 fn ask<C: ClientContext>(
@@ -182,7 +182,7 @@ fn ask<C: ClientContext>(
         let missing = || {
             let missing =
                 Diagnostic::new(format!("topic {topic} does not exist on Kafka at {}", heard.brokers));
-            Error::wait(if remedies.init_creates {
+            Error::transient(if remedies.init_creates {
                 missing
                     .with_hint("run `outbox-tailer init` to create it with the settings in kafka.new_topics")
                     .suggesting(Command::tailer("init"))
@@ -223,12 +223,12 @@ fn partitions_of<C: ClientContext>(
         (_, Some(RDKafkaErrorCode::TopicAuthorizationFailed)) => {
             let message =
                 format!("this Kafka user is not authorized to describe topic {topic} (the Describe and Write ACLs are required)");
-            Err(Error::wait(
+            Err(Error::transient(
                 Diagnostic::new(message).fixed_by(remedies.denied.clone().option("--topic", topic)),
             ))
         }
         (_, Some(error)) if error != RDKafkaErrorCode::UnknownTopicOrPartition => {
-            Err(Error::wait(format!("could not read the metadata of topic {topic}: {error}")))
+            Err(Error::transient(format!("could not read the metadata of topic {topic}: {error}")))
         }
         _ => Ok(None),
     }
@@ -244,7 +244,7 @@ pub(crate) async fn exists(kafka: &KafkaConfig, topic: &str) -> Result<bool> {
         tokio::task::spawn_blocking(move || drop(client)); // destroying a client blocks
         found
     });
-    Ok(asked.await.map_err(|e| Error::bug("the task that reads topic metadata failed").because(e))??.is_some())
+    Ok(asked.await.map_err(|e| Error::bug("the task that reads topic metadata failed").with_source(e))??.is_some())
 }
 
 /// Returns whether a leader of one of the topic's partitions is unreachable. The bootstrap server
@@ -295,8 +295,8 @@ async fn describe(
     let resources: Vec<ResourceSpecifier<'_>> = topics.iter().map(|t| ResourceSpecifier::Topic(t)).collect();
     let options = AdminOptions::new().request_timeout(Some(ASK_TIMEOUT));
     let failed = |e| {
-        Error::wait(format!("no answer from Kafka at {} to the request for the topics' size limits", kafka.brokers))
-            .because(e)
+        Error::transient(format!("no answer from Kafka at {} to the request for the topics' size limits", kafka.brokers))
+            .with_source(e)
     };
     // The admin client cannot use an OAuth token from a file or a command: see `admin`.
     if kafka.tokens.is_some() || topics.is_empty() {

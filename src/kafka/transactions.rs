@@ -72,7 +72,7 @@ impl Producer {
                     return Err(failed("could not fence the previous transactional Kafka producer", &e));
                 }
                 if !wanted.load(Ordering::Relaxed) {
-                    return Err(Error::wait("the initialization of Kafka transactions was cancelled"));
+                    return Err(Error::transient("the initialization of Kafka transactions was cancelled"));
                 }
             }
             begin(served)
@@ -97,7 +97,7 @@ impl Producer {
             }
             wait_for(wanted, || (served.producer.in_flight_count() <= 0).then_some(()))?;
             if let Some(why) = served.queue().without_offset.get() {
-                return Err(Error::wait(why.clone()));
+                return Err(Error::transient(why.clone()));
             }
             let began = Instant::now();
             while let Err(e) = served.producer.commit_transaction(STEP) {
@@ -105,7 +105,7 @@ impl Producer {
                     return Err(failed("could not commit the Kafka transaction", &e));
                 }
                 if !wanted.load(Ordering::Relaxed) {
-                    return Err(Error::wait("the commit of the Kafka transaction was cancelled"));
+                    return Err(Error::transient("the commit of the Kafka transaction was cancelled"));
                 }
             }
             let (ended, counter) = (Instant::now(), &served.queue().end_txn);
@@ -171,7 +171,7 @@ fn wait_for<T>(wanted: &AtomicBool, condition: impl Fn() -> Option<T>) -> Result
             (began.elapsed() / 8).clamp(Duration::from_micros(100), Duration::from_millis(20)),
         );
     }
-    Err(Error::wait("the commit of the Kafka transaction was cancelled"))
+    Err(Error::transient("the commit of the Kafka transaction was cancelled"))
 }
 
 fn begin(served: &Served) -> Result<()> {
@@ -194,7 +194,7 @@ fn failed(what: &str, e: &KafkaError) -> Error {
         other => other.rdkafka_error_code(),
     };
     match code {
-        Some(RDKafkaErrorCode::TransactionalIdAuthorizationFailed) => Error::wait(
+        Some(RDKafkaErrorCode::TransactionalIdAuthorizationFailed) => Error::transient(
             Diagnostic::new(what)
                 .with_detail("this Kafka user is not authorized to use the transactional.id")
                 .with_hint("grant the Write and Describe ACLs on the TransactionalId prefix outbox-tailer"),
@@ -203,9 +203,9 @@ fn failed(what: &str, e: &KafkaError) -> Error {
             RDKafkaErrorCode::ProducerFenced
             | RDKafkaErrorCode::InvalidProducerEpoch
             | RDKafkaErrorCode::Fenced,
-        ) => Error::wait(format!(
+        ) => Error::transient(format!(
             "{what}: another producer has taken over the transactional.id, or the transaction exceeded transaction.timeout.ms"
         )),
-        _ => Error::wait(format!("{what}: {e}")),
+        _ => Error::transient(format!("{what}: {e}")),
     }
 }

@@ -45,7 +45,7 @@ impl Waiting {
     /// timeout.
     pub(crate) async fn pause(&self, pause: Duration, given_up: impl FnOnce() -> String) -> Result<()> {
         if self.is_over() {
-            return Err(Error::wait(given_up()));
+            return Err(Error::transient(given_up()));
         }
         sleep(pause).await;
         Ok(())

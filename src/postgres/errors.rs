@@ -4,17 +4,17 @@ use tokio_postgres::error::SqlState;
 
 use crate::core::Diagnostic;
 use crate::core::quote;
-use crate::error::{Error, Kind};
+use crate::error::{Error, ErrorKind};
 
 /// Classifies an error that the server returned during login.
-pub(crate) fn login_kind(code: &str, message: &str) -> Kind {
+pub(crate) fn login_kind(code: &str, message: &str) -> ErrorKind {
     match code {
         // feature_not_supported (the protocol's version), invalid_parameter_value (in the URL's options)
-        "0A000" | "22023" => Kind::Mistake,
+        "0A000" | "22023" => ErrorKind::Usage,
         // protocol_violation. PgBouncer uses this code for every rejection, including transient
         // ones (`disconnect_client` in its source).
-        "08P01" if POOLER_WAITS.iter().any(|text| message.contains(text)) => Kind::Wait,
-        "08P01" => Kind::Mistake,
+        "08P01" if POOLER_WAITS.iter().any(|text| message.contains(text)) => ErrorKind::Transient,
+        "08P01" => ErrorKind::Usage,
         code => sqlstate_kind(code),
     }
 }
@@ -40,9 +40,9 @@ pub(crate) fn sql_error(what: &str, e: tokio_postgres::Error) -> Error {
             .iter()
             .any(|t| e.to_string().contains(t)) =>
         {
-            Kind::Mistake
+            ErrorKind::Usage
         }
-        None => Kind::Wait,
+        None => ErrorKind::Transient,
     };
     let with_hint = |problem: Diagnostic| match e.code().map(SqlState::code) {
         Some("42501") => problem
@@ -59,7 +59,7 @@ pub(crate) fn sql_error(what: &str, e: tokio_postgres::Error) -> Error {
         (Some(detail), Some(code)) => {
             Error::new(kind, with_hint(Diagnostic::new(what).with_detail(detail))).with_sqlstate(code.code())
         }
-        _ => Error::new(kind, what).because(e),
+        _ => Error::new(kind, what).with_source(e),
     }
 }
 
@@ -69,14 +69,14 @@ pub(crate) fn server_text(message: &str) -> String {
 }
 
 /// Classifies a SQLSTATE (PostgreSQL manual, appendix A).
-pub(crate) fn sqlstate_kind(code: &str) -> Kind {
+pub(crate) fn sqlstate_kind(code: &str) -> ErrorKind {
     match code {
         // invalid_authorization, invalid_password, invalid_catalog_name, insufficient_privilege,
         // undefined_table, undefined_column, undefined_function, invalid_schema_name,
         // undefined_object, syntax_error
         "28000" | "28P01" | "3D000" | "42501" | "42P01" | "42703" | "42883" | "3F000" | "42704" | "42601" => {
-            Kind::Mistake
+            ErrorKind::Usage
         }
-        _ => Kind::Wait,
+        _ => ErrorKind::Transient,
     }
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use tokio_postgres::error::SqlState;
 
 use crate::config::PostgresConfig;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::postgres::endpoint::Endpoint;
 
 /// The time between two attempts after a rejection, for each configured host. With `sslmode=prefer` an attempt can be two
@@ -25,7 +25,7 @@ pub(crate) enum SessionKind {
 }
 
 struct Rejection {
-    kind: Kind,
+    kind: ErrorKind,
     line: String,
     sqlstate: Option<String>,
     retry_at: Instant,
@@ -78,7 +78,7 @@ pub(super) async fn attempt<T>(
 fn is_rejection(e: &Error) -> bool {
     // The second is the code of "database is not currently accepting connections" (`CheckMyDatabase` in postinit.c).
     let codes = [SqlState::TOO_MANY_CONNECTIONS, SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE];
-    e.kind == Kind::Mistake || codes.iter().any(|code| e.sqlstate() == Some(code.code()))
+    e.kind == ErrorKind::Usage || codes.iter().any(|code| e.sqlstate() == Some(code.code()))
 }
 
 /// Adds to an authentication failure that the password file is empty, if it is.
@@ -86,7 +86,7 @@ fn name_empty_file(settings: &PostgresConfig, e: Error) -> Error {
     // Class 28 is "Invalid Authorization Specification". PgBouncer reports every rejection as a protocol violation.
     let is_authentication =
         |code: &str| code.starts_with("28") || code == SqlState::PROTOCOL_VIOLATION.code();
-    if e.kind != Kind::Mistake || !e.sqlstate().is_some_and(is_authentication) {
+    if e.kind != ErrorKind::Usage || !e.sqlstate().is_some_and(is_authentication) {
         return e;
     }
     let Some(file) = settings.empty_password_file() else { return e };
@@ -98,6 +98,6 @@ fn name_empty_file(settings: &PostgresConfig, e: Error) -> Error {
     error(e.kind, line, e.sqlstate())
 }
 
-fn error(kind: Kind, line: String, sqlstate: Option<&str>) -> Error {
+fn error(kind: ErrorKind, line: String, sqlstate: Option<&str>) -> Error {
     sqlstate.into_iter().fold(Error::new(kind, line), Error::with_sqlstate)
 }

@@ -95,7 +95,7 @@ impl Session {
             Ok(session)
         };
         timeout(limit, opening).await.map_err(|_| {
-            Error::wait(format!(
+            Error::transient(format!(
                 "could not open a replication connection to {endpoint}: no response within {} s",
                 limit.as_secs()
             ))
@@ -147,14 +147,14 @@ impl Session {
         let (kind, data) = parse_auth_request(body).map_err(|e| self.broken(&e.to_string()))?;
         let endpoint = self.endpoint.to_string();
         let needed =
-            || Error::mistake(format!("PostgreSQL at {endpoint} requires a password, but none is configured"));
-        let broken = |e| Error::wait(format!("SCRAM authentication with PostgreSQL at {endpoint} failed")).because(e);
-        let authentication = |e| Error::mistake(format!("SCRAM authentication with PostgreSQL at {endpoint} failed")).because(e);
+            || Error::usage(format!("PostgreSQL at {endpoint} requires a password, but none is configured"));
+        let broken = |e| Error::transient(format!("SCRAM authentication with PostgreSQL at {endpoint} failed")).with_source(e);
+        let authentication = |e| Error::usage(format!("SCRAM authentication with PostgreSQL at {endpoint} failed")).with_source(e);
         // With channel_binding=require, send no response to any other method, as in libpq
         // (`check_expected_areq` in `fe-auth.c`).
         let bound = settings.url.get_channel_binding() == tokio_postgres::config::ChannelBinding::Require;
         let unbound = |what: &str| {
-            Error::mistake(format!("channel_binding=require, but PostgreSQL at {endpoint} {what}"))
+            Error::usage(format!("channel_binding=require, but PostgreSQL at {endpoint} {what}"))
         };
         let in_turn = match login {
             Login::Started => true,
@@ -203,7 +203,7 @@ impl Session {
                     return Err(unbound("does not offer channel binding on the replication connection"));
                 }
                 if !offers(mechanism) {
-                    return Err(Error::mistake(format!("PostgreSQL at {endpoint} does not offer SCRAM-SHA-256 authentication")));
+                    return Err(Error::usage(format!("PostgreSQL at {endpoint} does not offer SCRAM-SHA-256 authentication")));
                 }
                 let state = ScramSha256::new(password.ok_or_else(needed)?, binding);
                 let first = state.message().to_vec();
@@ -223,7 +223,7 @@ impl Session {
                 *login = Login::ServerVerified;
                 Ok(())
             }
-            other => Err(Error::mistake(format!(
+            other => Err(Error::usage(format!(
                 "PostgreSQL at {endpoint} requested authentication method {other}, which is not supported"
             ))),
         }
@@ -291,7 +291,7 @@ impl Session {
         let limit = self.connect_timeout;
         timeout(limit, self.query(&format!("could not run {what}"), command))
             .await
-            .map_err(|_| Error::wait(format!("PostgreSQL did not respond to {what} in time")))?
+            .map_err(|_| Error::transient(format!("PostgreSQL did not respond to {what} in time")))?
     }
 
     /// Starts streaming from a pgoutput slot in text format. Protocol version 1 sends only
@@ -320,14 +320,14 @@ impl Session {
         };
         let restart = timeout(limit, starting)
             .await
-            .map_err(|_| Error::wait(format!("could not start streaming from replication slot {slot}: PostgreSQL did not respond in time")))??;
+            .map_err(|_| Error::transient(format!("could not start streaming from replication slot {slot}: PostgreSQL did not respond in time")))??;
         Ok(Stream::new(self.socket, self.buffer, self.backend_pid, restart))
     }
 
     async fn write(&mut self, message: impl FnOnce(&mut BytesMut) -> std::io::Result<()>) -> Result<()> {
         let mut out = BytesMut::new();
         message(&mut out)
-            .map_err(|e| Error::mistake("could not encode a name or password for PostgreSQL").because(e))?;
+            .map_err(|e| Error::usage("could not encode a name or password for PostgreSQL").with_source(e))?;
         self.socket.write_all(&out).await.map_err(|e| lost(&self.endpoint, e))
     }
 
@@ -346,7 +346,7 @@ impl Session {
     }
 
     fn broken(&self, what: &str) -> Error {
-        Error::wait(format!("PostgreSQL at {} violated the protocol: {what}", self.endpoint))
+        Error::transient(format!("PostgreSQL at {} violated the protocol: {what}", self.endpoint))
     }
 }
 
@@ -361,5 +361,5 @@ fn lost(endpoint: &Endpoint, e: std::io::Error) -> Error {
         std::io::ErrorKind::UnexpectedEof => " (it might be a connection pooler that does not support the replication protocol)",
         _ => "",
     };
-    Error::wait(format!("lost the connection to PostgreSQL at {endpoint}{hint}")).because(e)
+    Error::transient(format!("lost the connection to PostgreSQL at {endpoint}{hint}")).with_source(e)
 }

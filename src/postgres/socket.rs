@@ -89,7 +89,7 @@ impl Socket {
     /// Connects, and negotiates TLS according to `mode`. An unreachable server is a transient
     /// error. Required TLS that is unavailable is a configuration error.
     pub(crate) async fn open(settings: &PostgresConfig, endpoint: &Endpoint, mode: TlsMode) -> Result<Self> {
-        let unreachable = |e| Error::wait(format!("could not connect to PostgreSQL at {endpoint}")).because(e);
+        let unreachable = |e| Error::transient(format!("could not connect to PostgreSQL at {endpoint}")).with_source(e);
         let transport = match &endpoint.host {
             Host::Unix(directory) => {
                 let path = directory.join(format!(".s.PGSQL.{}", endpoint.port));
@@ -235,7 +235,7 @@ async fn connect_with(
 /// Sends an SSLRequest and returns the server's one-byte response (PostgreSQL manual, "SSL Session
 /// Encryption").
 async fn ask_for_tls(endpoint: &Endpoint, tcp: &mut TcpStream) -> Result<u8> {
-    let lost = |e| Error::wait(format!("could not negotiate TLS with {endpoint}")).because(e);
+    let lost = |e| Error::transient(format!("could not negotiate TLS with {endpoint}")).with_source(e);
     let mut request = BytesMut::new();
     postgres_protocol::message::frontend::ssl_request(&mut request);
     tcp.write_all(&request).await.map_err(lost)?;
@@ -243,7 +243,7 @@ async fn ask_for_tls(endpoint: &Endpoint, tcp: &mut TcpStream) -> Result<u8> {
 }
 
 fn no_tls(endpoint: &Endpoint) -> Error {
-    Error::mistake(
+    Error::usage(
         Diagnostic::new(format!("PostgreSQL at {endpoint} does not support TLS, but postgres.tls_mode (sslmode) requires it"))
             .with_hint("set ssl = on on the server or, on a trusted network only, set tls_mode = \"disable\""),
     )
@@ -265,7 +265,7 @@ pub(crate) async fn no_postgres(settings: &PostgresConfig, endpoint: &Endpoint) 
             _ => {
                 let said = answer.utf8_chunks().next().map_or("", |chunk| chunk.valid());
                 let said: String = said.chars().take_while(|c| !c.is_control()).take(40).collect();
-                Some(Error::mistake(
+                Some(Error::usage(
                     Diagnostic::new(format!("{endpoint} is not a PostgreSQL server"))
                         .with_detail(format!("it responded with {said:?}"))
                         .with_hint("correct the host and port in postgres.url"),
@@ -291,13 +291,13 @@ async fn negotiate(
         b'N' if mode == TlsMode::Prefer => return Ok(Transport::Tcp(tcp)),
         b'N' => return Err(no_tls(endpoint)),
         _ => {
-            return Err(Error::wait(format!("PostgreSQL at {endpoint} sent an invalid response to the TLS request")));
+            return Err(Error::transient(format!("PostgreSQL at {endpoint} sent an invalid response to the TLS request")));
         }
     }
     let stream = tls::connector(&settings.tls, mode)?.handshake(name, tcp).await.map_err(|e| {
         let what = format!("could not connect to PostgreSQL at {endpoint}");
         tls::mistake(&what, &e)
-            .unwrap_or_else(|| Error::wait(format!("{what}: the TLS handshake was interrupted")).because(e))
+            .unwrap_or_else(|| Error::transient(format!("{what}: the TLS handshake was interrupted")).with_source(e))
     })?;
     Ok(Transport::Tls(Box::new(stream)))
 }

@@ -8,7 +8,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, NoTls, RowStream, Transaction};
 
 use crate::config::{PostgresConfig, TlsMode};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::postgres::endpoint::{AFTER_LOGIN, Endpoint, endpoints, options, plain_is_left};
 use crate::postgres::errors::login_kind;
 use crate::postgres::login::{self, SessionKind};
@@ -34,7 +34,7 @@ impl Sql {
     pub(crate) async fn closed(&mut self) -> Error {
         match (&mut self.driver).await {
             Ok(Err(e)) => sql_error("lost the SQL connection to PostgreSQL", e),
-            _ => Error::wait("PostgreSQL closed the SQL connection"),
+            _ => Error::transient("PostgreSQL closed the SQL connection"),
         }
     }
 }
@@ -54,11 +54,11 @@ pub(crate) async fn connect(settings: &PostgresConfig) -> Result<Sql> {
     for endpoint in endpoints(settings) {
         match connect_to(settings, &endpoint).await {
             Ok((sql, false)) => return Ok(sql),
-            Ok((_, true)) => said.push(Error::wait(format!("PostgreSQL at {endpoint} is a standby server (in recovery)"))),
+            Ok((_, true)) => said.push(Error::transient(format!("PostgreSQL at {endpoint} is a standby server (in recovery)"))),
             Err(e) => said.push(e),
         }
     }
-    let kind = if said.iter().any(|e| e.kind == Kind::Mistake) { Kind::Mistake } else { Kind::Wait };
+    let kind = if said.iter().any(|e| e.kind == ErrorKind::Usage) { ErrorKind::Usage } else { ErrorKind::Transient };
     let lines: Vec<String> = said.iter().map(Error::line).collect();
     let error = Error::new(kind, lines.join("; "));
     Err(match said.iter().find_map(Error::sqlstate) {
@@ -123,7 +123,7 @@ async fn connect_with(settings: &PostgresConfig, endpoint: &Endpoint, mode: TlsM
             Ok((client, tokio::spawn(connection)))
         }
     };
-    let timed_out = |_| Error::wait(format!("could not connect to PostgreSQL at {endpoint}: timed out"));
+    let timed_out = |_| Error::transient(format!("could not connect to PostgreSQL at {endpoint}: timed out"));
     // connect_timeout covers the TCP handshake only.
     let (client, driver) =
         tokio::time::timeout(settings.connect_timeout, connecting).await.map_err(timed_out)??;
@@ -137,7 +137,7 @@ async fn connect_with(settings: &PostgresConfig, endpoint: &Endpoint, mode: TlsM
         tokio::time::timeout(settings.connect_timeout, asking).await.map_err(timed_out)?.map_err(failed)?;
     sql.version = row.get(0);
     if sql.version < 140_000 {
-        return Err(Error::mistake(format!(
+        return Err(Error::usage(format!(
             "PostgreSQL at {endpoint} has server_version_num {}, but version 14 or newer is required",
             sql.version
         )));

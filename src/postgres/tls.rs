@@ -37,7 +37,7 @@ pub(crate) fn connector(tls: &TlsConfig, mode: TlsMode) -> Result<Connector> {
     let file = tls.ca_file.as_deref().filter(|path| *path != Path::new(SYSTEM));
     if tls.ca_file.is_some() && file.is_none() && mode != TlsMode::VerifyFull {
         // Anyone can get a certificate from a public CA for a host name that they control.
-        return Err(Error::mistake(
+        return Err(Error::usage(
             Diagnostic::new("sslrootcert=system requires TLS mode verify-full")
                 .with_detail("anyone can obtain a certificate from a public CA, so the host name must be verified")
                 .with_hint("set postgres.tls_mode to verify-full, or leave it unset"),
@@ -49,7 +49,7 @@ pub(crate) fn connector(tls: &TlsConfig, mode: TlsMode) -> Result<Connector> {
         }
         (TlsMode::Disable | TlsMode::Prefer | TlsMode::Require, _) => None,
     };
-    let mut context = context(authorities).map_err(|e| Error::mistake("could not initialize OpenSSL").because(e))?;
+    let mut context = context(authorities).map_err(|e| Error::usage("could not initialize OpenSSL").with_source(e))?;
     if let (Some(certificate), Some(key)) = (&tls.certificate_file, &tls.key_file) {
         set_identity(&mut context, certificate, key)?;
     }
@@ -86,7 +86,7 @@ fn set_identity(context: &mut SslContextBuilder, certificate: &Path, key: &Path)
     // Without a passphrase, OpenSSL would ask for one on the terminal.
     let private = PKey::private_key_from_pem_passphrase(&pem, b"").map_err(bad_key)?;
     if !own.public_key().map_err(bad_certificate)?.public_eq(&private) {
-        return Err(Error::mistake(format!("private key {} does not match certificate {}", key.display(), certificate.display())));
+        return Err(Error::usage(format!("private key {} does not match certificate {}", key.display(), certificate.display())));
     }
     context.set_certificate(&own).map_err(bad_certificate)?;
     chain.into_iter().try_for_each(|issuer| context.add_extra_chain_cert(issuer)).map_err(bad_certificate)?;
@@ -106,7 +106,7 @@ fn authorities(file: Option<&Path>) -> Result<Vec<X509>> {
     let system: Vec<X509> =
         system.iter().filter_map(|certificate| X509::from_der(certificate).ok()).collect();
     if system.is_empty() {
-        return Err(Error::mistake(
+        return Err(Error::usage(
             Diagnostic::new("found no CA certificate to verify the server with")
                 .with_hint("set postgres.tls_ca_file, or install the system's CA certificates"),
         ));
@@ -118,11 +118,11 @@ fn certificates(path: &Path) -> Result<Vec<X509>> {
     let pem = read_limited(path).map_err(|e| unreadable(path, "certificate", e))?;
     let certificates = X509::stack_from_pem(&pem).map_err(|e| unreadable(path, "certificate", e))?;
     if certificates.is_empty() {
-        return Err(Error::mistake(format!("{} contains no PEM certificate", path.display())));
+        return Err(Error::usage(format!("{} contains no PEM certificate", path.display())));
     }
     Ok(certificates)
 }
 
 fn unreadable(path: &Path, what: &str, e: impl std::error::Error + Send + Sync + 'static) -> Error {
-    Error::mistake(format!("could not read the {what} in {}", path.display())).because(e)
+    Error::usage(format!("could not read the {what} in {}", path.display())).with_source(e)
 }

@@ -11,7 +11,7 @@ use crate::core::event::OnPoison;
 use crate::core::plural::counted_as;
 use crate::core::quote::Command;
 use crate::core::{Diagnostic, Lsn};
-use crate::error::{Error, Kind, Refusal, Result};
+use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::output::note;
 use crate::postgres;
 use crate::postgres::encoding::Encoding;
@@ -63,7 +63,7 @@ impl Recovery<'_> {
         let is_gap = ground
             .why
             .as_ref()
-            .is_some_and(|why| matches!(why.kind, Kind::Refusal(Refusal::Publication | Refusal::Gap)));
+            .is_some_and(|why| matches!(why.kind, ErrorKind::Refusal(Refusal::Publication | Refusal::Gap)));
         // With a recreated publication, `accept-gap` would skip everything that was written before
         // it.
         let is_anew = ground.row.as_ref().is_some_and(|row| is_recreated(&row.descriptor, now));
@@ -77,7 +77,7 @@ impl Recovery<'_> {
             let hint = format!("to keep the slot and resume streaming from it, run `{accept}`");
             diagnostic = diagnostic.with_hint(hint).suggesting(accept);
         }
-        Err(Error::mistake(diagnostic.with_hint(format!(
+        Err(Error::usage(diagnostic.with_hint(format!(
             "to discard the deleted events, drop the slot first: SELECT pg_drop_replication_slot({})",
             escape_literal(slot)
         ))))

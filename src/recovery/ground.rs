@@ -6,7 +6,7 @@ use crate::catalog::descriptor::Descriptor;
 use crate::config::Config;
 use crate::core::quote::Command;
 use crate::core::{Diagnostic, Lsn};
-use crate::error::{Error, Kind, Refusal, Result};
+use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::witness;
 use crate::postgres::replication::Session;
 use crate::postgres::sql_error;
@@ -50,14 +50,14 @@ impl Ground {
             snapshot.slot.as_ref().and_then(|slot| slot.kind_mismatch(name, &snapshot.server.database))
         {
             let diagnostic = Diagnostic::new(what).with_detail_after("; ", "the slot was not changed");
-            return Err(Error::mistake(diagnostic.with_hint("choose another name for postgres.slot")));
+            return Err(Error::usage(diagnostic.with_hint("choose another name for postgres.slot")));
         }
         let seal = snapshot.row.as_ref().and_then(|row| diagnosis::seal(name, row));
         if let Some(sealed) = seal.clone().filter(|_| !args.accept_identity) {
             return Err(sealed.error());
         }
         // With `--accept-identity`, a witness record that cannot be parsed is overwritten.
-        snapshot.witness_error.take_if(|e| args.accept_identity && matches!(e.kind, Kind::Refusal(_)));
+        snapshot.witness_error.take_if(|e| args.accept_identity && matches!(e.kind, ErrorKind::Refusal(_)));
         let snapshot = snapshot.complete()?;
         let start = snapshot.holder().map_or_else(|| snapshot.start(), Err);
         let by_hand = matches!(start, Err(Problem::ByHand(_)));
@@ -66,14 +66,14 @@ impl Ground {
         let unmet = refusal.filter(|refusal| refusal.is_unmet());
         let why = match start {
             Err(Problem::InUse(what)) => {
-                return Err(Error::mistake(format!("{what}: a worker is streaming, so there is nothing to recover")));
+                return Err(Error::usage(format!("{what}: a worker is streaming, so there is nothing to recover")));
             }
             Err(problem @ (Problem::NotSetUp(_) | Problem::Pollers(_) | Problem::NotReady(_))) => {
                 return Err(problem.error());
             }
             Err(Problem::Identity(what)) if !args.accept_identity => return Err(not_accepted(&what)),
             // A seal takes precedence over any problem with the slot.
-            _ if seal.is_some() => Some(Error::wait("the stream was sealed")),
+            _ if seal.is_some() => Some(Error::transient("the stream was sealed")),
             Err(problem) => Some(problem.error()),
             Ok(_) if unmet.is_some() && !args.accept_identity => {
                 return Err(not_accepted("the replication stream does not contain the last published event"));
@@ -137,7 +137,7 @@ impl Ground {
                 let hint = format!(
                     "restore its [[outbox]] section and run this command again; afterwards, remove the section and run `{init}`"
                 );
-                return Err(Error::mistake(Diagnostic::new(message).with_hint(hint).suggesting(init)));
+                return Err(Error::usage(Diagnostic::new(message).with_hint(hint).suggesting(init)));
             }
         }
         Ok(())
@@ -157,7 +157,7 @@ impl Ground {
                 "postgres.publication is {configured}, but replication slot {} was set up with publication {}",
                 config.postgres.slot, row.publication
             );
-            return Err(Error::mistake(Diagnostic::new(message).with_hint("correct postgres.publication")));
+            return Err(Error::usage(Diagnostic::new(message).with_hint("correct postgres.publication")));
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use tokio_postgres::Client;
 
 use crate::catalog::slot::database;
 use crate::core::Diagnostic;
-use crate::error::{Error, Kind, Refusal, Result};
+use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::witness::{self, Record};
 use crate::output::note;
 use crate::postgres::Sql;
@@ -41,7 +41,7 @@ impl Recovery<'_> {
             witness = settled.or(Some(Record { in_transaction: false, ..record }));
         }
         let is_older_copy =
-            ground.why.as_ref().is_some_and(|why| why.kind == Kind::Refusal(Refusal::Identity));
+            ground.why.as_ref().is_some_and(|why| why.kind == ErrorKind::Refusal(Refusal::Identity));
         let (slot, row) = (&config.postgres.slot, ground.row.as_ref());
         self.forks = Forks::find(client, slot, &server, row, witness.as_ref(), is_older_copy).await?;
         self.events = Events::new(self.forks.all());
@@ -61,7 +61,7 @@ impl Recovery<'_> {
                 let diagnostic = Diagnostic::new("could not determine which events are missing from Kafka")
                     .with_detail(format!("{open}; nothing was published"))
                     .with_hint("run this command again after the broker has aborted the transaction (after its producer's transaction.timeout.ms), or raise --wait");
-                return Err(Error::wait(diagnostic));
+                return Err(Error::transient(diagnostic));
             }
         }
         Ok(())

@@ -209,7 +209,7 @@ impl Recovery<'_> {
         for what in nameless.iter().chain(&old) {
             if !self.args.dry_run && !self.args.repeat_unproven {
                 let hint = "to publish all such events at the risk of duplicates, add --repeat-unproven";
-                return Err(Error::mistake(Diagnostic::new(what).with_hint(hint)));
+                return Err(Error::usage(Diagnostic::new(what).with_hint(hint)));
             }
             note(what);
         }

@@ -46,7 +46,7 @@ pub(crate) struct Report {
 impl Report {
     pub(super) fn print(&self, args: &RecoverOptions) -> Result<()> {
         let text = if args.json {
-            serde_json::to_string(self).map_err(|e| Error::bug("could not serialize the recovery report as JSON").because(e))? + "\n"
+            serde_json::to_string(self).map_err(|e| Error::bug("could not serialize the recovery report as JSON").with_source(e))? + "\n"
         } else {
             self.text()
         };

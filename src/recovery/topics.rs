@@ -53,7 +53,7 @@ impl Recovery<'_> {
         let reading =
             move || read(&kafka, &wanted, &mut events, &mut gaps).map(|is_whole| (is_whole, events, gaps));
         let read = tokio::task::spawn_blocking(reading).await;
-        let (is_whole, events, gaps) = read.map_err(|e| Error::bug("the task that reads the Kafka topics failed").because(e))??;
+        let (is_whole, events, gaps) = read.map_err(|e| Error::bug("the task that reads the Kafka topics failed").with_source(e))??;
         (self.events, rows.gaps) = (events, gaps);
         Ok(is_whole)
     }

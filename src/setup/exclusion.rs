@@ -26,7 +26,7 @@ impl Init<'_> {
             if waiting.is_over() || waiting.is_long(Duration::from_secs(1)) {
                 let what = self.other_command().await?;
                 if waiting.is_over() {
-                    return Err(Error::wait(
+                    return Err(Error::transient(
                         Diagnostic::new(what).with_hint("wait for it to finish; a waiting cutover or handback can safely be interrupted and run again later"),
                     ));
                 }

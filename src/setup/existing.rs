@@ -24,7 +24,7 @@ impl Init<'_> {
         let name = self.slot_name().to_owned();
         let confirmed = slot
             .confirmed
-            .ok_or_else(|| Error::mistake(format!("replication slot {name} has no confirmed_flush_lsn yet")))?;
+            .ok_or_else(|| Error::usage(format!("replication slot {name} has no confirmed_flush_lsn yet")))?;
         let mut replication =
             replication::Session::connect(&self.config.postgres, &self.sql.endpoint).await?;
         let system = replication.identify_system().await?;
@@ -37,7 +37,7 @@ impl Init<'_> {
         let transaction = self.sql.client.transaction().await.map_err(failed)?;
         let descriptor = position::describe(&transaction, self.config).await?;
         if let Some(problem) = descriptor.problem_message(&self.config.postgres.publication) {
-            return Err(Error::mistake(problem));
+            return Err(Error::usage(problem));
         }
         make_row(self.config, &transaction, &system, history, &descriptor, confirmed, self.epoch).await?;
         ownership::forget_returned(&transaction, &name).await?;

@@ -124,10 +124,10 @@ impl Fenced {
         let mut all = Vec::new();
         for table in tables {
             let name = table.name();
-            let missing = || Error::mistake(format!("table {name} does not exist"));
+            let missing = || Error::usage(format!("table {name} does not exist"));
             let oid = now.table(&name).ok_or_else(missing)?.oid;
             let type_name = look(client, oid, column, given).await?.map_err(|obstacle| {
-                Error::mistake(Diagnostic::new(format!("cannot use the cutover trigger on table {name}")).with_detail(obstacle))
+                Error::usage(Diagnostic::new(format!("cannot use the cutover trigger on table {name}")).with_detail(obstacle))
             })?;
             let function = function(client, oid).await?;
             let flag = Flag::of(client, oid).await?.or_else(|| given.cloned());

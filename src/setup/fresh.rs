@@ -67,7 +67,7 @@ impl Init<'_> {
         let now = self.describe().await?;
         if now.publication.is_some() || now.filtered {
             if let Some(problem) = now.problem_message(self.publication()) {
-                return Err(Error::mistake(problem));
+                return Err(Error::usage(problem));
             }
             tell!("kept publication {}", self.publication());
             if let Some(excess) = now.excess() {
@@ -121,7 +121,7 @@ impl Init<'_> {
         temporary.enter(&transaction, wait).await?;
         let descriptor = position::describe(&transaction, self.config).await?;
         if let Some(problem) = descriptor.problem_message(&self.config.postgres.publication) {
-            return Err(Error::mistake(problem));
+            return Err(Error::usage(problem));
         }
         let mut existing = 0;
         if let Some(column) = self.shared {
@@ -134,7 +134,7 @@ impl Init<'_> {
             }
         }
         if existing > 0 && !self.args.from_now {
-            return Err(Error::mistake(
+            return Err(Error::usage(
                 Diagnostic::new(format!("{} committed to the outbox just before the replication slot was created and would never be streamed", counted_as(existing, "row was", "rows were")))
                     .with_hint("add --from-now to leave existing rows unpublished and record their ids"),
             ));

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use crate::core::Diagnostic;
 use crate::catalog::slot::read_slot;
 use crate::config;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::kafka::topics::is_other_cluster;
 use crate::kafka::{self, witness};
 use crate::output::{note, tell};
@@ -77,13 +77,13 @@ impl Init<'_> {
         let deadline = self.deadline();
         let earlier = loop {
             match witness::read(self.config, &system.identifier).await {
-                Err(e) if self.args.start_over && matches!(e.kind, Kind::Refusal(_)) => {
+                Err(e) if self.args.start_over && matches!(e.kind, ErrorKind::Refusal(_)) => {
                     tell!("{}; --start-over overwrites the witness record", e.line());
                     break None;
                 }
                 // Metadata of a new topic reaches the brokers at different times, and each client
                 // may ask a different broker.
-                Err(e) if e.kind == Kind::Wait && Instant::now() < deadline => {
+                Err(e) if e.kind == ErrorKind::Transient && Instant::now() < deadline => {
                     sleep(Duration::from_millis(100)).await;
                 }
                 earlier => break earlier?,
@@ -133,7 +133,7 @@ impl Init<'_> {
         }
         let topics = topics_of_rows(&self.sql.client, config).await?;
         if topics.len() > config.kafka.topics_max {
-            return Err(Error::mistake(too_many(config, topics.len())));
+            return Err(Error::usage(too_many(config, topics.len())));
         }
         let found = match kafka::found(&config.kafka, topics.iter().cloned().collect()).await {
             Ok(found) => found.topics,
@@ -167,7 +167,7 @@ impl Init<'_> {
         }
         if read_slot(&self.sql.client, self.slot_name()).await?.is_some_and(|slot| slot.active_pid.is_some())
         {
-            return Err(Error::mistake(
+            return Err(Error::usage(
                 Diagnostic::new(format!("cannot apply --accept-kafka while replication slot {} is in use", self.slot_name()))
                     .with_detail("the running worker partitions keys by the recorded partition counts")
                     .with_hint("stop the worker first"),

@@ -133,7 +133,7 @@ impl Patience {
         let given_up =
             || format!("the outbox table is locked by {holders}; run this command again once the lock is released");
         if self.waiting.is_over() {
-            return Err(Error::wait(given_up()));
+            return Err(Error::transient(given_up()));
         }
         // The server cancels an autovacuum only for a session that has waited for
         // `deadlock_timeout`.

@@ -32,7 +32,7 @@ impl Init<'_> {
     pub(crate) async fn accept_lost_topic(&mut self, topic: &str) -> Result<()> {
         let (config, slot) = (self.config, &self.config.postgres.slot);
         if self.row().await?.is_none() {
-            return Err(Error::mistake(
+            return Err(Error::usage(
                 Diagnostic::new(format!("replication slot {slot} has no position row in this database"))
                     .with_hint("run this command without --accept-lost-topic to set it up"),
             ));
@@ -82,12 +82,12 @@ impl Init<'_> {
             return Ok(Loss::Recorded { keep_mark: !has_mark || compared.unknown.is_empty() });
         }
         if compared.unknown.contains(topic) {
-            return Err(Error::wait(format!(
+            return Err(Error::transient(format!(
                 "could not read the offsets of topic {topic}: no response from Kafka at {}",
                 config.kafka.brokers
             )));
         }
-        Err(Error::mistake(
+        Err(Error::usage(
             Diagnostic::new(format!("cannot apply --accept-lost-topic: topic {} is not known to have lost events", quote::text(topic)))
                 .with_hint("run `outbox-tailer status` to list the topics that have")
                 .suggesting(Command::tailer("status")),

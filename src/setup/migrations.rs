@@ -106,7 +106,7 @@ impl Migrations {
         if row.get::<_, Option<&str>>(0) == Some(&*file.checksum.to_string()) {
             return Ok(true);
         }
-        Err(Error::mistake(format!("{what}: {table} records a different checksum for migration {}", file.version)))
+        Err(Error::usage(format!("{what}: {table} records a different checksum for migration {}", file.version)))
     }
 
     async fn record(&self, transaction: &Transaction<'_>, file: &File) -> Result<u64, tokio_postgres::Error> {

@@ -47,7 +47,7 @@ impl Temporary {
             transaction.query_one(ending, &[]).await.map_err(failed)?.get::<_, Option<i64>>(0)
         {
             if Instant::now() >= deadline {
-                return Err(Error::wait(
+                return Err(Error::transient(
                     Diagnostic::new("could not create the replication slot")
                         .with_detail(format!("transaction {xid} has written its commit record but is still in progress"))
                         .with_hint("check whether it is waiting for a synchronous standby server"),
@@ -92,7 +92,7 @@ impl Init<'_> {
         if waiting.is_over() {
             let (slot, wait) = (self.slot_name(), self.args.wait);
             let what = if open.is_empty() { "a transaction" } else { &what };
-            return Err(Error::wait(
+            return Err(Error::transient(
                 Diagnostic::new(format!("could not create replication slot {slot}"))
                     .with_detail(format!("gave up after {wait} s waiting for {what}"))
                     .with_hint("end that transaction, or run this command again once it has ended"),
@@ -143,7 +143,7 @@ impl Init<'_> {
                 rows = &mut creating => {
                     return rows?.into_iter().next().ok_or_else(|| Error::bug("CREATE_REPLICATION_SLOT returned no row"));
                 }
-                () = &mut interrupted => Err(Error::wait(format!("could not create replication slot {}: interrupted", self.slot_name()))),
+                () = &mut interrupted => Err(Error::transient(format!("could not create replication slot {}: interrupted", self.slot_name()))),
                 () = sleep(Duration::from_secs(1)) => self.tell_who_is_open(&mut waiting).await,
             };
             if let Err(given_up) = goes_on {

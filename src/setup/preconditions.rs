@@ -32,7 +32,7 @@ impl Init<'_> {
         } else {
             String::new()
         };
-        Err(Error::mistake(
+        Err(Error::usage(
             Diagnostic::new("the outbox was handed back to the pollers")
                 .with_detail("streaming alongside them would publish every event twice")
                 .with_hint(format!("to take over from them, run `outbox-tailer cutover`{first}")),
@@ -54,12 +54,12 @@ impl Init<'_> {
         }
         if self.args.start_over {
             if row.is_none() && slot.is_none() {
-                return Err(Error::mistake(format!(
+                return Err(Error::usage(format!(
                     "cannot apply --start-over: neither replication slot {name} nor its position row exists"
                 )));
             }
         } else if slot.is_none() && row.is_some() && complete {
-            return Err(Error::mistake(
+            return Err(Error::usage(
                 Diagnostic::new(format!("replication slot {name} does not exist, but its position row does"))
                     .with_hint("run `outbox-tailer recover` to publish the events that were not streamed yet; to abandon them instead, add --start-over --from-now")
                     .suggesting(Command::tailer("recover")),
@@ -70,19 +70,19 @@ impl Init<'_> {
             && now.publication.is_none()
             && let Some(problem) = now.problem_message(self.publication())
         {
-            return Err(Error::mistake(problem));
+            return Err(Error::usage(problem));
         }
         match (&now.publication, row) {
             // Like a first setup, `--start-over` accepts any suitable existing publication.
             (Some(_), row) if row.is_none() || self.args.start_over => {
                 if let Some(problem) = now.problem_message(self.publication()) {
-                    return Err(Error::mistake(format!(
+                    return Err(Error::usage(format!(
                         "{problem}; outbox-tailer does not alter a publication that already exists"
                     )));
                 }
             }
             (None, None) if slot.is_some() => {
-                return Err(Error::mistake(
+                return Err(Error::usage(
                     Diagnostic::new(format!("replication slot {name} exists but publication {} does not", self.publication()))
                         .with_detail("the slot could not decode WAL that was written before the publication is created")
                         .with_hint("choose another name for postgres.slot"),
@@ -101,13 +101,13 @@ impl Init<'_> {
         let name = self.slot_name();
         if let Some(adopted) = &self.args.adopt_slot {
             if adopted != name {
-                return Err(Error::mistake(
+                return Err(Error::usage(
                     Diagnostic::new(format!("--adopt-slot {adopted} does not match the configured replication slot {name}"))
                         .with_hint(format!("set postgres.slot or --slot to {adopted}")),
                 ));
             }
             if slot.is_none() {
-                return Err(Error::mistake(format!("cannot apply --adopt-slot: replication slot {adopted} does not exist")));
+                return Err(Error::usage(format!("cannot apply --adopt-slot: replication slot {adopted} does not exist")));
             }
         }
         Ok(())
@@ -117,14 +117,14 @@ impl Init<'_> {
         let name = self.slot_name();
         let database = database(&self.sql.client).await?;
         match diagnosis::unusable(name, slot, &database) {
-            Some(kind @ Problem::SlotKind { .. }) => return Err(Error::mistake(kind.error().line())),
+            Some(kind @ Problem::SlotKind { .. }) => return Err(Error::usage(kind.error().line())),
             Some(lost) if !self.args.start_over => return Err(lost.error()),
             _ => {}
         }
         if !self.args.start_over {
             let has_publication = self.describe().await?.publication.is_some();
             if row.is_none() && self.args.adopt_slot.is_none() && has_publication {
-                return Err(Error::mistake(
+                return Err(Error::usage(
                     Diagnostic::new(format!("replication slot {name} already exists and was not created by outbox-tailer"))
                         .with_hint(format!("to take it over at its confirmed_flush_lsn, add --adopt-slot {name}; if it belongs to a Debezium connector, use `outbox-tailer adopt`")),
                 ));
@@ -150,7 +150,7 @@ impl Init<'_> {
                 format!("SELECT EXISTS (SELECT FROM {} WHERE {})", qualified(table), filters.condition(oid));
             let row = client.query_one(&sql, &[]).await.map_err(failed)?;
             if row.get(0) {
-                return Err(Error::mistake(
+                return Err(Error::usage(
                     Diagnostic::new(format!("table {} already contains rows that the replication slot will never stream", table.name()))
                         .with_hint("add --from-now to leave them unpublished and record their ids, or let your current publisher deliver them, delete them, and run this command again; to migrate from pollers that mark delivered rows, run `outbox-tailer cutover` instead"),
                 ));

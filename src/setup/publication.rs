@@ -45,7 +45,7 @@ pub(crate) async fn record(client: &Client, name: &str) -> Result<serde_json::Va
 pub(crate) async fn check_way_back(client: &Client, slot: &str, now: &Descriptor) -> Result<bool> {
     let adopted = match Origin::of(client, slot).await? {
         Origin::Init => {
-            return Err(Error::mistake(
+            return Err(Error::usage(
                 Diagnostic::new("--keep-slot applies only to an adopted replication slot")
                     .with_detail(format!("slot {slot} was created by outbox-tailer, so no other client would resume from it"))
                     .with_hint("run this command without --keep-slot"),
@@ -58,7 +58,7 @@ pub(crate) async fn check_way_back(client: &Client, slot: &str, now: &Descriptor
     let Some(name) = publication["name"].as_str() else { return Ok(true) };
     if let Some((table, statement)) = missing(client, name, now).await? {
         let (table, name, statement) = (quote::sql(&table), quote::text(name), quote::sql(&statement));
-        return Err(Error::mistake(
+        return Err(Error::usage(
             Diagnostic::new("the Debezium connector would lose events")
                 .with_detail(format!("{table} is not in its publication {name}"))
                 .with_hint(format!("run `{statement}`, let the worker run for a minute, stop it, and run this command again")),
@@ -67,7 +67,7 @@ pub(crate) async fn check_way_back(client: &Client, slot: &str, now: &Descriptor
     if version(client, name).await?.as_deref() != publication["version"].as_str()
         && publication_may_be_younger(client, name, slot).await?
     {
-        return Err(Error::wait(
+        return Err(Error::transient(
             Diagnostic::new("the Debezium connector would lose events")
                 .with_detail(format!("its publication {name} was created or altered after the position of replication slot {slot}"))
                 .with_hint("let the worker run for a minute, stop it, and run this command again"),

@@ -72,14 +72,14 @@ impl Init<'_> {
             }
             let mut descriptor = position::describe(&transaction, self.config).await?;
             if let Some(problem) = descriptor.problem_message(&self.config.postgres.publication) {
-                return Err(Error::mistake(problem));
+                return Err(Error::usage(problem));
             }
             let mut existing = 0;
             for table in added {
                 existing += record_not_streamed(&transaction, self.config, table, &descriptor).await?;
             }
             if existing > 0 && !self.args.from_now {
-                return Err(Error::mistake(
+                return Err(Error::usage(
                     Diagnostic::new(format!("the added tables already contain {} that would never be streamed", counted(existing, "row")))
                         .with_hint("add --from-now to leave existing rows unpublished and record their ids"),
                 ));
@@ -158,7 +158,7 @@ impl Init<'_> {
                       'proto_version', '1', 'publication_names', quote_ident($2))
                     WHERE get_byte(data, 0) = 73 AND substring(data FROM 2 FOR 4) = int4send($3::oid::bigint::int)";
         let left = transaction.query_one(peek, &[&slot, &publication, &oid]).await.map_err(|e| match e.code() {
-            Some(&SqlState::OBJECT_IN_USE) => Error::mistake(
+            Some(&SqlState::OBJECT_IN_USE) => Error::usage(
                 Diagnostic::new(format!("cannot remove table {name} from the publication while replication slot {slot} is in use"))
                     .with_hint("let the worker catch up, stop it, and run this command again"),
             ),
@@ -166,13 +166,13 @@ impl Init<'_> {
         })?;
         let left: i64 = left.get(0);
         if left > 0 && table.is_none() {
-            return Err(Error::mistake(
+            return Err(Error::usage(
                 Diagnostic::new(format!("table {name} was dropped with {} that can no longer be published", counted(left, "event")))
                     .with_hint("deal with these and any other events that have not been streamed yet, then run `outbox-tailer init --start-over --from-now`"),
             ));
         }
         if left > 0 {
-            return Err(Error::mistake(
+            return Err(Error::usage(
                 Diagnostic::new(format!("cannot remove table {name} from the publication"))
                     .with_detail(format!("the replication slot still holds {} of that table", counted(left, "unpublished event")))
                     .with_hint("run the worker with the old configuration until it has caught up"),

@@ -49,7 +49,7 @@ pub(crate) async fn is_there(client: &impl GenericClient) -> Result<bool> {
 pub(crate) async fn check(client: &Client, config: &Config) -> Result<()> {
     if config.uses_quarantine() && !is_there(client).await? {
         let missing = Diagnostic::new("on_poison requires table outbox_tailer.set_aside, which does not exist");
-        return Err(Error::mistake(missing.run(Command::tailer("init"))));
+        return Err(Error::usage(missing.run(Command::tailer("init"))));
     }
     Ok(())
 }

@@ -45,7 +45,7 @@ impl Run {
     pub(crate) async fn begin(client: &Client, slot: &str, selection: &Value, again: bool) -> Result<Self> {
         let lock = "SELECT pg_try_advisory_lock(hashtextextended('outbox-tailer backfill ' || $1::text || $2::jsonb::text, 0))";
         if !client.query_one(lock, &[&slot, selection]).await.map_err(failed)?.get::<_, bool>(0) {
-            return Err(Error::mistake("another process is already running the same backfill"));
+            return Err(Error::usage("another process is already running the same backfill"));
         }
         let last = "SELECT id, detail FROM outbox_tailer.audit
                     WHERE slot = $1 AND action = 'backfill' AND detail->'selection' = $2 ORDER BY id DESC LIMIT 1";

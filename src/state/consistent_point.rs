@@ -71,7 +71,7 @@ impl Search<'_> {
                         return Ok(Signal::Blocked);
                     } else if heard.elapsed() >= self.config.postgres.silence_timeout.max(PING_INTERVAL * 2) {
                         let silent = heard.elapsed().as_secs();
-                        return Err(Error::wait(format!(
+                        return Err(Error::transient(format!(
                             "PostgreSQL has not answered keepalive requests on the replication connection for {silent} s"
                         )));
                     } else {
@@ -85,7 +85,7 @@ impl Search<'_> {
     async fn is_blocked(&self) -> Result<bool> {
         let (limit, walsender) = (self.config.postgres.connect_timeout, self.stream.walsender());
         let row = timeout(limit, self.client.query_one(BLOCKED_SQL, &[&walsender])).await;
-        let row = row.map_err(|_| Error::wait("could not read pg_locks: PostgreSQL did not answer in time"))?;
+        let row = row.map_err(|_| Error::transient("could not read pg_locks: PostgreSQL did not answer in time"))?;
         Ok(row.map_err(|e| sql_error("could not read pg_locks", e))?.get(0))
     }
 
@@ -104,7 +104,7 @@ impl Search<'_> {
                     let diagnostic = Diagnostic::new(message)
                         .with_detail("PostgreSQL waits for older transactions to end, including prepared ones")
                         .with_hint("end those transactions, or raise --wait");
-                    return Err(Error::wait(diagnostic));
+                    return Err(Error::transient(diagnostic));
                 }
                 Signal::Searching(_) | Signal::ReadUpTo(_) | Signal::Blocked => {}
                 signal => return Ok(signal),

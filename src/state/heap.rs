@@ -40,7 +40,7 @@ impl Heap {
     ) -> Result<Vec<Self>> {
         let name = table.name();
         let missing =
-            || Error::mistake(table.with_preset_hint(&table.id, format!("table {name} does not exist, or has no column {}", table.id)));
+            || Error::usage(table.with_preset_hint(&table.id, format!("table {name} does not exist, or has no column {}", table.id)));
         let described = now.table(&name).ok_or_else(missing)?;
         let mut leaves: BTreeMap<u32, Option<String>> = BTreeMap::new();
         if described.kind == "p" {

@@ -149,7 +149,7 @@ impl Store<'_> {
         );
         let parameters = [&[&self.slot as _, &self.epoch as _], parameters].concat();
         let row = self.client.query_opt(&sql, &parameters).await;
-        let taken = || Error::wait(format!("another worker or a command has taken over the position of replication slot {}", self.slot));
+        let taken = || Error::transient(format!("another worker or a command has taken over the position of replication slot {}", self.slot));
         Ok(row.map_err(|e| sql_error("could not update the parked events", e))?.ok_or_else(taken)?.get(0))
     }
 }
@@ -235,7 +235,7 @@ pub(crate) async fn give_up(
             let name = |row: &Row| quote::value(row.get::<_, Option<&str>>(1).unwrap_or_default());
             let names = several.iter().map(name).collect::<Vec<_>>().join(" or ");
             let message = format!("several quarantined events have the id {}", quote::value(event_id));
-            return Err(Error::mistake(Diagnostic::new(message).with_hint(format!("specify {names}"))));
+            return Err(Error::usage(Diagnostic::new(message).with_hint(format!("specify {names}"))));
         }
     };
     let sql = "WITH given_up AS (

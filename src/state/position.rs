@@ -111,7 +111,7 @@ pub(crate) async fn take(
         .query_opt(sql, &[&slot, &row.epoch, &instance, &timeline, &known, &confirmed, &row.confirmed])
         .await
         .map_err(|e| sql_error("could not take over the position row", e))?;
-    let faster = || Error::wait("another worker or a command changed the position row while this worker was starting");
+    let faster = || Error::transient("another worker or a command changed the position row while this worker was starting");
     Ok(taken.ok_or_else(faster)?.get(0))
 }
 
@@ -296,7 +296,7 @@ pub(crate) async fn place(
                WHERE p.slot = $1 AND p.epoch = $2 RETURNING (p.partitions->>$3::text)::int";
     let placed = transaction.query_opt(sql, &[&slot, &epoch, &topic, &partitions]).await.map_err(failed)?;
     transaction.commit().await.map_err(failed)?;
-    placed.map(|row| row.get(0)).ok_or_else(|| Error::wait("another worker or a command has taken over the position row"))
+    placed.map(|row| row.get(0)).ok_or_else(|| Error::transient("another worker or a command has taken over the position row"))
 }
 
 /// Adds new table partitions to the recorded publication definition.

@@ -4,7 +4,7 @@
 use crate::core::Diagnostic;
 use crate::core::quote::{self, Command};
 use crate::core::start_check::StartError;
-use crate::error::{Error, Kind, Refusal, other_server};
+use crate::error::{Error, ErrorKind, Refusal, with_wrong_server_hint};
 use crate::state::refusal::{LastRefusal, publication_refusal};
 
 /// A reason why a worker cannot stream. An unnamed `String` is the message, including the relevant
@@ -81,12 +81,12 @@ impl Problem {
             Problem::NotSetUp(what) => (
                 NOT_SET_UP,
                 "a publication, a replication slot and a position row",
-                Error::mistake(Diagnostic::new(what).run(Command::tailer("init"))),
+                Error::usage(Diagnostic::new(what).run(Command::tailer("init"))),
             ),
-            Problem::Pollers(what) => (NOT_SET_UP, "a publication, a replication slot and a position row", Error::mistake(what)),
-            Problem::NotReady(what) => ("slot_not_ready", "a replication slot that is ready for streaming", Error::wait(what)),
+            Problem::Pollers(what) => (NOT_SET_UP, "a publication, a replication slot and a position row", Error::usage(what)),
+            Problem::NotReady(what) => ("slot_not_ready", "a replication slot that is ready for streaming", Error::transient(what)),
             Problem::InUse(what) => {
-                ("slot_not_ready", "a replication slot that is ready for streaming", Error::new(Kind::Standby, what))
+                ("slot_not_ready", "a replication slot that is ready for streaming", Error::new(ErrorKind::Standby, what))
             }
             Problem::SlotKind { what, hint } => (
                 "slot_kind",
@@ -106,11 +106,11 @@ impl Problem {
                 ("position_missing", "a position row for the replication slot", Error::refusal(Refusal::Gap, diagnostic))
             }
             Problem::Gap(what) | Problem::Ahead(what) => ("gap", UNMOVED, recover(what)),
-            Problem::ByHand(what) => ("gap", UNMOVED, recover(what).lasts()),
+            Problem::ByHand(what) => ("gap", UNMOVED, recover(what).into_persistent()),
             Problem::Identity(what) => (
                 "identity",
                 "the PostgreSQL server from which events were published so far",
-                Error::refusal(Refusal::Identity, other_server(what)),
+                Error::refusal(Refusal::Identity, with_wrong_server_hint(what)),
             ),
             Problem::Sealed { slot, is_complete } => {
                 let accept = Command::tailer("handover --accept");
@@ -135,14 +135,14 @@ impl Problem {
                 let value = quote::lines(&serde_json::json!(recorded).to_string()).replace('`', r"\u0060");
                 let diagnostic = Diagnostic::new(what)
                     .with_hint_after("; set ", format!("postgres.publication = {value}"));
-                ("publication_name", "the publication that the replication slot was set up with", Error::mistake(diagnostic))
+                ("publication_name", "the publication that the replication slot was set up with", Error::usage(diagnostic))
             }
             Problem::TableMissing(table) => {
                 let what = Diagnostic::new(format!("table {table} is configured in [[outbox]] but does not exist"));
                 (
                     "table_missing",
                     "an existing table for each [[outbox]] section",
-                    Error::mistake(what.with_hint("correct the table name")),
+                    Error::usage(what.with_hint("correct the table name")),
                 )
             }
             Problem::OtherTables { table, is_configured } => {

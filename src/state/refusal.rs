@@ -7,7 +7,7 @@ use tokio_postgres::Client;
 use crate::core::quote::{self, Command};
 use crate::core::router::Unpublishable;
 use crate::core::{Diagnostic, Lsn, EventPosition, UnpublishableEvent};
-use crate::error::{Error, RENAMED_AT, Refusal, Result, UNMET, halted_at};
+use crate::error::{Error, RENAMED_AT, Refusal, Result, LAST_EVENT_NOT_REPLAYED, halted_at};
 use crate::state::audit;
 
 /// The last refusal of a worker. Other releases read this JSON too, so its keys must not change.
@@ -58,7 +58,7 @@ impl LastRefusal {
     }
 
     pub(crate) fn kind(&self) -> Option<Refusal> {
-        Refusal::named(&self.kind)
+        Refusal::from_name(&self.kind)
     }
 
     pub(crate) fn is(&self, kind: Refusal) -> bool {
@@ -108,7 +108,7 @@ impl LastRefusal {
     /// Returns whether the stream lacked the last published event. Checking the slot and the
     /// position row cannot detect that again.
     pub(crate) fn is_unmet(&self) -> bool {
-        self.detail[UNMET] == true
+        self.detail[LAST_EVENT_NOT_REPLAYED] == true
     }
 
     /// Returns the commit LSN of the transaction that wrote to the outbox table under another table
@@ -160,7 +160,7 @@ pub(crate) async fn standing_refusal(
     let Some(decision) = record.decision else { return Ok(None) };
     // The refusal might have been stored while a command was resetting the position.
     let (_, started_over) = audit::last_decision(client, slot, decision).await?;
-    Ok((!started_over).then(|| record.error().lasts()))
+    Ok((!started_over).then(|| record.error().into_persistent()))
 }
 
 pub(crate) fn publication_refusal(what: &(impl Into<Diagnostic> + Clone)) -> Error {
@@ -180,7 +180,7 @@ mod tests {
     #[test]
     fn a_refusal_is_stored_in_the_format_of_other_releases() {
         let changed = Diagnostic::new("changed").with_hint_after(": ", "run `outbox-tailer recover`");
-        let error = Error::lasting(Refusal::Gap, changed.suggesting(Command::tailer("recover")));
+        let error = Error::persistent_refusal(Refusal::Gap, changed.suggesting(Command::tailer("recover")));
         let mut stored = serde_json::to_value(refusal_record(Refusal::Gap, &error, Some(7))).unwrap();
         assert_eq!(LastRefusal::read(stored.clone()).error().diagnostic(), error.diagnostic());
         stored.as_object_mut().unwrap().remove("diagnostic");

@@ -51,7 +51,7 @@ pub(crate) async fn check(client: &impl GenericClient) -> Result<()> {
         older => {
             let message =
                 format!("schema outbox_tailer has version {}, but version {VERSION} is required", older.unwrap_or(0));
-            Err(Error::mistake(Diagnostic::new(message).run(Command::tailer("init"))))
+            Err(Error::usage(Diagnostic::new(message).run(Command::tailer("init"))))
         }
     }
 }

@@ -29,7 +29,7 @@ pub(crate) async fn high_watermarks(
             if required.contains(topic) { Err(e) } else { Ok(()) }
         })
     });
-    read.await.map_err(|e| Error::bug("the task that reads end offsets failed").because(e))?
+    read.await.map_err(|e| Error::bug("the task that reads end offsets failed").with_source(e))?
 }
 
 /// Waits until every record below `ends` is committed or aborted. If that takes longer than `limit`, returns a description of a
@@ -46,7 +46,7 @@ pub(crate) async fn wait_until_stable(
     let open = loop {
         let polled = spawn_blocking(move || (first_unstable(&reader, &mut ends), reader, ends)).await;
         let open;
-        (open, reader, ends) = polled.map_err(|e| Error::bug("the task that reads last stable offsets failed").because(e))?;
+        (open, reader, ends) = polled.map_err(|e| Error::bug("the task that reads last stable offsets failed").with_source(e))?;
         match open {
             Ok(Some(open)) if !waiting.is_over() => {
                 if waiting.is_long(Duration::from_secs(2)) {

@@ -60,7 +60,7 @@ impl Counts {
         let groups = client.query(&sql, &[&slot, &table.name]).await.map_err(|e| {
             // Class 22, data exception.
             if e.code().is_some_and(|code| code.code().starts_with("22")) {
-                Error::mistake(sql_error("invalid row selection", e).line())
+                Error::usage(sql_error("invalid row selection", e).line())
             } else {
                 unreadable(e)
             }

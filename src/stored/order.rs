@@ -105,7 +105,7 @@ pub(crate) async fn order_of(client: &impl GenericClient, table: &TableConfig, o
     let is = |row: &tokio_postgres::Row, what: usize| row.get::<_, bool>(what);
     if let Some(column) = &table.order {
         let configured = column.0.iter().find_map(|name| found.iter().find(|row| name_of(row) == *name));
-        let missing = || Error::mistake(table.with_preset_hint(column, format!("table {} has no column {column}", table.name())));
+        let missing = || Error::usage(table.with_preset_hint(column, format!("table {} has no column {column}", table.name())));
         let row = configured.ok_or_else(missing)?;
         return Ok(match (is(row, 6), is(row, 7)) {
             (true, _) => Order::Doubtful(name_of(row), BEGAN),

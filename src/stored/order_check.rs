@@ -129,6 +129,6 @@ impl Stored {
         let message = format!("could not determine the order of each key's events in table {}", self.name);
         let keys = counted_as(keys, "key has", "keys have");
         let detail = format!("{keys} several events to publish ({}{more})", names.join(", "));
-        Err(Error::mistake(Diagnostic::new(message).with_detail(detail).with_hint(SET)))
+        Err(Error::usage(Diagnostic::new(message).with_detail(detail).with_hint(SET)))
     }
 }

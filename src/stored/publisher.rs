@@ -17,7 +17,7 @@ use crate::core::routing::{RouterOptions, Router};
 use crate::core::row::{self, Event, EventOrigin, RowFormat};
 use crate::core::window::WindowLimits;
 use crate::core::{Diagnostic, UnpublishableEvent, Sources, quote};
-use crate::error::{Error, Kind, Refusal, Result};
+use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::transactions::{Committed, TRANSACTION_MAX, WitnessRecord, transactional_id};
 use crate::kafka::{self, Preflight, Producer};
 use crate::output::{Waiting, note};
@@ -193,7 +193,7 @@ impl Publisher {
             match self.driver.next_step(goal, self.began.elapsed()) {
                 NextStep::Done => return Ok(()),
                 NextStep::Failed => {
-                    return Err(Error::wait("nothing can be published after a failed delivery"));
+                    return Err(Error::transient("nothing can be published after a failed delivery"));
                 }
                 NextStep::Commit => self.commit(witness.take()).await?,
                 NextStep::AwaitReport => {
@@ -402,7 +402,7 @@ async fn ask(config: &Config, topics: Vec<String>) -> Result<Preflight> {
     let waiting = Waiting::new(MADE);
     loop {
         let missing = match kafka::preflight(&config.kafka, topics.clone()).await {
-            Err(e) if e.kind == Kind::Wait && config.kafka.new_topics.is_some() => e,
+            Err(e) if e.kind == ErrorKind::Transient && config.kafka.new_topics.is_some() => e,
             found => return found,
         };
         let there = kafka::found(&config.kafka, topics.clone()).await?.topics;
@@ -416,12 +416,12 @@ async fn ask(config: &Config, topics: Vec<String>) -> Result<Preflight> {
 fn failed(fault: DeliveryFault, producer: &Producer) -> Error {
     match fault {
         DeliveryFault::Event(poison) | DeliveryFault::ToSetAside(poison) => poisoned(&poison),
-        DeliveryFault::Batch(reason) => Error::wait(
+        DeliveryFault::Batch(reason) => Error::transient(
             Diagnostic::new("the broker rejected a batch without identifying the event at fault")
                 .with_detail(reason)
                 .with_hint("grant the DescribeConfigs ACL on the topic, so that its size limit can be read"),
         ),
-        DeliveryFault::Delivery(why) => Error::wait(producer.diagnose(why)),
+        DeliveryFault::Delivery(why) => Error::transient(producer.diagnose(why)),
         DeliveryFault::Unknown(seq) => Error::bug(format!("received a delivery report for event {seq}, which is not in flight")),
     }
 }

@@ -19,7 +19,7 @@ use crate::core::convert::Format;
 use crate::core::event::Time;
 use crate::core::fork::{Fork, RowOrigin, proves};
 use crate::core::quote;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::postgres::{self, sql_error};
 use crate::state::forks::full_xid;
 use crate::stored::reading;
@@ -132,7 +132,7 @@ pub(crate) async fn routed_topics(config: &Config) -> Result<BTreeSet<String>> {
     let is_internal = |name: &String| {
         name.starts_with("__") || matches!(&config.witness, WitnessConfig::Kafka { topic } if topic == name)
     };
-    let all = all.map_err(|e| Error::bug("the task that lists topics failed").because(e))??;
+    let all = all.map_err(|e| Error::bug("the task that lists topics failed").with_source(e))??;
     Ok(all
         .into_keys()
         .filter(|name| !is_internal(name) && patterns.iter().any(|pattern| pattern.may_route_to(name)))
@@ -191,7 +191,7 @@ pub(crate) async fn find_reused_ids(
     let (config, scanned, topics) = (config.clone(), Arc::clone(&tables), topics.clone());
     let scans =
         tokio::task::spawn_blocking(move || scan(&config, &scanned, &topics, since, &forks, &rows)).await;
-    let scans = scans.unwrap_or_else(|e| Err(Error::bug("the task that reads topics failed").because(e)));
+    let scans = scans.unwrap_or_else(|e| Err(Error::bug("the task that reads topics failed").with_source(e)));
     let scans =
         scans.unwrap_or_else(|e| vec![Scan { error: Some(e.line()), ..Scan::default() }; tables.len()]);
     for ((found, table), scan) in all.iter_mut().zip(&*tables).zip(scans) {
@@ -308,7 +308,7 @@ fn scan(
     TopicReader::new(&config.kafka)?.read(&starts, take, |topic, e| {
         denied.insert(topic.to_owned(), e.line());
         // A pattern can match a topic of another application, which this user may not read.
-        if e.kind == Kind::Mistake { Ok(()) } else { Err(e) }
+        if e.kind == ErrorKind::Usage { Ok(()) } else { Err(e) }
     })?;
     for (topic, groups) in writers {
         for (at, older) in groups.iter().flat_map(|group| group.tables.iter().map(|at| (*at, group.older))) {

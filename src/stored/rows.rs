@@ -99,7 +99,7 @@ impl Stored {
         let find = |column: &ColumnName| {
             let place = |name: &String| found.iter().position(|row| row.get::<_, &str>(0) == name);
             let at = column.0.iter().find_map(place);
-            at.ok_or_else(|| Error::mistake(table.with_preset_hint(column, format!("table {name} has no column {column}"))))
+            at.ok_or_else(|| Error::usage(table.with_preset_hint(column, format!("table {name} has no column {column}"))))
         };
         let quoted = |at: usize| format!("r.{}", escape_identifier(found[at].get(0)));
         let mut wanted = table

@@ -98,7 +98,7 @@ struct Inserts<'a> {
 
 impl Inserts<'_> {
     fn message(&mut self, bytes: &[u8]) -> Result<Option<Coming>> {
-        let unreadable = |e| Error::wait("could not decode a pgoutput message from the replication slot").because(e);
+        let unreadable = |e| Error::transient("could not decode a pgoutput message from the replication slot").with_source(e);
         match pgoutput::decode(bytes).map_err(unreadable)? {
             Message::Begin(begin) => self.counts = begin.commit_lsn >= self.from,
             Message::Relation(relation) => {

@@ -46,7 +46,7 @@ pub fn read_topic(
     take: impl FnMut(&BorrowedMessage<'_>),
 ) -> Result<bool> {
     let read = TopicReader::new(kafka)?.read(&[(topic.to_owned(), start)].into(), take, |_, e| Err(e))?;
-    let missing = || Error::wait(format!("could not read topic {topic}: it does not exist"));
+    let missing = || Error::transient(format!("could not read topic {topic}: it does not exist"));
     Ok(read.get(topic).ok_or_else(missing)?.is_whole(false))
 }
 
@@ -152,7 +152,7 @@ impl TopicReader {
             match (element.map(|element| element.offset()), time(topic)) {
                 (Some(Offset::Offset(offset)), _) => Ok(offset),
                 (Some(Offset::End), Offset::Offset(_)) => Ok(-1),
-                _ => Err(Error::wait(format!("could not read topic {topic}: the broker returned no offset"))),
+                _ => Err(Error::transient(format!("could not read topic {topic}: the broker returned no offset"))),
             }
         };
         batch.iter().map(|&(topic, partitions)| (0..partitions).map(|n| offset(topic, n)).collect()).collect()
@@ -161,7 +161,7 @@ impl TopicReader {
     /// Returns the number of partitions of all topics that this user may describe.
     pub(crate) fn topics(&self) -> Result<BTreeMap<String, i32>> {
         let metadata = self.0.fetch_metadata(None, ASK_TIMEOUT);
-        let metadata = metadata.map_err(|e| Error::wait("could not list the Kafka topics").because(e))?;
+        let metadata = metadata.map_err(|e| Error::transient("could not list the Kafka topics").with_source(e))?;
         let topics = metadata.topics().iter();
         Ok(topics
             .map(|topic| (topic.name().to_owned(), topic.partitions().len().try_into().unwrap_or(0)))
@@ -177,7 +177,7 @@ impl TopicReader {
             _ if error == Some(RDKafkaErrorCode::UnknownTopicOrPartition) => Ok(None),
             partitions if partitions > 0 && error.is_none() => Ok(i32::try_from(partitions).ok()),
             _ => {
-                Err(Error::wait(format!("could not read topic {topic}: Kafka returned no partitions for it")))
+                Err(Error::transient(format!("could not read topic {topic}: Kafka returned no partitions for it")))
             }
         }
     }
@@ -244,7 +244,7 @@ impl TopicReader {
             let positions = self.0.position().map_err(failed)?;
             let position = |topic, partition| positions.find_partition(topic, partition)?.offset().to_raw();
             if assigned.iter().any(|&(topic, partition, end)| position(topic, partition) < Some(end)) {
-                return Err(Error::wait("a topic partition was not read to its end offset"));
+                return Err(Error::transient("a topic partition was not read to its end offset"));
             }
         }
         // Retention deletes records at the beginning, also while they are being read; compaction deletes them anywhere.
@@ -259,15 +259,15 @@ impl TopicReader {
 
 fn failed(topic: &str, e: KafkaError) -> Error {
     match e.rdkafka_error_code() {
-        Some(RDKafkaErrorCode::TopicAuthorizationFailed) => Error::mistake(
+        Some(RDKafkaErrorCode::TopicAuthorizationFailed) => Error::usage(
             Diagnostic::new(format!("this Kafka user is not authorized to read topic {topic}"))
                 .with_detail("the topic is read to find out which events were delivered")
                 .with_hint("grant the Read ACL on it"),
         ),
         Some(RDKafkaErrorCode::OperationTimedOut) => {
-            Error::wait(format!("could not read topic {topic}: Kafka does not answer"))
+            Error::transient(format!("could not read topic {topic}: Kafka does not answer"))
         }
-        _ => Error::wait(format!("could not read topic {topic}")).because(e),
+        _ => Error::transient(format!("could not read topic {topic}")).with_source(e),
     }
 }
 

@@ -282,7 +282,7 @@ impl Store {
     async fn in_time<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         let silent = |_| {
             let limit = self.answer_timeout.as_secs();
-            Error::wait(format!("PostgreSQL did not answer within {limit} s on the connection that updates the position row"))
+            Error::transient(format!("PostgreSQL did not answer within {limit} s on the connection that updates the position row"))
         };
         tokio::time::timeout(self.answer_timeout, work).await.map_err(silent)
     }

@@ -15,7 +15,7 @@ use crate::catalog::tables::topic;
 use crate::config::{Config, KafkaConfig};
 use crate::core::Diagnostic;
 use crate::core::router::TopicMetadata;
-use crate::error::{Error, Kind, Refusal, Result};
+use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::{self, Inquiry, Preflight, TopicFacts, Watched};
 use crate::output::{Throttle, bytes, seconds};
 use crate::postgres::{self, Sql};
@@ -235,9 +235,9 @@ async fn wait_for(
                     }
                     return Ok(Ok(facts));
                 }
-                None => Error::wait(format!("Kafka returned no metadata for topic {name}")),
+                None => Error::transient(format!("Kafka returned no metadata for topic {name}")),
             },
-            Err(e) if e.kind != Kind::Wait => return Err(e),
+            Err(e) if e.kind != ErrorKind::Transient => return Err(e),
             Err(e) => e,
         };
         let is_wanted = config.kafka.new_topics.is_some();

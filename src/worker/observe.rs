@@ -26,7 +26,7 @@ use std::time::{Duration, Instant, SystemTime};
 use crate::config::Config;
 use crate::core::convert::unexpanded::UnexpandedCounts;
 use crate::core::{Diagnostic, Ignored, Lsn, quarantine};
-use crate::error::{Error, Kind, Refusal, Result};
+use crate::error::{Error, ErrorKind, Refusal, Result};
 pub(crate) use crate::inspect::worker::document::State;
 use crate::kafka::figures::KafkaFigures;
 use crate::postgres::time::system_time;
@@ -240,17 +240,17 @@ impl Board {
             Flow { in_flight_events: 0, in_flight_bytes: 0, oldest_commit_micros: None, ..snapshot.flow };
         drop(snapshot);
         match error.kind {
-            Kind::Refusal(refusal) => {
+            ErrorKind::Refusal(refusal) => {
                 self.enter(State::Refused, error.diagnostic());
                 let mut snapshot = self.lock();
                 snapshot.refusal = Some(refusal);
                 *snapshot.refusals.entry(refusal.name()).or_default() += 1;
             }
-            Kind::Standby => {
+            ErrorKind::Standby => {
                 self.enter(State::Standby, error.diagnostic());
                 self.lock().flow.parked_events = 0; // the active worker reports them
             }
-            Kind::Mistake | Kind::Wait | Kind::Bug => self.enter(State::Disconnected, error.diagnostic()),
+            ErrorKind::Usage | ErrorKind::Transient | ErrorKind::Bug => self.enter(State::Disconnected, error.diagnostic()),
         }
     }
 
@@ -339,8 +339,8 @@ pub(crate) fn start(config: &Config, board: &Arc<Board>) -> Result<()> {
         }
         bound => Some(bound.map_err(|e| {
                         let failed = Diagnostic::new(format!("could not listen on {address} (observe.listen)"));
-                        Error::mistake(failed.with_hint("choose another address, or \"off\" to disable the HTTP server"))
-                            .because(e)
+                        Error::usage(failed.with_hint("choose another address, or \"off\" to disable the HTTP server"))
+                            .with_source(e)
         })?),
     };
     let (config, board) = (config.clone(), Arc::clone(board));
@@ -351,7 +351,7 @@ pub(crate) fn start(config: &Config, board: &Arc<Board>) -> Result<()> {
         }
     };
     let thread = std::thread::Builder::new().name("observer".to_owned()).spawn(observe);
-    thread.map_err(|e| Error::bug("could not start the monitoring thread").because(e))?;
+    thread.map_err(|e| Error::bug("could not start the monitoring thread").with_source(e))?;
     Ok(())
 }
 

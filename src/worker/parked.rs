@@ -11,7 +11,7 @@ use tokio_postgres::Client;
 use crate::config::Config;
 use crate::core::pgoutput::texts;
 use crate::core::{Lsn, Sources};
-use crate::error::{Error, Kind, Refusal, Result};
+use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::postgres::replication::Stream;
 use crate::state::aside::{self, batch_len};
 use crate::state::parked::{self, Key, Parked, Store};
@@ -129,7 +129,7 @@ impl Retry<'_> {
             // This must precede the next Kafka transaction, and any new producer, which could fence
             // that of a newer worker.
             self.store.delete(&events[..delivered]).await?;
-            let is_poison = result.as_ref().is_err_and(|e| e.kind == Kind::Refusal(Refusal::Poison));
+            let is_poison = result.as_ref().is_err_and(|e| e.kind == ErrorKind::Refusal(Refusal::Poison));
             if result.is_ok() || is_poison {
                 on_batch();
             } else {
@@ -191,7 +191,7 @@ async fn publish(
     let updated = record.as_ref().map(|record| record.with(key, events));
     let published = publisher.publish_parked(events, updated.as_ref().map(Delivered::encode));
     let timed_out = |_| {
-        (0, Err(Error::wait(format!("Kafka did not acknowledge the event within {} s", FAILURE_BUDGET.as_secs()))))
+        (0, Err(Error::transient(format!("Kafka did not acknowledge the event within {} s", FAILURE_BUDGET.as_secs()))))
     };
     let (delivered, result) = timeout(FAILURE_BUDGET, published).await.unwrap_or_else(timed_out);
     if let (Some(record), Some(updated), Ok(())) = (record, updated, &result) {

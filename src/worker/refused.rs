@@ -29,7 +29,7 @@ pub(crate) async fn wait_for_decision(
     // timeout keeps a database outage from delaying the log line.
     let recorded = timeout(RECORD_TIMEOUT, decision(config, refusal, error, seen, &mut told)).await;
     tracing::error!(ready = false, refusal = refusal.name(), detail = %error.detail, "refused: {}", error.line());
-    let mut looked = recorded.unwrap_or_else(|_| Err(Error::wait("PostgreSQL did not answer in time")));
+    let mut looked = recorded.unwrap_or_else(|_| Err(Error::transient("PostgreSQL did not answer in time")));
     while !*stop.borrow() {
         match looked {
             Ok(last) if seen.is_some_and(|seen| seen != last) => {

@@ -75,7 +75,7 @@ async fn search(
         return Ok(None);
     }
     let routed = timeout(KAFKA_TIMEOUT, routed_topics(config)).await;
-    let mut topics = routed.map_err(|_| Error::wait("Kafka did not list its topics in time"))??;
+    let mut topics = routed.map_err(|_| Error::transient("Kafka did not list its topics in time"))??;
     topics.extend(config.topics().into_iter().chain(row.met(config)));
     // The records that this worker is about to publish must not count as older ones.
     let ends = high_watermarks(&config.kafka, BTreeSet::new(), topics.clone());

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use crate::config::{Config, WitnessConfig};
-use crate::error::{Kind, Refusal, Result};
+use crate::error::{ErrorKind, Refusal, Result};
 use crate::output::Throttle;
 use crate::postgres::{self, tls};
 use crate::prune;
@@ -54,7 +54,7 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
                 }
                 match outcome.result {
                     // The next start checks whether the change excluded rows from the stream.
-                    Err(error) if error.kind == Kind::Refusal(Refusal::Publication) => {
+                    Err(error) if error.kind == ErrorKind::Refusal(Refusal::Publication) => {
                         tracing::info!("checking the WAL for rows that a publication change excluded from the stream: {}", error.diagnostic().message());
                         memory.opening.changed = Some(error);
                         continue;
@@ -71,10 +71,10 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
             board.enter(State::Blocked, error.diagnostic());
         }
         // A standby worker has passed the startup checks too.
-        settled |= error.kind == Kind::Standby;
+        settled |= error.kind == ErrorKind::Standby;
         match error.kind {
-            Kind::Mistake if !settled => return Err(error),
-            Kind::Refusal(refusal) => {
+            ErrorKind::Usage if !settled => return Err(error),
+            ErrorKind::Refusal(refusal) => {
                 if config.worker.exit_on_refusal {
                     leave_word(config, refusal, &error, memory.opening.decision()).await;
                     return Err(error);
@@ -85,7 +85,7 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
                 wait_log.reset();
                 backoff = BACKOFF_MIN;
             }
-            Kind::Mistake | Kind::Wait | Kind::Standby | Kind::Bug => {
+            ErrorKind::Usage | ErrorKind::Transient | ErrorKind::Standby | ErrorKind::Bug => {
                 if wait_log.allows(&error.line()) {
                     tracing::warn!(
                         ready = false,

@@ -25,7 +25,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 use crate::config::TableConfig;
 use crate::core::session_state::{SessionAction, SessionSummary, SessionState, StatusUpdate};
 use crate::core::{Diagnostic, Lsn, EventPosition, UnpublishableEvent, quote};
-use crate::error::{Error, Kind, Refusal, Result};
+use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::witness::Notary;
 use crate::kafka::{Answer, Producer};
 use crate::output::Throttle;
@@ -164,7 +164,7 @@ impl Course {
 /// session might not detect its cause again. The refusal of an unpublishable event is the
 /// exception: the events before it must be delivered first.
 fn record_failure(result: &mut Result<()>, error: Error) {
-    if !matches!(result, Err(Error { kind: Kind::Refusal(refusal), .. }) if *refusal != Refusal::Poison) {
+    if !matches!(result, Err(Error { kind: ErrorKind::Refusal(refusal), .. }) if *refusal != Refusal::Poison) {
         *result = Err(error);
     }
 }
@@ -204,9 +204,9 @@ impl Session {
         let mut result = std::mem::replace(&mut course.why, Ok(()));
         let blocked = self.line.untaken.then(|| self.oldest_unacknowledged(&course)).flatten();
         if let (Err(error), Some(event)) = (&mut result, &blocked)
-            && error.kind == Kind::Wait
+            && error.kind == ErrorKind::Transient
         {
-            *error = Error::wait(event.append_to(error.diagnostic()));
+            *error = Error::transient(event.append_to(error.diagnostic()));
         }
         self.log_unexpanded();
         let undelivered = self.line.progress().in_flight_events();
@@ -388,7 +388,7 @@ impl Session {
                 course.begins_anew = true;
                 self.line.stop(course.now());
             }
-            Err(error) if matches!(error.kind, Kind::Refusal(_)) => {
+            Err(error) if matches!(error.kind, ErrorKind::Refusal(_)) => {
                 self.line.end_without_position(course.now());
                 self.refuse(course, error);
             }
@@ -414,11 +414,11 @@ impl Session {
 
     /// Records a refusal, which takes effect when the events in flight are settled.
     fn refuse(&self, course: &mut Course, error: Error) {
-        let is_first = !matches!(course.why, Err(Error { kind: Kind::Refusal(_), .. }));
-        if course.why.is_ok() || (is_first && error.kind != Kind::Refusal(Refusal::Poison)) {
+        let is_first = !matches!(course.why, Err(Error { kind: ErrorKind::Refusal(_), .. }));
+        if course.why.is_ok() || (is_first && error.kind != ErrorKind::Refusal(Refusal::Poison)) {
             match error.kind {
                 // Only the next startup check can determine whether the change has omitted a row.
-                Kind::Refusal(Refusal::Publication) => {
+                ErrorKind::Refusal(Refusal::Publication) => {
                     self.board.enter(State::Starting, error.diagnostic().message())
                 }
                 _ => self.board.enter(State::Blocked, error.diagnostic()),
@@ -451,8 +451,8 @@ mod tests {
     fn a_failed_delivery_replaces_no_pending_refusal_except_that_of_an_event() {
         for refusal in Refusal::ALL {
             let mut result = Err(Error::refusal(refusal, "pending"));
-            record_failure(&mut result, Error::wait("delivery failed"));
-            let expected = if refusal == Refusal::Poison { Kind::Wait } else { Kind::Refusal(refusal) };
+            record_failure(&mut result, Error::transient("delivery failed"));
+            let expected = if refusal == Refusal::Poison { ErrorKind::Transient } else { ErrorKind::Refusal(refusal) };
             assert_eq!(result.unwrap_err().kind, expected);
         }
     }

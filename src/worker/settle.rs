@@ -82,7 +82,7 @@ pub(crate) async fn settled(
     match missed(client, config, accepted, now).await {
         Ok(Missed { rows: 0, open: 0 }) => {}
         Ok(Missed { rows: 0, .. }) => {
-            return Err(Error::wait(
+            return Err(Error::transient(
                 "the publication was changed, and a transaction that wrote to the outbox table before the change is still open",
             ));
         }
@@ -140,7 +140,7 @@ async fn missed(client: &Client, config: &Config, accepted: &Descriptor, now: &D
     let looked = looked.map_err(failed)?;
     dropped.map_err(failed)?;
     if looked.get(1) {
-        return Err(Error::wait("the WAL contains inserts into a table that has since been dropped or renamed"));
+        return Err(Error::transient("the WAL contains inserts into a table that has since been dropped or renamed"));
     }
     Ok(Missed { rows: looked.get(0), open: looked.get(2) })
 }

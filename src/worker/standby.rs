@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use crate::catalog::columns::check_columns;
 use crate::catalog::row_filters;
 use crate::config::Config;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::kafka::{self, Preflight};
 use crate::postgres::Sql;
 use crate::postgres::replication::Session;
@@ -41,8 +41,8 @@ impl Standby {
             }
             // Only the active worker halts and waits for an operator. A standby worker keeps
             // retrying.
-            Err(e) if matches!(e.kind, Kind::Refusal(_)) => {
-                Error::wait(format!("this standby worker would not be able to take over: {}", e.line()))
+            Err(e) if matches!(e.kind, ErrorKind::Refusal(_)) => {
+                Error::transient(format!("this standby worker would not be able to take over: {}", e.line()))
             }
             Err(e) => e,
         }

@@ -88,7 +88,7 @@ pub(crate) async fn start(config: &Config, board: &Arc<Board>, memory: &mut Memo
 
 async fn bounded<T>(step: impl Future<Output = T>) -> Result<T> {
     let timed_out =
-        |_| Error::wait(format!("a startup step did not finish within {} s", STEP_TIMEOUT.as_secs()));
+        |_| Error::transient(format!("a startup step did not finish within {} s", STEP_TIMEOUT.as_secs()));
     tokio::time::timeout(STEP_TIMEOUT, step).await.map_err(timed_out)
 }
 

@@ -2,7 +2,7 @@
 //! or a one-line error that names the location. The error must not change when a password changes.
 
 use outbox_tailer::internal::config::{Config, Overrides, parse};
-use outbox_tailer::internal::{Kind, Result};
+use outbox_tailer::internal::{ErrorKind, Result};
 use toml::{Table, Value};
 
 /// The placeholder for a password, which is replaced with each of two other values.
@@ -31,7 +31,7 @@ fn load(text: &str, env: impl Fn(&str, String) -> String) -> Result<Config> {
 fn line(config: &Result<Config>) -> Option<String> {
     let error = config.as_ref().err()?;
     let line = error.line();
-    assert_eq!(error.kind, Kind::Mistake, "{line}");
+    assert_eq!(error.kind, ErrorKind::Usage, "{line}");
     assert!(!line.chars().any(char::is_control), "{line:?}");
     let sections = ["postgres", "kafka", "witness", "worker", "outbox", "prune", "observe"];
     let locations = [&sections[..], &["OUTBOX_TAILER_", "c.toml, line "]].concat();

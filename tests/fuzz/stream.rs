@@ -5,7 +5,7 @@
 
 use bytes::BytesMut;
 use outbox_tailer::core::Lsn;
-use outbox_tailer::internal::Kind;
+use outbox_tailer::internal::ErrorKind;
 use outbox_tailer::internal::{Received, take};
 
 pub fn check(input: &[u8]) {
@@ -41,7 +41,7 @@ fn take_all(buffer: &mut BytesMut, received: &mut Vec<Received>) -> Option<Strin
             Ok(None) => return None,
             Err(error) => {
                 let line = error.line();
-                assert!(matches!(error.kind, Kind::Wait | Kind::Mistake | Kind::Refusal(_)), "{line}");
+                assert!(matches!(error.kind, ErrorKind::Transient | ErrorKind::Usage | ErrorKind::Refusal(_)), "{line}");
                 assert!(!line.chars().any(char::is_control), "{line:?}");
                 return Some(line);
             }

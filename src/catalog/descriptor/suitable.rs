@@ -127,7 +127,7 @@ impl TableDefinition {
 /// because it is unlogged.
 pub(crate) fn check_table_kinds(now: &Descriptor) -> Result<()> {
     let problem = now.tables.iter().find_map(|(name, table)| table.as_ref()?.problem_message(name));
-    problem.map_or(Ok(()), |problem| Err(Error::mistake(problem)))
+    problem.map_or(Ok(()), |problem| Err(Error::usage(problem)))
 }
 
 /// Quotes a `schema.table` name for a suggested SQL statement. A schema name that contains a dot is

@@ -27,7 +27,7 @@ use crate::state::forks::CLOCK_SKEW;
 pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -> Result<()> {
     let (config, slot) = (init.config, &init.config.postgres.slot);
     let [table] = &*config.tables else {
-        return Err(Error::mistake(
+        return Err(Error::usage(
             Diagnostic::new("--after-id supports only one outbox table")
                 .with_hint("cut over with one table configured, then configure the others and run `outbox-tailer init` to add them"),
         ));
@@ -46,7 +46,7 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
         (None, Some(_)) if begun.is_some() => {} // an earlier run was interrupted before its last step
         (None, None) => {}
         _ => {
-            return Err(Error::mistake(format!(
+            return Err(Error::usage(format!(
                 "replication slot {slot} or its position row already exists and was not created by this cutover"
             )));
         }
@@ -62,7 +62,7 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
     );
     let (left, before): (i64, i64) = match init.sql.client.query_one(&count, &[]).await {
         Ok(row) if row.get::<_, i64>(2) > 0 => {
-            return Err(Error::mistake(
+            return Err(Error::usage(
                 Diagnostic::new(format!("cannot apply --after-id to column {column:?}"))
                     .with_detail("it holds random UUIDs, which do not increase over time")
                     .with_hint("use --id-column to name a column whose values increase"),
@@ -72,7 +72,7 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
         Err(e) => {
             let is_given_wrong = e.code().is_some();
             let error = sql_error(&format!("could not compare column {column:?} with --after-id {id:?}"), e);
-            return Err(if is_given_wrong { Error::mistake(error.line()) } else { error });
+            return Err(if is_given_wrong { Error::usage(error.line()) } else { error });
         }
     };
     preflight::privileges(init, false).await?;

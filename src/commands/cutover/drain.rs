@@ -45,7 +45,7 @@ pub(crate) async fn deliver(
     let mut others = PollerDetector { pending: total, checked_at: Instant::now(), count_duration: Duration::ZERO };
     let slot = &config.postgres.slot;
     let row = position::read(client, slot).await?;
-    let row = row.ok_or_else(|| Error::wait(format!("the position row of replication slot {slot} was deleted during the cutover")))?;
+    let row = row.ok_or_else(|| Error::transient(format!("the position row of replication slot {slot} was deleted during the cutover")))?;
     let now = position::describe(client, config).await?;
     let (producer, facts) = producer(config, client, "").await?;
     let placement = kafka::check_placement(row.kafka_cluster.as_deref(), &row.partitions, &facts)?;
@@ -106,7 +106,7 @@ impl PollerDetector {
         let began = Instant::now();
         let pending = ownership.pending(client).await?;
         if pending < self.pending {
-            return Err(Error::mistake(
+            return Err(Error::usage(
                 Diagnostic::new("a poller is still running during --drain")
                     .with_detail(format!("another session marked {} as delivered, so events might be duplicated, but none is lost", counted(self.pending - pending, "event")))
                     .with_hint("stop all pollers and run this command again"),

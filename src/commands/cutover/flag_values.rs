@@ -39,7 +39,7 @@ async fn refuse_forgotten_flag(init: &Init<'_>) -> Result<()> {
         return Ok(());
     }
     match audit::last_cutover(&init.sql.client, init.slot_name()).await?.flag {
-        Some(options) => Err(Error::mistake(
+        Some(options) => Err(Error::usage(
             Diagnostic::new(format!("the previous cutover used {options}"))
                 .with_hint("pass these options again, or --no-flag if the pollers now select rows by the timestamp column"),
         )),
@@ -104,7 +104,7 @@ impl<'a> FlagValues<'a> {
         if self.values(&format!("r.{flag} IN ({pending}, {delivered})")).await?.is_none()
             && let Some(found) = self.values("true").await?
         {
-            return Err(Error::mistake(
+            return Err(Error::usage(
                 Diagnostic::new(format!("no row of {} has {pending} or {delivered} in column {flag}", self.target.table))
                     .with_detail(format!("the values found are {found}"))
                     .with_hint("specify the pollers' values with --pending and --delivered"),
@@ -120,7 +120,7 @@ impl<'a> FlagValues<'a> {
         let which = format!("r.{time} IS NOT NULL AND r.{flag} = {pending}");
         match self.target.count(self.client, &which).await? {
             0 => Ok(()),
-            rows => Err(Error::mistake(
+            rows => Err(Error::usage(
                 Diagnostic::new(format!("{} pending according to column {flag}, but delivered according to column {time}", counted_as(rows, "event is", "events are")))
                     .with_hint(format!(
                         "check whether --pending and --delivered are swapped; if not, drop any default of column {time} and run UPDATE {} r SET {time} = NULL WHERE {which}",
@@ -145,7 +145,7 @@ impl<'a> FlagValues<'a> {
         let mut waiting = Waiting::new(wait);
         while let Some(found) = self.values(&unchanged).await? {
             if waiting.is_over() {
-                return Err(Error::mistake(self.stuck_rows(&found)));
+                return Err(Error::usage(self.stuck_rows(&found)));
             }
             waiting.say("", || {
                 format!("waiting for the pollers to finish the events whose {flag} is {}", visible(&found))

@@ -41,7 +41,7 @@ pub(crate) async fn set_remaining_timestamps(init: &Init<'_>, args: &CutoverArgs
         let mut passes = 0;
         while let rows @ 1.. = target.count(&init.sql.client, &which).await? {
             if passes == PASSES {
-                return Err(Error::wait(
+                return Err(Error::transient(
                     Diagnostic::new(format!("could not set the delivery timestamp of {} in {}", counted(rows, "delivered event"), target.table))
                         .with_hint("run this command again when nothing is rewriting the table or suppressing updates"),
                 ));

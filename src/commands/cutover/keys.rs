@@ -40,7 +40,7 @@ pub(crate) async fn compare(config: &Config, client: &Client) -> Result<bool> {
     topics.retain(|topic| !has_partitions(topic));
     let settings = config.kafka.clone();
     let comparing = tokio::task::spawn_blocking(move || compare_topics(&settings, &topics));
-    comparing.await.map_err(|e| Error::bug("the task that samples the topics failed").because(e))?
+    comparing.await.map_err(|e| Error::bug("the task that samples the topics failed").with_source(e))?
 }
 
 fn compare_topics(settings: &KafkaConfig, topics: &BTreeSet<String>) -> Result<bool> {

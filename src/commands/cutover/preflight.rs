@@ -44,7 +44,7 @@ pub(crate) async fn privileges(init: &Init<'_>, changes_triggers: bool) -> Resul
     if missing.is_empty() {
         return Ok(());
     }
-    Err(Error::mistake(
+    Err(Error::usage(
         Diagnostic::new("permission denied")
             .with_detail(format!("the role lacks {}", missing.join(", ")))
             .with_hint("run `outbox-tailer check --for cutover` to list every missing privilege, or set OUTBOX_TAILER_DATABASE_URL to connect as the table's owner")
@@ -71,7 +71,7 @@ pub(crate) async fn stored_events(init: &Init<'_>, table: &TableConfig, conditio
     let config = init.config;
     let now = init.describe().await?;
     let Some(oid) = now.table(&table.name()).map(|found| found.oid) else {
-        return Err(Error::mistake(format!("table {} does not exist", table.name())));
+        return Err(Error::usage(format!("table {} does not exist", table.name())));
     };
     let mut reader = postgres::connect(&config.postgres).await?;
     let stored = Stored::describe(&reader.client, &config.postgres.slot, table, oid).await?;

@@ -11,7 +11,7 @@ use tokio_postgres::{Client, SimpleQueryMessage};
 
 use crate::core::Diagnostic;
 use crate::cli::CutoverArgs;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::output::{note, visible};
 use crate::postgres::errors::server_text;
 use crate::postgres::sql_error;
@@ -42,7 +42,7 @@ pub(crate) async fn rehearse(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenc
     }
     let wait = Duration::from_secs(if args.dry_run { 0 } else { args.wait });
     match lock_out_writers(client, &init.config.tables, wait).await {
-        Err(e) if args.dry_run && e.kind == Kind::Wait => {
+        Err(e) if args.dry_run && e.kind == ErrorKind::Transient => {
             note(&format!("warning: could not test an INSERT with the cutover trigger: {}", e.line()));
             return Ok(());
         }
@@ -205,7 +205,7 @@ fn is_transient(e: &tokio_postgres::Error) -> bool {
 /// the event's payload.
 fn rejected(what: &str, e: &tokio_postgres::Error) -> Error {
     let why = e.as_db_error().map_or_else(|| e.to_string(), |e| server_text(e.message()));
-    Error::mistake(Diagnostic::new(what).with_detail(why).with_hint("change the table, or correct --column and --flag"))
+    Error::usage(Diagnostic::new(what).with_detail(why).with_hint("change the table, or correct --column and --flag"))
 }
 
 /// Checks a table on which no INSERT could be tested. Fails if the catalogs show an object that
@@ -215,7 +215,7 @@ async fn check_untested(client: &Client, target: &Fenced) -> Result<()> {
     let flag = target.flag.as_ref().map(|flag| &*flag.column);
     let columns: Vec<&str> = [target.column.name()].into_iter().chain(flag).collect();
     if let Some(dependent) = dependents(client, target.oid, &columns).await?.first() {
-        return Err(Error::mistake(
+        return Err(Error::usage(
             Diagnostic::new(format!("could not test the cutover trigger on {table}"))
                 .with_detail(format!("{dependent}, and the table has no event with which an INSERT could be tested"))
                 .with_hint("try again while an event is pending"),

@@ -28,7 +28,7 @@ pub(crate) struct ConsumedEvent {
 
 /// Consumes the topic from its beginning on a separate thread.
 pub(crate) fn consume(config: &Config) -> Result<mpsc::Receiver<ConsumedEvent>> {
-    let failed = |e| Error::wait("could not start the demo's consumer").because(e);
+    let failed = |e| Error::transient("could not start the demo's consumer").with_source(e);
     let consumer = kafka::consumer(&config.kafka, &[("group.id", NAME)])?;
     let mut from = TopicPartitionList::new();
     for partition in 0..PARTITIONS {
@@ -74,10 +74,10 @@ pub(crate) async fn create_topic(config: &Config) -> Result<()> {
     let topic = NewTopic::new(TOPIC, PARTITIONS, TopicReplication::Fixed(-1));
     for again in [false, true] {
         let made = admin.create_topics([&topic], &options()).await;
-        match made.map_err(|e| Error::wait("could not create the demo's topic").because(e))?.into_iter().next() {
+        match made.map_err(|e| Error::transient("could not create the demo's topic").with_source(e))?.into_iter().next() {
             // An interrupted demo left the topic behind.
             Some(Err((_, RDKafkaErrorCode::TopicAlreadyExists))) if !again => delete_topic(config).await,
-            Some(Err((name, code))) => return Err(Error::wait(format!("could not create topic {name}: {code}"))),
+            Some(Err((name, code))) => return Err(Error::transient(format!("could not create topic {name}: {code}"))),
             _ => break,
         }
     }

@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use crate::config::{Config, WitnessConfig};
 use crate::core::Lsn;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::inspect::standbys::Danger;
 use crate::kafka::{self, Preflight};
 use crate::output::seconds;
@@ -149,7 +149,7 @@ pub(crate) async fn postgres(config: &Config) -> Result<PostgresStatus> {
             None | Some(Problem::NotReady(_)) => {}
             Some(altered @ Problem::PublicationAltered(_)) => server.altered = Some(altered.error()),
             Some(problem) => match problem.error() {
-                mistake if mistake.kind == Kind::Mistake => return Err(mistake),
+                mistake if mistake.kind == ErrorKind::Usage => return Err(mistake),
                 refusal => server.refusal = Some(refusal),
             },
         }
@@ -157,7 +157,7 @@ pub(crate) async fn postgres(config: &Config) -> Result<PostgresStatus> {
         (server.partition_counts, server.cluster) = (row.partitions, row.kafka_cluster);
         Ok(server)
     };
-    let silent = |_| Error::wait(format!("PostgreSQL did not respond within {} s", POSTGRES_LIMIT.as_secs()));
+    let silent = |_| Error::transient(format!("PostgreSQL did not respond within {} s", POSTGRES_LIMIT.as_secs()));
     timeout(POSTGRES_LIMIT, asked).await.map_err(silent)?
 }
 
@@ -173,7 +173,7 @@ pub(crate) async fn kafka(config: &Config) -> Result<Preflight> {
     kafka.brokers_report_limits = false; // `status` does not need the topics' size limits
     let topics = config.topics();
     let asked = kafka::preflight_within(KAFKA_ASK_LIMIT, &kafka, topics);
-    let silent = |_| Error::wait(format!("no answer from Kafka at {}", kafka.brokers));
+    let silent = |_| Error::transient(format!("no answer from Kafka at {}", kafka.brokers));
     timeout(KAFKA_LIMIT, asked).await.map_err(silent)?
 }
 

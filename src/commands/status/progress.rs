@@ -52,7 +52,7 @@ pub(super) async fn probe(config: &Config, before: &Sample) -> Result<SlotProgre
         let pending = oldest_event(&sql.client, config).await;
         if has_advanced().await { Ok(SlotProgress::Advancing) } else { pending }
     };
-    timeout(TIME_LIMIT, probed).await.map_err(|_| Error::wait("timed out while checking the slot for pending events"))?
+    timeout(TIME_LIMIT, probed).await.map_err(|_| Error::transient("timed out while checking the slot for pending events"))?
 }
 
 /// Finds the oldest unconfirmed event by decoding a temporary copy of the slot, so that the slot
@@ -86,6 +86,6 @@ async fn oldest_event(client: &Client, config: &Config) -> Result<SlotProgress> 
             Ok(SlotProgress::Pending(age.unwrap_or_default()))
         }
         None if row.get(0) => Ok(SlotProgress::Idle),
-        _ => Err(Error::wait(format!("the first {MESSAGES_MAX} messages in the replication slot contain no outbox event"))),
+        _ => Err(Error::transient(format!("the first {MESSAGES_MAX} messages in the replication slot contain no outbox event"))),
     }
 }

@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use super::query::PostgresStatus;
 use super::{StatusLevel, StatusReport};
 use crate::core::plural::{counted, counted_as};
-use crate::error::{Error, Kind};
+use crate::error::{Error, ErrorKind};
 use crate::inspect::standbys::Danger;
 use crate::inspect::worker::document::WorkerStatus;
 use crate::kafka::Preflight;
@@ -49,7 +49,7 @@ impl StatusReport<'_> {
             })
         });
         let refusal = self.refusal().and_then(|e| match e.kind {
-            Kind::Refusal(refusal) => {
+            ErrorKind::Refusal(refusal) => {
                 Some(json!({ "kind": refusal.name(), "message": e.line(), "diagnostic": e.diagnostic() }))
             }
             _ => None,

@@ -146,5 +146,5 @@ pub(crate) async fn compare_all(
         std::thread::spawn(move || drop(client)); // destroying a client blocks
         compared
     });
-    compared.await.map_err(|e| Error::bug("the task that compares topic offsets failed").because(e))
+    compared.await.map_err(|e| Error::bug("the task that compares topic offsets failed").with_source(e))
 }

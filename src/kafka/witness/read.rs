@@ -13,7 +13,7 @@ use super::record::{Record, greater, unavailable};
 use crate::config::{Config, KafkaConfig, WitnessConfig as Settings};
 use crate::core::Diagnostic;
 use crate::core::quote::{self, Command};
-use crate::error::{Error, Refusal, Result, other_server};
+use crate::error::{Error, Refusal, Result, with_wrong_server_hint};
 use crate::kafka::{self, Reader};
 
 const ASK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,12 +52,12 @@ async fn read_when(config: &Config, system_identifier: &str, open: Open) -> Resu
     let Some(bytes) = bytes else { return Ok(None) };
     let record: Record = serde_json::from_slice(&bytes).map_err(|e| {
         let unreadable = Diagnostic::new(format!("could not parse the witness record of replication slot {slot}"));
-        Error::refusal(Refusal::Identity, other_server(unreadable.with_detail(quote::text(&e.to_string()))))
+        Error::refusal(Refusal::Identity, with_wrong_server_hint(unreadable.with_detail(quote::text(&e.to_string()))))
     })?;
     // This happens if the workers of two slots share a witness file.
     if record.slot != *slot {
         let other = format!("the witness record belongs to replication slot {}, not to {slot}", record.slot);
-        return Err(Error::mistake(Diagnostic::new(other).with_hint("give each worker its own witness file")));
+        return Err(Error::usage(Diagnostic::new(other).with_hint("give each worker its own witness file")));
     }
     Ok((record.system_identifier == system_identifier).then_some(record))
 }
@@ -72,7 +72,7 @@ async fn read_key(config: &Config, key: String, open: Open) -> Result<Option<Vec
     let Settings::Kafka { topic } = &config.witness else { return Ok(None) };
     let (kafka, topic) = (config.kafka.clone(), topic.clone());
     let read = tokio::task::spawn_blocking(move || read_topic(&kafka, &topic, &key, open)).await;
-    read.map_err(|e| Error::bug("the task that reads the witness record failed").because(e))?
+    read.map_err(|e| Error::bug("the task that reads the witness record failed").with_source(e))?
 }
 
 /// Reads the latest value of `key` from the witness topic's only partition. Blocks.
@@ -88,7 +88,7 @@ fn read_topic(kafka: &KafkaConfig, topic: &str, key: &str, open: Open) -> Result
     let committed = kafka::consumer(kafka, &[("isolation.level", "read_committed")])?;
     let Newest { end, value, .. } = newest(&committed, topic, key)?;
     if end <= at && open == Open::IsWaitedFor {
-        return Err(Error::wait(format!(
+        return Err(Error::transient(format!(
             "a Kafka transaction is still open in witness topic {topic}; it stays open until its worker ends it or the broker aborts it after transaction.timeout.ms"
         )));
     }
@@ -109,9 +109,9 @@ fn newest(consumer: &Reader, topic: &str, key: &str) -> Result<Newest> {
         Some(RDKafkaErrorCode::OperationTimedOut | RDKafkaErrorCode::BrokerTransportFailure) => {
             let cause = consumer.cause();
             let message = format!("could not read witness topic {topic}");
-            Error::wait(Diagnostic::new(message).with_detail(cause.found).with_hint(cause.remedy))
+            Error::transient(Diagnostic::new(message).with_detail(cause.found).with_hint(cause.remedy))
         }
-        Some(RDKafkaErrorCode::TopicAuthorizationFailed) => Error::wait(format!(
+        Some(RDKafkaErrorCode::TopicAuthorizationFailed) => Error::transient(format!(
             "this Kafka user is not authorized to read witness topic {topic} (the Read and Describe ACLs are required)"
         )),
         _ => unavailable(&format!("could not read witness topic {topic}"), e),
@@ -126,7 +126,7 @@ fn newest(consumer: &Reader, topic: &str, key: &str) -> Result<Newest> {
             let message = format!(
                 "witness topic {topic} does not exist, or this Kafka user lacks the Describe ACL on it"
             );
-            return Err(Error::wait(Diagnostic::new(message).run(Command::tailer("init"))));
+            return Err(Error::transient(Diagnostic::new(message).run(Command::tailer("init"))));
         }
         Err(e) => return Err(failed(e)),
     };

@@ -226,7 +226,7 @@ mod switches {
 }
 
 pub(crate) fn unavailable(message: &str, e: impl std::error::Error + Send + Sync + 'static) -> Error {
-    Error::wait(message).because(e)
+    Error::transient(message).with_source(e)
 }
 
 #[cfg(test)]

@@ -63,7 +63,7 @@ fn needs_no_token(config: &Config, topic: &str) -> Result<()> {
 fn by_hand(topic: &str, why: &dyn std::fmt::Display) -> Error {
     let hint = "create it manually (one partition, cleanup.policy=compact), or change witness.kind";
     let message = format!("witness topic {topic} cannot be created");
-    Error::mistake(Diagnostic::new(message).with_detail(why).with_hint(hint))
+    Error::usage(Diagnostic::new(message).with_detail(why).with_hint(hint))
 }
 
 fn options() -> AdminOptions {
@@ -95,7 +95,7 @@ async fn create(
             let topics = config.topics();
             kafka::preflight(&config.kafka, topics).await?;
             let text = format!("no answer from Kafka to the request to create witness topic {topic}");
-            Err(Error::wait(text).because(e))
+            Err(Error::transient(text).with_source(e))
         }
     }
 }

@@ -29,18 +29,18 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Writes one witness record, which is durable when this returns.
 pub(crate) async fn write(writer: &Writer, record: &Record) -> Result<()> {
-    let bytes = serde_json::to_vec(record).map_err(|e| Error::bug("could not serialize the witness record").because(e))?;
+    let bytes = serde_json::to_vec(record).map_err(|e| Error::bug("could not serialize the witness record").with_source(e))?;
     match writer {
         Writer::File(path) => {
             let there = read_file(path)?.and_then(|there| serde_json::from_slice::<Record>(&there).ok());
             let key = |record: &Record| Record::key(&record.slot, &record.system_identifier);
             if there.is_some_and(|there| key(&there) == key(record) && there.rank() > record.rank()) {
-                return Err(Error::wait("another worker has written a newer witness record"));
+                return Err(Error::transient("another worker has written a newer witness record"));
             }
             let (path, shown) = (path.clone(), path.display().to_string());
             let beside = beside(&path, &record.slot);
             let written = tokio::task::spawn_blocking(move || write_file(&path, &beside, &bytes)).await;
-            let written = written.map_err(|e| Error::bug("the task that writes the witness file failed").because(e))?;
+            let written = written.map_err(|e| Error::bug("the task that writes the witness file failed").with_source(e))?;
             written.map_err(|e| unavailable(&format!("could not write witness file {shown}"), e))
         }
         Writer::Kafka { producer, topic, allow, .. } => {
@@ -48,14 +48,14 @@ pub(crate) async fn write(writer: &Writer, record: &Record) -> Result<()> {
             let message = FutureRecord::to(topic).partition(0).key(&key).payload(&bytes);
             let sent = producer.send(message, Duration::ZERO).await;
             if sent.as_ref().is_ok_and(|delivery| !is_acknowledgement(delivery.offset)) {
-                return Err(Error::wait(format!(
+                return Err(Error::transient(format!(
                     "the witness record in topic {topic} was reported as delivered without an offset"
                 )));
             }
             sent.map(drop).map_err(|(e, _)| match e.rdkafka_error_code() {
                 Some(code @ RDKafkaErrorCode::TopicAuthorizationFailed) => {
                     let message = format!("could not write to witness topic {topic} (the Write ACL is required)");
-                    Error::wait(Diagnostic::new(message).with_detail(code).fixed_by(allow.clone()))
+                    Error::transient(Diagnostic::new(message).with_detail(code).fixed_by(allow.clone()))
                 }
                 _ => unavailable(&format!("could not write to witness topic {topic}"), e),
             })
@@ -69,7 +69,7 @@ pub(crate) async fn write_once(config: &Config, record: &Record) -> Result<()> {
     let Some(writer) = Writer::new(config)? else { return Ok(()) };
     let written = tokio::time::timeout(WRITE_TIMEOUT, write(&writer, record)).await;
     tokio::task::spawn_blocking(move || drop(writer)); // destroying a client blocks
-    written.map_err(|_| Error::wait("could not write the witness record: Kafka did not acknowledge it in time"))?
+    written.map_err(|_| Error::transient("could not write the witness record: Kafka did not acknowledge it in time"))?
 }
 
 /// The destination of witness records: a file or a Kafka topic.

@@ -3,7 +3,7 @@
 use bytes::{Buf, Bytes, BytesMut};
 use pgwire_replication::protocol::messages::ErrorFields;
 
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::postgres::errors::server_text;
 use crate::postgres::sqlstate_kind;
 
@@ -19,7 +19,7 @@ pub(crate) fn take_message(buffer: &mut BytesMut) -> Result<Option<(u8, Bytes)>>
     let tag = header[0];
     let len = u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize;
     if !(4..=MAX_MESSAGE_BYTES).contains(&len) {
-        return Err(Error::wait(format!("PostgreSQL sent a message with invalid length {len}")));
+        return Err(Error::transient(format!("PostgreSQL sent a message with invalid length {len}")));
     }
     if buffer.len() < 1 + len {
         return Ok(None);
@@ -51,7 +51,7 @@ pub(crate) fn server_error(what: &str, body: &[u8]) -> Error {
     let kind = match code {
         // On a replication connection these codes describe the slot's state, which the startup
         // check diagnoses.
-        "42704" | "55000" => Kind::Wait,
+        "42704" | "55000" => ErrorKind::Transient,
         code => sqlstate_kind(code),
     };
     let message = server_text(&format!("{}{detail}", fields.to_error_string()));

@@ -219,7 +219,7 @@ impl Stream {
         match timeout(WRITE_TIMEOUT, self.socket.write_all(bytes)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(e)) => Err(gone(e)),
-            Err(_) => Err(Error::wait("timed out sending a status update on the replication connection")),
+            Err(_) => Err(Error::transient("timed out sending a status update on the replication connection")),
         }
     }
 }
@@ -246,7 +246,7 @@ fn parse(tag: u8, body: Bytes) -> Result<Option<Received>> {
             Ok(ReplicationCopyData::KeepAlive { wal_end, reply_requested, .. }) => {
                 Ok(Some(Received::Keepalive { wal_end: Lsn::from(wal_end.0), reply_requested }))
             }
-            Err(e) => Err(Error::wait("the replication stream is malformed").because(e)),
+            Err(e) => Err(Error::transient("the replication stream is malformed").with_source(e)),
         },
         b'N' if notices::is_informational(&body) => Ok(None),
         b'N' => {
@@ -267,10 +267,10 @@ fn parse(tag: u8, body: Bytes) -> Result<Option<Received>> {
                 _ => Err(error),
             }
         }
-        b'c' => Err(Error::wait("PostgreSQL ended the replication stream")),
+        b'c' => Err(Error::transient("PostgreSQL ended the replication stream")),
         b'S' => Ok(None), // ParameterStatus after a configuration reload
         other => {
-            Err(Error::wait(format!("unexpected message {:?} in the replication stream", char::from(other))))
+            Err(Error::transient(format!("unexpected message {:?} in the replication stream", char::from(other))))
         }
     }
 }
@@ -281,7 +281,7 @@ fn unix_micros() -> i64 {
 }
 
 fn gone(e: std::io::Error) -> Error {
-    Error::wait("lost the replication connection").because(e)
+    Error::transient("lost the replication connection").with_source(e)
 }
 
 #[cfg(test)]

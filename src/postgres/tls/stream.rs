@@ -32,7 +32,7 @@ struct Refused(String);
 pub(crate) fn mistake(what: &str, error: &io::Error) -> Option<Error> {
     let cause = error.get_ref()?;
     if let Some(refused) = cause.downcast_ref::<Refused>() {
-        return Some(Error::mistake(format!("{what} over TLS: {refused}")));
+        return Some(Error::usage(format!("{what} over TLS: {refused}")));
     }
     let errors =
         cause.downcast_ref::<ssl::Error>().filter(|e| e.code() == ErrorCode::SSL)?.ssl_error()?.errors();
@@ -40,7 +40,7 @@ pub(crate) fn mistake(what: &str, error: &io::Error) -> Option<Error> {
         return None;
     }
     let reason = errors.iter().find_map(|e| e.reason()).unwrap_or("protocol error");
-    Some(Error::mistake(format!("{what} over TLS")).because(io::Error::other(reason)))
+    Some(Error::usage(format!("{what} over TLS")).with_source(io::Error::other(reason)))
 }
 
 #[derive(Clone)]

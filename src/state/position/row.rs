@@ -11,7 +11,7 @@ use crate::catalog::descriptor::{Descriptor, PartitionDefinition, TableDefinitio
 use crate::config::Config;
 use crate::core::Lsn;
 use crate::core::start_check::Persisted;
-use crate::error::{Error, Kind, Refusal, Result};
+use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::postgres::sql_error;
 use crate::state::refusal::LastRefusal;
 use crate::state::{audit, schema};
@@ -104,7 +104,7 @@ pub(crate) async fn read(client: &impl GenericClient, slot: &str) -> Result<Opti
 /// changed this table yet.
 pub(crate) async fn read_to_migrate(client: &Client, slot: &str) -> Result<Option<PositionRow>> {
     match schema::check(client).await {
-        Err(e) if e.kind != Kind::Mistake => Err(e),
+        Err(e) if e.kind != ErrorKind::Usage => Err(e),
         _ => read_unchecked(client, slot).await,
     }
 }
@@ -141,5 +141,5 @@ async fn read_unchecked(client: &impl GenericClient, slot: &str) -> Result<Optio
 }
 
 fn unreadable(e: tokio_postgres::Error) -> Error {
-    Error::refusal(Refusal::Schema, "could not parse the position row, which another version of outbox-tailer might have written").because(e)
+    Error::refusal(Refusal::Schema, "could not parse the position row, which another version of outbox-tailer might have written").with_source(e)
 }

@@ -143,7 +143,7 @@ impl Store {
         match self.answered(self.sql.client.query_one(IS_OURS_SQL, &[&self.slot, &self.epoch])).await {
             Ok(row) if row.get(0) => Ok(()),
             Ok(_) => {
-                Err(Error::wait(format!("another worker or a command has taken over the position of replication slot {}", self.slot)))
+                Err(Error::transient(format!("another worker or a command has taken over the position of replication slot {}", self.slot)))
             }
             Err(AdvanceError::Sql(e)) => Err(sql_error("could not read the position row", e)),
             Err(AdvanceError::Other(e)) => Err(e),
@@ -183,7 +183,7 @@ impl Store {
                 .into());
         };
         if epoch != self.epoch {
-            return Err(Error::wait(format!(
+            return Err(Error::transient(format!(
                 "another worker or a command has taken over the position of replication slot {} (its epoch is now {epoch}, this worker's is {})",
                 self.slot, self.epoch
             ))

@@ -265,7 +265,7 @@ async fn look(config: &Config, session: &mut Option<Sql>, failures: u64) -> Resu
         *session = Some(sql);
         Ok(sample)
     };
-    let silent = |_| Error::wait("timed out while querying the replication slot in PostgreSQL");
+    let silent = |_| Error::transient("timed out while querying the replication slot in PostgreSQL");
     timeout(ANSWER_TIMEOUT, asked).await.map_err(silent)?
 }
 

@@ -75,11 +75,11 @@ impl Session {
             SessionTimeout::Silent(silent) => {
                 course.server_silent = true;
                 let silent = silent.as_secs();
-                Error::wait(format!("PostgreSQL has sent nothing on the replication connection for {silent} s, although a reply was requested"))
+                Error::transient(format!("PostgreSQL has sent nothing on the replication connection for {silent} s, although a reply was requested"))
             }
             SessionTimeout::Stuck(stuck) => {
                 let stuck = stuck.as_secs();
-                Error::wait(format!("Kafka has not acknowledged the oldest event for {stuck} s"))
+                Error::transient(format!("Kafka has not acknowledged the oldest event for {stuck} s"))
             }
         })?;
         if let Some(status) = status {

@@ -10,7 +10,7 @@ use crate::core::driver::{DeliveryFault, IgnoreReason, Outcome, Report};
 use crate::core::progress::Seq;
 use crate::core::router::Record;
 use crate::core::{Lsn, RelayError};
-use crate::error::{Error, Kind, Result, stopped};
+use crate::error::{Error, ErrorKind, Result, from_relay_error};
 use crate::kafka::Producer;
 use crate::postgres::encoding::is_untranslatable;
 use crate::postgres::replication::Received;
@@ -49,7 +49,7 @@ impl Session {
                 return Ok(more);
             }
             // The events in flight before the refusal can still be delivered and confirmed.
-            Err(error) if matches!(error.kind, Kind::Refusal(_)) || is_untranslatable(&error) => {
+            Err(error) if matches!(error.kind, ErrorKind::Refusal(_)) || is_untranslatable(&error) => {
                 self.line.end(course.now(), true);
                 self.refuse(course, error);
             }
@@ -71,7 +71,7 @@ impl Session {
                     self.line.relay.driver.router.add_topic(topic);
                 }
             }
-            Err(error) if matches!(error.kind, Kind::Refusal(_)) => {
+            Err(error) if matches!(error.kind, ErrorKind::Refusal(_)) => {
                 self.line.end(course.now(), true);
                 self.refuse(course, error);
             }
@@ -116,7 +116,7 @@ impl Session {
                     tracing::warn!(%place, "event skipped at an operator's request");
                 }
                 Outcome::NeedsTopic(topic) => self.meeting.ask(topic)?,
-                Outcome::Unpublishable(poison) => return Err(stopped(RelayError::Poison(poison))),
+                Outcome::Unpublishable(poison) => return Err(from_relay_error(RelayError::Poison(poison))),
                 Outcome::Parked(_) | Outcome::Ignored(_) | Outcome::Blocked { .. } => {}
             }
         }
@@ -128,7 +128,7 @@ impl Session {
         match received {
             Received::Wal { lsn, data } => return Ok(Some((lsn, data))),
             Received::Keepalive { wal_end, reply_requested } => {
-                self.line.keepalive(wal_end, reply_requested).map_err(stopped)?;
+                self.line.keepalive(wal_end, reply_requested).map_err(from_relay_error)?;
             }
             Received::Notice { rows_skipped: true, text } => {
                 return Err(publication_refusal(&format!("PostgreSQL is omitting rows from the replication stream: {text}")));
@@ -216,10 +216,10 @@ fn shortened(mut text: String) -> String {
 
 fn fault_error(fault: DeliveryFault, producer: &Producer) -> Error {
     match fault {
-        DeliveryFault::Event(poison) => stopped(RelayError::Poison(poison)),
-        DeliveryFault::ToSetAside(poison) => Error::wait(format!("{}; restarting the stream to apply on_poison to it", RelayError::Poison(poison))),
-        DeliveryFault::Batch(reason) => Error::wait(format!("the broker rejected a record batch: {reason}")),
-        DeliveryFault::Delivery(why) => Error::wait(producer.diagnose(why)),
+        DeliveryFault::Event(poison) => from_relay_error(RelayError::Poison(poison)),
+        DeliveryFault::ToSetAside(poison) => Error::transient(format!("{}; restarting the stream to apply on_poison to it", RelayError::Poison(poison))),
+        DeliveryFault::Batch(reason) => Error::transient(format!("the broker rejected a record batch: {reason}")),
+        DeliveryFault::Delivery(why) => Error::transient(producer.diagnose(why)),
         DeliveryFault::Unknown(seq) => Error::bug(format!("received a delivery report for sequence number {seq}, which is not in flight")),
     }
 }

@@ -20,7 +20,7 @@ impl Session {
         let transactions =
             self.transactions.as_mut().ok_or_else(|| Error::bug("a commit was requested, but Kafka transactions are not in use"))?;
         let record = Record::new(&transactions.slot, held, true);
-        let value = serde_json::to_vec(&record).map_err(|e| Error::bug("could not serialize the witness record").because(e))?;
+        let value = serde_json::to_vec(&record).map_err(|e| Error::bug("could not serialize the witness record").with_source(e))?;
         let key = Record::key(&record.slot, &record.system_identifier);
         let topic = transactions.topic.clone();
         transactions.commit = Some(self.producer.commit(Some(WitnessRecord { topic, key, value })));
@@ -48,7 +48,7 @@ impl Session {
             Committed::Continued => Ok(()),
             // The next session finds the position in the witness record.
             Committed::NeedsNewEpoch => Err(std::mem::replace(&mut course.why, Ok(())).err().unwrap_or_else(|| {
-                Error::wait("the Kafka transaction was committed after a retry; restarting with a new producer epoch")
+                Error::transient("the Kafka transaction was committed after a retry; restarting with a new producer epoch")
             })),
         }
     }
