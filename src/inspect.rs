@@ -17,7 +17,7 @@ mod purpose;
 mod replication;
 mod rows;
 mod server;
-mod set_aside;
+mod quarantine;
 mod settings;
 mod setup;
 mod slot;

@@ -20,41 +20,41 @@ use crate::state::problem::NOT_SET_UP;
 /// Runs all checks, prints the findings, and returns the exit code for the most severe one.
 pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
     let (mut findings, mut kafka_findings) = (Vec::new(), Vec::new());
-    let routed = topics::led(config, &mut kafka_findings).await;
+    let routed = topics::routed_topics(config, &mut kafka_findings).await;
     let brokers = timeout(postgres::TIME_LIMIT, kafka::check(config, &routed, args.purpose, &mut kafka_findings))
         .await
         .unwrap_or_else(|_| {
-            kafka_findings.push(kafka::silent(config, "some requests timed out"));
+            kafka_findings.push(kafka::unreachable_finding(config, "some requests timed out"));
             None
         });
     let witness = match &config.witness {
         WitnessConfig::None => false,
         WitnessConfig::File(_) => true,
         WitnessConfig::Kafka { topic } => {
-            brokers.as_ref().is_some_and(|brokers| brokers.now.topics.contains_key(topic))
+            brokers.as_ref().is_some_and(|brokers| brokers.current.topics.contains_key(topic))
         }
     };
     let open_for = Duration::from_secs(args.old_transaction);
-    let scope = postgres::Scope {
+    let scope = postgres::CheckScope {
         purpose: args.purpose,
         column: args.column.clone(),
         flag: args.flag.to_flag(),
         open_for,
         witness,
     };
-    let row = postgres::check_in_time(config, &scope, &mut findings).await;
+    let row = postgres::check_with_timeout(config, &scope, &mut findings).await;
     let is_silent =
         |finding: &Finding| finding.severity == Severity::Fault && finding.name == postgres::UNREACHABLE;
     if config.kafka.exactly_once && brokers.is_some() && !findings.iter().any(is_silent) {
-        findings.extend(transactions::look(config).await);
+        findings.extend(transactions::check(config).await);
     }
     findings.extend(kafka_findings);
     if let Some(brokers) = &brokers {
         findings.extend(missing_topics::missing(config, &routed, brokers, row.is_some()).await);
-        findings.extend(kafka::compare(config, &brokers.now, row.as_ref(), args.purpose).await);
+        findings.extend(kafka::compare(config, &brokers.current, row.as_ref(), args.purpose).await);
         // Recorded offsets cannot be compared with those of a different cluster.
         let cluster = row.as_ref().map(|row| row.kafka_cluster.as_deref().unwrap_or_default());
-        if cluster.is_some_and(|cluster| !is_other_cluster(cluster, &brokers.now.cluster)) {
+        if cluster.is_some_and(|cluster| !is_other_cluster(cluster, &brokers.current.cluster)) {
             findings.extend(lost_topics::check(config).await);
         }
     }
@@ -117,7 +117,7 @@ mod tests {
     fn the_exit_code_is_that_of_the_worst_finding() {
         let warning = Finding::warning("a", "", "", "");
         let fault = Finding::fault("b", "", "", "");
-        let silent = postgres::silent("");
+        let silent = postgres::unreachable_finding("");
         let code = |findings: &[&Finding]| {
             exit_code(&findings.iter().map(|finding| (*finding).clone()).collect::<Vec<_>>())
         };

@@ -21,9 +21,9 @@ use crate::core::plural::counted_as;
 use crate::core::quote;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::inspect::without_advice_to_run;
-use crate::inspect::worker::Reply;
-use crate::inspect::worker::document::{SlotFigures, State, WorkerStatus};
-use crate::inspect::{self, standbys::Danger};
+use crate::inspect::worker::WorkerReply;
+use crate::inspect::worker::document::{SlotMetrics, WorkerState, WorkerStatus};
+use crate::inspect::{self, standbys::FailoverRisk};
 use crate::kafka::Preflight;
 use crate::kafka::topics::is_other_cluster;
 use crate::output::{bytes, print_verbatim, seconds, visible};
@@ -122,7 +122,7 @@ struct StatusReport<'a> {
     /// in the position row.
     reported_refusal: Option<Error>,
     /// The standby servers on which the slot would not survive a failover.
-    failover_risks: Vec<Danger>,
+    failover_risks: Vec<FailoverRisk>,
     /// The witness topic, if it does not exist.
     missing_witness: Option<&'a str>,
     /// Topics that have lost acknowledged events.
@@ -139,7 +139,7 @@ impl<'a> StatusReport<'a> {
         let ((server, mut lost_topics), kafka, worker, dangers, missing_witness) = tokio::join!(
             server,
             query::kafka(config),
-            inspect::worker::ask(config),
+            inspect::worker::fetch_status(config),
             query::standbys(config),
             query::missing_witness(config)
         );
@@ -182,7 +182,7 @@ impl<'a> StatusReport<'a> {
         lag_seconds_max: f64,
         server: Result<PostgresStatus>,
         kafka: Result<Preflight>,
-        reply: Reply,
+        reply: WorkerReply,
     ) -> Self {
         let worker = reply.status.and_then(|worker| match &server {
             // Workers of two databases may run on one machine and use the same slot name.
@@ -217,8 +217,8 @@ impl<'a> StatusReport<'a> {
     /// Returns the worker's slot metrics if they are recent. They are preferred because the worker
     /// has measured rates over time. A standby worker's are ignored, because it does not know what
     /// Kafka has acknowledged.
-    fn worker_slot_metrics(&self) -> Option<&SlotFigures> {
-        let worker = self.worker.as_ref().ok().filter(|worker| worker.state != State::Standby)?;
+    fn worker_slot_metrics(&self) -> Option<&SlotMetrics> {
+        let worker = self.worker.as_ref().ok().filter(|worker| worker.state != WorkerState::Standby)?;
         let sample = worker.slot_sample.as_ref().filter(|sample| sample.age_seconds < FRESH_SECONDS)?;
         // Discard the sample if the slot was dropped or recreated after it was taken.
         let is_gone = |wal_status: &str| ["lost", "missing"].contains(&wal_status);
@@ -327,8 +327,8 @@ impl<'a> StatusReport<'a> {
         }
         let sample = &server.sample;
         if let Ok(worker) = &self.worker
-            && (worker.state == State::Blocked
-                || (worker.state == State::Disconnected
+            && (worker.state == WorkerState::Blocked
+                || (worker.state == WorkerState::Disconnected
                     && (!sample.is_active() || server.was_acquired_by(&worker.instance))))
         {
             return Some(visible(&worker.diagnostic.to_string()).into_owned());
@@ -408,7 +408,7 @@ impl<'a> StatusReport<'a> {
             Some(is_recent && server.sample.slot.as_ref()?.confirmed? >= row.confirmed)
         };
         match (&self.progress, self.worker.as_ref().map(|worker| worker.state)) {
-            (_, Ok(state @ (State::Starting | State::Stopping))) => {
+            (_, Ok(state @ (WorkerState::Starting | WorkerState::Stopping))) => {
                 Some(format!("the worker is {}", state.name()))
             }
             (Ok(SlotProgress::Advancing), _) => None,
@@ -463,7 +463,7 @@ mod tests {
         let text = "postgres.url = 'postgres://u@h/d'\nkafka.brokers = 'k'";
         let config = parse(Some(text), String::new(), std::iter::empty(), &Overrides::default()).unwrap();
         let kafka = Preflight { cluster: String::new(), topics: BTreeMap::new() };
-        let reply = Reply { status, is_frozen: false };
+        let reply = WorkerReply { status, is_frozen: false };
         StatusReport { progress, ..StatusReport::new(&config, 60.0, Ok(server), Ok(kafka), reply) }.summary()
     }
 

@@ -17,21 +17,21 @@ use crate::kafka::client::{Ears, with_properties};
 use crate::kafka::heard::Cause;
 use crate::kafka::topics::has_silent_leader;
 
-pub(crate) const ASK_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a producer id. librdkafka normally obtains one in half a second.
 const PRODUCER_ID_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A client context that collects librdkafka's errors and notes whether a producer id was assigned.
-pub(crate) struct Watched {
-    ears: Ears,
+pub(crate) struct ProbeContext {
+    errors: Ears,
     producer_id: AtomicBool,
 }
 
-impl ClientContext for Watched {
+impl ClientContext for ProbeContext {
     const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
 
     fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
-        self.ears.heard.log(level, facility, message);
+        self.errors.heard.log(level, facility, message);
     }
 
     fn stats(&self, statistics: Statistics) {
@@ -41,15 +41,15 @@ impl ClientContext for Watched {
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
-        self.ears.heard.error(&error, reason);
+        self.errors.heard.error(&error, reason);
     }
 
     fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn std::error::Error>> {
-        self.ears.token()
+        self.errors.token()
     }
 }
 
-impl ProducerContext for Watched {
+impl ProducerContext for ProbeContext {
     type DeliveryOpaque = ();
     fn delivery(&self, _: &DeliveryResult<'_>, (): ()) {}
 }
@@ -59,17 +59,17 @@ pub(crate) struct ProbeResult {
     pub cluster: String,
     /// The number of brokers in the cluster.
     pub brokers: usize,
-    pub topics: BTreeMap<String, Result<Topic, RDKafkaErrorCode>>,
+    pub topics: BTreeMap<String, Result<TopicReplicas, RDKafkaErrorCode>>,
     /// Why no producer id was assigned, if none was.
-    pub barred: Option<Barred>,
+    pub producer_id_failure: Option<ProducerIdFailure>,
 }
 
-pub(crate) enum Barred {
+pub(crate) enum ProducerIdFailure {
     Denied(String),
-    Late(Cause),
+    TimedOut(Cause),
 }
 
-pub(crate) struct Topic {
+pub(crate) struct TopicReplicas {
     pub partitions: i32,
     /// The smallest number of replicas of any partition.
     pub replicas: usize,
@@ -78,32 +78,32 @@ pub(crate) struct Topic {
 
 /// Creates an idempotent producer. It obtains a producer id only if the user may write, which tests
 /// the ACLs.
-pub(crate) fn producer(kafka: &KafkaConfig) -> Result<ThreadedProducer<Watched>> {
+pub(crate) fn producer(kafka: &KafkaConfig) -> Result<ThreadedProducer<ProbeContext>> {
     producer_with(kafka, &[("statistics.interval.ms", "100")])
 }
 
-pub(crate) fn producer_with(kafka: &KafkaConfig, settings: &[(&str, &str)]) -> Result<ThreadedProducer<Watched>> {
+pub(crate) fn producer_with(kafka: &KafkaConfig, settings: &[(&str, &str)]) -> Result<ThreadedProducer<ProbeContext>> {
     let mut client = with_properties(kafka)?;
     client.set("acks", "all").set("enable.idempotence", "true");
     settings.iter().for_each(|(name, value)| {
         client.set(*name, *value);
     });
-    let watched = Watched { ears: Ears::of(kafka), producer_id: AtomicBool::new(false) };
+    let watched = ProbeContext { errors: Ears::of(kafka), producer_id: AtomicBool::new(false) };
     client.create_with_context(watched).map_err(kafka::property_error)
 }
 
 /// Fetches the metadata of the topics and waits for a producer id. Blocks the calling thread.
-pub(crate) fn ask(producer: &ThreadedProducer<Watched>, names: &[String]) -> Result<ProbeResult, Cause> {
-    let (client, heard) = (producer.client(), &producer.context().ears.heard);
+pub(crate) fn fetch_metadata(producer: &ThreadedProducer<ProbeContext>, names: &[String]) -> Result<ProbeResult, Cause> {
+    let (client, heard) = (producer.client(), &producer.context().errors.heard);
     let mut leaders = BTreeSet::new();
     let (mut topics, mut brokers) = (BTreeMap::new(), 0);
     for name in names {
-        let metadata = client.fetch_metadata(Some(name), ASK_TIMEOUT).map_err(|_| heard.cause(false))?;
+        let metadata = client.fetch_metadata(Some(name), REQUEST_TIMEOUT).map_err(|_| heard.cause(false))?;
         brokers = metadata.brokers().len();
         let found = metadata.topics().iter().find(|topic| topic.name() == name);
         let error = found.and_then(|topic| topic.error()).map(RDKafkaErrorCode::from);
         let partitions = found.map_or(&[][..], |topic| topic.partitions());
-        if found.is_some_and(|topic| has_silent_leader(client, topic, &mut leaders, ASK_TIMEOUT)) {
+        if found.is_some_and(|topic| has_silent_leader(client, topic, &mut leaders, REQUEST_TIMEOUT)) {
             return Err(heard.cause(true));
         }
         let least = |count: fn(&rdkafka::metadata::MetadataPartition) -> usize| {
@@ -112,7 +112,7 @@ pub(crate) fn ask(producer: &ThreadedProducer<Watched>, names: &[String]) -> Res
         let topic = match error {
             Some(error) => Err(error),
             None if partitions.is_empty() => Err(RDKafkaErrorCode::UnknownTopicOrPartition),
-            None => Ok(Topic {
+            None => Ok(TopicReplicas {
                 partitions: i32::try_from(partitions.len()).unwrap_or(i32::MAX),
                 replicas: least(|partition| partition.replicas().len()),
                 in_sync: least(|partition| if partition.leader() < 0 { 0 } else { partition.isr().len() }),
@@ -120,7 +120,7 @@ pub(crate) fn ask(producer: &ThreadedProducer<Watched>, names: &[String]) -> Res
         };
         topics.insert(name.clone(), topic);
     }
-    let cluster = client.fetch_cluster_id(ASK_TIMEOUT).unwrap_or_default();
+    let cluster = client.fetch_cluster_id(REQUEST_TIMEOUT).unwrap_or_default();
     let until = Instant::now() + PRODUCER_ID_TIMEOUT;
     let barred = loop {
         if producer.context().producer_id.load(Ordering::Relaxed) {
@@ -129,12 +129,12 @@ pub(crate) fn ask(producer: &ThreadedProducer<Watched>, names: &[String]) -> Res
         // An authorization failure for the producer id is a fatal error (librdkafka,
         // `rd_kafka_idemp_check_error`).
         if let Some((_, reason)) = client.fatal_error() {
-            break Some(Barred::Denied(reason));
+            break Some(ProducerIdFailure::Denied(reason));
         }
         if Instant::now() > until {
-            break Some(Barred::Late(heard.cause(true)));
+            break Some(ProducerIdFailure::TimedOut(heard.cause(true)));
         }
         std::thread::sleep(Duration::from_millis(20));
     };
-    Ok(ProbeResult { cluster, brokers, topics, barred })
+    Ok(ProbeResult { cluster, brokers, topics, producer_id_failure: barred })
 }

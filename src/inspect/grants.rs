@@ -8,35 +8,35 @@ use crate::core::quote;
 use crate::error::Result;
 use crate::inspect::finding::Finding;
 use crate::inspect::purpose::Purpose;
-use crate::inspect::server::Server;
+use crate::inspect::server::InspectedServer;
 use crate::postgres::sql_error;
 
 /// The privileges that a command needs in addition to reading the system catalogs.
-struct Needs {
+struct RequiredPrivileges {
     command: &'static str,
     /// The tables in schema `outbox_tailer`, each with its privileges in GRANT syntax.
-    own: &'static [(&'static str, &'static str)],
+    worker_tables: &'static [(&'static str, &'static str)],
     outbox: &'static [&'static str],
     /// Whether the command accesses each partition directly, and so needs the `outbox` privileges
     /// on each.
     partitions: bool,
     /// Whether the command creates the publication and the schema if they are missing.
-    makes: bool,
+    creates_objects: bool,
     /// Whether the command creates the cutover trigger.
-    stamps: bool,
+    creates_trigger: bool,
     /// Whether the command stores decoded changes in a temporary table.
     temporary: bool,
 }
 
 /// `SELECT ... FOR KEY SHARE` on this table also requires UPDATE (PostgreSQL manual, "SELECT").
-const FLUSHES: (&str, &str) = ("schema_version", "SELECT, UPDATE");
+const SCHEMA_VERSION_LOCK: (&str, &str) = ("schema_version", "SELECT, UPDATE");
 
 /// The table of quarantined events, which exists only if `on_poison` has required it.
 const SET_ASIDE: (&str, &str) = ("set_aside", "SELECT, INSERT, UPDATE, DELETE");
 
-const RUN: Needs = Needs {
+const RUN: RequiredPrivileges = RequiredPrivileges {
     command: "run",
-    own: &[
+    worker_tables: &[
         ("audit", "SELECT"),
         ("position", "SELECT, UPDATE"),
         ("schema_version", "SELECT"),
@@ -46,14 +46,14 @@ const RUN: Needs = Needs {
     ],
     outbox: &[],
     partitions: false,
-    makes: false,
-    stamps: false,
+    creates_objects: false,
+    creates_trigger: false,
     temporary: false,
 };
 
 /// The privileges of `run` when `prune.retention` is set.
-const RUN_AND_PRUNE: Needs = Needs {
-    own: &[
+const RUN_AND_PRUNE: RequiredPrivileges = RequiredPrivileges {
+    worker_tables: &[
         ("audit", "SELECT"),
         ("not_streamed", "SELECT"),
         ("position", "SELECT, UPDATE"),
@@ -67,15 +67,15 @@ const RUN_AND_PRUNE: Needs = Needs {
     ..RUN
 };
 
-const SKIP: Needs = Needs {
+const SKIP: RequiredPrivileges = RequiredPrivileges {
     command: "skip",
-    own: &[("audit", "SELECT, INSERT"), ("position", "SELECT"), ("schema_version", "SELECT")],
+    worker_tables: &[("audit", "SELECT, INSERT"), ("position", "SELECT"), ("schema_version", "SELECT")],
     ..RUN
 };
 
-const PRUNE: Needs = Needs {
+const PRUNE: RequiredPrivileges = RequiredPrivileges {
     command: "prune",
-    own: &[
+    worker_tables: &[
         ("audit", "SELECT, INSERT"),
         ("not_streamed", "SELECT"),
         ("position", "SELECT"),
@@ -87,9 +87,9 @@ const PRUNE: Needs = Needs {
     ..RUN_AND_PRUNE
 };
 
-const BACKFILL: Needs = Needs {
+const BACKFILL: RequiredPrivileges = RequiredPrivileges {
     command: "backfill",
-    own: &[
+    worker_tables: &[
         ("audit", "SELECT, INSERT, UPDATE"),
         ("not_streamed", "SELECT, DELETE"),
         ("position", "SELECT"),
@@ -101,55 +101,55 @@ const BACKFILL: Needs = Needs {
     ..RUN
 };
 
-const INIT: Needs = Needs {
+const INIT: RequiredPrivileges = RequiredPrivileges {
     command: "init",
-    own: &[
+    worker_tables: &[
         ("audit", "SELECT, INSERT"),
         ("not_streamed", "SELECT, INSERT, DELETE"),
         ("position", "SELECT, INSERT, UPDATE, DELETE"),
         ("ownership", "SELECT, INSERT, UPDATE, DELETE"),
         SET_ASIDE,
-        FLUSHES,
+        SCHEMA_VERSION_LOCK,
         ("watermark", "SELECT, DELETE"),
     ],
     outbox: &["SELECT"],
-    makes: true,
+    creates_objects: true,
     temporary: true,
     ..RUN
 };
 
-const RECOVER: Needs = Needs {
+const RECOVER: RequiredPrivileges = RequiredPrivileges {
     command: "recover",
-    own: &[
+    worker_tables: &[
         ("audit", "SELECT, INSERT"),
         ("not_streamed", "SELECT"),
         ("position", "SELECT, INSERT, UPDATE, DELETE"),
         ("ownership", "SELECT, UPDATE"),
         SET_ASIDE,
-        FLUSHES,
+        SCHEMA_VERSION_LOCK,
         ("watermark", "SELECT, DELETE"),
     ],
     ..INIT
 };
 
 /// Includes INSERT on `watermark`, because `handover --seal` records one.
-const CUTOVER: Needs = Needs {
+const CUTOVER: RequiredPrivileges = RequiredPrivileges {
     command: "cutover",
-    own: &[
+    worker_tables: &[
         ("audit", "SELECT, INSERT"),
         ("not_streamed", "SELECT, INSERT, DELETE"),
         ("position", "SELECT, INSERT, UPDATE, DELETE"),
         ("ownership", "SELECT, INSERT, UPDATE, DELETE"),
         SET_ASIDE,
-        FLUSHES,
+        SCHEMA_VERSION_LOCK,
         ("watermark", "SELECT, INSERT, DELETE"),
     ],
-    stamps: true,
+    creates_trigger: true,
     ..INIT
 };
 
-impl Needs {
-    fn of(server: &Server<'_>, purpose: Purpose) -> &'static Self {
+impl RequiredPrivileges {
+    fn of(server: &InspectedServer<'_>, purpose: Purpose) -> &'static Self {
         match purpose {
             Purpose::Run if server.config.prune.retention.is_some() => &RUN_AND_PRUNE,
             Purpose::Run => &RUN,
@@ -252,29 +252,29 @@ WHERE NOT pg_has_role(owned.owner, 'USAGE') ORDER BY 1 DESC";
 
 /// Returns findings for the privileges that the role lacks for a command. `asked` means that the
 /// command was named explicitly, so it may not be the next one to run.
-pub(crate) async fn missing(server: &Server<'_>, purpose: Purpose, asked: bool) -> Result<Vec<Finding>> {
-    let needs = Needs::of(server, purpose);
+pub(crate) async fn missing(server: &InspectedServer<'_>, purpose: Purpose, asked: bool) -> Result<Vec<Finding>> {
+    let needs = RequiredPrivileges::of(server, purpose);
     let (schemas, tables) = table_parameters(&server.config.tables);
     let publication = &server.config.postgres.publication;
     // Check `set_aside` if the schema exists. Otherwise the table will be created only if
     // `on_poison` requires it.
     let is_made = server.has_schema().await? || server.config.uses_quarantine();
-    let own = needs.own.iter().copied().filter(|(name, _)| is_made || *name != SET_ASIDE.0);
+    let own = needs.worker_tables.iter().copied().filter(|(name, _)| is_made || *name != SET_ASIDE.0);
     let (names, wanted): (Vec<&str>, Vec<&str>) = own.unzip();
-    let marks = purpose == Purpose::Recover;
+    let updates_ownership = purpose == Purpose::Recover;
     let mut findings = Vec::new();
 
-    let own = ask(server, OWN, &[&names, &wanted]).await?;
-    let outbox = ask(server, OUTBOX, &[&schemas, &tables, &needs.outbox, &needs.partitions, &marks]).await?;
-    let database = [&needs.makes as &(dyn ToSql + Sync), &needs.stamps, &needs.temporary, publication];
-    let mut lacks = ask(server, DATABASE, &database).await?;
+    let own = query_fragments(server, OWN, &[&names, &wanted]).await?;
+    let outbox = query_fragments(server, OUTBOX, &[&schemas, &tables, &needs.outbox, &needs.partitions, &updates_ownership]).await?;
+    let database = [&needs.creates_objects as &(dyn ToSql + Sync), &needs.creates_trigger, &needs.temporary, publication];
+    let mut lacks = query_fragments(server, DATABASE, &database).await?;
     if server.has_schema().await? {
         lacks.extend(own);
-    } else if asked && !needs.makes && !own.is_empty() && !server.may_make_schema().await? {
-        findings.push(later(server, needs, &own));
+    } else if asked && !needs.creates_objects && !own.is_empty() && !server.can_create_schema().await? {
+        findings.push(grants_after_init(server, needs, &own));
     }
     lacks.extend(outbox);
-    let of_others = if needs.makes { owned(server, needs).await? } else { Vec::new() };
+    let of_others = if needs.creates_objects { missing_ownership(server, needs).await? } else { Vec::new() };
     if !lacks.is_empty() {
         // This is probably the worker's role, which should not be given the owner's privileges.
         let rather = if of_others.is_empty() { "" } else { "/* log in as the table's owner, or */ " };
@@ -293,20 +293,20 @@ pub(crate) async fn missing(server: &Server<'_>, purpose: Purpose, asked: bool) 
 }
 
 /// Returns one column of SQL fragments, which the server has quoted.
-async fn ask(server: &Server<'_>, sql: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<Vec<String>> {
+async fn query_fragments(server: &InspectedServer<'_>, sql: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<Vec<String>> {
     let rows = server.sql.client.query(sql, parameters).await;
     let rows = rows.map_err(|e| sql_error("could not read the role's privileges", e))?;
     Ok(rows.iter().map(|row| quote::sql(row.get(0))).collect())
 }
 
-fn grants(server: &Server<'_>, lacks: &[String]) -> String {
+fn grants(server: &InspectedServer<'_>, lacks: &[String]) -> String {
     let grants: Vec<String> = lacks.iter().map(|what| format!("GRANT {what} TO {};", server.role)).collect();
     grants.join(" ")
 }
 
 /// Returns a warning with the grants to run after `init`, since privileges cannot be granted before
 /// the schema exists.
-fn later(server: &Server<'_>, needs: &Needs, own: &[String]) -> Finding {
+fn grants_after_init(server: &InspectedServer<'_>, needs: &RequiredPrivileges, own: &[String]) -> Finding {
     Finding::warning(
         "privileges_after_init",
         format!(
@@ -322,10 +322,10 @@ fn later(server: &Server<'_>, needs: &Needs, own: &[String]) -> Finding {
 
 /// Returns a fault for each object that the role must own but does not. Membership in the owning
 /// role is sufficient.
-async fn owned(server: &Server<'_>, needs: &Needs) -> Result<Vec<Finding>> {
+async fn missing_ownership(server: &InspectedServer<'_>, needs: &RequiredPrivileges) -> Result<Vec<Finding>> {
     let (schemas, tables) = table_parameters(&server.config.tables);
     let publication = &server.config.postgres.publication;
-    let rows = server.sql.client.query(OWNED, &[&schemas, &tables, publication, &needs.stamps]).await;
+    let rows = server.sql.client.query(OWNED, &[&schemas, &tables, publication, &needs.creates_trigger]).await;
     let rows = rows.map_err(|e| sql_error("could not read the owners of the outbox tables and the publication", e))?;
     let finding = |row: &tokio_postgres::Row| {
         let (object, alter, owner, is_super): (String, String, String, bool) =
@@ -348,13 +348,13 @@ async fn owned(server: &Server<'_>, needs: &Needs) -> Result<Vec<Finding>> {
 
 /// Returns a fault if row-level security applies to an outbox table. Hidden rows would count as
 /// delivered, so this program's sessions make such queries fail.
-async fn hidden_rows(server: &Server<'_>, needs: &Needs) -> Result<Option<Finding>> {
+async fn hidden_rows(server: &InspectedServer<'_>, needs: &RequiredPrivileges) -> Result<Option<Finding>> {
     let sql = "SELECT c.oid::regclass::text FROM unnest($1::text[], $2::text[]) AS w(schema, name)
                JOIN pg_namespace n ON n.nspname = w.schema
                JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = w.name
                WHERE row_security_active(c.oid) ORDER BY 1";
     let (schemas, tables) = table_parameters(&server.config.tables);
-    let hidden = ask(server, sql, &[&schemas, &tables]).await?;
+    let hidden = query_fragments(server, sql, &[&schemas, &tables]).await?;
     Ok((!hidden.is_empty()).then(|| {
         Finding::fault(
             "row_security",

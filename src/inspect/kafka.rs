@@ -11,11 +11,11 @@ use crate::config::{Config, TableConfig, WitnessConfig};
 use crate::core::event::{OnPoison, Time};
 use crate::core::plural::counted;
 use crate::error::Result;
-use crate::inspect::brokers::{ASK_TIMEOUT, Barred, Topic, ask, producer};
+use crate::inspect::brokers::{REQUEST_TIMEOUT, ProducerIdFailure, TopicReplicas, fetch_metadata, producer};
 use crate::inspect::finding::Finding;
 use crate::inspect::partitioner::other_partitioner;
 use crate::inspect::purpose::Purpose;
-use crate::inspect::topics::Led;
+use crate::inspect::topics::RoutedTopics;
 use crate::kafka::heard::{Cause, Trouble};
 use crate::kafka::topics::is_other_cluster;
 use crate::kafka::{self, Preflight, TopicFacts, tools};
@@ -25,12 +25,12 @@ pub(crate) const UNREACHABLE: &str = "kafka_unreachable";
 /// The maximum number of topics sampled for a different partitioner. Each takes up to two seconds.
 const READ_TOPICS: usize = 10;
 /// The broker default of `max.message.bytes`.
-const USUAL_LIMIT_BYTES: usize = 1_048_588;
+const DEFAULT_LIMIT_BYTES: usize = 1_048_588;
 
 /// The metadata that later checks need from the brokers.
-pub(crate) struct Brokers {
+pub(crate) struct KafkaInspection {
     /// The cluster id and the existing topics, including the witness topic.
-    pub now: Preflight,
+    pub current: Preflight,
     pub missing: Vec<String>,
     pub count: usize,
 }
@@ -38,12 +38,12 @@ pub(crate) struct Brokers {
 /// Checks the brokers, ACLs and topic settings. Returns `None` if no metadata could be fetched.
 pub(crate) async fn check(
     config: &Config,
-    led: &Led,
+    routed: &RoutedTopics,
     purpose: Option<Purpose>,
     findings: &mut Vec<Finding>,
-) -> Option<Brokers> {
+) -> Option<KafkaInspection> {
     let mut names: Vec<String> = config.topics();
-    names.extend(led.stored.union(&led.before).cloned());
+    names.extend(routed.stored.union(&routed.published).cloned());
     names.extend(witness_topic(config).map(str::to_owned));
     names.sort_unstable();
     names.dedup();
@@ -56,24 +56,24 @@ pub(crate) async fn check(
         }
     };
     let asked = spawn_blocking(move || {
-        let told = ask(&producer, &names);
+        let metadata = fetch_metadata(&producer, &names);
         spawn_blocking(move || drop(producer)); // destroying a client blocks
-        told
+        metadata
     });
-    let told = match asked.await {
+    let metadata = match asked.await {
         Ok(Ok(told)) => told,
         Ok(Err(cause)) => {
-            findings.push(unanswered(config, &cause));
+            findings.push(connection_failure(config, &cause));
             return None;
         }
         Err(e) => {
-            findings.push(silent(config, &e.to_string()));
+            findings.push(unreachable_finding(config, &e.to_string()));
             return None;
         }
     };
     let mut topics = BTreeMap::new();
     let (mut readable, mut missing) = (Vec::new(), Vec::new());
-    for (name, topic) in &told.topics {
+    for (name, topic) in &metadata.topics {
         match topic {
             Ok(topic) => {
                 topics.insert(
@@ -85,27 +85,27 @@ pub(crate) async fn check(
             // How serious a missing topic is depends on whether `init` has been run, which is not
             // known yet.
             Err(RDKafkaErrorCode::UnknownTopicOrPartition) => missing.push(name.clone()),
-            Err(code) => findings.push(no_topic(config, name, *code, purpose)),
+            Err(code) => findings.push(topic_error(config, name, *code, purpose)),
         }
     }
-    match told.barred {
+    match metadata.producer_id_failure {
         None => {}
-        Some(Barred::Denied(why)) => {
+        Some(ProducerIdFailure::Denied(why)) => {
             let found = format!("the Kafka user is not authorized to write to any topic: {why}");
             let needed = "the Write ACL on the topics";
             findings.push(Finding::fault("kafka_write", found, needed, allow_all(config, purpose)));
         }
-        Some(Barred::Late(cause)) => findings.push(unanswered(config, &cause)),
+        Some(ProducerIdFailure::TimedOut(cause)) => findings.push(connection_failure(config, &cause)),
     }
     if config.kafka.brokers_report_limits {
         findings.extend(settings(config, &readable).await);
     }
-    Some(Brokers { now: Preflight { cluster: told.cluster, topics }, missing, count: told.brokers })
+    Some(KafkaInspection { current: Preflight { cluster: metadata.cluster, topics }, missing, count: metadata.brokers })
 }
 
 /// Returns the finding for a failed request, distinguishing a rejected connection from an
 /// unreachable broker.
-fn unanswered(config: &Config, cause: &Cause) -> Finding {
+fn connection_failure(config: &Config, cause: &Cause) -> Finding {
     let found = format!("no answer from Kafka at {}: {}", config.kafka.brokers, cause.found);
     let (name, needed) = match cause.kind {
         Trouble::Login | Trouble::Tls | Trouble::Protocol => ("kafka_refused", "a connection that the brokers accept"),
@@ -116,7 +116,7 @@ fn unanswered(config: &Config, cause: &Cause) -> Finding {
     Finding::fault(name, found, needed, cause.remedy)
 }
 
-pub(crate) fn silent(config: &Config, said: &str) -> Finding {
+pub(crate) fn unreachable_finding(config: &Config, said: &str) -> Finding {
     let found = format!("no answer from Kafka at {}: {said}", config.kafka.brokers);
     let fix =
         "start the brokers, or correct kafka.brokers and the security settings; a running worker reconnects automatically";
@@ -130,7 +130,7 @@ pub(crate) fn witness_topic(config: &Config) -> Option<&str> {
     }
 }
 
-fn no_topic(config: &Config, name: &str, code: RDKafkaErrorCode, purpose: Option<Purpose>) -> Finding {
+fn topic_error(config: &Config, name: &str, code: RDKafkaErrorCode, purpose: Option<Purpose>) -> Finding {
     match code {
         RDKafkaErrorCode::TopicAuthorizationFailed => Finding::fault(
             "topic_denied",
@@ -153,11 +153,11 @@ fn reads(purpose: Option<Purpose>) -> bool {
 }
 
 fn allow(config: &Config, topic: &str, purpose: Option<Purpose>) -> String {
-    let mut rights = tools::TOPIC_OPERATIONS.to_vec();
+    let mut operations = tools::TOPIC_OPERATIONS.to_vec();
     if witness_topic(config) == Some(topic) || reads(purpose) {
-        rights.push("Read");
+        operations.push("Read");
     }
-    tools::allow(&config.kafka, &rights).option("--topic", topic).to_string()
+    tools::allow(&config.kafka, &operations).option("--topic", topic).to_string()
 }
 
 /// Returns a shell command that adds the ACLs for every table's topics and for the witness topic.
@@ -178,7 +178,7 @@ fn alter(config: &Config, topic: &str, setting: &str) -> String {
 }
 
 /// Reads the configuration of the topics and returns the findings about it.
-async fn settings(config: &Config, topics: &[(&str, &Topic)]) -> Vec<Finding> {
+async fn settings(config: &Config, topics: &[(&str, &TopicReplicas)]) -> Vec<Finding> {
     let unknown = |topic: &str, why: &dyn std::fmt::Display| {
         let follows = if witness_topic(config) == Some(topic) {
             "cannot verify that this witness topic is compacted"
@@ -203,7 +203,7 @@ async fn settings(config: &Config, topics: &[(&str, &Topic)]) -> Vec<Finding> {
     }
     let described = match kafka::admin(&config.kafka) {
         Ok(admin) => {
-            let options = AdminOptions::new().request_timeout(Some(ASK_TIMEOUT));
+            let options = AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT));
             let described = admin.describe_configs(&resources, &options).await;
             spawn_blocking(move || drop(admin));
             described
@@ -214,16 +214,16 @@ async fn settings(config: &Config, topics: &[(&str, &Topic)]) -> Vec<Finding> {
         Ok(described) => described,
         Err(e) => return vec![unknown(topics[0].0, &e)],
     };
-    let judge = |(&(name, topic), described): (&(&str, &Topic), Result<ConfigResource, _>)| match described {
+    let check_described = |(&(name, topic), described): (&(&str, &TopicReplicas), Result<ConfigResource, _>)| match described {
         // This is the response to a user without the DescribeConfigs ACL.
         Ok(settings) if settings.entries.is_empty() => vec![unknown(name, &"the broker returns no settings to this user")],
-        Ok(settings) => judge(config, name, topic, &settings),
+        Ok(settings) => check_topic_config(config, name, topic, &settings),
         Err(e) => vec![unknown(name, &e)],
     };
-    topics.iter().zip(described).flat_map(judge).collect()
+    topics.iter().zip(described).flat_map(check_described).collect()
 }
 
-fn judge(config: &Config, name: &str, topic: &Topic, settings: &ConfigResource) -> Vec<Finding> {
+fn check_topic_config(config: &Config, name: &str, topic: &TopicReplicas, settings: &ConfigResource) -> Vec<Finding> {
     let text =
         |setting: &str| settings.get(setting).and_then(|entry| entry.value.as_deref()).unwrap_or_default();
     let mut findings: Vec<Finding> =
@@ -259,9 +259,9 @@ fn judge(config: &Config, name: &str, topic: &Topic, settings: &ConfigResource) 
         ));
     }
     if config.dead_letter_topics().any(|topic| topic == name) {
-        findings.extend(letters(config, name, &text));
+        findings.extend(dead_letter_retention(config, name, &text));
     }
-    let limit = text("max.message.bytes").parse().unwrap_or(USUAL_LIMIT_BYTES);
+    let limit = text("max.message.bytes").parse().unwrap_or(DEFAULT_LIMIT_BYTES);
     findings.extend(client_limit(config, name, limit));
     findings.extend(time_limit(config, name, text("message.timestamp.before.max.ms")));
     findings.extend(topic_limit(config, name, limit));
@@ -281,7 +281,7 @@ fn witness_expires(name: &str, policy: &str) -> Option<String> {
 
 /// Warns if a dead-letter topic has limited retention, because a dead letter could expire before
 /// anyone handles it.
-fn letters<'a>(config: &Config, name: &str, text: &dyn Fn(&str) -> &'a str) -> Option<Finding> {
+fn dead_letter_retention<'a>(config: &Config, name: &str, text: &dyn Fn(&str) -> &'a str) -> Option<Finding> {
     let limit = ["retention.ms", "retention.bytes"].into_iter().find(|setting| text(setting) != "-1")?;
     let found = format!("dead-letter topic {name} deletes old records ({limit} is {}), possibly before anyone has handled them", text(limit));
     let fix = alter(config, name, "retention.ms=-1,retention.bytes=-1");
@@ -289,19 +289,19 @@ fn letters<'a>(config: &Config, name: &str, text: &dyn Fn(&str) -> &'a str) -> O
 }
 
 /// Checks the topic's replication factor and in-sync replicas against `min.insync.replicas`.
-fn replicas(config: &Config, name: &str, topic: &Topic, least: usize) -> Option<Finding> {
-    let Topic { replicas, in_sync, .. } = *topic;
-    if least > replicas {
+fn replicas(config: &Config, name: &str, topic: &TopicReplicas, min_insync: usize) -> Option<Finding> {
+    let TopicReplicas { replicas, in_sync, .. } = *topic;
+    if min_insync > replicas {
         let found = format!(
-            "topic {name} has replication factor {replicas}, but min.insync.replicas is {least}: older brokers reject every write, and newer ones require only the replicas that exist"
+            "topic {name} has replication factor {replicas}, but min.insync.replicas is {min_insync}: older brokers reject every write, and newer ones require only the replicas that exist"
         );
         let fix = alter(config, name, &format!("min.insync.replicas={}", replicas.saturating_sub(1).max(1)));
         return Some(Finding::warning("min_insync_replicas", found, "min.insync.replicas below the replication factor", fix));
     }
-    if in_sync < least {
+    if in_sync < min_insync {
                 let in_sync = counted(in_sync, "in-sync replica");
                 let found = format!(
-                    "a partition of topic {name} has {in_sync}, but min.insync.replicas is {least}: events for it cannot be published"
+                    "a partition of topic {name} has {in_sync}, but min.insync.replicas is {min_insync}: events for it cannot be published"
                 );
         return Some(Finding::fault(
             "replicas_in_sync",
@@ -320,10 +320,10 @@ fn replicas(config: &Config, name: &str, topic: &Topic, least: usize) -> Option<
             "add replicas to the topic's partitions with kafka-reassign-partitions.sh",
         ));
     }
-    let found = match least {
-        0 | 1 => format!("topic {name} can acknowledge an event that only one broker has stored (min.insync.replicas is {least})"),
-        _ if least == replicas => format!(
-            "topic {name} rejects writes while any one of its replicas is down (min.insync.replicas is {least}, replication factor {replicas})"
+    let found = match min_insync {
+        0 | 1 => format!("topic {name} can acknowledge an event that only one broker has stored (min.insync.replicas is {min_insync})"),
+        _ if min_insync == replicas => format!(
+            "topic {name} rejects writes while any one of its replicas is down (min.insync.replicas is {min_insync}, replication factor {replicas})"
         ),
         _ => return None,
     };
@@ -336,7 +336,7 @@ fn replicas(config: &Config, name: &str, topic: &Topic, least: usize) -> Option<
 }
 
 /// Describes what happens to an event that exceeds the size limit of `topic`.
-fn larger(config: &Config, topic: &str) -> &'static str {
+fn oversize_outcome(config: &Config, topic: &str) -> &'static str {
     let stops = |table: &TableConfig| table.topic.may_route_to(topic) && table.on_poison == OnPoison::Stop;
     if config.tables.iter().any(stops) {
         "a larger event halts the worker"
@@ -352,7 +352,7 @@ fn client_limit(config: &Config, name: &str, limit: usize) -> Option<Finding> {
             "client_size_limit",
             format!(
                 "message.max.bytes in kafka.properties is {given}, although topic {name} accepts {limit} bytes: {}",
-                larger(config, name)
+                oversize_outcome(config, name)
             ),
             "a client limit that is not below the topic's max.message.bytes",
             "remove message.max.bytes from [kafka.properties]; the worker then uses the topics' limits",
@@ -379,12 +379,12 @@ fn time_limit(config: &Config, name: &str, limit: &str) -> Option<Finding> {
 }
 
 fn topic_limit(config: &Config, name: &str, limit: usize) -> Option<Finding> {
-    (limit < USUAL_LIMIT_BYTES).then(|| {
+    (limit < DEFAULT_LIMIT_BYTES).then(|| {
         Finding::warning(
             "topic_size_limit",
-            format!("topic {name} accepts at most {limit} bytes (max.message.bytes): {}", larger(config, name)),
-            format!("at least the broker default of {USUAL_LIMIT_BYTES} bytes"),
-            alter(config, name, &format!("max.message.bytes={USUAL_LIMIT_BYTES}")),
+            format!("topic {name} accepts at most {limit} bytes (max.message.bytes): {}", oversize_outcome(config, name)),
+            format!("at least the broker default of {DEFAULT_LIMIT_BYTES} bytes"),
+            alter(config, name, &format!("max.message.bytes={DEFAULT_LIMIT_BYTES}")),
         )
     })
 }

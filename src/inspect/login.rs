@@ -5,7 +5,7 @@ use tokio_postgres::error::SqlState;
 use crate::config::PostgresConfig;
 use crate::core::quote;
 use crate::error::{Error, ErrorKind};
-use crate::inspect::server::started;
+use crate::inspect::server::start_time;
 use crate::inspect::{Finding, Severity};
 use crate::postgres::{self, Endpoint, Sql, tls};
 
@@ -45,7 +45,7 @@ pub(crate) async fn connect(settings: &PostgresConfig, findings: &mut Vec<Findin
                     "add the primary's host to postgres.url; if it lists several hosts, the primary is selected automatically",
                 ));
             }
-            Err(e) => others.push(no_login(settings, &endpoint, &e)),
+            Err(e) => others.push(login_failure(settings, &endpoint, &e)),
         }
     }
     if !primaries.is_empty() {
@@ -59,7 +59,7 @@ pub(crate) async fn connect(settings: &PostgresConfig, findings: &mut Vec<Findin
     let first = primaries.next()?;
     for other in primaries {
         // Two addresses may belong to the same server.
-        if started(&first).await.ok() != started(&other).await.ok() {
+        if start_time(&first).await.ok() != start_time(&other).await.ok() {
             findings.push(Finding::fault(
                 "several_primaries",
                 format!("{} and {} are different servers, and both accept writes", first.endpoint, other.endpoint),
@@ -71,7 +71,7 @@ pub(crate) async fn connect(settings: &PostgresConfig, findings: &mut Vec<Findin
     Some((first, standbys))
 }
 
-fn no_login(settings: &PostgresConfig, endpoint: &Endpoint, e: &Error) -> Finding {
+fn login_failure(settings: &PostgresConfig, endpoint: &Endpoint, e: &Error) -> Finding {
     let found = e.line();
     if is_pooler(e) {
         return pooler(found);
@@ -91,11 +91,11 @@ fn no_login(settings: &PostgresConfig, endpoint: &Endpoint, e: &Error) -> Findin
             };
             Finding::fault("postgres_refused", found, format!("a successful login at {endpoint}"), fix)
         }
-        _ => silent(found),
+        _ => unreachable_finding(found),
     }
 }
 
-pub(crate) fn silent(found: impl Into<String>) -> Finding {
+pub(crate) fn unreachable_finding(found: impl Into<String>) -> Finding {
     let fix = "start the server, or correct postgres.url; a running worker reconnects automatically";
     Finding::fault(UNREACHABLE, found, "a reachable PostgreSQL server", fix)
 }

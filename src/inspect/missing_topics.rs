@@ -4,29 +4,29 @@ use crate::config::{Config, TableConfig};
 use crate::core::event::OnPoison;
 use crate::error::{Error, ErrorKind, Result};
 use crate::inspect::finding::{Finding, Severity};
-use crate::inspect::kafka::{Brokers, witness_topic};
-use crate::inspect::topics::Led;
+use crate::inspect::kafka::{KafkaInspection, witness_topic};
+use crate::inspect::topics::RoutedTopics;
 use crate::kafka::{self, tools, witness};
 
 /// Returns the findings for missing topics. `set_up` means that `init` has been run, so the topics
 /// that it creates should exist.
-pub(crate) async fn missing(config: &Config, led: &Led, brokers: &Brokers, set_up: bool) -> Vec<Finding> {
+pub(crate) async fn missing(config: &Config, routed: &RoutedTopics, brokers: &KafkaInspection, set_up: bool) -> Vec<Finding> {
     let mut findings = Vec::new();
     // Kafka does not reveal whether a topic exists to a user who may not describe it, so it may
     // still have to be created.
     let is_hidden = |topic: &&str| {
-        !brokers.now.topics.contains_key(*topic) && !brokers.missing.iter().any(|missing| missing == topic)
+        !brokers.current.topics.contains_key(*topic) && !brokers.missing.iter().any(|missing| missing == topic)
     };
     let hidden = witness_topic(config).filter(|topic| !set_up && is_hidden(topic));
     for topic in brokers.missing.iter().map(String::as_str).chain(hidden) {
         let finding = if witness_topic(config) == Some(topic) {
-            of_witness(config, topic, set_up).await
+            witness_topic_finding(config, topic, set_up).await
         } else if config.dead_letter_topics().any(|letters| letters == topic) {
             let tried = kafka::try_dead_letters(&config.kafka, topic).await;
             let by_hand = create(config, brokers.count, topic, 1, &["retention.ms=-1"]);
-            made_by_init(&format!("{topic} (for dead letters)"), tried, set_up, by_hand)
+            created_by_init(&format!("{topic} (for dead letters)"), tried, set_up, by_hand)
         } else {
-            of_events(config, led, brokers.count, topic, set_up).await
+            event_topic_finding(config, routed, brokers.count, topic, set_up).await
         };
         findings.extend(finding);
     }
@@ -55,10 +55,10 @@ fn create(config: &Config, brokers: usize, topic: &str, partitions: u32, setting
 
 /// Returns the finding for a missing topic that `init` creates. `tried` is the result of a
 /// validate-only creation request.
-fn made_by_init(topic: &str, tried: Result<()>, set_up: bool, by_hand: String) -> Option<Finding> {
+fn created_by_init(topic: &str, tried: Result<()>, set_up: bool, create_command: String) -> Option<Finding> {
     let fault = |found, fix| Finding::fault("topic_missing", found, "an existing topic", fix);
     match tried {
-        Err(e) => Some(fault(refused(&e), by_hand)),
+        Err(e) => Some(fault(creation_failure(&e), create_command)),
         Ok(()) if set_up => {
             Some(fault(format!("topic {topic} does not exist"), "run `outbox-tailer init` to create it".to_owned()))
         }
@@ -66,15 +66,15 @@ fn made_by_init(topic: &str, tried: Result<()>, set_up: bool, by_hand: String) -
     }
 }
 
-fn refused(why: &Error) -> String {
+fn creation_failure(why: &Error) -> String {
     format!("the topic does not exist and cannot be created: {}", why.cause())
 }
 
 /// Returns the finding for a missing event topic. If `kafka.new_topics` is set, the worker creates
 /// those that column values select.
-async fn of_events(config: &Config, led: &Led, brokers: usize, topic: &str, set_up: bool) -> Option<Finding> {
+async fn event_topic_finding(config: &Config, routed: &RoutedTopics, brokers: usize, topic: &str, set_up: bool) -> Option<Finding> {
     let by_hand = create(config, brokers, topic, 6, &[]);
-    let (stored, before) = (led.stored.contains(topic), led.before.contains(topic));
+    let (stored, before) = (routed.stored.contains(topic), routed.published.contains(topic));
     let is_configured = !stored && !before;
     if let Some(why) = kafka::collision(&config.kafka, topic).await {
         let stops = |table: &TableConfig| table.topic.may_route_to(topic) && table.on_poison == OnPoison::Stop;
@@ -86,7 +86,7 @@ async fn of_events(config: &Config, led: &Led, brokers: usize, topic: &str, set_
     }
     if config.kafka.new_topics.is_some() {
         let tried = kafka::try_topic(&config.kafka, topic).await;
-        return made_by_init(topic, tried, set_up && is_configured, by_hand);
+        return created_by_init(topic, tried, set_up && is_configured, by_hand);
     }
     let found = format!("topic {topic} does not exist");
     if is_configured {
@@ -100,7 +100,7 @@ async fn of_events(config: &Config, led: &Led, brokers: usize, topic: &str, set_
     Some(Finding::new(severity, "topic_missing", found, needed, by_hand))
 }
 
-async fn of_witness(config: &Config, topic: &str, set_up: bool) -> Option<Finding> {
+async fn witness_topic_finding(config: &Config, topic: &str, set_up: bool) -> Option<Finding> {
     if set_up {
         let found = format!("witness topic {topic} does not exist");
         let needed = "the witness topic, where the worker keeps a copy of its position";

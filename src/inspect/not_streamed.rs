@@ -2,12 +2,12 @@
 
 use crate::error::Result;
 use crate::inspect::finding::{Finding, Severity};
-use crate::inspect::server::Server;
+use crate::inspect::server::InspectedServer;
 use crate::postgres::sql_error;
 use crate::state::not_streamed;
 
 /// Returns a note, not a warning: an operator has chosen to leave these events out, or Debezium has published them.
-pub(crate) async fn note(server: &Server<'_>) -> Result<Option<Finding>> {
+pub(crate) async fn note(server: &InspectedServer<'_>) -> Result<Option<Finding>> {
     let count = not_streamed::count(&server.sql.client, &server.config.postgres.slot).await;
     let count = count.map_err(|e| sql_error("could not count the events in outbox_tailer.not_streamed", e))?;
     let mut hint = not_streamed::HINT.to_owned();

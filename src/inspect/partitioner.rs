@@ -23,8 +23,8 @@ const NEWEST: i64 = 3;
 pub(crate) async fn other_partitioner(
     config: &Config,
     topic: &str,
-    there: i32,
-    placed: i32,
+    partition_count: i32,
+    used_count: i32,
 ) -> Result<Option<Finding>, RDKafkaErrorCode> {
     if config.tables.iter().any(|table| table.partition.is_some() && table.topic.may_route_to(topic)) {
         return Ok(None); // a column chooses the partition
@@ -34,7 +34,7 @@ pub(crate) async fn other_partitioner(
         let Ok(consumer) = kafka::consumer(&kafka, &[("auto.offset.reset", "earliest")]) else {
             return Ok(None);
         };
-        let found = misplaced(&consumer, &name, there, placed);
+        let found = misplaced(&consumer, &name, partition_count, used_count);
         spawn_blocking(move || drop(consumer));
         found.map_err(|e| e.rdkafka_error_code().unwrap_or(RDKafkaErrorCode::Unknown))
     });
@@ -49,15 +49,15 @@ pub(crate) async fn other_partitioner(
 
 /// Describes a recent record whose key maps to a different partition, if there is one. Blocks the
 /// calling thread.
-fn misplaced(reader: &Reader, topic: &str, there: i32, placed: i32) -> Result<Option<String>, KafkaError> {
+fn misplaced(reader: &Reader, topic: &str, partition_count: i32, used_count: i32) -> Result<Option<String>, KafkaError> {
     let mut newest = TopicPartitionList::new();
-    for partition in 0..there {
+    for partition in 0..partition_count {
         newest.add_partition_offset(topic, partition, Offset::OffsetTail(NEWEST))?;
     }
     let (mut found, until) = (None, Instant::now() + READ_TIMEOUT);
     reader.read(&newest, READ_TIMEOUT, |message| {
         let (at, offset) = (message.partition(), message.offset());
-        let belongs = message.key().map_or(at, |key| partition(key, placed));
+        let belongs = message.key().map_or(at, |key| partition(key, used_count));
         if belongs == at {
             // Stop at the deadline, because reading a busy topic might never reach its end.
             return if Instant::now() < until { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };

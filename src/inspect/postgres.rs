@@ -10,9 +10,9 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::inspect::finding::error_text;
 use crate::inspect::login::connect;
 use crate::inspect::purpose::Purpose;
-use crate::inspect::server::Server;
+use crate::inspect::server::InspectedServer;
 use crate::inspect::{
-    Finding, Severity, grants, not_streamed, publication, rows, set_aside, setup, slot, standbys,
+    Finding, Severity, grants, not_streamed, publication, rows, quarantine, setup, slot, standbys,
 };
 use crate::ownership::{self, Phase};
 use crate::postgres::{Sql, replication};
@@ -24,14 +24,14 @@ use crate::state::snapshot::{self, Snapshot};
 /// The default age above which an open transaction is reported. It leaves room for batch jobs.
 pub(crate) const OLD_TRANSACTION_SECONDS: u64 = 300;
 
-pub(crate) use crate::inspect::login::{UNREACHABLE, silent};
+pub(crate) use crate::inspect::login::{UNREACHABLE, unreachable_finding};
 
 /// The timeout for all checks of one server together. Each request also has its own, shorter
 /// timeout.
 pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(30);
 
 /// The options of the PostgreSQL checks.
-pub(crate) struct Scope {
+pub(crate) struct CheckScope {
     /// The command whose privileges to check, or `None` for the command that should be run next.
     pub purpose: Option<Purpose>,
     /// The column in which the pollers mark delivered rows, for a cutover. `None` selects the
@@ -45,23 +45,23 @@ pub(crate) struct Scope {
 }
 
 /// Runs the PostgreSQL checks. Returns the position row if it exists and can be read.
-pub(crate) async fn check(config: &Config, scope: &Scope, findings: &mut Vec<Finding>) -> Option<PositionRow> {
+pub(crate) async fn check(config: &Config, scope: &CheckScope, findings: &mut Vec<Finding>) -> Option<PositionRow> {
     let (sql, standbys) = connect(&config.postgres, findings).await?;
-    look(config, sql, &standbys, scope, findings).await.unwrap_or_else(|e| {
+    check_primary(config, sql, &standbys, scope, findings).await.unwrap_or_else(|e| {
         let fix = "resolve this error, then run the command again: the remaining PostgreSQL checks were skipped";
                 findings.push(Finding::fault("not_checked", error_text(&e), "a server on which every check query succeeds", fix));
         None
     })
 }
 
-async fn look(
+async fn check_primary(
     config: &Config,
     sql: Sql,
     standbys: &[Sql],
-    scope: &Scope,
+    scope: &CheckScope,
     findings: &mut Vec<Finding>,
 ) -> Result<Option<PositionRow>> {
-    let server = Server::new(config, sql).await?;
+    let server = InspectedServer::new(config, sql).await?;
     let client = &server.sql.client;
     let slot = read_slot(client, &config.postgres.slot).await?;
     let next = match &slot {
@@ -74,7 +74,7 @@ async fn look(
     };
     let purpose = scope.purpose.unwrap_or(next);
     findings.extend(server.settings().await?);
-    findings.extend(standbys::look(&server, standbys).await?);
+    findings.extend(standbys::check(&server, standbys).await?);
     findings.extend(server.open_transactions(scope.open_for, purpose).await?);
     findings.extend(server.free_slots(slot.is_some()).await?);
     let mut replication = server.replication(slot.as_ref(), purpose, findings).await?;
@@ -83,13 +83,13 @@ async fn look(
     findings.extend(setup::columns(&server, &now).await?);
     findings.extend(publication::replica_identity(&server).await?);
     findings.extend(publication::subscription(&server, &now).await?);
-    findings.extend(rows::look(&server, &now, purpose).await?);
+    findings.extend(rows::check(&server, &now, purpose).await?);
     let missing = grants::missing(&server, purpose, scope.purpose.is_some()).await?;
     let denied = missing.iter().any(|finding| finding.severity == Severity::Fault);
     findings.extend(missing);
     if !denied {
         let (column, flag) = (scope.column.as_deref(), scope.flag.as_ref());
-        findings.extend(setup::fence(&server, &now, slot.is_some(), purpose, column, flag).await?);
+        findings.extend(setup::cutover_trigger(&server, &now, slot.is_some(), purpose, column, flag).await?);
     }
 
     findings.extend(slot::slot(&server, slot.as_ref()).await?);
@@ -124,9 +124,9 @@ async fn look(
     if snapshot.row.is_none() {
         findings.extend(setup::before_init(&server, &now, snapshot.slot.as_ref(), purpose).await?);
     } else if !denied {
-        findings.extend(set_aside::look(&server).await?);
+        findings.extend(quarantine::check(&server).await?);
         findings.extend(not_streamed::note(&server).await?);
-        findings.extend(setup::left_out(&server, &now).await?);
+        findings.extend(setup::row_filter_gaps(&server, &now).await?);
     }
     Ok(snapshot.row)
 }
@@ -136,7 +136,7 @@ fn unusable_witness(found: String) -> Finding {
     Finding::fault("witness", found, "a witness topic or file that the worker can read and write", fix)
 }
 
-async fn is_handed_back(server: &Server<'_>) -> bool {
+async fn is_handed_back(server: &InspectedServer<'_>) -> bool {
     let config = server.config;
     matches!(
         ownership::returned(&server.sql.client, &config.postgres.slot, &config.tables).await,
@@ -146,7 +146,7 @@ async fn is_handed_back(server: &Server<'_>) -> bool {
 
 /// Fails unless the server's settings and the role allow a logical slot to be created and streamed.
 pub(crate) async fn require_replication(config: &Config) -> Result<()> {
-    let server = Server::new(config, crate::postgres::connect(&config.postgres).await?).await?;
+    let server = InspectedServer::new(config, crate::postgres::connect(&config.postgres).await?).await?;
     let slot = read_slot(&server.sql.client, &config.postgres.slot).await?;
     // Walsenders that are merely busy are a reason to try again, which the connection below reports.
     let senders = server.free_senders(None).await?.filter(|_| server.number("max_wal_senders") == Some(0));
@@ -158,7 +158,7 @@ pub(crate) async fn require_replication(config: &Config) -> Result<()> {
 /// Fails if the role lacks a privilege for the command, so that the command does not fail halfway
 /// through.
 pub(crate) async fn require_privileges(config: &Config, purpose: Purpose) -> Result<()> {
-    let server = Server::new(config, crate::postgres::connect(&config.postgres).await?).await?;
+    let server = InspectedServer::new(config, crate::postgres::connect(&config.postgres).await?).await?;
     require(grants::missing(&server, purpose, true).await?)
 }
 
@@ -172,27 +172,27 @@ fn require(findings: impl IntoIterator<Item = Finding>) -> Result<()> {
 pub(crate) async fn for_worker(config: &Config) -> Vec<Finding> {
     let mut findings = Vec::new();
     let open_for = Duration::from_secs(OLD_TRANSACTION_SECONDS);
-    let scope = Scope { purpose: Some(Purpose::Run), column: None, flag: None, open_for, witness: false };
-    check_in_time(config, &scope, &mut findings).await;
+    let scope = CheckScope { purpose: Some(Purpose::Run), column: None, flag: None, open_for, witness: false };
+    check_with_timeout(config, &scope, &mut findings).await;
     findings.retain(|finding| finding.severity > Severity::Note);
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     findings
 }
 
 /// Runs [`check`] with a timeout, and reports a timeout as a finding.
-pub(crate) async fn check_in_time(
+pub(crate) async fn check_with_timeout(
     config: &Config,
-    scope: &Scope,
+    scope: &CheckScope,
     findings: &mut Vec<Finding>,
 ) -> Option<position::PositionRow> {
     let checked = timeout(TIME_LIMIT, check(config, scope, findings)).await;
     checked.unwrap_or_else(|_| {
-        findings.push(silent("the PostgreSQL checks timed out"));
+        findings.push(unreachable_finding("the PostgreSQL checks timed out"));
         None
     })
 }
 
-impl Server<'_> {
+impl InspectedServer<'_> {
     async fn open_transactions(&self, open_for: Duration, purpose: Purpose) -> Result<Vec<Finding>> {
         let open = open_transactions(&self.sql.client, open_for).await?;
         let (hidden, open): (Vec<_>, Vec<_>) = open.into_iter().partition(|open| open.hidden);
@@ -205,8 +205,8 @@ impl Server<'_> {
             Finding::warning(name, found, "no long-running transactions", open.end + or)
         };
         let mut findings: Vec<Finding> = open.into_iter().map(finding).collect();
-        let makes_a_slot = matches!(purpose, Purpose::Init | Purpose::Recover | Purpose::Cutover);
-        if makes_a_slot && !hidden.is_empty() {
+        let creates_slot = matches!(purpose, Purpose::Init | Purpose::Recover | Purpose::Cutover);
+        if creates_slot && !hidden.is_empty() {
             let hidden: Vec<String> = hidden.into_iter().map(|open| open.what).collect();
             findings.push(Finding::new(
                 Severity::Note,

@@ -5,7 +5,7 @@ use crate::config::{Config, TableConfig, qualified};
 use crate::core::quote;
 use crate::error::Result;
 use crate::inspect::finding::{Finding, RECOVER};
-use crate::inspect::server::Server;
+use crate::inspect::server::InspectedServer;
 use crate::inspect::subscription;
 use crate::postgres::sql_error;
 use crate::state::position::PositionRow;
@@ -104,7 +104,7 @@ fn one_table(now: &Descriptor, table: &TableConfig, publication: &str) -> Option
 /// Reports tables on which UPDATE and DELETE fail because they are published without a replica
 /// identity. Covers the tables of the worker's publication, and the outbox tables in any
 /// publication.
-pub(crate) async fn replica_identity(server: &Server<'_>) -> Result<Vec<Finding>> {
+pub(crate) async fn replica_identity(server: &InspectedServer<'_>) -> Result<Vec<Finding>> {
     let sql = "WITH published AS (
                  SELECT t.pubname, c.oid, n.nspname::text AS schema, c.relname::text AS name
                  FROM pg_publication p JOIN pg_publication_tables t ON t.pubname = p.pubname
@@ -141,7 +141,7 @@ pub(crate) async fn replica_identity(server: &Server<'_>) -> Result<Vec<Finding>
 
 /// Warns if a subscription writes into an outbox table, because those events were already published
 /// from the source database.
-pub(crate) async fn subscription(server: &Server<'_>, now: &Descriptor) -> Result<Option<Finding>> {
+pub(crate) async fn subscription(server: &InspectedServer<'_>, now: &Descriptor) -> Result<Option<Finding>> {
     let found = subscription::subscription(&server.sql.client, now).await?;
     Ok(found.map(|name| {
         Finding::warning(

@@ -6,13 +6,13 @@ use crate::error::{Error, Result};
 use crate::inspect::finding::error_text;
 use crate::inspect::login::{is_pooler, pooler};
 use crate::inspect::purpose::Purpose;
-use crate::inspect::server::Server;
+use crate::inspect::server::InspectedServer;
 use crate::inspect::{Finding, grants};
 use crate::postgres::{replication, sql_error};
 
 const ROLE_REPLICATION: &str = "role_replication";
 
-impl Server<'_> {
+impl InspectedServer<'_> {
     /// Opens a replication connection. On failure returns `None`, and adds a finding if the failure
     /// matters for `purpose`.
     pub(crate) async fn replication(

@@ -7,11 +7,11 @@ use crate::error::Result;
 use crate::inspect::default_partition::default_partition;
 use crate::inspect::finding::{Finding, Severity};
 use crate::inspect::purpose::Purpose;
-use crate::inspect::server::Server;
+use crate::inspect::server::InspectedServer;
 use crate::postgres::sql_error;
 use crate::stored::order::{Order, order_of};
 
-pub(crate) async fn look(server: &Server<'_>, now: &Descriptor, purpose: Purpose) -> Result<Vec<Finding>> {
+pub(crate) async fn check(server: &InspectedServer<'_>, now: &Descriptor, purpose: Purpose) -> Result<Vec<Finding>> {
     let mut findings: Vec<Finding> = encoding(server.text("server_encoding")).into_iter().collect();
     for table in &server.config.tables {
         let Some(oid) = now.table(&table.name()).map(|found| found.oid) else { continue };
@@ -56,7 +56,7 @@ fn no_ids(table: &str) -> Finding {
 
 /// Returns a note if every inserted row has been deleted. Some frameworks delete each event in the
 /// transaction that inserts it; such events are streamed, but cannot be recovered.
-async fn deleted_at_once(server: &Server<'_>, table: &str, oid: u32) -> Result<Option<Finding>> {
+async fn deleted_at_once(server: &InspectedServer<'_>, table: &str, oid: u32) -> Result<Option<Finding>> {
     let sql = "SELECT n_tup_ins FROM pg_stat_all_tables
                WHERE relid = $1 AND n_tup_ins > 0 AND n_tup_del >= n_tup_ins AND n_live_tup = 0";
     let row = server.sql.client.query_opt(sql, &[&oid]).await;

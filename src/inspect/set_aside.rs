@@ -3,10 +3,10 @@
 use crate::core::plural::counted_as;
 use crate::error::Result;
 use crate::inspect::finding::Finding;
-use crate::inspect::server::Server;
+use crate::inspect::server::InspectedServer;
 use crate::state::aside;
 
-pub(crate) async fn look(server: &Server<'_>) -> Result<Vec<Finding>> {
+pub(crate) async fn check(server: &InspectedServer<'_>) -> Result<Vec<Finding>> {
     let (client, config) = (&server.sql.client, server.config);
     let mut findings = Vec::new();
     if let Err(missing) = aside::check(client, config).await {

@@ -6,7 +6,7 @@ use crate::core::plural::counted_as;
 use crate::core::start_check::Slot;
 use crate::error::Result;
 use crate::inspect::login::pooler;
-use crate::inspect::server::Server;
+use crate::inspect::server::InspectedServer;
 use crate::inspect::{Finding, Severity};
 use crate::postgres::sql_error;
 
@@ -16,7 +16,7 @@ const IDLE_TIMEOUT_MIN_SECONDS: i64 = 3 * 24 * 3600;
 /// The newest major version of PostgreSQL that the tests run on.
 const NEWEST_TESTED_VERSION: i64 = 18;
 
-impl Server<'_> {
+impl InspectedServer<'_> {
     pub(crate) async fn settings(&self) -> Result<Vec<Finding>> {
         let all = [
             self.untested_version(),

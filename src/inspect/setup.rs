@@ -12,7 +12,7 @@ use crate::core::start_check::Slot;
 use crate::error::{Error, ErrorKind, Result};
 use crate::inspect::finding::{Finding, Severity, error_text};
 use crate::inspect::purpose::Purpose;
-use crate::inspect::server::Server;
+use crate::inspect::server::InspectedServer;
 use crate::ownership::{HELD_BACK, OwnerColumn, Ownership, POLLERS_COLUMN, Phase};
 use crate::postgres::sql_error;
 use crate::setup::fence::{Flag, is_stamped, look};
@@ -21,7 +21,7 @@ use crate::state::position;
 
 /// Reports columns that are missing, have an unpublishable type, or may contain a NULL that halts
 /// the worker.
-pub(crate) async fn columns(server: &Server<'_>, now: &Descriptor) -> Result<Vec<Finding>> {
+pub(crate) async fn columns(server: &InspectedServer<'_>, now: &Descriptor) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     for table in server.config.tables.iter().filter(|table| now.table(&table.name()).is_some()) {
         match check_columns(&server.sql.client, std::slice::from_ref(table)).await {
@@ -62,8 +62,8 @@ pub(crate) async fn columns(server: &Server<'_>, now: &Descriptor) -> Result<Vec
 /// Reports anything that keeps the cutover trigger from setting the ownership column of every new
 /// row, on tables that pollers use or may use. `column` and `flag` describe the pollers' column if
 /// the user specified it.
-pub(crate) async fn fence(
-    server: &Server<'_>,
+pub(crate) async fn cutover_trigger(
+    server: &InspectedServer<'_>,
     now: &Descriptor,
     has_slot: bool,
     purpose: Purpose,
@@ -77,7 +77,7 @@ pub(crate) async fn fence(
                    AND has_table_privilege(c.oid, 'SELECT'))";
     let there: bool = client.query_one(there, &[]).await.map_err(failed)?.get(0);
     let ownership = if there { Ownership::read(client, &server.config.postgres.slot).await? } else { None };
-    let stamps = ownership.as_ref().is_some_and(|o| o.fence.is_some() && o.phase != Phase::Returned);
+    let expects_trigger = ownership.as_ref().is_some_and(|o| o.fence.is_some() && o.phase != Phase::Returned);
     let mut findings = Vec::new();
     let is_held = |o: &Ownership| o.phase == Phase::Returning || (o.phase == Phase::Returned && has_slot);
     if ownership.as_ref().is_some_and(is_held) {
@@ -89,18 +89,18 @@ pub(crate) async fn fence(
         let shared = ownership.as_ref().and_then(|ownership| ownership.columns.get(&oid));
         let column = shared.map_or(column.unwrap_or(POLLERS_COLUMN), OwnerColumn::name);
         let marks = "SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = $1 AND attname::text = $2 AND NOT attisdropped)";
-        let marks: bool = client.query_one(marks, &[&oid, &column]).await.map_err(failed)?.get(0);
-        if shared.is_none() && (has_slot || (!marks && purpose != Purpose::Cutover)) {
+        let has_column: bool = client.query_one(marks, &[&oid, &column]).await.map_err(failed)?.get(0);
+        if shared.is_none() && (has_slot || (!has_column && purpose != Purpose::Cutover)) {
             continue; // there is no sign of pollers
         }
         if let Err(obstacle) = look(client, oid, column, flag).await? {
-            let fix = if shared.is_some() && !marks {
+            let fix = if shared.is_some() && !has_column {
                 "stop the pollers permanently, stop the worker, run `outbox-tailer cutover --for-good`, then restart the worker"
             } else {
                 "correct --column and --flag, or alter the table; alternatively, let the pollers deliver every row, stop them, and run `outbox-tailer init --from-now`"
             };
             findings.push(Finding::new(
-                if stamps || (marks && purpose == Purpose::Cutover) {
+                if expects_trigger || (has_column && purpose == Purpose::Cutover) {
                     Severity::Fault
                 } else {
                     Severity::Warning
@@ -110,7 +110,7 @@ pub(crate) async fn fence(
                 "an ownership column in which the trigger of `outbox-tailer cutover` can mark new rows as stream-owned",
                 fix,
             ));
-        } else if stamps && !is_stamped(client, oid).await? {
+        } else if expects_trigger && !is_stamped(client, oid).await? {
             findings.push(Finding::fault(
                 "fence_missing",
                 format!("the cutover trigger on table {} is missing or disabled", table.name()),
@@ -129,7 +129,7 @@ pub(crate) async fn fence(
 /// Warns if the role cannot read the ownership column, which the worker needs to detect that the
 /// pollers have finished.
 async fn unseen_pollers(
-    server: &Server<'_>,
+    server: &InspectedServer<'_>,
     table: &TableConfig,
     oid: u32,
     column: &str,
@@ -166,7 +166,7 @@ pub(crate) fn unreadable_row(e: &Error) -> Finding {
 }
 
 /// Returns the outbox tables that the role can read, with their OIDs.
-async fn readable<'a>(server: &Server<'a>, now: &Descriptor) -> Result<Vec<(&'a TableConfig, u32)>> {
+async fn readable<'a>(server: &InspectedServer<'a>, now: &Descriptor) -> Result<Vec<(&'a TableConfig, u32)>> {
     let mut readable = Vec::new();
     for table in &server.config.tables {
         let Some(found) = now.table(&table.name()).filter(|found| found.problem_message(&table.name()).is_none())
@@ -184,7 +184,7 @@ async fn readable<'a>(server: &Server<'a>, now: &Descriptor) -> Result<Vec<(&'a 
 }
 
 /// Reports stored rows that match no slot's row filter, and are therefore never published.
-pub(crate) async fn left_out(server: &Server<'_>, now: &Descriptor) -> Result<Vec<Finding>> {
+pub(crate) async fn row_filter_gaps(server: &InspectedServer<'_>, now: &Descriptor) -> Result<Vec<Finding>> {
     if !now.filtered {
         return Ok(Vec::new());
     }
@@ -217,7 +217,7 @@ pub(crate) async fn left_out(server: &Server<'_>, now: &Descriptor) -> Result<Ve
 
 /// Reports conditions under which `init` would refuse to run or would miss events.
 pub(crate) async fn before_init(
-    server: &Server<'_>,
+    server: &InspectedServer<'_>,
     now: &Descriptor,
     slot: Option<&Slot>,
     purpose: Purpose,

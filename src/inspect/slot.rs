@@ -5,13 +5,13 @@ use crate::core::start_check::Slot;
 use crate::error::{Refusal, Result};
 use crate::inspect::finding::{Finding, Severity};
 use crate::inspect::purpose::Purpose;
-use crate::inspect::server::Server;
+use crate::inspect::server::InspectedServer;
 use crate::postgres::sql_error;
 use crate::state::diagnosis;
 use crate::state::problem::{Explanation, NOT_SET_UP, Problem};
 
 /// Returns the risks to a slot that is currently usable.
-pub(crate) async fn slot(server: &Server<'_>, slot: Option<&Slot>) -> Result<Vec<Finding>> {
+pub(crate) async fn slot(server: &InspectedServer<'_>, slot: Option<&Slot>) -> Result<Vec<Finding>> {
     let settings = &server.config.postgres;
     let name = &settings.slot;
     let mut findings = Vec::new();

@@ -14,23 +14,23 @@ use tokio::time::timeout;
 use crate::config::PostgresConfig;
 use crate::error::Result;
 use crate::inspect::finding::{Finding, Severity};
-use crate::inspect::server::Server;
+use crate::inspect::server::InspectedServer;
 use crate::postgres::{self, APPLICATION_NAME, Endpoint, Sql, sql_error};
 
 /// The first PostgreSQL version that synchronizes slots to standby servers.
-const SYNCHRONIZES: i32 = 170_000;
+const SLOT_SYNC_VERSION: i32 = 170_000;
 
 /// The reason why a failover to one standby server would lose the slot, and the fix.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Danger {
+pub(crate) struct FailoverRisk {
     pub host: String,
-    pub what: String,
+    pub problem: String,
     pub fix: String,
 }
 
-impl fmt::Display for Danger {
+impl fmt::Display for FailoverRisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "standby {}: {}", self.host, self.what)
+        write!(f, "standby {}: {}", self.host, self.problem)
     }
 }
 
@@ -48,8 +48,8 @@ FROM (VALUES ($1::text)) wanted(name) LEFT JOIN pg_replication_slots s ON s.slot
 
 /// Returns the risk on one standby, or `None` if it has a synchronized slot or its version cannot
 /// synchronize slots.
-pub(crate) async fn ask(standby: &Sql, slot: &str) -> Result<Option<Danger>> {
-    if standby.version < SYNCHRONIZES {
+pub(crate) async fn check_standby(standby: &Sql, slot: &str) -> Result<Option<FailoverRisk>> {
+    if standby.version < SLOT_SYNC_VERSION {
         return Ok(None);
     }
     let row = standby.client.query_one(SQL, &[&slot]).await;
@@ -94,12 +94,12 @@ pub(crate) async fn ask(standby: &Sql, slot: &str) -> Result<Option<Danger>> {
     } else {
         format!("{} -- on {host}", fix.join(" "))
     };
-    Ok(Some(Danger { host, what, fix }))
+    Ok(Some(FailoverRisk { host, problem: what, fix }))
 }
 
 /// Checks all standby servers in `postgres.url` concurrently. Hosts that do not respond within
 /// `limit` are ignored.
-pub(crate) async fn ask_all(settings: &PostgresConfig, limit: Duration) -> Vec<Danger> {
+pub(crate) async fn failover_risks(settings: &PostgresConfig, limit: Duration) -> Vec<FailoverRisk> {
     let endpoints = postgres::endpoints(settings);
     if endpoints.len() < 2 || settings.failover == Some(false) {
         return Vec::new();
@@ -109,7 +109,7 @@ pub(crate) async fn ask_all(settings: &PostgresConfig, limit: Duration) -> Vec<D
         settings.connect_timeout = settings.connect_timeout.min(limit);
         tokio::spawn(timeout(limit, async move {
             match postgres::connect_to(&settings, &endpoint).await {
-                Ok((standby, true)) => ask(&standby, &settings.slot).await.ok().flatten(),
+                Ok((standby, true)) => check_standby(&standby, &settings.slot).await.ok().flatten(),
                 _ => None,
             }
         }))
@@ -124,7 +124,7 @@ pub(crate) async fn ask_all(settings: &PostgresConfig, limit: Duration) -> Vec<D
 
 /// Returns the findings for the connected standby servers, and a note if the primary has further
 /// standbys.
-pub(crate) async fn look(server: &Server<'_>, standbys: &[Sql]) -> Result<Vec<Finding>> {
+pub(crate) async fn check(server: &InspectedServer<'_>, standbys: &[Sql]) -> Result<Vec<Finding>> {
     let (settings, client) = (&server.config.postgres, &server.sql.client);
     let slot = &settings.slot;
     let kept = "SELECT EXISTS (SELECT FROM pg_replication_slots s WHERE slot_name = $1 AND to_jsonb(s)->>'failover' = 'true')";
@@ -135,7 +135,7 @@ pub(crate) async fn look(server: &Server<'_>, standbys: &[Sql]) -> Result<Vec<Fi
     }
     let mut findings = Vec::new();
     for standby in standbys {
-        findings.extend(ask(standby, slot).await?.map(|danger| {
+        findings.extend(check_standby(standby, slot).await?.map(|danger| {
             let needed = "a slot that the standby synchronizes from the primary";
             Finding::warning("standby_slot", danger.to_string(), needed, danger.fix)
         }));

@@ -23,36 +23,36 @@ const TIME_LIMIT: Duration = Duration::from_secs(10);
 const ROWS: u32 = 100_000;
 
 #[derive(Debug, Default)]
-pub(crate) struct Led {
+pub(crate) struct RoutedTopics {
     /// The topics of the rows that are stored in the outbox.
     pub stored: BTreeSet<String>,
     /// The topics that events have already been published to.
-    pub before: BTreeSet<String>,
+    pub published: BTreeSet<String>,
 }
 
 /// Returns the topics that column values select. Connection errors are ignored, because other
 /// checks report them.
-pub(crate) async fn led(config: &Config, findings: &mut Vec<Finding>) -> Led {
+pub(crate) async fn routed_topics(config: &Config, findings: &mut Vec<Finding>) -> RoutedTopics {
     if !config.kafka.has_dynamic_topics {
-        return Led::default();
+        return RoutedTopics::default();
     }
-    let mut led =
-        timeout(TIME_LIMIT, ask(config, findings)).await.ok().and_then(Result::ok).unwrap_or_default();
-    let (found, most) = (led.stored.union(&led.before).count(), config.kafka.topics_max);
+    let mut routed =
+        timeout(TIME_LIMIT, query(config, findings)).await.ok().and_then(Result::ok).unwrap_or_default();
+    let (found, most) = (routed.stored.union(&routed.published).count(), config.kafka.topics_max);
     if found > most {
         let needed = format!("at most {}", counted(most, "topic"));
         let fix = "correct `topic` in [[outbox]], or raise kafka.topics_max";
         findings.push(Finding::fault("topics_max", too_many(config, found), needed, fix));
-        led = Led::default();
+        routed = RoutedTopics::default();
     }
-    led
+    routed
 }
 
-async fn ask(config: &Config, findings: &mut Vec<Finding>) -> Result<Led> {
+async fn query(config: &Config, findings: &mut Vec<Finding>) -> Result<RoutedTopics> {
     let sql = postgres::connect(&config.postgres).await?;
     let stored = topics_of_rows(&sql.client, config).await;
     if stored.as_ref().is_err_and(|e| e.sqlstate() == Some(SqlState::INSUFFICIENT_PRIVILEGE.code())) {
-        findings.extend(unread(&sql.client, config).await);
+        findings.extend(unreadable_columns(&sql.client, config).await);
     }
     let row = position::read(&sql.client, &config.postgres.slot).await.ok().flatten();
     let before = row.map_or(BTreeSet::new(), |row| row.met(config).into_iter().collect());
@@ -61,7 +61,7 @@ async fn ask(config: &Config, findings: &mut Vec<Finding>) -> Result<Led> {
     if let Ok(Some(needed)) = topics_of_unskipped_rows(&sql.client, config).await {
         stored.retain(|topic| needed.contains(topic));
     }
-    Ok(Led { stored, before })
+    Ok(RoutedTopics { stored, published: before })
 }
 
 /// Returns the topics of the stored rows that no operator has skipped, or `None` if no event was ever skipped.
@@ -85,7 +85,7 @@ async fn topics_of_unskipped_rows(client: &Client, config: &Config) -> Result<Op
 
 /// Returns a note that the role cannot read the topic columns. It is not a fault, because the
 /// worker does not read the table.
-async fn unread(client: &Client, config: &Config) -> Option<Finding> {
+async fn unreadable_columns(client: &Client, config: &Config) -> Option<Finding> {
     let role: String = client.query_one("SELECT quote_ident(current_user)", &[]).await.ok()?.get(0);
     let grants = config.tables.iter().filter(|table| table.topic.fixed().is_none()).map(|table| {
         let (schema, columns, name) =

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use crate::config::Config;
 use crate::inspect::Finding;
-use crate::inspect::brokers::{ASK_TIMEOUT, producer_with};
+use crate::inspect::brokers::{REQUEST_TIMEOUT, producer_with};
 use crate::kafka::tools;
 use crate::kafka::transactions::transactional_id;
 use crate::postgres::{self, replication};
@@ -38,20 +38,20 @@ async fn system_identifier(config: &Config) -> Option<String> {
 
 /// Tests the ACLs with a transactional id that no worker uses, so that no producer is fenced. Kafka
 /// may be slow to respond, so call this outside the timeout of the PostgreSQL checks.
-pub(crate) async fn look(config: &Config) -> Option<Finding> {
+pub(crate) async fn check(config: &Config) -> Option<Finding> {
     let system_identifier = timeout(FIRST_TIMEOUT, system_identifier(config)).await.ok()??;
     let id = transactional_id(&system_identifier, &config.postgres.slot) + "/check";
     let settings = [("transactional.id", &*id), ("transaction.timeout.ms", TOO_LONG_MS)];
     let producer = producer_with(&config.kafka, &settings).ok()?;
     let asked = spawn_blocking(move || {
         // Another check reports unreachable brokers.
-        let is_there = producer.client().fetch_cluster_id(ASK_TIMEOUT).is_some();
+        let is_there = producer.client().fetch_cluster_id(REQUEST_TIMEOUT).is_some();
         let said = if is_there { producer.init_transactions(FIRST_TIMEOUT) } else { Ok(()) };
         spawn_blocking(move || drop(producer)); // destroying a client blocks
         said
     });
-    let said = asked.await.ok()?.err()?;
-    let code = match &said {
+    let error = asked.await.ok()?.err()?;
+    let code = match &error {
         KafkaError::Transaction(e) => Some(e.code()),
         other => other.rdkafka_error_code(),
     };
@@ -66,7 +66,7 @@ pub(crate) async fn look(config: &Config) -> Option<Finding> {
             Some(Finding::fault("transactions_denied", found, needed, fix))
         }
         _ => {
-            let found = format!("could not initialize a Kafka transaction: {said}");
+            let found = format!("could not initialize a Kafka transaction: {error}");
             let needed = "an available transaction coordinator, for delivery = \"exactly_once\"";
             let fix = "verify that topic __transaction_state has enough replicas (transaction.state.log.replication.factor, transaction.state.log.min.isr)";
             Some(Finding::fault("transactions_silent", found, needed, fix))

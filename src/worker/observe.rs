@@ -27,7 +27,7 @@ use crate::config::Config;
 use crate::core::convert::unexpanded::UnexpandedCounts;
 use crate::core::{Diagnostic, Ignored, Lsn, quarantine};
 use crate::error::{Error, ErrorKind, Refusal, Result};
-pub(crate) use crate::inspect::worker::document::State;
+pub(crate) use crate::inspect::worker::document::WorkerState;
 use crate::kafka::figures::KafkaFigures;
 use crate::postgres::time::system_time;
 use crate::worker::observe::latency::Latency;
@@ -136,7 +136,7 @@ pub(crate) struct Partitions {
 /// The status that the worker last reported.
 #[derive(Debug, Clone)]
 pub(crate) struct Snapshot {
-    pub state: State,
+    pub state: WorkerState,
     /// The reason for the state. It is empty for states that need none.
     pub reason: Diagnostic,
     pub since: Instant,
@@ -185,7 +185,7 @@ impl Board {
     pub(crate) fn new() -> Arc<Self> {
         let now = Instant::now();
         let snapshot = Snapshot {
-            state: State::Starting,
+            state: WorkerState::Starting,
             reason: Diagnostic::default(),
             since: now,
             renewed: now,
@@ -206,7 +206,7 @@ impl Board {
     pub(crate) fn snapshot(&self) -> Snapshot {
         let mut snapshot = self.lock().clone();
         if snapshot.state.is_ready() && snapshot.renewed.elapsed() >= READY_LEASE {
-            snapshot.state = State::Blocked;
+            snapshot.state = WorkerState::Blocked;
             snapshot.since = snapshot.renewed;
             snapshot.reason = Diagnostic::new("the worker is not reading the stream")
                 .with_detail("it is starting a new session, delivering parked events, or hanging");
@@ -219,7 +219,7 @@ impl Board {
     }
 
     /// Sets the worker's state and the reason for it, and renews the lease of a ready state.
-    pub(crate) fn enter(&self, state: State, reason: impl Into<Diagnostic>) {
+    pub(crate) fn enter(&self, state: WorkerState, reason: impl Into<Diagnostic>) {
         let mut snapshot = self.lock();
         snapshot.renewed = Instant::now();
         if snapshot.state != state {
@@ -227,7 +227,7 @@ impl Board {
         }
         snapshot.state = state;
         snapshot.reason = reason.into();
-        if state != State::Refused {
+        if state != WorkerState::Refused {
             snapshot.refusal = None;
         }
     }
@@ -241,16 +241,16 @@ impl Board {
         drop(snapshot);
         match error.kind {
             ErrorKind::Refusal(refusal) => {
-                self.enter(State::Refused, error.diagnostic());
+                self.enter(WorkerState::Refused, error.diagnostic());
                 let mut snapshot = self.lock();
                 snapshot.refusal = Some(refusal);
                 *snapshot.refusals.entry(refusal.name()).or_default() += 1;
             }
             ErrorKind::Standby => {
-                self.enter(State::Standby, error.diagnostic());
+                self.enter(WorkerState::Standby, error.diagnostic());
                 self.lock().flow.parked_events = 0; // the active worker reports them
             }
-            ErrorKind::Usage | ErrorKind::Transient | ErrorKind::Bug => self.enter(State::Disconnected, error.diagnostic()),
+            ErrorKind::Usage | ErrorKind::Transient | ErrorKind::Bug => self.enter(WorkerState::Disconnected, error.diagnostic()),
         }
     }
 
@@ -385,11 +385,11 @@ mod tests {
     #[test]
     fn a_ready_state_expires_unless_it_is_renewed() {
         let board = Board::new();
-        board.enter(State::Streaming, "");
+        board.enter(WorkerState::Streaming, "");
         board.lock().renewed -= READY_LEASE;
-        assert_eq!(board.snapshot().state, State::Blocked);
-        board.enter(State::Streaming, "");
-        assert_eq!(board.snapshot().state, State::Streaming);
+        assert_eq!(board.snapshot().state, WorkerState::Blocked);
+        board.enter(WorkerState::Streaming, "");
+        assert_eq!(board.snapshot().state, WorkerState::Streaming);
     }
 
     #[test]

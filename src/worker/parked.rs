@@ -16,7 +16,7 @@ use crate::postgres::replication::Stream;
 use crate::state::aside::{self, batch_len};
 use crate::state::parked::{self, Key, Parked, Store};
 use crate::stored::publisher::{Publisher, producer};
-use crate::worker::observe::{Board, State};
+use crate::worker::observe::{Board, WorkerState};
 use crate::worker::retried::Delivered;
 
 const BATCH_EVENTS_MAX: usize = 500;
@@ -43,7 +43,7 @@ pub(crate) async fn deliver(
     let progress = watch::Sender::new(Instant::now());
     let on_batch = || {
         progress.send_replace(Instant::now());
-        board.enter(State::CatchingUp, "");
+        board.enter(WorkerState::CatchingUp, "");
     };
     let mut retry = Retry { store, config, sources, budget: FAILURE_BUDGET, output: None };
     let mut work = pin!(retry.run(on_batch));
@@ -57,7 +57,7 @@ pub(crate) async fn deliver(
         stream.status(Lsn::from(0), Lsn::from(0), false).await?;
         stream.breathe().await?;
         if progress.borrow().elapsed() >= STUCK_AFTER {
-            board.enter(State::Blocked, STUCK);
+            board.enter(WorkerState::Blocked, STUCK);
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::postgres::{self, tls};
 use crate::prune;
 use crate::state::aside;
 use crate::worker::memory::Memory;
-use crate::worker::observe::{self, Board, State};
+use crate::worker::observe::{self, Board, WorkerState};
 use crate::worker::refused::{leave_word, wait_for_decision};
 use crate::worker::session::Outcome;
 use crate::worker::start::start;
@@ -68,7 +68,7 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
         };
         board.failed(&error);
         if memory.untaken.as_ref().is_some_and(|why| why.to_string() == error.line()) {
-            board.enter(State::Blocked, error.diagnostic());
+            board.enter(WorkerState::Blocked, error.diagnostic());
         }
         // A standby worker has passed the startup checks too.
         settled |= error.kind == ErrorKind::Standby;

@@ -34,7 +34,7 @@ use crate::postgres::replication::Stream;
 use crate::state::blocked::BlockedEvent;
 use crate::worker::keeper::{Keeper, Moved, Request, SessionNotes};
 use crate::worker::new_topic::Meeting;
-use crate::worker::observe::{Board, Counts, State};
+use crate::worker::observe::{Board, Counts, WorkerState};
 use blocked::Unacknowledged;
 use transactions::Transactions;
 
@@ -352,7 +352,7 @@ impl Session {
         let in_flight = self.line.progress().in_flight_events();
         tracing::info!(in_flight, "stopping: waiting for Kafka to acknowledge the events in flight");
         self.line.stop(course.now());
-        self.board.enter(State::Stopping, "");
+        self.board.enter(WorkerState::Stopping, "");
     }
 
     /// Handles a result of the position writer. `None` means that its task has ended.
@@ -419,9 +419,9 @@ impl Session {
             match error.kind {
                 // Only the next startup check can determine whether the change has omitted a row.
                 ErrorKind::Refusal(Refusal::Publication) => {
-                    self.board.enter(State::Starting, error.diagnostic().message())
+                    self.board.enter(WorkerState::Starting, error.diagnostic().message())
                 }
-                _ => self.board.enter(State::Blocked, error.diagnostic()),
+                _ => self.board.enter(WorkerState::Blocked, error.diagnostic()),
             }
             course.why = Err(error);
         }

@@ -36,7 +36,7 @@ use crate::worker::destination::{Connecting, Destination, connect};
 use crate::worker::keeper::{Keeper, NoteWriter};
 use crate::worker::memory::Memory;
 use crate::worker::new_topic::{Ask, Meeting};
-use crate::worker::observe::{Board, State};
+use crate::worker::observe::{Board, WorkerState};
 use crate::worker::session::Session;
 use crate::worker::session::transactions::Transactions;
 use crate::worker::{parked, publication, standby};
@@ -305,7 +305,7 @@ impl Start<'_> {
             producer.check()?;
             if waiting_since.take_if(|since| since.elapsed() >= FENCE_SLOW).is_some() {
                 tracing::warn!(ready = false, "{NO_COORDINATOR}");
-                self.board.enter(State::Blocked, NO_COORDINATOR);
+                self.board.enter(WorkerState::Blocked, NO_COORDINATOR);
             }
         }
     }

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use crate::config::{Config, WitnessConfig};
 use crate::core::Lsn;
 use crate::error::{Error, ErrorKind, Result};
-use crate::inspect::standbys::Danger;
+use crate::inspect::standbys::FailoverRisk;
 use crate::kafka::{self, Preflight};
 use crate::output::seconds;
 use crate::ownership::Phase;
@@ -162,8 +162,8 @@ pub(crate) async fn postgres(config: &Config) -> Result<PostgresStatus> {
 }
 
 /// Returns the standby servers on which the slot would not survive a failover.
-pub(crate) async fn standbys(config: &Config) -> Vec<Danger> {
-    inspect::standbys::ask_all(&config.postgres, CONNECT_LIMIT).await
+pub(crate) async fn standbys(config: &Config) -> Vec<FailoverRisk> {
+    inspect::standbys::failover_risks(&config.postgres, CONNECT_LIMIT).await
 }
 
 /// Fetches the metadata of the configured topics. Fails with a transient error if Kafka is

@@ -10,7 +10,7 @@ use super::query::PostgresStatus;
 use super::{StatusLevel, StatusReport};
 use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, ErrorKind};
-use crate::inspect::standbys::Danger;
+use crate::inspect::standbys::FailoverRisk;
 use crate::inspect::worker::document::WorkerStatus;
 use crate::kafka::Preflight;
 use crate::output::{bytes, seconds, visible};
@@ -64,7 +64,7 @@ impl StatusReport<'_> {
             worker.retain(|name, _| name != "history" && name != "last_events"); // only the status page needs these
         }
         let danger =
-            |danger: &Danger| json!({ "host": danger.host, "found": danger.what, "fix": danger.fix });
+            |danger: &FailoverRisk| json!({ "host": danger.host, "found": danger.problem, "fix": danger.fix });
         let dangers: Vec<Value> = self.failover_risks.iter().map(danger).collect();
         let not_streamed = self.server.as_ref().ok().and_then(|server| server.not_streamed);
         let error = |error: Option<&Error>| error.map(Error::line);
@@ -124,7 +124,7 @@ impl StatusReport<'_> {
             Err(e) => screen.line("worker", e.line()),
         }
         for danger in &self.failover_risks {
-            screen.line("standby", format!("{}: {}", danger.host, danger.what));
+            screen.line("standby", format!("{}: {}", danger.host, danger.problem));
             screen.line("", &danger.fix);
         }
         screen.0

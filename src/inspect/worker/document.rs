@@ -9,7 +9,7 @@ use crate::core::Diagnostic;
 /// The current activity of a worker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum State {
+pub(crate) enum WorkerState {
     #[default]
     Starting,
     /// Another worker is using the slot, or pollers deliver the events.
@@ -25,34 +25,34 @@ pub(crate) enum State {
     Stopping,
 }
 
-impl State {
-    pub(crate) const ALL: [State; 8] = [
-        State::Starting,
-        State::Standby,
-        State::CatchingUp,
-        State::Streaming,
-        State::Blocked,
-        State::Disconnected,
-        State::Refused,
-        State::Stopping,
+impl WorkerState {
+    pub(crate) const ALL: [WorkerState; 8] = [
+        WorkerState::Starting,
+        WorkerState::Standby,
+        WorkerState::CatchingUp,
+        WorkerState::Streaming,
+        WorkerState::Blocked,
+        WorkerState::Disconnected,
+        WorkerState::Refused,
+        WorkerState::Stopping,
     ];
 
     /// Returns the name used in the metrics, `/readyz` and `/status.json`.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            State::Starting => "starting",
-            State::Standby => "standby",
-            State::CatchingUp => "catching_up",
-            State::Streaming => "streaming",
-            State::Blocked => "blocked",
-            State::Disconnected => "disconnected",
-            State::Refused => "refused",
-            State::Stopping => "stopping",
+            WorkerState::Starting => "starting",
+            WorkerState::Standby => "standby",
+            WorkerState::CatchingUp => "catching_up",
+            WorkerState::Streaming => "streaming",
+            WorkerState::Blocked => "blocked",
+            WorkerState::Disconnected => "disconnected",
+            WorkerState::Refused => "refused",
+            WorkerState::Stopping => "stopping",
         }
     }
 
     pub(crate) fn is_ready(self) -> bool {
-        matches!(self, State::CatchingUp | State::Streaming)
+        matches!(self, WorkerState::CatchingUp | WorkerState::Streaming)
     }
 }
 
@@ -65,7 +65,7 @@ pub(crate) struct WorkerStatus {
     pub instance: String,
     pub slot: String,
     pub publication: String,
-    pub state: State,
+    pub state: WorkerState,
     /// Why the worker is in that state: the keys `reason`, `message`, `detail`, `hint` and `commands`.
     #[serde(flatten)]
     pub diagnostic: Diagnostic,
@@ -73,7 +73,7 @@ pub(crate) struct WorkerStatus {
     pub refusal: Option<String>,
     pub since_seconds: f64,
     pub uptime_seconds: f64,
-    pub positions: Positions,
+    pub positions: StagePositions,
     pub in_flight_events: usize,
     pub in_flight_bytes: usize,
     pub oldest_unacknowledged_seconds: f64,
@@ -87,16 +87,16 @@ pub(crate) struct WorkerStatus {
     pub reconnects: u64,
     pub latency_ms: Quantiles,
     pub recent_latency_ms: Quantiles,
-    pub slot_sample: Option<SlotFigures>,
+    pub slot_sample: Option<SlotMetrics>,
     pub slot_sample_failure: String,
-    pub history: VecDeque<Point>,
+    pub history: VecDeque<HistoryPoint>,
     /// Only the status page reads `last_events` and `findings`.
     pub last_events: Vec<serde_json::Value>,
     pub findings: Vec<serde_json::Value>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Positions {
+pub(crate) struct StagePositions {
     pub received: String,
     pub published: String,
     pub acknowledged: String,
@@ -114,7 +114,7 @@ pub(crate) struct Quantiles {
 /// The worker's latest sample of the slot. `None` means unknown, or no limit.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct SlotFigures {
+pub(crate) struct SlotMetrics {
     pub age_seconds: f64,
     pub wal_status: Option<String>,
     pub active: bool,
@@ -132,7 +132,7 @@ pub(crate) struct SlotFigures {
 /// One point of the status page's charts.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Point {
+pub(crate) struct HistoryPoint {
     /// The Unix time of the sample, in seconds.
     pub at: f64,
     pub lag_seconds: Option<f64>,

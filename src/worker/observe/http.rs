@@ -17,10 +17,10 @@ use tokio::sync::Semaphore;
 
 use crate::config::Config;
 use crate::core::quote;
-use crate::inspect::worker::document::{Positions, Quantiles, WorkerStatus};
+use crate::inspect::worker::document::{StagePositions, Quantiles, WorkerStatus};
 use crate::worker::observe::latency::Latency;
 use crate::worker::observe::sampler::Sampler;
-use crate::worker::observe::{Board, Shown, Snapshot, State};
+use crate::worker::observe::{Board, Shown, Snapshot, WorkerState};
 
 /// The worker's thread never blocks, so it is considered hung after this long without a heartbeat.
 const HANGS_AFTER: Duration = Duration::from_secs(60);
@@ -117,7 +117,7 @@ async fn healthz(Shared(observer): Shared<Arc<Observer>>) -> (StatusCode, String
 async fn readyz(Shared(observer): Shared<Arc<Observer>>, RawQuery(query): RawQuery) -> (StatusCode, String) {
     let snapshot = observer.snapshot();
     let standby_is_ready = query.is_some_and(|query| query.split('&').any(|part| part == "standby=ok"));
-    let ready = snapshot.state.is_ready() || (standby_is_ready && snapshot.state == State::Standby);
+    let ready = snapshot.state.is_ready() || (standby_is_ready && snapshot.state == WorkerState::Standby);
     let status = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let state = snapshot.state.name();
     let text = if snapshot.reason.message().is_empty() {
@@ -139,7 +139,7 @@ impl Observer {
     fn snapshot(&self) -> Snapshot {
         let mut snapshot = self.board.snapshot();
         if let Some(silence) = self.sampler.seen().silence(&snapshot) {
-            snapshot.state = State::Disconnected;
+            snapshot.state = WorkerState::Disconnected;
             snapshot.reason = silence.into();
         }
         snapshot
@@ -165,7 +165,7 @@ impl Observer {
             refusal: snapshot.refusal.map(|refusal| refusal.name().to_owned()),
             since_seconds: snapshot.since.elapsed().as_secs_f64(),
             uptime_seconds: self.board.began.elapsed().as_secs_f64(),
-            positions: Positions {
+            positions: StagePositions {
                 received: flow.received.to_string(),
                 published: flow.published.to_string(),
                 acknowledged: flow.acknowledged.to_string(),

@@ -13,10 +13,10 @@ use prometheus_client::registry::Registry;
 
 use crate::core::convert::unexpanded::UnexpandedReason;
 use crate::error::Refusal;
-use crate::inspect::worker::document::SlotFigures;
+use crate::inspect::worker::document::SlotMetrics;
 use crate::worker::observe::latency::BOUNDS_S;
 use crate::worker::observe::sampler::Seen;
-use crate::worker::observe::{Snapshot, State};
+use crate::worker::observe::{Snapshot, WorkerState};
 
 const WAL_STATUS: [&str; 5] = ["reserved", "extended", "unreserved", "lost", "missing"];
 
@@ -30,7 +30,7 @@ struct Scrape {
     safe_wal_bytes: Option<u64>,
     /// Unlike the status page's estimate, this one does not wait for a steady trend: gaps would reset the alert's `for` timer.
     seconds_until_lost: Option<f64>,
-    slot: Option<SlotFigures>,
+    slot: Option<SlotMetrics>,
 }
 
 /// Returns the response body for `/metrics`.
@@ -122,7 +122,7 @@ impl Scrape {
         gauges(to, ("build_info", "version"), "Always 1; the label is the version of outbox-tailer.", [(env!("CARGO_PKG_VERSION"), 1.0)])?;
         let ready = f64::from(u8::from(snapshot.state.is_ready()));
         gauge(to, "ready", "1 if the worker is publishing events (streaming or catching up).", ready)?;
-        let all = State::ALL.map(State::name);
+        let all = WorkerState::ALL.map(WorkerState::name);
         states(to, ("state", "state"), "1 for the worker's current state, 0 for the others.", all, Some(snapshot.state.name()))?;
         let refusal = snapshot.refusal.map(Refusal::name);
         let all = Refusal::ALL.map(Refusal::name);
@@ -135,7 +135,7 @@ impl Scrape {
     }
 
     fn slot(&self, to: &mut DescriptorEncoder<'_>) -> Encoded {
-        let unknown = SlotFigures::default();
+        let unknown = SlotMetrics::default();
         let slot = self.slot.as_ref().unwrap_or(&unknown);
         // A missing value is NaN if there is no sample, and otherwise means that there is no limit.
         let limit = |n: Option<f64>| n.unwrap_or(if self.slot.is_some() { f64::INFINITY } else { f64::NAN });

@@ -9,14 +9,14 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::Config;
 use crate::error::{Error, Result};
-use crate::inspect::worker::document::{Point, SlotFigures};
+use crate::inspect::worker::document::{HistoryPoint, SlotMetrics};
 use crate::inspect::{self, Finding};
 use crate::postgres::{self, Sql};
 use crate::state::not_streamed::{self, Count};
 use crate::worker::observe::latency::Latency;
 use crate::worker::observe::slot::{self, IDLE_BYTES, Sample, Track, until_lost};
 use crate::worker::observe::trend::steady_rate;
-use crate::worker::observe::{Board, Snapshot, State};
+use crate::worker::observe::{Board, Snapshot, WorkerState};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The timeout for taking one sample, including `CONNECT_TIMEOUT`.
@@ -50,7 +50,7 @@ pub(crate) struct Seen {
     track: Track,
     /// The recent samples of retained WAL, as time and bytes.
     retained: VecDeque<(SystemTime, u64)>,
-    pub history: VecDeque<Point>,
+    pub history: VecDeque<HistoryPoint>,
     /// The latency histogram and acknowledged count at the previous chart point.
     counted: (Latency, u64),
     /// Copies of the cumulative latency histogram at the recent samples, oldest first.
@@ -79,7 +79,7 @@ impl Seen {
         // position row instead.
         let ours = sample.row.as_ref().filter(|_| sample.is_held_by_others().is_some());
         let confirmed = ours.map_or(slot.confirmed, |row| Some(row.confirmed))?;
-        if snapshot.state == State::Standby && sample.may_be_idle() {
+        if snapshot.state == WorkerState::Standby && sample.may_be_idle() {
             return None; // only the streaming worker knows whether that WAL contains events
         }
         // The slot is confirmed some time after an acknowledgement. After a failover, the
@@ -94,11 +94,11 @@ impl Seen {
     }
 
     /// Returns the values derived from the latest sample, for the metrics and `/status.json`.
-    pub(crate) fn figures(&self, snapshot: &Snapshot, budget_bytes: Option<u64>) -> Option<SlotFigures> {
+    pub(crate) fn figures(&self, snapshot: &Snapshot, budget_bytes: Option<u64>) -> Option<SlotMetrics> {
         let sample = self.sample.as_ref()?;
         let is_growing = self.trend(|point| point.retained_bytes).is_some_and(|rate| rate > 0.0);
         let until_lost = self.until_lost(budget_bytes).filter(|left| is_growing || left.is_zero());
-        Some(SlotFigures {
+        Some(SlotMetrics {
             age_seconds: sample.at.elapsed().unwrap_or_default().as_secs_f64(),
             wal_status: sample.wal_status().map(str::to_owned),
             active: sample.is_active(),
@@ -113,7 +113,7 @@ impl Seen {
     }
 
     /// Returns the rate at which a byte count has changed over the last two minutes, if it has changed steadily.
-    fn trend(&self, bytes: fn(&Point) -> Option<u64>) -> Option<f64> {
+    fn trend(&self, bytes: fn(&HistoryPoint) -> Option<u64>) -> Option<f64> {
         let recent = self.history.range(self.history.len().saturating_sub(GROWTH_SAMPLES)..);
         steady_rate(&recent.map(|point| Some((point.at, bytes(point)?))).collect::<Option<Vec<_>>>()?)
     }
@@ -159,7 +159,7 @@ impl Seen {
         let latency = counts.latency - self.counted.0;
         let at = sample.at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64();
         let seconds = self.history.back().map_or(INTERVAL.as_secs_f64(), |last| (at - last.at).max(0.1));
-        let point = Point {
+        let point = HistoryPoint {
             at,
             lag_seconds: self.lag(snapshot).map(|lag| lag.as_secs_f64()),
             unconfirmed_bytes: sample.unconfirmed_bytes(),

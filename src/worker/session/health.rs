@@ -9,7 +9,7 @@ use crate::core::session_state::SessionTimeout;
 use crate::error::{Error, Result};
 use crate::kafka::Answer;
 use crate::kafka::heard::quota;
-use crate::worker::observe::{Counts, Flow, State};
+use crate::worker::observe::{Counts, Flow, WorkerState};
 
 /// The worker is not ready if an acknowledgement, position write or witness write takes this long.
 const STUCK_AFTER: Duration = Duration::from_secs(8);
@@ -44,19 +44,19 @@ impl Session {
         }
         let kafka = self.kafka.borrow();
         if let Some(why) = self.meeting.why() {
-            self.board.enter(State::Blocked, self.with_blocked(&why));
+            self.board.enter(WorkerState::Blocked, self.with_blocked(&why));
         } else if let Some(why) = &kafka.fault {
-            self.board.enter(State::Blocked, self.with_blocked(why));
+            self.board.enter(WorkerState::Blocked, self.with_blocked(why));
         } else if let Some(why) = self.untaken.as_ref().filter(|_| !course.stuck) {
-            self.board.enter(State::Blocked, why.clone());
+            self.board.enter(WorkerState::Blocked, why.clone());
         } else if course.stuck {
             let text = format!("Kafka has not acknowledged the oldest event{}", why(&kafka));
-            self.board.enter(State::Blocked, self.with_blocked(&text));
+            self.board.enter(WorkerState::Blocked, self.with_blocked(&text));
         } else if course.held_up.is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER) {
             let busy = course.busy.as_ref().map(|why| format!("the position row cannot be updated: {why}"));
-            self.board.enter(State::Blocked, busy.as_deref().unwrap_or(UNWITNESSED));
+            self.board.enter(WorkerState::Blocked, busy.as_deref().unwrap_or(UNWITNESSED));
         } else {
-            self.board.enter(if behind { State::CatchingUp } else { State::Streaming }, "");
+            self.board.enter(if behind { WorkerState::CatchingUp } else { WorkerState::Streaming }, "");
         }
     }
 

@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::output::Throttle;
 use crate::postgres::replication::Stream;
 use crate::state::consistent_point::{Search, refusal, release};
-use crate::worker::observe::{Board, State};
+use crate::worker::observe::{Board, WorkerState};
 
 /// Returns the stream once it is known to have every commit at or after `from`.
 ///
@@ -32,7 +32,7 @@ pub(crate) async fn verify(
         if log.allows("") {
             let text = format!("PostgreSQL sent a notice: {text}");
             tracing::warn!(ready = false, "{text}");
-            board.enter(State::Blocked, &text);
+            board.enter(WorkerState::Blocked, &text);
         }
     };
     match (Search { stream: &mut stream, client, config }).verify(check, warn).await? {
