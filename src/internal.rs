@@ -4,7 +4,7 @@ pub use crate::catalog::descriptor::{Descriptor, DescriptorDiff};
 pub use crate::error::{ErrorKind, Result};
 pub use crate::inspect::default_partition::default_partition;
 pub use crate::kafka::transactions::transactional_id;
-pub use crate::kafka::witness::{Notary, Record, Writer, greater};
+pub use crate::kafka::witness::{WitnessWriter, WitnessRecord, WitnessSink, newer_record};
 pub use crate::postgres::replication::{Received, take};
 pub use crate::program::main;
 pub use crate::stored::topic::{Since, read_topic};

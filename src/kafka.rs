@@ -18,17 +18,17 @@ mod batcher;
 pub(crate) mod client;
 pub(crate) mod collision;
 mod end_txn;
-pub(crate) mod figures;
-pub(crate) mod heard;
-pub(crate) mod inquiry;
-pub(crate) mod lost;
-pub(crate) mod make;
+pub(crate) mod statistics;
+pub(crate) mod broker_errors;
+pub(crate) mod metadata_client;
+pub(crate) mod broker_loss;
+pub(crate) mod topic_creation;
 pub(crate) mod offsets;
 mod pause;
 pub(crate) mod producer;
 pub(crate) mod reader;
-pub(crate) mod refused;
-pub(crate) mod served;
+pub(crate) mod rejections;
+pub(crate) mod polled_producer;
 mod stranded;
 pub(crate) mod tools;
 pub(crate) mod topic_settings;
@@ -37,10 +37,10 @@ pub(crate) mod transactions;
 pub(crate) mod witness;
 
 pub(crate) use client::{admin, check_properties, property_error};
-pub(crate) use inquiry::Inquiry;
-pub(crate) use make::{
-    become_known, collision, make_dead_letters, make_topic, try_dead_letters, try_new_topics, try_topic,
+pub(crate) use metadata_client::MetadataClient;
+pub(crate) use topic_creation::{
+    wait_for_topic, collision, create_dead_letter_topic, create_topic, validate_dead_letter_topic, validate_new_topics, validate_topic,
 };
-pub(crate) use producer::{Answer, Producer, Watched, max_message_bytes, window};
-pub(crate) use reader::{Reader, consumer};
-pub(crate) use topics::{Preflight, TopicFacts, check_placement, exists, found, preflight, preflight_within};
+pub(crate) use producer::{KafkaHealth, Producer, WatchedTopics, max_message_bytes, window};
+pub(crate) use reader::{PartitionReader, consumer};
+pub(crate) use topics::{ClusterMetadata, TopicDescription, check_partition_counts, exists, existing_topics, preflight, preflight_within};

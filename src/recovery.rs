@@ -29,8 +29,8 @@ use crate::config::{Config, qualified};
 use crate::core::Lsn;
 use crate::core::start_check::System;
 use crate::error::{Error, ErrorKind, Refusal, Result};
-use crate::kafka::witness::tell_old_server;
-use crate::kafka::{self, Preflight};
+use crate::kafka::witness::record_move;
+use crate::kafka::{self, ClusterMetadata};
 use crate::output::note;
 use crate::ownership;
 use crate::postgres::encoding::Encoding;
@@ -217,7 +217,7 @@ impl<'a> Recovery<'a> {
         let (producer, facts) = producer(config, client, "").await?;
         let recorded = ground.row.as_ref().map(|row| (row.kafka_cluster.as_deref(), row.partitions.clone()));
         let (cluster, partitions) = recorded.unwrap_or_default();
-        let placement = kafka::check_placement(cluster, &partitions, &facts)?;
+        let placement = kafka::check_partition_counts(cluster, &partitions, &facts)?;
         let bound = tables(client, config, now, &facts, &placement, producer.max_message_bytes).await?;
         let filters = RowFilters::read(client, &[&config.postgres.publication]).await?;
         let mut stored = Vec::new();
@@ -228,7 +228,7 @@ impl<'a> Recovery<'a> {
             Some(position) => Passed::by(client, slot, position, ground.doubtful(now)).await?,
             None => None,
         };
-        let Preflight { cluster, .. } = facts;
+        let ClusterMetadata { cluster, .. } = facts;
         let labels = bound.tables.iter().map(Labels::of).collect();
         let mut publisher = Publisher::new(config, bound, producer, args.rate);
         if aside::is_there(client).await? {
@@ -297,7 +297,7 @@ impl<'a> Recovery<'a> {
         position::forget(&transaction, slot).await.map_err(failed)?;
         if self.args.accept_identity {
             if let Some(row) = ground.row.as_ref().filter(|row| row.seal.is_some()) {
-                tell_old_server(self.config, &row.system_identifier, &system.identifier, epoch).await;
+                record_move(self.config, &row.system_identifier, &system.identifier, epoch).await;
             }
             // The witness record might be ahead of this server's history, so it is overwritten too.
             make_row(self.config, &transaction, &system, history, &descriptor, point, epoch).await?;

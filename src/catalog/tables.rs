@@ -10,7 +10,7 @@ use crate::config::Config;
 use crate::core::router::{Limits, TopicMetadata};
 use crate::core::{Source, Sources};
 use crate::error::{Error, Result};
-use crate::kafka::{Preflight, TopicFacts};
+use crate::kafka::{ClusterMetadata, TopicDescription};
 
 /// Combines each configured table with its accepted OID and current columns, and adds the metadata
 /// of the known topics. `accepted` must include every configured table.
@@ -18,7 +18,7 @@ pub(crate) async fn tables(
     client: &impl GenericClient,
     config: &Config,
     accepted: &Descriptor,
-    kafka: &Preflight,
+    kafka: &ClusterMetadata,
     placement: &BTreeMap<String, i32>,
     client_limit_bytes: usize,
 ) -> Result<Sources> {
@@ -29,7 +29,7 @@ pub(crate) async fn tables(
         let columns = read_columns(client, table).await?;
         tables.push(Source { outbox: table.outbox.clone(), oid, shared: None, columns });
     }
-    let topic = |(name, facts): (&String, &TopicFacts)| {
+    let topic = |(name, facts): (&String, &TopicDescription)| {
         let partitions = placement.get(name).copied().unwrap_or(facts.partitions);
         topic(config, name, partitions, facts.max_message_bytes, client_limit_bytes)
     };

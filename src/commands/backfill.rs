@@ -88,7 +88,7 @@ pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()>
     }
     // A separate transactional id keeps this producer from fencing the running worker.
     let (producer, facts) = producer(&config, client, "/backfill").await?;
-    let placement = kafka::check_placement(row.kafka_cluster.as_deref(), &row.partitions, &facts)?;
+    let placement = kafka::check_partition_counts(row.kafka_cluster.as_deref(), &row.partitions, &facts)?;
     let mut marked = config.clone();
     marked
         .tables

@@ -35,7 +35,7 @@ use crate::core::Lsn;
 use crate::core::start_check::WORKER_NAME;
 use crate::error::{Error, Result};
 use crate::inspect::subscription::subscription;
-use crate::kafka::witness::{self, tell_old_server};
+use crate::kafka::witness::{self, record_move};
 use crate::output::{Waiting, print};
 use crate::ownership::{Ownership, Phase};
 use crate::postgres::{self, replication, sql_error};
@@ -322,7 +322,7 @@ async fn resume_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> 
         return Ok(false); // dropping the transaction rolls it back
     }
     position::forget(&transaction, name).await.map_err(failed)?;
-    tell_old_server(config, &row.system_identifier, &system.identifier, epoch).await;
+    record_move(config, &row.system_identifier, &system.identifier, epoch).await;
     make_row(config, &transaction, &system, history, &now, confirmed, epoch).await?;
     if let Some(cluster) = &row.kafka_cluster {
         position::record_kafka(&transaction, name, cluster, &row.partitions).await?;

@@ -28,7 +28,7 @@ use crate::core::routing::RouterOptions;
 use crate::core::start_check::consistent_point::ConsistencyCheck;
 use crate::core::{Lsn, UnpublishableEvent, Relay, RelayError, Sources};
 use crate::error::{Error, Refusal, Result, from_relay_error};
-use crate::kafka::{self, Preflight, TopicFacts};
+use crate::kafka::{self, ClusterMetadata, TopicDescription};
 use crate::output::{print, visible};
 use crate::ownership::Ownership;
 use crate::postgres;
@@ -114,7 +114,7 @@ async fn bind(
     client: &Client,
     config: &Config,
     row: &position::PositionRow,
-    kafka: Result<Preflight>,
+    kafka: Result<ClusterMetadata>,
 ) -> Result<Sources> {
     let now = position::describe(client, config).await?;
     if config.tables.iter().any(|table| row.descriptor.table(&table.name()).is_none())
@@ -123,7 +123,7 @@ async fn bind(
         return Err(problem.error());
     }
     let placed = kafka.and_then(|kafka| {
-        let placement = kafka::check_placement(row.kafka_cluster.as_deref(), &row.partitions, &kafka)?;
+        let placement = kafka::check_partition_counts(row.kafka_cluster.as_deref(), &row.partitions, &kafka)?;
         Ok((kafka, placement))
     });
     let (kafka, placement) = match placed {
@@ -138,16 +138,16 @@ async fn bind(
         Err(e) => {
             note(&format!("using the recorded partition counts and not checking record sizes: {}", e.line()));
             let facts =
-                |&partitions: &i32| TopicFacts { partitions, max_message_bytes: None, keeps_middle: false };
+                |&partitions: &i32| TopicDescription { partitions, max_message_bytes: None, is_uncompacted: false };
             let topics: BTreeMap<_, _> =
                 row.partitions.iter().map(|(topic, partitions)| (topic.clone(), facts(partitions))).collect();
-            (Preflight { cluster: String::new(), topics }, row.partitions.clone())
+            (ClusterMetadata { cluster: String::new(), topics }, row.partitions.clone())
         }
     };
     let mut kafka = kafka;
     for (topic, &partitions) in &row.partitions {
         // Include the topics that column values have selected so far.
-        let facts = TopicFacts { partitions, max_message_bytes: None, keeps_middle: false };
+        let facts = TopicDescription { partitions, max_message_bytes: None, is_uncompacted: false };
         kafka.topics.entry(topic.clone()).or_insert(facts);
     }
     let client_limit_bytes = kafka::max_message_bytes(&config.kafka, &config.worker, &kafka.topics)?;
@@ -252,7 +252,7 @@ impl Preview<'_> {
     async fn add_topic(&mut self, name: String) {
         let found = match self.brokers {
             Some(brokers) => {
-                kafka::found(brokers, vec![name.clone()]).await.inspect_err(|e| note(&e.line())).ok()
+                kafka::existing_topics(brokers, vec![name.clone()]).await.inspect_err(|e| note(&e.line())).ok()
             }
             None => None,
         };

@@ -24,7 +24,7 @@ use crate::inspect::without_advice_to_run;
 use crate::inspect::worker::WorkerReply;
 use crate::inspect::worker::document::{SlotMetrics, WorkerState, WorkerStatus};
 use crate::inspect::{self, standbys::FailoverRisk};
-use crate::kafka::Preflight;
+use crate::kafka::ClusterMetadata;
 use crate::kafka::topics::is_other_cluster;
 use crate::output::{bytes, print_verbatim, seconds, visible};
 use crate::ownership::{HELD_BACK, Phase};
@@ -113,7 +113,7 @@ struct StatusReport<'a> {
     config: &'a Config,
     lag_seconds_max: f64,
     server: Result<PostgresStatus>,
-    kafka: Result<Preflight>,
+    kafka: Result<ClusterMetadata>,
     worker: Result<WorkerStatus>,
     worker_is_frozen: bool,
     /// Whether the slot is advancing, or the error that prevented finding out.
@@ -181,7 +181,7 @@ impl<'a> StatusReport<'a> {
         config: &'a Config,
         lag_seconds_max: f64,
         server: Result<PostgresStatus>,
-        kafka: Result<Preflight>,
+        kafka: Result<ClusterMetadata>,
         reply: WorkerReply,
     ) -> Self {
         let worker = reply.status.and_then(|worker| match &server {
@@ -462,7 +462,7 @@ mod tests {
         let status = serde_json::from_value(worker).map_err(|_| Error::transient("no worker responds"));
         let text = "postgres.url = 'postgres://u@h/d'\nkafka.brokers = 'k'";
         let config = parse(Some(text), String::new(), std::iter::empty(), &Overrides::default()).unwrap();
-        let kafka = Preflight { cluster: String::new(), topics: BTreeMap::new() };
+        let kafka = ClusterMetadata { cluster: String::new(), topics: BTreeMap::new() };
         let reply = WorkerReply { status, is_frozen: false };
         StatusReport { progress, ..StatusReport::new(&config, 60.0, Ok(server), Ok(kafka), reply) }.summary()
     }

@@ -13,9 +13,9 @@ use rdkafka::{ClientContext, Statistics};
 use crate::config::KafkaConfig;
 use crate::error::Result;
 use crate::kafka;
-use crate::kafka::client::{Ears, with_properties};
-use crate::kafka::heard::Cause;
-use crate::kafka::topics::has_silent_leader;
+use crate::kafka::client::{ErrorContext, with_properties};
+use crate::kafka::broker_errors::ConnectionFailure;
+use crate::kafka::topics::has_unreachable_leader;
 
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a producer id. librdkafka normally obtains one in half a second.
@@ -23,7 +23,7 @@ const PRODUCER_ID_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A client context that collects librdkafka's errors and notes whether a producer id was assigned.
 pub(crate) struct ProbeContext {
-    errors: Ears,
+    errors: ErrorContext,
     producer_id: AtomicBool,
 }
 
@@ -31,7 +31,7 @@ impl ClientContext for ProbeContext {
     const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
 
     fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
-        self.errors.heard.log(level, facility, message);
+        self.errors.broker_errors.log(level, facility, message);
     }
 
     fn stats(&self, statistics: Statistics) {
@@ -41,7 +41,7 @@ impl ClientContext for ProbeContext {
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
-        self.errors.heard.error(&error, reason);
+        self.errors.broker_errors.error(&error, reason);
     }
 
     fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn std::error::Error>> {
@@ -66,7 +66,7 @@ pub(crate) struct ProbeResult {
 
 pub(crate) enum ProducerIdFailure {
     Denied(String),
-    TimedOut(Cause),
+    TimedOut(ConnectionFailure),
 }
 
 pub(crate) struct TopicReplicas {
@@ -88,13 +88,13 @@ pub(crate) fn producer_with(kafka: &KafkaConfig, settings: &[(&str, &str)]) -> R
     settings.iter().for_each(|(name, value)| {
         client.set(*name, *value);
     });
-    let watched = ProbeContext { errors: Ears::of(kafka), producer_id: AtomicBool::new(false) };
+    let watched = ProbeContext { errors: ErrorContext::new(kafka), producer_id: AtomicBool::new(false) };
     client.create_with_context(watched).map_err(kafka::property_error)
 }
 
 /// Fetches the metadata of the topics and waits for a producer id. Blocks the calling thread.
-pub(crate) fn fetch_metadata(producer: &ThreadedProducer<ProbeContext>, names: &[String]) -> Result<ProbeResult, Cause> {
-    let (client, heard) = (producer.client(), &producer.context().errors.heard);
+pub(crate) fn fetch_metadata(producer: &ThreadedProducer<ProbeContext>, names: &[String]) -> Result<ProbeResult, ConnectionFailure> {
+    let (client, heard) = (producer.client(), &producer.context().errors.broker_errors);
     let mut leaders = BTreeSet::new();
     let (mut topics, mut brokers) = (BTreeMap::new(), 0);
     for name in names {
@@ -103,7 +103,7 @@ pub(crate) fn fetch_metadata(producer: &ThreadedProducer<ProbeContext>, names: &
         let found = metadata.topics().iter().find(|topic| topic.name() == name);
         let error = found.and_then(|topic| topic.error()).map(RDKafkaErrorCode::from);
         let partitions = found.map_or(&[][..], |topic| topic.partitions());
-        if found.is_some_and(|topic| has_silent_leader(client, topic, &mut leaders, REQUEST_TIMEOUT)) {
+        if found.is_some_and(|topic| has_unreachable_leader(client, topic, &mut leaders, REQUEST_TIMEOUT)) {
             return Err(heard.cause(true));
         }
         let least = |count: fn(&rdkafka::metadata::MetadataPartition) -> usize| {

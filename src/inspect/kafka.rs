@@ -16,9 +16,9 @@ use crate::inspect::finding::Finding;
 use crate::inspect::partitioner::other_partitioner;
 use crate::inspect::purpose::Purpose;
 use crate::inspect::topics::RoutedTopics;
-use crate::kafka::heard::{Cause, Trouble};
+use crate::kafka::broker_errors::{ConnectionFailure, ConnectionFailureKind};
 use crate::kafka::topics::is_other_cluster;
-use crate::kafka::{self, Preflight, TopicFacts, tools};
+use crate::kafka::{self, ClusterMetadata, TopicDescription, tools};
 use crate::state::position::PositionRow;
 
 pub(crate) const UNREACHABLE: &str = "kafka_unreachable";
@@ -30,7 +30,7 @@ const DEFAULT_LIMIT_BYTES: usize = 1_048_588;
 /// The metadata that later checks need from the brokers.
 pub(crate) struct KafkaInspection {
     /// The cluster id and the existing topics, including the witness topic.
-    pub current: Preflight,
+    pub current: ClusterMetadata,
     pub missing: Vec<String>,
     pub count: usize,
 }
@@ -78,7 +78,7 @@ pub(crate) async fn check(
             Ok(topic) => {
                 topics.insert(
                     name.clone(),
-                    TopicFacts { partitions: topic.partitions, max_message_bytes: None, keeps_middle: false },
+                    TopicDescription { partitions: topic.partitions, max_message_bytes: None, is_uncompacted: false },
                 );
                 readable.push((name.as_str(), topic));
             }
@@ -100,20 +100,20 @@ pub(crate) async fn check(
     if config.kafka.brokers_report_limits {
         findings.extend(settings(config, &readable).await);
     }
-    Some(KafkaInspection { current: Preflight { cluster: metadata.cluster, topics }, missing, count: metadata.brokers })
+    Some(KafkaInspection { current: ClusterMetadata { cluster: metadata.cluster, topics }, missing, count: metadata.brokers })
 }
 
 /// Returns the finding for a failed request, distinguishing a rejected connection from an
 /// unreachable broker.
-fn connection_failure(config: &Config, cause: &Cause) -> Finding {
-    let found = format!("no answer from Kafka at {}: {}", config.kafka.brokers, cause.found);
+fn connection_failure(config: &Config, cause: &ConnectionFailure) -> Finding {
+    let found = format!("no answer from Kafka at {}: {}", config.kafka.brokers, cause.description);
     let (name, needed) = match cause.kind {
-        Trouble::Login | Trouble::Tls | Trouble::Protocol => ("kafka_refused", "a connection that the brokers accept"),
-        Trouble::Advertised | Trouble::Name | Trouble::Port | Trouble::Silence => {
+        ConnectionFailureKind::Login | ConnectionFailureKind::Tls | ConnectionFailureKind::Protocol => ("kafka_refused", "a connection that the brokers accept"),
+        ConnectionFailureKind::Advertised | ConnectionFailureKind::Dns | ConnectionFailureKind::Unreachable | ConnectionFailureKind::Timeout => {
             (UNREACHABLE, "brokers that are reachable at their bootstrap and advertised addresses")
         }
     };
-    Finding::fault(name, found, needed, cause.remedy)
+    Finding::fault(name, found, needed, cause.hint)
 }
 
 pub(crate) fn unreachable_finding(config: &Config, said: &str) -> Finding {
@@ -406,7 +406,7 @@ fn unreadable(
 /// for a different partitioner.
 pub(crate) async fn compare(
     config: &Config,
-    now: &Preflight,
+    now: &ClusterMetadata,
     row: Option<&PositionRow>,
     purpose: Option<Purpose>,
 ) -> Vec<Finding> {
@@ -420,7 +420,7 @@ pub(crate) async fn compare(
         findings.push(Finding::fault("another_kafka_cluster", found, "the cluster that is recorded in the position row", accept));
     }
     let mut read = 0;
-    for (topic, &TopicFacts { partitions, .. }) in &now.topics {
+    for (topic, &TopicDescription { partitions, .. }) in &now.topics {
         if witness_topic(config) == Some(topic) {
             continue;
         }

@@ -22,7 +22,7 @@ pub(crate) async fn missing(config: &Config, routed: &RoutedTopics, brokers: &Ka
         let finding = if witness_topic(config) == Some(topic) {
             witness_topic_finding(config, topic, set_up).await
         } else if config.dead_letter_topics().any(|letters| letters == topic) {
-            let tried = kafka::try_dead_letters(&config.kafka, topic).await;
+            let tried = kafka::validate_dead_letter_topic(&config.kafka, topic).await;
             let by_hand = create(config, brokers.count, topic, 1, &["retention.ms=-1"]);
             created_by_init(&format!("{topic} (for dead letters)"), tried, set_up, by_hand)
         } else {
@@ -31,7 +31,7 @@ pub(crate) async fn missing(config: &Config, routed: &RoutedTopics, brokers: &Ka
         findings.extend(finding);
     }
     if config.kafka.has_dynamic_topics
-        && let Err(why) = kafka::try_new_topics(&config.kafka).await
+        && let Err(why) = kafka::validate_new_topics(&config.kafka).await
         && why.kind == ErrorKind::Usage
     {
         let needed = "settings with which Kafka can create a topic";
@@ -85,7 +85,7 @@ async fn event_topic_finding(config: &Config, routed: &RoutedTopics, brokers: us
         return Some(Finding::new(severity, "topic_missing", found, "a topic name that does not collide with an existing one", fix));
     }
     if config.kafka.new_topics.is_some() {
-        let tried = kafka::try_topic(&config.kafka, topic).await;
+        let tried = kafka::validate_topic(&config.kafka, topic).await;
         return created_by_init(topic, tried, set_up && is_configured, by_hand);
     }
     let found = format!("topic {topic} does not exist");
@@ -109,7 +109,7 @@ async fn witness_topic_finding(config: &Config, topic: &str, set_up: bool) -> Op
     if config.kafka.tokens.is_some() {
         return None; // the admin client cannot use these tokens, which `init` reports
     }
-    let code = witness::refused(config, topic).await.ok()??;
+    let code = witness::creation_error(config, topic).await.ok()??;
     Some(Finding::fault(
         "witness_topic",
         format!("witness topic {topic} does not exist, and the Kafka user cannot create it: {code}"),

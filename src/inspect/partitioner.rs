@@ -11,7 +11,7 @@ use tokio::task::spawn_blocking;
 use crate::config::Config;
 use crate::core::router::partition;
 use crate::inspect::finding::Finding;
-use crate::kafka::{self, Reader};
+use crate::kafka::{self, PartitionReader};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of most recent records sampled from each partition.
@@ -49,7 +49,7 @@ pub(crate) async fn other_partitioner(
 
 /// Describes a recent record whose key maps to a different partition, if there is one. Blocks the
 /// calling thread.
-fn misplaced(reader: &Reader, topic: &str, partition_count: i32, used_count: i32) -> Result<Option<String>, KafkaError> {
+fn misplaced(reader: &PartitionReader, topic: &str, partition_count: i32, used_count: i32) -> Result<Option<String>, KafkaError> {
     let mut newest = TopicPartitionList::new();
     for partition in 0..partition_count {
         newest.add_partition_offset(topic, partition, Offset::OffsetTail(NEWEST))?;

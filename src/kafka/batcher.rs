@@ -9,9 +9,9 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{Header, Headers as _, OwnedHeaders};
 use rdkafka::producer::BaseRecord;
 
-use super::pause::Paused;
-use super::refused::Age;
-use super::served::Served;
+use super::pause::PausedPartitions;
+use super::rejections::TimestampAge;
+use super::polled_producer::PolledProducer;
 use crate::config::KafkaConfig;
 use crate::core::batches::{PartitionBatch, BatchLimits, Batches, Queued};
 use crate::core::session_state::{DeliveryError, Report};
@@ -147,7 +147,7 @@ impl Batcher {
     /// While `more_follow` is set, the first batches of a transaction are held back and then sent
     /// together: each new partition costs an AddPartitionsToTxn request, unless librdkafka can
     /// combine them.
-    pub(crate) fn dispatch(&mut self, served: &Served, more_follow: bool) -> Option<Report> {
+    pub(crate) fn dispatch(&mut self, producer: &PolledProducer, more_follow: bool) -> Option<Report> {
         if self.is_opening && more_follow {
             return None;
         }
@@ -156,30 +156,30 @@ impl Batcher {
         self.dispatched = now;
         let batches: Vec<_> = std::iter::from_fn(|| next(&mut self.batches, now)).collect();
         self.is_opening &= batches.is_empty();
-        let (seq, why) = self.send(served, batches).err()?;
+        let (seq, why) = self.send(producer, batches).err()?;
         self.close();
         Some(Report::Failed { seq, why: Box::new(why) })
     }
 
-    fn send(&self, served: &Served, batches: Vec<PartitionBatch<OwnedRecord>>) -> Result<(), (Seq, DeliveryError)> {
+    fn send(&self, producer: &PolledProducer, batches: Vec<PartitionBatch<OwnedRecord>>) -> Result<(), (Seq, DeliveryError)> {
         let (singles, multiples): (Vec<_>, Vec<_>) =
             batches.into_iter().partition(|batch| batch.records.len() == 1);
-        singles.into_iter().try_for_each(|batch| self.enqueue(served, batch))?;
+        singles.into_iter().try_for_each(|batch| self.enqueue(producer, batch))?;
         let Some(first) = multiples.first().map(|batch| batch.records[0].seq) else { return Ok(()) };
         let mut partitions = TopicPartitionList::with_capacity(multiples.len());
         for batch in &multiples {
             partitions.add_partition(&batch.topic, batch.partition);
         }
-        let _paused = Paused::new(&served.producer, partitions)
-            .map_err(|error| (first, not_accepted(served, &error)))?;
-        multiples.into_iter().try_for_each(|batch| self.enqueue(served, batch))
+        let _paused = PausedPartitions::new(&producer.inner, partitions)
+            .map_err(|error| (first, not_accepted(producer, &error)))?;
+        multiples.into_iter().try_for_each(|batch| self.enqueue(producer, batch))
     }
 
-    fn enqueue(&self, served: &Served, batch: PartitionBatch<OwnedRecord>) -> Result<(), (Seq, DeliveryError)> {
+    fn enqueue(&self, producer: &PolledProducer, batch: PartitionBatch<OwnedRecord>) -> Result<(), (Seq, DeliveryError)> {
         for Queued { seq, record, .. } in batch.records {
             // A failed delivery report lacks the record's timestamp, so its age is saved here.
-            let age = match record.timestamp_ms.map_or(Age::Fresh, age) {
-                Age::Ahead if !self.times_from_rows => Age::Fresh, // the timestamp is not from a column, so a clock is wrong
+            let age = match record.timestamp_ms.map_or(TimestampAge::Current, age) {
+                TimestampAge::Future if !self.times_from_rows => TimestampAge::Current, // the timestamp is not from a column, so a clock is wrong
                 age => age,
             };
             let mut fields = &record.fields[..];
@@ -198,11 +198,11 @@ impl Batcher {
                 payload,
                 timestamp: record.timestamp_ms,
                 headers: Some(headers),
-                delivery_opaque: age.with(seq),
+                delivery_opaque: age.pack(seq),
             };
-            served.send(message).map_err(|(error, message)| match error.rdkafka_error_code() {
+            producer.send(message).map_err(|(error, message)| match error.rdkafka_error_code() {
                 Some(RDKafkaErrorCode::MessageSizeTooLarge) => (seq, too_large(&message)),
-                _ => (seq, not_accepted(served, &error)),
+                _ => (seq, not_accepted(producer, &error)),
             })?;
         }
         Ok(())
@@ -221,8 +221,8 @@ fn too_large(message: &BaseRecord<'_, [u8], [u8], usize>) -> DeliveryError {
     }
 }
 
-fn not_accepted(served: &Served, error: &KafkaError) -> DeliveryError {
-    let cause = match served.client().fatal_error() {
+fn not_accepted(producer: &PolledProducer, error: &KafkaError) -> DeliveryError {
+    let cause = match producer.client().fatal_error() {
         Some((code, reason)) => format!("{code}: {reason}"),
         None => error.to_string(),
     };
@@ -230,15 +230,15 @@ fn not_accepted(served: &Served, error: &KafkaError) -> DeliveryError {
 }
 
 /// Classifies a record's timestamp against the local clock, with a tolerance of 5 s.
-fn age(timestamp_ms: i64) -> Age {
+fn age(timestamp_ms: i64) -> TimestampAge {
     const LATENCY_MS: i64 = 5000;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let ahead = timestamp_ms.saturating_sub(i64::try_from(now.as_millis()).unwrap_or(i64::MAX));
     if ahead.saturating_abs() < LATENCY_MS {
-        Age::Fresh
+        TimestampAge::Current
     } else if ahead < 0 {
-        Age::Old
+        TimestampAge::Old
     } else {
-        Age::Ahead
+        TimestampAge::Future
     }
 }

@@ -9,9 +9,9 @@ use rdkafka::consumer::ConsumerContext;
 use rdkafka::error::KafkaError;
 use rdkafka::{ClientContext, Statistics};
 
-use super::heard::{Heard, is_login_rejected};
-use super::lost::Lost;
-use super::offsets::Offsets;
+use super::broker_errors::{BrokerErrors, is_login_rejected};
+use super::broker_loss::BrokerLoss;
+use super::offsets::AcknowledgedOffsets;
 use crate::config::KafkaConfig;
 use crate::config::token::TokenProvider;
 use crate::core::Diagnostic;
@@ -81,16 +81,16 @@ pub(crate) fn property_error(e: KafkaError) -> Error {
 /// The state that a Kafka client's callbacks share: errors, acknowledged offsets and the OAuth
 /// token source.
 #[derive(Default)]
-pub struct Ears {
-    pub heard: Heard,
-    pub lost: Arc<Lost>,
-    pub offsets: Arc<Offsets>,
+pub struct ErrorContext {
+    pub broker_errors: BrokerErrors,
+    pub broker_loss: Arc<BrokerLoss>,
+    pub offsets: Arc<AcknowledgedOffsets>,
     tokens: Option<Arc<TokenProvider>>,
 }
 
-impl Ears {
-    pub fn of(kafka: &KafkaConfig) -> Self {
-        Ears { heard: Heard::of(&kafka.brokers), tokens: kafka.tokens.clone(), ..Ears::default() }
+impl ErrorContext {
+    pub fn new(kafka: &KafkaConfig) -> Self {
+        ErrorContext { broker_errors: BrokerErrors::new(&kafka.brokers), tokens: kafka.tokens.clone(), ..ErrorContext::default() }
     }
 
     /// Fetches an OAuth token. librdkafka asks for one when most of the previous token's lifetime
@@ -103,21 +103,21 @@ impl Ears {
 
 /// The context of a Kafka client whose caller reports failures. It records errors, and logs them
 /// only at debug level.
-pub struct Quiet(pub Ears);
+pub struct QuietContext(pub ErrorContext);
 
-impl ClientContext for Quiet {
+impl ClientContext for QuietContext {
     const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
 
     fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
-        self.0.heard.log(level, facility, message);
+        self.0.broker_errors.log(level, facility, message);
     }
 
     fn stats(&self, statistics: Statistics) {
-        self.0.lost.hear(&statistics);
+        self.0.broker_loss.update(&statistics);
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
-        self.0.heard.error(&error, reason);
+        self.0.broker_errors.error(&error, reason);
     }
 
     fn generate_oauth_token(
@@ -128,7 +128,7 @@ impl ClientContext for Quiet {
     }
 }
 
-impl ConsumerContext for Quiet {}
+impl ConsumerContext for QuietContext {}
 
 /// Creates an admin client with `[kafka.properties]` applied. The `rdkafka` crate never polls an
 /// admin client, so it cannot get an OAuth token from a file or a command. OIDC works, because

@@ -4,8 +4,8 @@
 //! INVALID_TOPIC_EXCEPTION (`Topic.hasCollision`, `ReplicationControlManager.validateNewTopicNames`).
 
 use super::client::with_properties;
-use super::served::{Queue, Served};
-use super::topics::ASK_TIMEOUT;
+use super::polled_producer::{ReportQueue, PolledProducer};
+use super::topics::REQUEST_TIMEOUT;
 use crate::config::KafkaConfig;
 
 fn collide(a: &str, b: &str) -> bool {
@@ -18,10 +18,10 @@ pub(crate) async fn colliding_topic(kafka: &KafkaConfig, name: &str) -> Option<S
     if !name.contains(['.', '_']) {
         return None;
     }
-    let client = Served::start(&with_properties(kafka).ok()?, kafka, &Queue::of(kafka)).ok()?;
+    let client = PolledProducer::start(&with_properties(kafka).ok()?, kafka, &ReportQueue::new(kafka)).ok()?;
     let name = name.to_owned();
     let found = tokio::task::spawn_blocking(move || {
-        let metadata = client.client().fetch_metadata(None, ASK_TIMEOUT).ok();
+        let metadata = client.client().fetch_metadata(None, REQUEST_TIMEOUT).ok();
         tokio::task::spawn_blocking(move || drop(client)); // destroying a client blocks
         let metadata = metadata?;
         let names = || metadata.topics().iter().map(|topic| topic.name());

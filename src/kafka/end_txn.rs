@@ -21,17 +21,17 @@ const BACKOFF_MIN_MS: u64 = 100;
 const INTERVAL: &str = "statistics.interval.ms";
 const INTERVAL_MAX_MS: u64 = 1000;
 
-fn given(config: &ClientConfig, name: &str) -> Option<u64> {
+fn configured(config: &ClientConfig, name: &str) -> Option<u64> {
     config.get(name).map(|text| text.parse().unwrap_or(0))
 }
 
 /// Adjusts the configuration of a transactional producer.
 pub(super) fn configure(config: &mut ClientConfig) {
-    if !given(config, INTERVAL).is_some_and(|ms| (1..=INTERVAL_MAX_MS).contains(&ms)) {
+    if !configured(config, INTERVAL).is_some_and(|ms| (1..=INTERVAL_MAX_MS).contains(&ms)) {
         config.set(INTERVAL, INTERVAL_MAX_MS.to_string());
     }
     for name in BACKOFF {
-        if given(config, name).is_some_and(|ms| ms < BACKOFF_MIN_MS) {
+        if configured(config, name).is_some_and(|ms| ms < BACKOFF_MIN_MS) {
             config.set(name, BACKOFF_MIN_MS.to_string());
         }
     }
@@ -39,7 +39,7 @@ pub(super) fn configure(config: &mut ClientConfig) {
 
 /// Returns the shortest time that a commit with a retry can take.
 pub(super) fn retry_backoff(config: &ClientConfig) -> Duration {
-    let [first, most] = BACKOFF.map(|name| given(config, name));
+    let [first, most] = BACKOFF.map(|name| configured(config, name));
     // librdkafka's jitter subtracts up to 20%.
     Duration::from_millis(first.unwrap_or(BACKOFF_MIN_MS).min(most.unwrap_or(1000)) * 4 / 5)
 }
@@ -48,11 +48,11 @@ pub(super) fn retry_backoff(config: &ClientConfig) -> Duration {
 pub(super) struct EndTxnCounter {
     /// A time just before the client was created, from which the statistics count their `age`.
     created: Instant,
-    counts: Mutex<Counts>,
+    counts: Mutex<EndTxnCounts>,
 }
 
 #[derive(Default)]
-struct Counts {
+struct EndTxnCounts {
     commits: i64,
     requests: i64,
     /// The age of the client when `requests` was read.

@@ -2,7 +2,7 @@
 
 /// A summary of librdkafka's statistics (see its STATISTICS.md).
 #[derive(Debug, Default, Clone, Copy)]
-pub(crate) struct KafkaFigures {
+pub(crate) struct ProducerStatistics {
     pub queue_messages: u64,
     pub request_errors: u64,
     pub retries: u64,

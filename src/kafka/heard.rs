@@ -12,43 +12,43 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 
 /// How long a connection error counts as current. librdkafka repeats an identical error only after
 /// 30 s (`rd_kafka_broker_set_error`).
-const CURRENT: Duration = Duration::from_secs(35);
+const ERROR_LIFETIME: Duration = Duration::from_secs(35);
 
 /// The latest connection error of each broker, keyed by librdkafka's name for it (`host:port/id` or
 /// `host:port/bootstrap`).
 #[derive(Default)]
-pub struct Heard {
+pub struct BrokerErrors {
     /// The bootstrap servers, from `kafka.brokers`.
     pub brokers: String,
     lines: Mutex<BTreeMap<String, (Instant, String)>>,
     /// When a broker last throttled this client because of a quota, and for how long.
-    held_back: Mutex<Option<(Instant, Duration)>>,
+    throttle: Mutex<Option<(Instant, Duration)>>,
     /// Whether errors other than connection errors are logged as warnings. No caller would report
     /// them.
-    aloud: AtomicBool,
+    warns: AtomicBool,
 }
 
 /// The reason why Kafka is unreachable, with a hint for the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Cause {
-    pub kind: Trouble,
+pub struct ConnectionFailure {
+    pub kind: ConnectionFailureKind,
     /// A description of the problem, including librdkafka's error text.
-    pub found: String,
-    pub remedy: &'static str,
+    pub description: String,
+    pub hint: &'static str,
 }
 
 /// The kinds of connection failure. If several brokers fail differently, the earliest variant is
 /// reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Trouble {
+pub enum ConnectionFailureKind {
     Login,
     Tls,
     Protocol,
     /// The bootstrap server answers, but advertises a broker address that is unreachable.
     Advertised,
-    Name,
-    Port,
-    Silence,
+    Dns,
+    Unreachable,
+    Timeout,
 }
 
 /// When a broker last rejected the login of any client of this process.
@@ -60,26 +60,26 @@ fn last_rejection() -> MutexGuard<'static, Option<Instant>> {
 
 /// Returns whether a broker has recently rejected the login of any client of this process.
 pub(crate) fn is_login_rejected() -> bool {
-    last_rejection().is_some_and(|at| at.elapsed() < CURRENT)
+    last_rejection().is_some_and(|at| at.elapsed() < ERROR_LIFETIME)
 }
 
-impl std::fmt::Display for Cause {
+impl std::fmt::Display for ConnectionFailure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}; {}", self.found, self.remedy)
+        write!(f, "{}; {}", self.description, self.hint)
     }
 }
 
-impl Heard {
-    pub fn of(brokers: &str) -> Self {
-        Heard { brokers: brokers.to_owned(), ..Heard::default() }
+impl BrokerErrors {
+    pub fn new(brokers: &str) -> Self {
+        BrokerErrors { brokers: brokers.to_owned(), ..BrokerErrors::default() }
     }
 
     /// Starts logging errors as warnings. Until then the caller of a failed request reports them.
-    pub fn speak_up(&self) {
-        self.aloud.store(true, Ordering::Relaxed);
+    pub fn enable_warnings(&self) {
+        self.warns.store(true, Ordering::Relaxed);
     }
 
-    fn said(&self) -> MutexGuard<'_, BTreeMap<String, (Instant, String)>> {
+    fn latest(&self) -> MutexGuard<'_, BTreeMap<String, (Instant, String)>> {
         self.lines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -89,13 +89,13 @@ impl Heard {
     pub fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
         use RDKafkaLogLevel::{Alert, Critical, Emerg, Error};
         // FATAL is also passed to the error callback.
-        const OF_CONNECTIONS: &[&str] =
+        const CONNECTION_FACILITIES: &[&str] =
             &["FAIL", "ERROR", "SSL", "SSLCERTVRFY", "SASLREFRESH", "APIVERSION", "FATAL"];
         if facility == "FAIL" {
-            self.note(message);
+            self.record(message);
         }
         let is_serious = matches!(level, Emerg | Alert | Critical | Error);
-        if is_serious && !OF_CONNECTIONS.contains(&facility) && self.aloud.load(Ordering::Relaxed) {
+        if is_serious && !CONNECTION_FACILITIES.contains(&facility) && self.warns.load(Ordering::Relaxed) {
             tracing::warn!(facility, message, "librdkafka");
         } else {
             tracing::debug!(?level, facility, message, "librdkafka");
@@ -113,9 +113,9 @@ impl Heard {
             // cause.
             Some(AllBrokersDown | GaplessGuarantee) => {}
             Some(Authentication | BrokerTransportFailure | OperationTimedOut | Resolve | SSL) => {
-                self.note(reason);
+                self.record(reason);
             }
-            _ if self.aloud.load(Ordering::Relaxed) => {
+            _ if self.warns.load(Ordering::Relaxed) => {
                 tracing::warn!(%error, reason, "Kafka");
                 return;
             }
@@ -126,7 +126,7 @@ impl Heard {
 
     /// Records a connection error of the form `[thrd:NAME]: BROKER: REASON (after 3ms in state
     /// CONNECT)`.
-    fn note(&self, message: &str) {
+    fn record(&self, message: &str) {
         let message = match message.split_once("]: ") {
             Some((thread, rest)) if thread.starts_with("[thrd:") => rest,
             _ => message,
@@ -138,16 +138,16 @@ impl Heard {
             .filter(|(broker, _)| broker.contains('/') || COORDINATORS.contains(broker));
         let (broker, reason) = of_broker.unwrap_or(("", message));
         let broker = broker.split_once("://").map_or(broker, |(_, broker)| broker);
-        if !broker.is_empty() && judge(&self.brokers, broker, reason).kind == Trouble::Login {
+        if !broker.is_empty() && classify(&self.brokers, broker, reason).kind == ConnectionFailureKind::Login {
             *last_rejection() = Some(Instant::now());
         }
-        self.said().insert(broker.to_owned(), (Instant::now(), reason.to_owned()));
+        self.latest().insert(broker.to_owned(), (Instant::now(), reason.to_owned()));
     }
 
     /// Returns whether a connection to this broker has failed recently.
-    pub fn complains_of(&self, broker: i32) -> bool {
+    pub fn has_recent_error(&self, broker: i32) -> bool {
         let id = format!("/{broker}");
-        self.said().iter().any(|(name, (at, _))| name.ends_with(&id) && at.elapsed() < CURRENT)
+        self.latest().iter().any(|(name, (at, _))| name.ends_with(&id) && at.elapsed() < ERROR_LIFETIME)
     }
 
     /// Records quota throttling from librdkafka's statistics (STATISTICS.md: `throttle`, in
@@ -157,29 +157,29 @@ impl Heard {
             statistics.brokers.values().filter_map(|broker| Some(broker.throttle.as_ref()?.max)).max();
         if let Some(pause) = longest.and_then(|ms| u64::try_from(ms).ok()).filter(|ms| *ms > 0) {
             let now = Some((Instant::now(), Duration::from_millis(pause)));
-            *self.held_back.lock().unwrap_or_else(PoisonError::into_inner) = now;
+            *self.throttle.lock().unwrap_or_else(PoisonError::into_inner) = now;
         }
     }
 
     /// Returns the throttle time if a broker quota has recently throttled this client.
-    pub fn held_back(&self) -> Option<Duration> {
-        let held_back = *self.held_back.lock().unwrap_or_else(PoisonError::into_inner);
-        held_back.filter(|(at, pause)| at.elapsed() < *pause + CURRENT).map(|(_, pause)| pause)
+    pub fn throttle_time(&self) -> Option<Duration> {
+        let held_back = *self.throttle.lock().unwrap_or_else(PoisonError::into_inner);
+        held_back.filter(|(at, pause)| at.elapsed() < *pause + ERROR_LIFETIME).map(|(_, pause)| pause)
     }
 
-    fn explain(&self, broker: &str, reason: &str) -> Cause {
-        let cause = judge(&self.brokers, broker, reason);
+    fn explain(&self, broker: &str, reason: &str) -> ConnectionFailure {
+        let cause = classify(&self.brokers, broker, reason);
         // Warnings are enabled only after the brokers have answered, so the protocol is known to be
         // right.
-        if cause.kind == Trouble::Protocol
-            && self.aloud.load(Ordering::Relaxed)
+        if cause.kind == ConnectionFailureKind::Protocol
+            && self.warns.load(Ordering::Relaxed)
             && reason.contains("in state UP")
         {
             let address = broker.rsplit_once('/').map_or(broker, |(address, _)| address);
-            return Cause {
-                kind: Trouble::Protocol,
-                found: format!("broker {address} closed the connection"),
-                remedy: "check the broker's log, and whether a request exceeds its socket.request.max.bytes",
+            return ConnectionFailure {
+                kind: ConnectionFailureKind::Protocol,
+                description: format!("broker {address} closed the connection"),
+                hint: "check the broker's log, and whether a request exceeds its socket.request.max.bytes",
             };
         }
         cause
@@ -188,28 +188,28 @@ impl Heard {
     /// Returns the most likely reason why Kafka does not answer. If `has_metadata`, the bootstrap
     /// succeeded and a broker from the metadata failed, so errors of advertised addresses take
     /// precedence.
-    pub fn cause(&self, told: bool) -> Cause {
-        let lines = self.said();
-        let current = lines.iter().filter(|(_, (at, _))| at.elapsed() < CURRENT);
+    pub fn cause(&self, has_metadata: bool) -> ConnectionFailure {
+        let lines = self.latest();
+        let current = lines.iter().filter(|(_, (at, _))| at.elapsed() < ERROR_LIFETIME);
         let causes = current.map(|(broker, (_, reason))| self.explain(broker, reason));
-        let first = |cause: &Cause| ((cause.kind == Trouble::Advertised) != told, cause.kind);
-        let cause = causes.min_by_key(first).unwrap_or_else(|| Cause {
-            kind: Trouble::Silence,
-            found: "no broker responded in time".to_owned(),
-            remedy: "check whether the broker is overloaded or frozen, or blocked by a firewall",
+        let first = |cause: &ConnectionFailure| ((cause.kind == ConnectionFailureKind::Advertised) != has_metadata, cause.kind);
+        let cause = causes.min_by_key(first).unwrap_or_else(|| ConnectionFailure {
+            kind: ConnectionFailureKind::Timeout,
+            description: "no broker responded in time".to_owned(),
+            hint: "check whether the broker is overloaded or frozen, or blocked by a firewall",
         });
-        match self.held_back() {
-            Some(pause) if cause.kind == Trouble::Silence => Cause {
-                kind: Trouble::Silence,
-                found: quota(pause),
-                remedy: "raise the producer_byte_rate quota of this user or client id (kafka-configs.sh)",
+        match self.throttle_time() {
+            Some(pause) if cause.kind == ConnectionFailureKind::Timeout => ConnectionFailure {
+                kind: ConnectionFailureKind::Timeout,
+                description: describe_throttling(pause),
+                hint: "raise the producer_byte_rate quota of this user or client id (kafka-configs.sh)",
             },
             _ => cause,
         }
     }
 }
 
-pub(crate) fn quota(pause: Duration) -> String {
+pub(crate) fn describe_throttling(pause: Duration) -> String {
     format!("a Kafka quota is throttling this client for up to {:.1} s at a time", pause.as_secs_f64())
 }
 
@@ -240,67 +240,67 @@ fn expects_another_protocol(reason: &str, state: &str) -> bool {
 
 /// Classifies one connection error by its text, which comes from librdkafka's `rdkafka_broker.c`,
 /// `rdkafka_transport.c` or `rdkafka_ssl.c`.
-fn judge(given: &str, broker: &str, said: &str) -> Cause {
-    let (reason, state) = said.rsplit_once(" (after ").unwrap_or((said, ""));
-    let is_late = reason.contains("imed out");
-    let says = |texts: &[&str]| texts.iter().any(|text| reason.contains(text));
+fn classify(bootstrap_servers: &str, broker: &str, error: &str) -> ConnectionFailure {
+    let (reason, state) = error.rsplit_once(" (after ").unwrap_or((error, ""));
+    let is_timeout = reason.contains("imed out");
+    let mentions = |texts: &[&str]| texts.iter().any(|text| reason.contains(text));
     let (address, id) = broker.rsplit_once('/').unwrap_or((broker, ""));
-    let is_given = given.split(',').any(|given| given.trim().ends_with(address));
-    let is_advertised = !is_given && !id.is_empty() && id.bytes().all(|b| b.is_ascii_digit());
-    let cause = |kind, found: String, remedy| Cause { kind, found, remedy };
-    if !is_late && expects_another_protocol(reason, state) {
+    let is_bootstrap = bootstrap_servers.split(',').any(|given| given.trim().ends_with(address));
+    let is_advertised = !is_bootstrap && !id.is_empty() && id.bytes().all(|b| b.is_ascii_digit());
+    let cause = |kind, found: String, remedy| ConnectionFailure { kind, description: found, hint: remedy };
+    if !is_timeout && expects_another_protocol(reason, state) {
         return cause(
-            Trouble::Protocol,
+            ConnectionFailureKind::Protocol,
             format!("the listener at {address} expects another protocol ({reason})"),
             "correct security.protocol in [kafka.properties], or the port in kafka.brokers",
         );
     }
     if broker.is_empty() {
         return cause(
-            Trouble::Login,
+            ConnectionFailureKind::Login,
             format!("could not authenticate ({reason})"),
             "correct sasl.* in [kafka.properties], or the OAuth token source",
         );
     }
-    if !is_late && says(&["SASL", "uthentication"]) {
+    if !is_timeout && mentions(&["SASL", "uthentication"]) {
         return cause(
-            Trouble::Login,
+            ConnectionFailureKind::Login,
             format!("broker {address} rejected the login ({reason})"),
             "correct sasl.* in [kafka.properties], and the password or token",
         );
     }
-    if !is_late && says(&["SSL", "certificate"]) {
+    if !is_timeout && mentions(&["SSL", "certificate"]) {
         return cause(
-            Trouble::Tls,
+            ConnectionFailureKind::Tls,
             format!("could not establish a TLS connection to {address} ({reason})"),
             "correct ssl.* in [kafka.properties]; ssl.ca.location must name the CA that signed the broker's certificate",
         );
     }
     if is_advertised {
         return cause(
-            Trouble::Advertised,
+            ConnectionFailureKind::Advertised,
             format!(
                 "the cluster advertises broker address {address} (advertised.listeners), which is unreachable ({reason})"
             ),
             "start that broker, or set its advertised.listeners to an address that is reachable from this host",
         );
     }
-    if says(&["resolve"]) {
+    if mentions(&["resolve"]) {
         return cause(
-            Trouble::Name,
+            ConnectionFailureKind::Dns,
             format!("could not resolve the host name in {address} ({reason})"),
             "correct kafka.brokers",
         );
     }
-    if says(&["refused", "No route", "unreachable"]) {
+    if mentions(&["refused", "No route", "unreachable"]) {
         return cause(
-            Trouble::Port,
+            ConnectionFailureKind::Unreachable,
             format!("could not connect to {address} ({reason})"),
             "start the brokers, or correct kafka.brokers",
         );
     }
     cause(
-        Trouble::Silence,
+        ConnectionFailureKind::Timeout,
         format!("broker {address} did not respond in time ({reason})"),
         "check whether the broker is overloaded or frozen, or blocked by a firewall",
     )
@@ -315,73 +315,73 @@ mod tests {
         let cases = [
             (
                 "[thrd:b:9/bootstrap]: b:9/bootstrap: Connect to ipv4#127.0.0.1:9 failed: Connection refused (after 0ms in state CONNECT)",
-                Trouble::Port,
+                ConnectionFailureKind::Unreachable,
                 "could not connect to b:9",
             ),
             (
                 "TxnCoordinator: Connect to ipv4#127.0.0.1:9 failed: Connection refused (after 0ms in state CONNECT)",
-                Trouble::Port,
+                ConnectionFailureKind::Unreachable,
                 "could not connect to TxnCoordinator",
             ),
             (
                 "k:7/1: Connect to ipv4#127.0.0.1:7 failed: Connection refused (after 0ms in state CONNECT)",
-                Trouble::Advertised,
+                ConnectionFailureKind::Advertised,
                 "advertises broker address k:7",
             ),
             (
                 "k:7/12: Failed to resolve 'k:7': Name or service not known (after 2ms in state CONNECT)",
-                Trouble::Advertised,
+                ConnectionFailureKind::Advertised,
                 "advertised.listeners",
             ),
             (
                 "b:9/bootstrap: Failed to resolve 'b:9': Name or service not known (after 2ms in state CONNECT)",
-                Trouble::Name,
+                ConnectionFailureKind::Dns,
                 "resolve the host name in b:9",
             ),
             (
                 "sasl_plaintext://b:9/bootstrap: SASL authentication error: Authentication failed: Invalid username or password (after 1ms in state AUTH_REQ)",
-                Trouble::Login,
+                ConnectionFailureKind::Login,
                 "b:9 rejected the login",
             ),
             (
                 "ssl://b:9/bootstrap: SSL handshake failed: error:0A000086:SSL routines::certificate verify failed: broker certificate could not be verified (after 5ms in state SSL_HANDSHAKE)",
-                Trouble::Tls,
+                ConnectionFailureKind::Tls,
                 "TLS connection to b:9",
             ),
             (
                 "ssl://b:9/bootstrap: SSL handshake failed: error:0A00010B:SSL routines::wrong version number (after 5ms in state SSL_HANDSHAKE)",
-                Trouble::Protocol,
+                ConnectionFailureKind::Protocol,
                 "expects another protocol",
             ),
             (
                 "b:9/bootstrap: Disconnected: verify that security.protocol is correctly configured, broker might require SASL authentication (after 3ms in state UP)",
-                Trouble::Protocol,
+                ConnectionFailureKind::Protocol,
                 "expects another protocol",
             ),
             (
                 "b:9/bootstrap: Disconnected: connection closed by peer: receive 0 after POLLIN (after 3ms in state UP)",
-                Trouble::Protocol,
+                ConnectionFailureKind::Protocol,
                 "expects another protocol",
             ),
             (
                 "b:9/bootstrap: Disconnected: connection closed by peer: receive 0 after POLLIN (after 600000ms in state UP)",
-                Trouble::Silence,
+                ConnectionFailureKind::Timeout,
                 "closed by peer",
             ),
             (
                 "b:9/bootstrap: Connection setup timed out in state CONNECT (after 30000ms in state CONNECT)",
-                Trouble::Silence,
+                ConnectionFailureKind::Timeout,
                 "did not respond in time",
             ),
         ];
         for (said, kind, found) in cases {
-            let heard = Heard::default();
-            heard.note(said);
-            let lines = heard.said();
+            let heard = BrokerErrors::default();
+            heard.record(said);
+            let lines = heard.latest();
             let (broker, (_, reason)) = lines.iter().next().unwrap();
-            let cause = judge("b:9", broker, reason);
+            let cause = classify("b:9", broker, reason);
             assert_eq!(cause.kind, kind, "{cause}");
-            assert!(cause.found.contains(found) && !cause.found.contains("in state UP"), "{cause}");
+            assert!(cause.description.contains(found) && !cause.description.contains("in state UP"), "{cause}");
         }
     }
 }

@@ -7,39 +7,39 @@ use rdkafka::admin::AdminClient;
 use rdkafka::client::DefaultClientContext;
 
 use super::client::{admin, with_properties};
-use super::served::{Queue, Served};
-use super::topics::{ASK_TIMEOUT, Missing, Preflight, ask_brokers};
+use super::polled_producer::{ReportQueue, PolledProducer};
+use super::topics::{REQUEST_TIMEOUT, OnMissingTopic, ClusterMetadata, fetch_cluster_metadata};
 use crate::config::KafkaConfig;
 use crate::error::{Error, Result};
 
-pub(crate) struct Inquiry {
+pub(crate) struct MetadataClient {
     kafka: KafkaConfig,
     /// Always `Some`, except during `drop`.
-    clients: Option<(Arc<Served>, AdminClient<DefaultClientContext>)>,
+    clients: Option<(Arc<PolledProducer>, AdminClient<DefaultClientContext>)>,
 }
 
-impl Inquiry {
+impl MetadataClient {
     pub(crate) fn new(kafka: &KafkaConfig) -> Result<Self> {
-        let served = Served::start(&with_properties(kafka)?, kafka, &Queue::of(kafka))?;
-        Ok(Inquiry { clients: Some((served, admin(kafka)?)), kafka: kafka.clone() })
+        let served = PolledProducer::start(&with_properties(kafka)?, kafka, &ReportQueue::new(kafka))?;
+        Ok(MetadataClient { clients: Some((served, admin(kafka)?)), kafka: kafka.clone() })
     }
 
     /// Works like [`super::preflight`], but reuses this client's connections.
-    pub(crate) async fn preflight(&self, topics: Vec<String>) -> Result<Preflight> {
+    pub(crate) async fn preflight(&self, topics: Vec<String>) -> Result<ClusterMetadata> {
         let (served, admin) = self.clients.as_ref().ok_or_else(|| Error::bug("the Kafka metadata clients were used after being closed"))?;
-        let asked = ask_brokers(
+        let asked = fetch_cluster_metadata(
             Arc::clone(served),
             Some(admin),
             &self.kafka,
             topics,
-            ASK_TIMEOUT,
-            Missing::IsToldAtOnce,
+            REQUEST_TIMEOUT,
+            OnMissingTopic::Fail,
         );
         asked.await.map(|(_, facts, _)| facts)
     }
 }
 
-impl Drop for Inquiry {
+impl Drop for MetadataClient {
     fn drop(&mut self) {
         let clients = self.clients.take();
         std::thread::spawn(move || drop(clients)); // destroying a client blocks

@@ -19,22 +19,22 @@ const INTERVAL_MS: u32 = 5000;
 
 /// Tracks whether a Kafka client has any broker left. Only librdkafka's statistics show this.
 #[derive(Debug, Default)]
-pub struct Lost {
+pub struct BrokerLoss {
     has_no_brokers: AtomicBool,
     is_disconnected: AtomicBool,
-    is_given_up: AtomicBool,
+    is_marked_lost: AtomicBool,
 }
 
-impl Lost {
+impl BrokerLoss {
     /// Enables librdkafka's statistics. A configured interval is kept if it is shorter than ours.
-    pub fn show(config: &mut ClientConfig) {
+    pub fn enable_statistics(config: &mut ClientConfig) {
         let given = config.get(INTERVAL).and_then(|given| given.parse().ok());
         if !given.is_some_and(|given: u32| (1..=INTERVAL_MS).contains(&given)) {
             config.set(INTERVAL, INTERVAL_MS.to_string());
         }
     }
 
-    pub fn hear(&self, statistics: &Statistics) {
+    pub fn update(&self, statistics: &Statistics) {
         // A transactional producer always lists its coordinator, as a "logical" broker that only borrows the address of a real
         // one (librdkafka, `rd_kafka_txns_init` and `rd_kafka_broker_add_logical`).
         let brokers = || statistics.brokers.values().filter(|broker| broker.source != "logical");
@@ -48,14 +48,14 @@ impl Lost {
     }
 
     /// Marks the client as lost, whatever its statistics show from now on.
-    pub fn give_up(&self) {
-        self.is_given_up.store(true, Ordering::Relaxed);
+    pub fn mark_lost(&self) {
+        self.is_marked_lost.store(true, Ordering::Relaxed);
     }
 
     /// Returns a transient error if the client has lost all brokers. The caller must then create a
     /// new client.
     pub fn check(&self) -> Result<()> {
-        if self.has_no_brokers.load(Ordering::Relaxed) || self.is_given_up.load(Ordering::Relaxed) {
+        if self.has_no_brokers.load(Ordering::Relaxed) || self.is_marked_lost.load(Ordering::Relaxed) {
             return Err(Error::transient(
                 "the Kafka client has permanently lost all its brokers, which can happen after the controller fences a cluster's only broker; the next attempt uses a new client",
             ));

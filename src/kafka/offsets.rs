@@ -20,7 +20,7 @@ pub(super) const HIGH_WATERMARK: (&str, &str) = ("isolation.level", "read_uncomm
 
 /// An end offset that one partition of a topic is known to have reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Mark {
+pub struct OffsetMark {
     pub partition: i32,
     pub end: i64,
 }
@@ -28,11 +28,11 @@ pub struct Mark {
 /// Tracks the offsets that brokers have acknowledged to one producer, to detect topics that lose
 /// records.
 #[derive(Debug, Default)]
-pub struct Offsets(Mutex<Topics>);
+pub struct AcknowledgedOffsets(Mutex<TrackedTopics>);
 
 #[derive(Debug, Default)]
-struct Topics {
-    all: Vec<Topic>,
+struct TrackedTopics {
+    all: Vec<TrackedTopic>,
     indexes: HashMap<String, usize>,
     /// The index of the topic in the last delivery report. Reports come in batches, so this saves
     /// most hash lookups.
@@ -40,7 +40,7 @@ struct Topics {
 }
 
 #[derive(Debug, Default)]
-struct Topic {
+struct TrackedTopic {
     name: String,
     /// The highest acknowledged end offset of each partition.
     ends: Vec<i64>,
@@ -52,18 +52,18 @@ struct Topic {
 
 /// The offset marks and detected losses that have not been saved to the database yet.
 #[derive(Debug, Default)]
-pub struct Unstored {
-    pub marks: BTreeMap<String, Mark>,
+pub struct UnstoredOffsets {
+    pub marks: BTreeMap<String, OffsetMark>,
     /// The topics that have lost records, each with its number of losses so far.
     pub lost: BTreeMap<String, u64>,
 }
 
-impl Topics {
-    fn get(&mut self, name: &str) -> &mut Topic {
+impl TrackedTopics {
+    fn get(&mut self, name: &str) -> &mut TrackedTopic {
         if self.all.get(self.last).is_none_or(|topic| topic.name != name) {
             self.last = self.indexes.get(name).copied().unwrap_or_else(|| {
                 self.indexes.insert(name.to_owned(), self.all.len());
-                self.all.push(Topic { name: name.to_owned(), ..Topic::default() });
+                self.all.push(TrackedTopic { name: name.to_owned(), ..TrackedTopic::default() });
                 self.all.len() - 1
             });
         }
@@ -71,11 +71,11 @@ impl Topics {
     }
 }
 
-impl Topic {
-    fn reach(&mut self, Mark { partition, end }: Mark) {
+impl TrackedTopic {
+    fn advance(&mut self, OffsetMark { partition, end }: OffsetMark) {
         let Ok(partition) = usize::try_from(partition) else { return };
         if self.ends.get(partition).is_some_and(|known| end <= *known) {
-            self.lose();
+            self.record_loss();
         }
         if self.ends.len() <= partition {
             self.ends.resize(partition + 1, 0);
@@ -83,7 +83,7 @@ impl Topic {
         self.ends[partition] = end;
     }
 
-    fn lose(&mut self) {
+    fn record_loss(&mut self) {
         self.ends.clear();
         self.stored = None;
         self.losses += 1;
@@ -91,14 +91,14 @@ impl Topic {
 
     /// Returns the partition with the highest end offset, which a recreated topic takes longest to
     /// reach again.
-    fn mark(&self) -> Option<Mark> {
-        let marks = (0..).zip(&self.ends).map(|(partition, &end)| Mark { partition, end });
+    fn mark(&self) -> Option<OffsetMark> {
+        let marks = (0..).zip(&self.ends).map(|(partition, &end)| OffsetMark { partition, end });
         marks.filter(|mark| mark.end > 0).max_by_key(|mark| mark.end)
     }
 }
 
-impl Offsets {
-    fn lock(&self) -> MutexGuard<'_, Topics> {
+impl AcknowledgedOffsets {
+    fn lock(&self) -> MutexGuard<'_, TrackedTopics> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -106,19 +106,19 @@ impl Offsets {
     /// order.
     pub(super) fn acknowledged(&self, topic: &str, partition: i32, offset: i64) {
         if offset >= 0 {
-            self.lock().get(topic).reach(Mark { partition, end: offset + 1 });
+            self.lock().get(topic).advance(OffsetMark { partition, end: offset + 1 });
         }
     }
 
     /// Returns the detected losses that are not in the database yet, and the offset marks that are
     /// due to be saved.
-    pub fn unstored(&self) -> Unstored {
-        let mut unstored = Unstored::default();
+    pub fn unstored(&self) -> UnstoredOffsets {
+        let mut unstored = UnstoredOffsets::default();
         for topic in &self.lock().all {
             if topic.losses > topic.stored_losses {
                 unstored.lost.insert(topic.name.clone(), topic.losses);
             }
-            let is_due = |mark: &Mark| {
+            let is_due = |mark: &OffsetMark| {
                 topic.stored.is_none_or(|(end, at)| {
                     mark.end / 2 >= end || (mark.end > end && at.elapsed() >= STORE_INTERVAL)
                 })
@@ -129,7 +129,7 @@ impl Offsets {
     }
 
     /// Records that a result of [`AcknowledgedOffsets::unstored`] has been saved to the database.
-    pub fn stored(&self, stored: &Unstored) {
+    pub fn stored(&self, stored: &UnstoredOffsets) {
         let mut topics = self.lock();
         for (name, losses) in &stored.lost {
             topics.get(name).stored_losses = *losses;
@@ -147,13 +147,13 @@ mod tests {
 
     #[test]
     fn an_offset_that_is_acknowledged_again_is_a_loss_of_that_topic_only() {
-        let offsets = Offsets::default();
+        let offsets = AcknowledgedOffsets::default();
         for (topic, partition, offset) in [("a", 0, 5), ("a", 1, 0), ("b", 0, 0), ("a", 0, 9), ("a", 0, -1)] {
             offsets.acknowledged(topic, partition, offset);
         }
         let first = offsets.unstored();
         assert!(first.lost.is_empty());
-        assert_eq!(first.marks["a"], Mark { partition: 0, end: 10 });
+        assert_eq!(first.marks["a"], OffsetMark { partition: 0, end: 10 });
         offsets.stored(&first);
         offsets.acknowledged("a", 1, 0);
         offsets.acknowledged("a", 0, 0); // the same loss
@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn a_busy_topic_is_stored_only_when_its_offset_has_doubled() {
-        let (offsets, mut writes) = (Offsets::default(), 0);
+        let (offsets, mut writes) = (AcknowledgedOffsets::default(), 0);
         for offset in 0..1024 {
             offsets.acknowledged("a", 0, offset);
             let unstored = offsets.unstored();

@@ -14,18 +14,18 @@ use rdkafka::producer::{BaseProducer, Producer as _, ProducerContext};
 use rdkafka::{TopicPartitionList, bindings};
 
 /// A guard that keeps a producer's partitions paused, and resumes them when dropped.
-pub(super) struct Paused<'a, C: ProducerContext> {
+pub(super) struct PausedPartitions<'a, C: ProducerContext> {
     producer: &'a BaseProducer<C>,
     partitions: TopicPartitionList,
 }
 
-impl<'a, C: ProducerContext> Paused<'a, C> {
+impl<'a, C: ProducerContext> PausedPartitions<'a, C> {
     /// Returns once librdkafka's main thread has paused all of the partitions.
     pub(crate) fn new(producer: &'a BaseProducer<C>, partitions: TopicPartitionList) -> KafkaResult<Self> {
         // SAFETY: both pointers are owned by values that outlive the call, and no other thread has the list.
         // The function itself cannot fail; it reports errors per partition.
         unsafe { bindings::rd_kafka_pause_partitions(producer.client().native_ptr(), partitions.ptr()) };
-        let paused = Paused { producer, partitions };
+        let paused = PausedPartitions { producer, partitions };
         paused.partitions.elements().iter().try_for_each(|partition| partition.error())?;
         Ok(paused)
     }
@@ -53,7 +53,7 @@ impl<'a, C: ProducerContext> Paused<'a, C> {
     }
 }
 
-impl<C: ProducerContext> Drop for Paused<'_, C> {
+impl<C: ProducerContext> Drop for PausedPartitions<'_, C> {
     fn drop(&mut self) {
         let client = self.producer.client().native_ptr();
         // SAFETY: as in `new`.
@@ -75,15 +75,15 @@ mod tests {
 
     use super::*;
 
-    struct Context(Sender<Statistics>);
+    struct StatisticsContext(Sender<Statistics>);
 
-    impl ClientContext for Context {
+    impl ClientContext for StatisticsContext {
         fn stats(&self, statistics: Statistics) {
             let _ = self.0.send(statistics);
         }
     }
 
-    impl ProducerContext for Context {
+    impl ProducerContext for StatisticsContext {
         type DeliveryOpaque = ();
         fn delivery(&self, _: &DeliveryResult<'_>, (): ()) {}
     }
@@ -93,7 +93,7 @@ mod tests {
         let (sender, statistics) = channel();
         let mut config = ClientConfig::new();
         config.set("test.mock.num.brokers", "1").set("statistics.interval.ms", "10");
-        let producer: BaseProducer<_> = config.create_with_context(Context(sender)).unwrap();
+        let producer: BaseProducer<_> = config.create_with_context(StatisticsContext(sender)).unwrap();
         let send = || {
             producer.send(BaseRecord::<(), _>::to("t").partition(0).payload("x")).unwrap();
             producer.flush(Duration::from_secs(60)).unwrap();
@@ -101,7 +101,7 @@ mod tests {
         send();
         let mut partitions = TopicPartitionList::new();
         partitions.add_partition("t", 0);
-        drop(Paused::new(&producer, partitions).unwrap());
+        drop(PausedPartitions::new(&producer, partitions).unwrap());
         send();
         let after = (0..6000).find_map(|_| {
             producer.poll(Duration::from_millis(10));

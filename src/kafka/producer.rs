@@ -13,12 +13,12 @@ use tokio::sync::watch;
 use super::batcher::Batcher;
 use super::client::client_config;
 use super::end_txn;
-use super::lost::Lost;
+use super::broker_loss::BrokerLoss;
 use super::offsets::HIGH_WATERMARK;
-use super::refused::Known;
-use super::served::{Queue, Served};
-use super::topic_settings::Settings;
-use super::topics::{ASK_TIMEOUT, Missing, Preflight, TopicFacts, answers, ask_brokers, has_silent_leader};
+use super::rejections::RejectionContext;
+use super::polled_producer::{ReportQueue, PolledProducer};
+use super::topic_settings::TopicSettings;
+use super::topics::{REQUEST_TIMEOUT, OnMissingTopic, ClusterMetadata, TopicDescription, ping, fetch_cluster_metadata, has_unreachable_leader};
 use super::{stranded, tools};
 use crate::config::{KafkaConfig, WorkerConfig};
 use crate::core::Diagnostic;
@@ -26,7 +26,7 @@ use crate::core::session_state::Report;
 use crate::core::progress::Seq;
 use crate::core::router::{Record, TopicMetadata};
 use crate::error::{Error, Result};
-use crate::kafka::figures::KafkaFigures;
+use crate::kafka::statistics::ProducerStatistics;
 use crate::output::Throttle;
 
 /// The interval between health probes. Together with `WATCH_TIMEOUT`, it detects a frozen broker
@@ -34,8 +34,8 @@ use crate::output::Throttle;
 const WATCH_INTERVAL: Duration = Duration::from_secs(5);
 const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between health probes after one has failed.
-const WATCH_INTERVAL_SILENT: Duration = Duration::from_secs(1);
-const SILENT: &str = "Kafka does not answer";
+const WATCH_INTERVAL_AFTER_FAILURE: Duration = Duration::from_secs(1);
+const NO_ANSWER: &str = "Kafka does not answer";
 const PURGE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The default `transaction.timeout.ms`: how long `read_committed` consumers are blocked if a
 /// worker is killed and none takes over.
@@ -46,8 +46,8 @@ const TRANSACTION_TIMEOUT_MS: &str = "30000";
 /// on its own.
 pub(crate) struct Producer {
     /// Always `Some`, except during `drop`.
-    inner: Option<Arc<Served>>,
-    reports: Arc<Queue>,
+    inner: Option<Arc<PolledProducer>>,
+    reports: Arc<ReportQueue>,
     /// The effective value of librdkafka's `message.max.bytes`.
     pub max_message_bytes: usize,
     /// The smallest batch size limit of any topic. A larger record is sent in a batch of its own.
@@ -66,12 +66,12 @@ pub(crate) struct Producer {
 /// Returns the in-flight window, in events and bytes. It is capped at half of librdkafka's queue,
 /// so that the queue is never full for long.
 pub(crate) fn window(kafka: &KafkaConfig, worker: &WorkerConfig) -> (usize, usize) {
-    let given = |name: &str| kafka.properties.get(name).and_then(|n| n.parse::<usize>().ok());
+    let configured = |name: &str| kafka.properties.get(name).and_then(|n| n.parse::<usize>().ok());
     let half =
         |window: usize, queue: Option<usize>| queue.map_or(window, |queue| window.min(queue / 2).max(1));
-    let kbytes = given("queue.buffering.max.kbytes");
+    let kbytes = configured("queue.buffering.max.kbytes");
     (
-        half(worker.window_events, given("queue.buffering.max.messages")),
+        half(worker.window_events, configured("queue.buffering.max.messages")),
         half(worker.window_bytes, kbytes.map(|kbytes| kbytes.saturating_mul(1024))),
     )
 }
@@ -97,8 +97,8 @@ impl Producer {
         worker: &WorkerConfig,
         topics: Vec<String>,
         transactional_id: Option<String>,
-    ) -> Result<(Self, Preflight)> {
-        let of_limits = |limits| {
+    ) -> Result<(Self, ClusterMetadata)> {
+        let config_for = |limits| {
             let mut config = producer_config(kafka, worker, limits)?;
             if let Some(id) = &transactional_id {
                 config.set("transactional.id", id);
@@ -109,26 +109,26 @@ impl Producer {
             }
             Ok::<_, Error>(config)
         };
-        let mut config = of_limits(Limits::USUAL)?;
-        let mut reports = Queue::of(kafka);
-        let inner = Served::start(&config, kafka, &reports)?;
+        let mut config = config_for(TopicSizeLimits::DEFAULT)?;
+        let mut reports = ReportQueue::new(kafka);
+        let inner = PolledProducer::start(&config, kafka, &reports)?;
         let (mut inner, facts, settings) =
-            ask_brokers(inner, None, kafka, topics, ASK_TIMEOUT, Missing::IsToldAtOnce).await?;
+            fetch_cluster_metadata(inner, None, kafka, topics, REQUEST_TIMEOUT, OnMissingTopic::Fail).await?;
         let brokers = count_brokers(Arc::clone(&inner), facts.topics.keys().next().cloned()).await;
-        let limits = Limits::of(kafka, &facts.topics, &settings);
-        let fitting = of_limits(limits)?;
-        if fitting.config_map() != config.config_map() {
-            config = fitting;
-            reports = Queue::of(kafka);
-            let unfit = std::mem::replace(&mut inner, Served::start(&config, kafka, &reports)?);
-            tokio::task::spawn_blocking(move || drop(unfit));
+        let limits = TopicSizeLimits::of(kafka, &facts.topics, &settings);
+        let required = config_for(limits)?;
+        if required.config_map() != config.config_map() {
+            config = required;
+            reports = ReportQueue::new(kafka);
+            let replaced = std::mem::replace(&mut inner, PolledProducer::start(&config, kafka, &reports)?);
+            tokio::task::spawn_blocking(move || drop(replaced));
         }
-        reports.ears.heard.speak_up();
+        reports.context.broker_errors.enable_warnings();
         if transactional_id.is_some() {
             stranded::watch(&inner, kafka);
         }
         let max_message_bytes = client_limit_bytes(&config);
-        let _ = reports.known.set(Arc::new(Known {
+        let _ = reports.rejection_context.set(Arc::new(RejectionContext {
             denied: Default::default(),
             topics: settings,
             client_bytes: max_message_bytes,
@@ -155,11 +155,11 @@ impl Producer {
     /// Replaces the client of a producer that has nothing in flight. Call [`Producer::fence`] again
     /// before the next transaction.
     pub(crate) fn replace_client(&mut self, kafka: &KafkaConfig) -> Result<()> {
-        let reports = Queue::of(kafka);
-        let old = self.inner.replace(Served::start(&self.config, kafka, &reports)?);
+        let reports = ReportQueue::new(kafka);
+        let old = self.inner.replace(PolledProducer::start(&self.config, kafka, &reports)?);
         tokio::task::spawn_blocking(move || drop(old));
-        reports.ears.heard.speak_up();
-        let _ = reports.known.set(self.reports.known.get().cloned().unwrap_or_default());
+        reports.context.broker_errors.enable_warnings();
+        let _ = reports.rejection_context.set(self.reports.rejection_context.get().cloned().unwrap_or_default());
         stranded::watch(&self.shared(), kafka);
         self.reports = reports;
         self.batcher().new_client();
@@ -193,22 +193,22 @@ impl Producer {
     /// Returns the structured diagnostic of a failed delivery, which `core` passes on only as the
     /// text `line`.
     pub(crate) fn diagnose(&self, line: String) -> Diagnostic {
-        let denied = self.reports.known.get().and_then(|known| known.denied.get());
+        let denied = self.reports.rejection_context.get().and_then(|known| known.denied.get());
         denied.filter(|denied| denied.to_string() == line).cloned().unwrap_or_else(|| line.into())
     }
 
     /// Fetches the metadata of further topics, omitting those that do not exist.
-    pub(crate) async fn ask(
+    pub(crate) async fn fetch_topics(
         &self,
         kafka: &KafkaConfig,
         topics: Vec<String>,
-    ) -> Result<BTreeMap<String, TopicFacts>> {
+    ) -> Result<BTreeMap<String, TopicDescription>> {
         let Some(served) = self.inner.clone() else { return Ok(BTreeMap::new()) };
-        let asked = ask_brokers(served, None, kafka, topics, ASK_TIMEOUT, Missing::IsLeftOut).await?;
+        let asked = fetch_cluster_metadata(served, None, kafka, topics, REQUEST_TIMEOUT, OnMissingTopic::Omit).await?;
         Ok(asked.1.topics)
     }
 
-    pub(super) fn shared(&self) -> Arc<Served> {
+    pub(super) fn shared(&self) -> Arc<PolledProducer> {
         Arc::clone(self.inner.as_ref().expect("the client exists until the producer is dropped"))
     }
 
@@ -217,7 +217,7 @@ impl Producer {
         self.batcher.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn served(&self) -> &Served {
+    fn polled(&self) -> &PolledProducer {
         self.inner.as_ref().expect("the client exists until the producer is dropped")
     }
 
@@ -229,20 +229,20 @@ impl Producer {
     /// Passes queued records to librdkafka. Call it after [`Producer::send`] and [`Producer::take_reports`], before
     /// waiting for anything. `more_follow`: the caller is about to send more records and to call this again.
     pub(crate) fn dispatch(&self, more_follow: bool) {
-        if let Some(failure) = self.batcher().dispatch(self.served(), more_follow) {
+        if let Some(failure) = self.batcher().dispatch(self.polled(), more_follow) {
             self.reports.push(failure);
         }
     }
 
     /// Returns librdkafka's latest statistics, which are a few seconds old.
-    pub(crate) fn figures(&self) -> KafkaFigures {
-        *self.reports.figures.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    pub(crate) fn statistics(&self) -> ProducerStatistics {
+        *self.reports.statistics.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
     /// Probes the brokers and topics periodically for as long as the producer lives. Nothing else
     /// detects a broker that freezes while no record is in flight.
-    pub(crate) fn watch(&self, topics: &Watched) -> watch::Receiver<Answer> {
-        let (told, answers) = watch::channel(Answer::default());
+    pub(crate) fn watch(&self, topics: &WatchedTopics) -> watch::Receiver<KafkaHealth> {
+        let (sender, answers) = watch::channel(KafkaHealth::default());
         let producer = self.inner.as_ref().map(Arc::downgrade).unwrap_or_default();
         let topics = topics.clone();
         tokio::spawn(async move {
@@ -252,9 +252,9 @@ impl Producer {
                 tokio::time::sleep(interval).await;
                 let Some(producer) = producer.upgrade() else { return };
                 let topics = topics.all();
-                let asked = tokio::task::spawn_blocking(move || Answer::ask(&producer, &topics));
+                let asked = tokio::task::spawn_blocking(move || KafkaHealth::probe(&producer, &topics));
                 let answer = asked.await.unwrap_or_default();
-                interval = if answer.fault.is_none() { WATCH_INTERVAL } else { WATCH_INTERVAL_SILENT };
+                interval = if answer.fault.is_none() { WATCH_INTERVAL } else { WATCH_INTERVAL_AFTER_FAILURE };
                 match (&answer.fault, &mut outage) {
                     (None, _) => outage = None,
                     // The session logs the start of the outage.
@@ -269,8 +269,8 @@ impl Producer {
                         }
                     }
                 }
-                told.send_if_modified(|before| {
-                    let changed = !before.is_like(&answer);
+                sender.send_if_modified(|before| {
+                    let changed = !before.has_same_fault(&answer);
                     *before = answer;
                     changed
                 });
@@ -282,15 +282,15 @@ impl Producer {
     /// Returns a transient error if the client has permanently lost its brokers and must be
     /// replaced.
     pub(crate) fn check(&self) -> Result<()> {
-        self.reports.ears.lost.check()
+        self.reports.context.broker_loss.check()
     }
 
     /// Returns a transient error if a batch waits for a topic that does not exist; the topic must
     /// then be resolved or created again. librdkafka would keep the batch forever: pausing a
     /// partition marks it as desired, so it outlives its topic
     /// (`rd_kafka_topic_partition_cnt_update`).
-    pub(crate) fn check_topics(&self, answer: &Answer) -> Result<()> {
-        match answer.gone.iter().chain(&answer.missing).find(|topic| self.batcher().has_unresolved(topic)) {
+    pub(crate) fn check_topics(&self, answer: &KafkaHealth) -> Result<()> {
+        match answer.deleted.iter().chain(&answer.missing).find(|topic| self.batcher().has_unresolved(topic)) {
             Some(topic) => Err(Error::transient(format!("topic {topic} does not exist and might have been deleted"))),
             None => Ok(()),
         }
@@ -299,8 +299,8 @@ impl Producer {
     /// Chooses who polls librdkafka. If `enabled`, the caller does, by calling
     /// [`Producer::take_reports`] often. Otherwise a background thread polls, and the caller waits
     /// on [`Producer::reported`].
-    pub(crate) fn look_often(&self, often: bool) {
-        self.served().let_session(often);
+    pub(crate) fn set_caller_polls(&self, enabled: bool) {
+        self.polled().set_caller_polls(enabled);
     }
 
     /// Waits until there are delivery reports, or a lingering batch is due for
@@ -315,11 +315,11 @@ impl Producer {
 
     /// Appends all available delivery reports to `into`, in order of arrival.
     pub(crate) fn take_reports(&self, into: &mut Vec<Report>) {
-        let served = self.served();
+        let served = self.polled();
         loop {
             let before = into.len();
-            if served.by_session.load(Ordering::Relaxed) {
-                served.producer.poll(Duration::ZERO); // handles the reports of one Produce response
+            if served.caller_polls.load(Ordering::Relaxed) {
+                served.inner.poll(Duration::ZERO); // handles the reports of one Produce response
             }
             let mut reports = self.reports.reports.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
             into.append(&mut reports);
@@ -339,7 +339,7 @@ impl Producer {
         self.batcher().close();
         let (Some(served), (done, purged)) = (self.inner.clone(), mpsc::channel()) else { return };
         let purge = move || {
-            served.producer.purge(PurgeConfig::default().queue().inflight());
+            served.inner.purge(PurgeConfig::default().queue().inflight());
             let _ = done.send(());
         };
         // If no thread can be spawned, the records are discarded when the session drops the
@@ -351,20 +351,20 @@ impl Producer {
 }
 
 /// Returns the number of brokers in the cluster, or 1 if it is unknown. `topic` keeps the response small.
-async fn count_brokers(served: Arc<Served>, topic: Option<String>) -> usize {
+async fn count_brokers(producer: Arc<PolledProducer>, topic: Option<String>) -> usize {
     let count =
-        move || Some(served.client().fetch_metadata(topic.as_deref(), ASK_TIMEOUT).ok()?.brokers().len());
+        move || Some(producer.client().fetch_metadata(topic.as_deref(), REQUEST_TIMEOUT).ok()?.brokers().len());
     tokio::task::spawn_blocking(count).await.ok().flatten().unwrap_or(1)
 }
 
 /// The topics that the health probe checks, each with whether it must exist. A topic that was
 /// discovered from an event need not exist until the next event is routed to it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Watched(Arc<Mutex<BTreeMap<String, bool>>>);
+pub(crate) struct WatchedTopics(Arc<Mutex<BTreeMap<String, bool>>>);
 
-impl Watched {
-    pub(crate) fn add(&self, topic: String, has_to_be_there: bool) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(topic, has_to_be_there);
+impl WatchedTopics {
+    pub(crate) fn add(&self, topic: String, is_required: bool) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(topic, is_required);
     }
 
     fn all(&self) -> BTreeMap<String, bool> {
@@ -374,50 +374,50 @@ impl Watched {
 
 /// The result of one periodic probe of the brokers and topics.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Answer {
+pub(crate) struct KafkaHealth {
     /// The reason why events cannot be delivered, if there is one.
     pub fault: Option<String>,
     /// Whether `fault` is that a broker does not answer.
-    is_silent: bool,
+    is_unreachable: bool,
     /// The partition count of each topic whose metadata was received.
     pub partitions: Vec<(String, i32)>,
     /// Deleted topics that are not needed until the next event is routed to them.
-    pub gone: Vec<String>,
+    pub deleted: Vec<String>,
     /// Required topics that do not exist.
     pub missing: Vec<String>,
     /// The throttle time, if a broker quota is throttling the producer.
-    pub held_back: Option<Duration>,
+    pub throttle_time: Option<Duration>,
 }
 
-impl Answer {
-    fn ask(producer: &Served, topics: &BTreeMap<String, bool>) -> Self {
-        let (client, heard) = (producer.client(), producer.heard());
-        let mut answer = Answer { held_back: heard.held_back(), ..Answer::default() };
-        let silent = |answer, told| Answer {
-            fault: Some(format!("{SILENT}: {}", heard.cause(told))),
-            is_silent: true,
+impl KafkaHealth {
+    fn probe(producer: &PolledProducer, topics: &BTreeMap<String, bool>) -> Self {
+        let (client, errors) = (producer.client(), producer.broker_errors());
+        let mut answer = KafkaHealth { throttle_time: errors.throttle_time(), ..KafkaHealth::default() };
+        let unreachable = |answer, has_metadata| KafkaHealth {
+            fault: Some(format!("{NO_ANSWER}: {}", errors.cause(has_metadata))),
+            is_unreachable: true,
             ..answer
         };
-        if topics.is_empty() && answers(client, heard, WATCH_TIMEOUT).is_err() {
-            return silent(answer, false);
+        if topics.is_empty() && ping(client, errors, WATCH_TIMEOUT).is_err() {
+            return unreachable(answer, false);
         }
         // Probe only those leaders for which librdkafka has reported a connection error.
-        let mut asked = BTreeSet::new();
-        for (topic, has_to_be_there) in topics {
+        let mut checked = BTreeSet::new();
+        for (topic, is_required) in topics {
             let Ok(metadata) = client.fetch_metadata(Some(topic), WATCH_TIMEOUT) else {
-                return silent(answer, false);
+                return unreachable(answer, false);
             };
-            asked.extend(metadata.brokers().iter().map(|b| b.id()).filter(|id| !heard.complains_of(*id)));
+            checked.extend(metadata.brokers().iter().map(|b| b.id()).filter(|id| !errors.has_recent_error(*id)));
             let found = metadata.topics().iter().find(|t| t.name() == topic);
             match found.map(|found| (found, found.error(), found.partitions())) {
                 Some((found, None, partitions)) if !partitions.is_empty() => {
                     let count = i32::try_from(partitions.len()).unwrap_or(i32::MAX);
                     answer.partitions.push((topic.clone(), count));
-                    if has_silent_leader(client, found, &mut asked, WATCH_TIMEOUT) {
-                        return silent(answer, true);
+                    if has_unreachable_leader(client, found, &mut checked, WATCH_TIMEOUT) {
+                        return unreachable(answer, true);
                     }
                 }
-                _ if !has_to_be_there => answer.gone.push(topic.clone()),
+                _ if !is_required => answer.deleted.push(topic.clone()),
                 Some((_, Some(error), _))
                     if RDKafkaErrorCode::from(error) != RDKafkaErrorCode::UnknownTopicOrPartition =>
                 {
@@ -434,13 +434,13 @@ impl Answer {
 
     /// Returns whether two probes found the same fault. All outages count as the same, because
     /// their error texts vary between probes.
-    fn is_like(&self, other: &Answer) -> bool {
-        self.fault == other.fault || self.is_silent && other.is_silent
+    fn has_same_fault(&self, other: &KafkaHealth) -> bool {
+        self.fault == other.fault || self.is_unreachable && other.is_unreachable
     }
 }
 
 /// Kafka's default `max.message.bytes`.
-const USUAL_LIMIT_BYTES: usize = 1_048_588;
+const DEFAULT_LIMIT_BYTES: usize = 1_048_588;
 
 /// The client's size limit if a topic's limit is unknown, so that the broker decides. A broker
 /// disconnects on a request above `socket.request.max.bytes` (100 MiB), and librdkafka would retry
@@ -451,7 +451,7 @@ const CLIENT_LIMIT_BYTES: usize = 1_000_000;
 
 /// The range of the topics' batch size limits.
 #[derive(Clone, Copy)]
-struct Limits {
+struct TopicSizeLimits {
     /// The largest batch size that every topic accepts.
     smallest: usize,
     /// The largest batch size that any topic accepts.
@@ -460,32 +460,32 @@ struct Limits {
     are_known: bool,
 }
 
-impl Limits {
-    const USUAL: Limits = Limits { smallest: USUAL_LIMIT_BYTES, largest: USUAL_LIMIT_BYTES, are_known: true };
+impl TopicSizeLimits {
+    const DEFAULT: TopicSizeLimits = TopicSizeLimits { smallest: DEFAULT_LIMIT_BYTES, largest: DEFAULT_LIMIT_BYTES, are_known: true };
 
     fn of(
         kafka: &KafkaConfig,
-        topics: &BTreeMap<String, TopicFacts>,
-        settings: &BTreeMap<String, Settings>,
+        topics: &BTreeMap<String, TopicDescription>,
+        settings: &BTreeMap<String, TopicSettings>,
     ) -> Self {
         // librdkafka's mock broker reports no limits, so librdkafka's default applies.
         let unknown = if kafka.brokers_report_limits { UNKNOWN_LIMIT_BYTES } else { CLIENT_LIMIT_BYTES };
-        let limit = |facts: &TopicFacts| facts.max_message_bytes;
-        let batch = |(name, facts): (&String, &TopicFacts)| {
-            settings.get(name).and_then(Settings::batch_bytes).or(limit(facts)).unwrap_or(CLIENT_LIMIT_BYTES)
+        let limit = |facts: &TopicDescription| facts.max_message_bytes;
+        let batch = |(name, facts): (&String, &TopicDescription)| {
+            settings.get(name).and_then(TopicSettings::batch_bytes).or(limit(facts)).unwrap_or(CLIENT_LIMIT_BYTES)
         };
-        let met = kafka.has_dynamic_topics;
-        Limits {
+        let discovers_topics = kafka.has_dynamic_topics;
+        TopicSizeLimits {
             smallest: topics
                 .iter()
                 .map(batch)
-                .chain(met.then_some(CLIENT_LIMIT_BYTES))
+                .chain(discovers_topics.then_some(CLIENT_LIMIT_BYTES))
                 .min()
                 .unwrap_or(CLIENT_LIMIT_BYTES),
             largest: topics
                 .values()
                 .map(|facts| limit(facts).unwrap_or(unknown))
-                .chain(met.then_some(unknown))
+                .chain(discovers_topics.then_some(unknown))
                 .max()
                 .unwrap_or(unknown),
             are_known: !topics.is_empty() && topics.values().all(|facts| limit(facts).is_some()),
@@ -493,7 +493,7 @@ impl Limits {
     }
 }
 
-fn producer_config(kafka: &KafkaConfig, worker: &WorkerConfig, limits: Limits) -> Result<ClientConfig> {
+fn producer_config(kafka: &KafkaConfig, worker: &WorkerConfig, limits: TopicSizeLimits) -> Result<ClientConfig> {
     let mut config = client_config(kafka)?;
     defaults(&mut config, worker, limits);
     for (name, value) in &kafka.properties {
@@ -518,13 +518,13 @@ fn client_limit_bytes(config: &ClientConfig) -> usize {
 pub(crate) fn max_message_bytes(
     kafka: &KafkaConfig,
     worker: &WorkerConfig,
-    topics: &BTreeMap<String, TopicFacts>,
+    topics: &BTreeMap<String, TopicDescription>,
 ) -> Result<usize> {
-    Ok(client_limit_bytes(&producer_config(kafka, worker, Limits::of(kafka, topics, &BTreeMap::new()))?))
+    Ok(client_limit_bytes(&producer_config(kafka, worker, TopicSizeLimits::of(kafka, topics, &BTreeMap::new()))?))
 }
 
 /// Sets the producer properties that `[kafka.properties]` may override.
-fn defaults(config: &mut ClientConfig, worker: &WorkerConfig, limits: Limits) {
+fn defaults(config: &mut ClientConfig, worker: &WorkerConfig, limits: TopicSizeLimits) {
     let largest = limits.largest.max(CLIENT_LIMIT_BYTES);
     config
         // Leaves a margin for the key and headers, so that the broker's limit is the one that
@@ -557,5 +557,5 @@ fn fixed(config: &mut ClientConfig) {
         // Records linger in the batcher; a batch that reaches librdkafka is complete.
         .set("linger.ms", "0");
     config.set(HIGH_WATERMARK.0, HIGH_WATERMARK.1);
-    Lost::show(config);
+    BrokerLoss::enable_statistics(config);
 }

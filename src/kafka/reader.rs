@@ -8,23 +8,23 @@ use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::BorrowedMessage;
 
-use super::client::{Ears, Quiet, property_error, with_properties};
-use super::heard::Cause;
+use super::client::{ErrorContext, QuietContext, property_error, with_properties};
+use super::broker_errors::ConnectionFailure;
 use crate::config::KafkaConfig;
 use crate::error::Result;
 
 /// A Kafka consumer with manually assigned partitions. It returns errors instead of logging them.
-pub(crate) struct Reader(BaseConsumer<Quiet>);
+pub(crate) struct PartitionReader(BaseConsumer<QuietContext>);
 
-impl Deref for Reader {
-    type Target = BaseConsumer<Quiet>;
+impl Deref for PartitionReader {
+    type Target = BaseConsumer<QuietContext>;
 
     fn deref(&self) -> &Self::Target {
         &self.0
     }
 }
 
-impl Reader {
+impl PartitionReader {
     /// Returns the next message or error, or `None` after `timeout`.
     ///
     /// librdkafka assigns partitions only with a `group.id`, looks up that group's coordinator, and
@@ -52,13 +52,13 @@ impl Reader {
     pub(crate) fn read(
         &self,
         from: &TopicPartitionList,
-        silence: Duration,
+        idle_timeout: Duration,
         mut take: impl FnMut(&BorrowedMessage<'_>) -> ControlFlow<()>,
     ) -> Result<(), KafkaError> {
         self.assign(from)?;
         let mut open: Vec<i32> = from.elements().iter().map(|element| element.partition()).collect();
         while !open.is_empty() {
-            match self.poll(silence) {
+            match self.poll(idle_timeout) {
                 None => return Err(KafkaError::MessageConsumption(RDKafkaErrorCode::OperationTimedOut)),
                 Some(Err(KafkaError::PartitionEOF(partition))) => {
                     if let Some(at) = open.iter().position(|open| *open == partition) {
@@ -74,20 +74,20 @@ impl Reader {
     }
 
     /// Returns the most likely reason why a request to the brokers failed.
-    pub(crate) fn cause(&self) -> Cause {
+    pub(crate) fn cause(&self) -> ConnectionFailure {
         // Polling runs the callbacks for pending errors.
         for _ in 0..100 {
             if self.0.poll(Duration::ZERO).is_none() {
                 break;
             }
         }
-        self.0.context().0.heard.cause(true)
+        self.0.context().0.broker_errors.cause(true)
     }
 }
 
 /// Creates a reader with `[kafka.properties]` and `settings` applied. It reports the end of each
 /// partition.
-pub(crate) fn consumer(kafka: &KafkaConfig, settings: &[(&str, &str)]) -> Result<Reader> {
+pub(crate) fn consumer(kafka: &KafkaConfig, settings: &[(&str, &str)]) -> Result<PartitionReader> {
     let mut config = with_properties(kafka)?;
     config.set("group.id", "outbox-tailer").set("enable.auto.commit", "false");
     // The end of a partition shows as an empty fetch response, which the broker delays by
@@ -99,9 +99,9 @@ pub(crate) fn consumer(kafka: &KafkaConfig, settings: &[(&str, &str)]) -> Result
     for (name, value) in settings {
         config.set(*name, *value);
     }
-    let consumer: BaseConsumer<Quiet> =
-        config.create_with_context(Quiet(Ears::of(kafka))).map_err(property_error)?;
+    let consumer: BaseConsumer<QuietContext> =
+        config.create_with_context(QuietContext(ErrorContext::new(kafka))).map_err(property_error)?;
     // Polling runs the OAuth token callback; without a token, no request would be answered.
     let _ = consumer.poll(Duration::ZERO);
-    Ok(Reader(consumer))
+    Ok(PartitionReader(consumer))
 }

@@ -13,35 +13,35 @@ use rdkafka::producer::{BaseProducer, BaseRecord, DeliveryResult, Producer as _,
 use rdkafka::{ClientContext, Statistics};
 use tokio::sync::Notify;
 
-use super::client::{Ears, property_error};
+use super::client::{ErrorContext, property_error};
 use super::end_txn::EndTxnCounter;
-use super::heard::Heard;
-use super::refused::{Age, Known, delivery_error};
+use super::broker_errors::BrokerErrors;
+use super::rejections::{TimestampAge, RejectionContext, delivery_error};
 use crate::config::KafkaConfig;
 use crate::core::batches::is_acknowledgement;
 use crate::core::session_state::{DeliveryError, Report};
 use crate::error::{Error, Result};
-use crate::kafka::figures::KafkaFigures;
+use crate::kafka::statistics::ProducerStatistics;
 
 /// Carries delivery reports and statistics from librdkafka's callbacks to the streaming session.
 #[derive(Default)]
-pub(crate) struct Queue {
+pub(crate) struct ReportQueue {
     pub(super) reports: Mutex<Vec<Report>>,
     pub(super) ready: Notify,
-    pub(super) figures: Mutex<KafkaFigures>,
-    pub(super) ears: Ears,
+    pub(super) statistics: Mutex<ProducerStatistics>,
+    pub(super) context: ErrorContext,
     /// The first topic that has rejected a batch for its size.
     pub(super) too_large_for: OnceLock<String>,
     /// The details for error messages about rejected records.
-    pub(super) known: OnceLock<Arc<Known>>,
+    pub(super) rejection_context: OnceLock<Arc<RejectionContext>>,
     pub(super) end_txn: EndTxnCounter,
     /// The first delivery that librdkafka reported as successful without an offset. No later report is trusted.
     pub(super) without_offset: OnceLock<String>,
 }
 
-impl Queue {
-    pub(crate) fn of(kafka: &KafkaConfig) -> Arc<Self> {
-        Arc::new(Queue { ears: Ears::of(kafka), ..Queue::default() })
+impl ReportQueue {
+    pub(crate) fn new(kafka: &KafkaConfig) -> Arc<Self> {
+        Arc::new(ReportQueue { context: ErrorContext::new(kafka), ..ReportQueue::default() })
     }
 
     pub(super) fn push(&self, report: Report) {
@@ -58,74 +58,74 @@ impl Queue {
 pub(super) const NO_EVENT: usize = usize::MAX;
 
 /// The timeout of each poll of librdkafka by the background thread.
-const SERVE_TIME: Duration = Duration::from_millis(100);
+const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 const QUEUE_FULL_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Message<'a> = BaseRecord<'a, [u8], [u8], usize>;
+type ProducerRecord<'a> = BaseRecord<'a, [u8], [u8], usize>;
 
 /// librdkafka's producer, with a background thread that polls it to run its callbacks.
-pub(crate) struct Served {
-    pub(super) producer: BaseProducer<Reports>,
+pub(crate) struct PolledProducer {
+    pub(super) inner: BaseProducer<DeliveryContext>,
     /// Whether the session polls instead of the background thread. That saves a wake-up, and memory
     /// is freed by the thread that allocates the next record.
-    pub(super) by_session: AtomicBool,
+    pub(super) caller_polls: AtomicBool,
     /// Whether polling can fetch an OAuth token. That can take seconds, so the session must then
     /// never poll.
-    gets_tokens: bool,
+    fetches_tokens: bool,
     /// Whether a record was sent since the last commit.
     pub(super) has_sent: AtomicBool,
-    server: OnceLock<Thread>,
+    poller: OnceLock<Thread>,
 }
 
-impl Served {
-    pub(crate) fn start(config: &ClientConfig, kafka: &KafkaConfig, reports: &Arc<Queue>) -> Result<Arc<Self>> {
-        let producer = config.create_with_context(Reports(Arc::clone(reports))).map_err(property_error)?;
+impl PolledProducer {
+    pub(crate) fn start(config: &ClientConfig, kafka: &KafkaConfig, reports: &Arc<ReportQueue>) -> Result<Arc<Self>> {
+        let producer = config.create_with_context(DeliveryContext(Arc::clone(reports))).map_err(property_error)?;
         let (by_session, gets_tokens) = (AtomicBool::new(false), kafka.tokens.is_some());
         let has_sent = AtomicBool::new(false);
         let served =
-            Arc::new(Served { producer, by_session, gets_tokens, has_sent, server: OnceLock::new() });
+            Arc::new(PolledProducer { inner: producer, caller_polls: by_session, fetches_tokens: gets_tokens, has_sent, poller: OnceLock::new() });
         let client = Arc::downgrade(&served);
-        let serve = move || {
+        let poll = move || {
             while let Some(served) = client.upgrade() {
-                if served.by_session.load(Ordering::Relaxed) {
-                    std::thread::park_timeout(SERVE_TIME);
+                if served.caller_polls.load(Ordering::Relaxed) {
+                    std::thread::park_timeout(POLL_TIMEOUT);
                 } else {
-                    served.producer.poll(SERVE_TIME);
+                    served.inner.poll(POLL_TIMEOUT);
                 }
             }
         };
-        let server = std::thread::Builder::new().name("kafka events".to_owned()).spawn(serve);
+        let server = std::thread::Builder::new().name("kafka events".to_owned()).spawn(poll);
         let server = server.map_err(|e| Error::transient("could not start the thread that polls the Kafka client").with_source(e))?;
-        let _ = served.server.set(server.thread().clone());
+        let _ = served.poller.set(server.thread().clone());
         Ok(served)
     }
 
-    pub(crate) fn client(&self) -> &Client<Reports> {
-        self.producer.client()
+    pub(crate) fn client(&self) -> &Client<DeliveryContext> {
+        self.inner.client()
     }
 
-    pub(crate) fn heard(&self) -> &Heard {
-        &self.producer.context().0.ears.heard
+    pub(crate) fn broker_errors(&self) -> &BrokerErrors {
+        &self.inner.context().0.context.broker_errors
     }
 
-    pub(super) fn queue(&self) -> &Queue {
-        &self.producer.context().0
+    pub(super) fn queue(&self) -> &ReportQueue {
+        &self.inner.context().0
     }
 
     /// Enqueues a record in librdkafka, and retries briefly if its queue is full. The queue holds
     /// twice the in-flight window, so it is full only until the polling thread has freed the
     /// records that it has reported.
     #[expect(clippy::result_large_err, reason = "rdkafka returns the record with the error")]
-    pub(super) fn send<'a>(&self, mut message: Message<'a>) -> Result<(), (KafkaError, Message<'a>)> {
+    pub(super) fn send<'a>(&self, mut message: ProducerRecord<'a>) -> Result<(), (KafkaError, ProducerRecord<'a>)> {
         self.has_sent.store(true, Ordering::Relaxed);
         let mut full_since = None;
         loop {
-            match self.producer.send(message) {
+            match self.inner.send(message) {
                 Err((KafkaError::MessageProduction(RDKafkaErrorCode::QueueFull), returned))
                     if full_since.get_or_insert_with(Instant::now).elapsed() < QUEUE_FULL_TIMEOUT =>
                 {
                     message = returned;
-                    self.let_session(false);
+                    self.set_caller_polls(false);
                     std::thread::sleep(Duration::from_millis(1));
                 }
                 sent => return sent,
@@ -133,50 +133,50 @@ impl Served {
         }
     }
 
-    pub(super) fn let_session(&self, serve: bool) {
-        let serve = serve && !self.gets_tokens;
-        if self.by_session.swap(serve, Ordering::Relaxed) && !serve {
-            self.server.get().inspect(|server| server.unpark());
+    pub(super) fn set_caller_polls(&self, enabled: bool) {
+        let serve = enabled && !self.fetches_tokens;
+        if self.caller_polls.swap(serve, Ordering::Relaxed) && !serve {
+            self.poller.get().inspect(|server| server.unpark());
         }
     }
 }
 
-pub(crate) struct Reports(Arc<Queue>);
+pub(crate) struct DeliveryContext(Arc<ReportQueue>);
 
-impl ClientContext for Reports {
+impl ClientContext for DeliveryContext {
     const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
 
     fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
-        self.0.ears.heard.log(level, facility, message);
+        self.0.context.broker_errors.log(level, facility, message);
     }
 
     fn stats(&self, statistics: Statistics) {
-        self.0.ears.lost.hear(&statistics);
-        self.0.ears.heard.statistics(&statistics);
+        self.0.context.broker_loss.update(&statistics);
+        self.0.context.broker_errors.statistics(&statistics);
         self.0.end_txn.statistics(&statistics);
         let brokers = || statistics.brokers.values().filter(|broker| broker.nodeid >= 0);
-        let figures = KafkaFigures {
+        let figures = ProducerStatistics {
             queue_messages: statistics.msg_cnt,
             request_errors: brokers().map(|b| b.txerrs + b.req_timeouts).sum(),
             retries: brokers().map(|b| b.txretries).sum(),
             round_trip_micros: brokers().filter_map(|b| Some(b.rtt.as_ref()?.avg)).max().unwrap_or(0),
         };
-        *self.0.figures.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = figures;
+        *self.0.statistics.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = figures;
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
-        self.0.ears.heard.error(&error, reason);
+        self.0.context.broker_errors.error(&error, reason);
     }
 
     fn generate_oauth_token(
         &self,
         _: Option<&str>,
     ) -> std::result::Result<OAuthToken, Box<dyn std::error::Error>> {
-        self.0.ears.token()
+        self.0.context.token()
     }
 }
 
-impl ProducerContext for Reports {
+impl ProducerContext for DeliveryContext {
     type DeliveryOpaque = usize;
 
     fn delivery(&self, result: &DeliveryResult<'_>, opaque: usize) {
@@ -195,17 +195,17 @@ impl ProducerContext for Reports {
         if opaque == NO_EVENT {
             return;
         }
-        let (seq, age) = Age::of(opaque);
+        let (seq, age) = TimestampAge::unpack(opaque);
         let report = match result {
             Ok(message) => match self.0.without_offset.get() {
                 None => {
-                    self.0.ears.offsets.acknowledged(message.topic(), message.partition(), message.offset());
+                    self.0.context.offsets.acknowledged(message.topic(), message.partition(), message.offset());
                     Report::Acked(seq)
                 }
                 Some(why) => Report::Failed { seq, why: Box::new(DeliveryError::Other(why.clone())) },
             },
             Err((error, message)) => {
-                let known = self.0.known.get_or_init(Arc::default);
+                let known = self.0.rejection_context.get_or_init(Arc::default);
                 let why = Box::new(delivery_error(error, message, age, known));
                 if matches!(*why, DeliveryError::Rejected { size: true, .. }) {
                     self.0.too_large_for.get_or_init(|| message.topic().to_owned());

@@ -9,21 +9,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::client::with_properties;
-use super::served::{Queue, Served};
-use super::topics::{ASK_TIMEOUT, answers};
+use super::polled_producer::{ReportQueue, PolledProducer};
+use super::topics::{REQUEST_TIMEOUT, ping};
 use crate::config::KafkaConfig;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Watches the client for as long as it lives, and marks it as lost once only other clients reach Kafka.
-pub(super) fn watch(client: &Arc<Served>, kafka: &KafkaConfig) {
+pub(super) fn watch(client: &Arc<PolledProducer>, kafka: &KafkaConfig) {
     let (client, kafka) = (Arc::downgrade(client), kafka.clone());
     let watch = move || {
         loop {
             std::thread::sleep(INTERVAL);
             let Some(client) = client.upgrade() else { return };
             if is_stranded(&client, &kafka) {
-                return client.queue().ears.lost.give_up();
+                return client.queue().context.broker_loss.mark_lost();
             }
         }
     };
@@ -32,10 +32,10 @@ pub(super) fn watch(client: &Arc<Served>, kafka: &KafkaConfig) {
     }
 }
 
-fn is_stranded(client: &Served, kafka: &KafkaConfig) -> bool {
-    let is_answered = |client: &Served| answers(client.client(), client.heard(), ASK_TIMEOUT).is_ok();
-    let is_cut_off = || client.queue().ears.lost.is_disconnected() && !is_answered(client);
-    let new_client = || Served::start(&with_properties(kafka)?, kafka, &Queue::of(kafka));
+fn is_stranded(client: &PolledProducer, kafka: &KafkaConfig) -> bool {
+    let is_answered = |client: &PolledProducer| ping(client.client(), client.broker_errors(), REQUEST_TIMEOUT).is_ok();
+    let is_cut_off = || client.queue().context.broker_loss.is_disconnected() && !is_answered(client);
+    let new_client = || PolledProducer::start(&with_properties(kafka)?, kafka, &ReportQueue::new(kafka));
     // The second attempt gives the client time to reconnect after an outage that has just ended.
     is_cut_off() && new_client().is_ok_and(|new| is_answered(&new)) && is_cut_off()
 }

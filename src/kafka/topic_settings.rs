@@ -4,28 +4,28 @@ use rdkafka::admin::ConfigResource;
 
 /// A topic's size and timestamp limits, and its cleanup policy.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Settings {
+pub(crate) struct TopicSettings {
     pub max_message_bytes: Option<usize>,
     pub segment_bytes: Option<usize>,
     pub before_max_ms: Option<i64>,
     pub after_max_ms: Option<i64>,
     /// Whether `cleanup.policy` is `delete` alone, so that the topic is not compacted.
-    pub keeps_middle: bool,
+    pub is_uncompacted: bool,
 }
 
-impl Settings {
+impl TopicSettings {
     /// Parses a DescribeConfigs result. Returns `None` if it has no entries, which is what a user
     /// without the DescribeConfigs ACL gets: the `rdkafka` crate drops the accompanying error.
-    pub(crate) fn of(resource: &ConfigResource) -> Option<Self> {
+    pub(crate) fn parse(resource: &ConfigResource) -> Option<Self> {
         fn number<T: std::str::FromStr>(resource: &ConfigResource, name: &str) -> Option<T> {
             resource.get(name)?.value.as_ref()?.parse().ok()
         }
-        (!resource.entries.is_empty()).then(|| Settings {
+        (!resource.entries.is_empty()).then(|| TopicSettings {
             max_message_bytes: number(resource, "max.message.bytes"),
             segment_bytes: number(resource, "segment.bytes"),
             before_max_ms: number(resource, "message.timestamp.before.max.ms"),
             after_max_ms: number(resource, "message.timestamp.after.max.ms"),
-            keeps_middle: resource
+            is_uncompacted: resource
                 .get("cleanup.policy")
                 .is_some_and(|policy| policy.value.as_deref() == Some("delete")),
         })

@@ -11,10 +11,10 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::metadata::MetadataTopic;
 
 use super::client::{admin, with_properties};
-use super::heard::Heard;
-use super::served::{Queue, Served};
+use super::broker_errors::BrokerErrors;
+use super::polled_producer::{ReportQueue, PolledProducer};
 use super::tools;
-use super::topic_settings::Settings;
+use super::topic_settings::TopicSettings;
 use crate::config::KafkaConfig;
 use crate::core::Diagnostic;
 use crate::core::plural::counted;
@@ -22,90 +22,90 @@ use crate::core::quote::{self, Command};
 use crate::error::{Error, Refusal, Result};
 
 /// The timeout of one request to the brokers.
-pub(crate) const ASK_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of all metadata requests of one [`preflight`] together.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A topic's partition count and settings, as the brokers report them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct TopicFacts {
+pub(crate) struct TopicDescription {
     pub partitions: i32,
     /// The topic's `max.message.bytes`, or `None` if its configuration cannot be read.
     pub max_message_bytes: Option<usize>,
     /// Whether the topic is known not to be compacted, so that only retention removes records.
-    pub keeps_middle: bool,
+    pub is_uncompacted: bool,
 }
 
 #[derive(Debug)]
-pub(crate) struct Preflight {
+pub(crate) struct ClusterMetadata {
     /// The cluster id. It is empty if the brokers report none, and is then neither recorded nor
     /// compared.
     pub cluster: String,
-    pub topics: BTreeMap<String, TopicFacts>,
+    pub topics: BTreeMap<String, TopicDescription>,
 }
 
 /// Fetches the cluster id and the metadata of `topics`. Returns a transient error if no broker
 /// answers, or if a topic does not exist or may not be described.
-pub(crate) async fn preflight(kafka: &KafkaConfig, topics: Vec<String>) -> Result<Preflight> {
-    preflight_within(ASK_TIMEOUT, kafka, topics).await
+pub(crate) async fn preflight(kafka: &KafkaConfig, topics: Vec<String>) -> Result<ClusterMetadata> {
+    preflight_within(REQUEST_TIMEOUT, kafka, topics).await
 }
 
 /// Works like [`preflight`], with a custom timeout for each request.
 pub(crate) async fn preflight_within(
-    ask_timeout: Duration,
+    request_timeout: Duration,
     kafka: &KafkaConfig,
     topics: Vec<String>,
-) -> Result<Preflight> {
-    ask_beside(ask_timeout, kafka, topics, Missing::IsToldAtOnce).await
+) -> Result<ClusterMetadata> {
+    fetch_with_new_client(request_timeout, kafka, topics, OnMissingTopic::Fail).await
 }
 
 /// Works like [`preflight`], but omits the topics that do not exist instead of failing.
-pub(crate) async fn found(kafka: &KafkaConfig, topics: Vec<String>) -> Result<Preflight> {
-    ask_beside(ASK_TIMEOUT, kafka, topics, Missing::IsLeftOut).await
+pub(crate) async fn existing_topics(kafka: &KafkaConfig, topics: Vec<String>) -> Result<ClusterMetadata> {
+    fetch_with_new_client(REQUEST_TIMEOUT, kafka, topics, OnMissingTopic::Omit).await
 }
 
-async fn ask_beside(
-    ask_timeout: Duration,
+async fn fetch_with_new_client(
+    request_timeout: Duration,
     kafka: &KafkaConfig,
     topics: Vec<String>,
-    missing: Missing,
-) -> Result<Preflight> {
-    let client = Served::start(&with_properties(kafka)?, kafka, &Queue::of(kafka))?;
-    let (client, facts, _) = ask_brokers(client, None, kafka, topics, ask_timeout, missing).await?;
+    missing: OnMissingTopic,
+) -> Result<ClusterMetadata> {
+    let client = PolledProducer::start(&with_properties(kafka)?, kafka, &ReportQueue::new(kafka))?;
+    let (client, facts, _) = fetch_cluster_metadata(client, None, kafka, topics, request_timeout, missing).await?;
     tokio::task::spawn_blocking(move || drop(client));
     Ok(facts)
 }
 
 /// What a metadata request does about a topic that does not exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Missing {
-    IsToldAtOnce,
-    IsLeftOut,
+pub(super) enum OnMissingTopic {
+    Fail,
+    Omit,
 }
 
 /// Fetches the cluster id and the topics' metadata and settings. `client` is handed back, because
 /// librdkafka's metadata calls block and so does destroying a client. `admin` is an existing admin
 /// client to reuse.
-pub(super) async fn ask_brokers(
-    client: Arc<Served>,
+pub(super) async fn fetch_cluster_metadata(
+    client: Arc<PolledProducer>,
     admin: Option<&AdminClient<DefaultClientContext>>,
     kafka: &KafkaConfig,
     mut topics: Vec<String>,
-    ask_timeout: Duration,
-    missing: Missing,
-) -> Result<(Arc<Served>, Preflight, BTreeMap<String, Settings>)> {
+    request_timeout: Duration,
+    missing: OnMissingTopic,
+) -> Result<(Arc<PolledProducer>, ClusterMetadata, BTreeMap<String, TopicSettings>)> {
     // Tables may share a topic, and brokers reject a request that names one twice.
     topics.sort_unstable();
     topics.dedup();
     let names = topics.clone();
-    let remedies = Remedies::of(kafka);
+    let remedies = TopicHints::of(kafka);
     let asked = tokio::task::spawn_blocking(move || {
-        let answer = ask(client.client(), client.heard(), &names, ask_timeout, missing, &remedies);
+        let answer = fetch_partition_counts(client.client(), client.broker_errors(), &names, request_timeout, missing, &remedies);
         answer.map(|answer| (client, answer))
     });
-    let hangs = |_| Error::transient(format!("no answer from Kafka at {}", kafka.brokers));
+    let timed_out = |_| Error::transient(format!("no answer from Kafka at {}", kafka.brokers));
     let asked = async {
-        let asked = tokio::time::timeout(PREFLIGHT_TIMEOUT, asked).await.map_err(hangs)?;
+        let asked = tokio::time::timeout(PREFLIGHT_TIMEOUT, asked).await.map_err(timed_out)?;
         asked.map_err(|e| Error::bug("the task that reads Kafka metadata failed").with_source(e))?
     };
     let settings = async {
@@ -116,35 +116,35 @@ pub(super) async fn ask_brokers(
     // DescribeConfigs.
     let ((client, (cluster, partitions)), mut settings) = (asked?, settings?);
     settings.retain(|topic, _| partitions.contains_key(topic));
-    let settings = told(settings);
+    let settings = readable_settings(settings);
     let facts = |(name, partitions): (String, i32)| {
         let max_message_bytes = settings.get(&name).and_then(|settings| settings.max_message_bytes);
-        let keeps_middle = settings.get(&name).is_some_and(|settings| settings.keeps_middle);
-        (name, TopicFacts { partitions, max_message_bytes, keeps_middle })
+        let keeps_middle = settings.get(&name).is_some_and(|settings| settings.is_uncompacted);
+        (name, TopicDescription { partitions, max_message_bytes, is_uncompacted: keeps_middle })
     };
     let topics = partitions.into_iter().map(facts).collect();
-    Ok((client, Preflight { cluster, topics }, settings))
+    Ok((client, ClusterMetadata { cluster, topics }, settings))
 }
 
 /// The data for hints about a topic that does not exist or may not be described.
-struct Remedies {
+struct TopicHints {
     init_creates: bool,
     /// The `kafka-acls.sh` command that grants the required ACLs, without its `--topic` option.
-    denied: Command,
+    grant: Command,
 }
 
-impl Remedies {
+impl TopicHints {
     fn of(kafka: &KafkaConfig) -> Self {
-        Remedies {
+        TopicHints {
             init_creates: kafka.new_topics.is_some(),
-            denied: tools::allow(kafka, tools::TOPIC_OPERATIONS),
+            grant: tools::allow(kafka, tools::TOPIC_OPERATIONS),
         }
     }
 }
 
 /// Returns the refusal for a topic that has fewer partitions than the partitioner's recorded count.
-pub(crate) fn fewer_partitions(topic: &str, found: i32, placed: i32) -> Error {
-    let fewer = format!("topic {topic} has {} instead of the recorded {placed}", counted(found, "partition"));
+pub(crate) fn fewer_partitions(topic: &str, found: i32, recorded: i32) -> Error {
+    let fewer = format!("topic {topic} has {} instead of the recorded {recorded}", counted(found, "partition"));
     kafka_changed(Diagnostic::new(fewer).with_detail("the topic might have been recreated"))
 }
 
@@ -155,33 +155,33 @@ fn kafka_changed(change: Diagnostic) -> Error {
 }
 
 /// Returns the transient error for an unreachable cluster, with the most likely cause.
-pub(crate) fn no_answer(heard: &Heard, told: bool) -> Error {
-    let cause = heard.cause(told);
-    let message = format!("no answer from Kafka at {}", heard.brokers);
-    Error::transient(Diagnostic::new(message).with_detail(cause.found).with_hint(cause.remedy))
+pub(crate) fn no_answer(errors: &BrokerErrors, has_metadata: bool) -> Error {
+    let cause = errors.cause(has_metadata);
+    let message = format!("no answer from Kafka at {}", errors.brokers);
+    Error::transient(Diagnostic::new(message).with_detail(cause.description).with_hint(cause.hint))
 }
 
-fn ask<C: ClientContext>(
+fn fetch_partition_counts<C: ClientContext>(
     client: &Client<C>,
-    heard: &Heard,
+    errors: &BrokerErrors,
     topics: &[String],
-    ask_timeout: Duration,
-    missing: Missing,
-    remedies: &Remedies,
+    request_timeout: Duration,
+    missing: OnMissingTopic,
+    remedies: &TopicHints,
 ) -> Result<(String, BTreeMap<String, i32>)> {
     let mut leaders = BTreeSet::new();
     let mut partitions = BTreeMap::new();
     if topics.is_empty() {
-        answers(client, heard, ask_timeout)?;
+        ping(client, errors, request_timeout)?;
     }
     for topic in topics {
-        let count = partitions_of(client, heard, topic, &mut leaders, ask_timeout, remedies)?;
-        if count.is_none() && missing == Missing::IsLeftOut {
+        let count = partitions_of(client, errors, topic, &mut leaders, request_timeout, remedies)?;
+        if count.is_none() && missing == OnMissingTopic::Omit {
             continue;
         }
         let missing = || {
             let missing =
-                Diagnostic::new(format!("topic {topic} does not exist on Kafka at {}", heard.brokers));
+                Diagnostic::new(format!("topic {topic} does not exist on Kafka at {}", errors.brokers));
             Error::transient(if remedies.init_creates {
                 missing
                     .with_hint("run `outbox-tailer init` to create it with the settings in kafka.new_topics")
@@ -193,30 +193,30 @@ fn ask<C: ClientContext>(
         partitions.insert(topic.clone(), count.ok_or_else(missing)?);
     }
     // The cluster id arrives with the topic metadata, so a retry would not yield one.
-    Ok((client.fetch_cluster_id(ask_timeout).unwrap_or_default(), partitions))
+    Ok((client.fetch_cluster_id(request_timeout).unwrap_or_default(), partitions))
 }
 
 /// Checks that some broker answers a metadata request, for callers that have no topic to ask about.
-pub(super) fn answers<C: ClientContext>(client: &Client<C>, heard: &Heard, timeout: Duration) -> Result<()> {
-    client.fetch_metadata(None, timeout).map(drop).map_err(|_| no_answer(heard, false))
+pub(super) fn ping<C: ClientContext>(client: &Client<C>, errors: &BrokerErrors, timeout: Duration) -> Result<()> {
+    client.fetch_metadata(None, timeout).map(drop).map_err(|_| no_answer(errors, false))
 }
 
 /// Returns a topic's partition count, or `None` if it does not exist. `leaders` collects the
 /// brokers that were already probed.
 fn partitions_of<C: ClientContext>(
     client: &Client<C>,
-    heard: &Heard,
+    errors: &BrokerErrors,
     topic: &str,
     leaders: &mut BTreeSet<i32>,
-    ask_timeout: Duration,
-    remedies: &Remedies,
+    request_timeout: Duration,
+    remedies: &TopicHints,
 ) -> Result<Option<i32>> {
-    let metadata = client.fetch_metadata(Some(topic), ask_timeout).map_err(|_| no_answer(heard, false))?;
+    let metadata = client.fetch_metadata(Some(topic), request_timeout).map_err(|_| no_answer(errors, false))?;
     let found = metadata.topics().iter().find(|t| t.name() == topic);
     match (found, found.and_then(|t| t.error()).map(RDKafkaErrorCode::from)) {
         (Some(found), None) if !found.partitions().is_empty() => {
-            if has_silent_leader(client, found, leaders, ask_timeout) {
-                return Err(no_answer(heard, true));
+            if has_unreachable_leader(client, found, leaders, request_timeout) {
+                return Err(no_answer(errors, true));
             }
             Ok(Some(i32::try_from(found.partitions().len()).unwrap_or(i32::MAX)))
         }
@@ -224,7 +224,7 @@ fn partitions_of<C: ClientContext>(
             let message =
                 format!("this Kafka user is not authorized to describe topic {topic} (the Describe and Write ACLs are required)");
             Err(Error::transient(
-                Diagnostic::new(message).fixed_by(remedies.denied.clone().option("--topic", topic)),
+                Diagnostic::new(message).fixed_by(remedies.grant.clone().option("--topic", topic)),
             ))
         }
         (_, Some(error)) if error != RDKafkaErrorCode::UnknownTopicOrPartition => {
@@ -236,11 +236,11 @@ fn partitions_of<C: ClientContext>(
 
 /// Returns whether a topic exists.
 pub(crate) async fn exists(kafka: &KafkaConfig, topic: &str) -> Result<bool> {
-    let client = Served::start(&with_properties(kafka)?, kafka, &Queue::of(kafka))?;
-    let (topic, remedies, mut leaders) = (topic.to_owned(), Remedies::of(kafka), BTreeSet::new());
+    let client = PolledProducer::start(&with_properties(kafka)?, kafka, &ReportQueue::new(kafka))?;
+    let (topic, remedies, mut leaders) = (topic.to_owned(), TopicHints::of(kafka), BTreeSet::new());
     let asked = tokio::task::spawn_blocking(move || {
         let found =
-            partitions_of(client.client(), client.heard(), &topic, &mut leaders, ASK_TIMEOUT, &remedies);
+            partitions_of(client.client(), client.broker_errors(), &topic, &mut leaders, REQUEST_TIMEOUT, &remedies);
         tokio::task::spawn_blocking(move || drop(client)); // destroying a client blocks
         found
     });
@@ -250,15 +250,15 @@ pub(crate) async fn exists(kafka: &KafkaConfig, topic: &str) -> Result<bool> {
 /// Returns whether a leader of one of the topic's partitions is unreachable. The bootstrap server
 /// can answer and still advertise unreachable addresses. Brokers in `probed` are skipped, and the
 /// others are added to it.
-pub(crate) fn has_silent_leader<C: ClientContext>(
+pub(crate) fn has_unreachable_leader<C: ClientContext>(
     client: &Client<C>,
     topic: &MetadataTopic,
-    asked: &mut BTreeSet<i32>,
+    probed: &mut BTreeSet<i32>,
     timeout: Duration,
 ) -> bool {
     use RDKafkaErrorCode::{AllBrokersDown, BrokerTransportFailure, OperationTimedOut, Resolve};
     topic.partitions().iter().any(|partition| {
-        let is_new = partition.leader() >= 0 && asked.insert(partition.leader());
+        let is_new = partition.leader() >= 0 && probed.insert(partition.leader());
         let ends = is_new.then(|| client.fetch_watermarks(topic.name(), partition.id(), timeout));
         let code = ends.and_then(Result::err).and_then(|e: KafkaError| e.rdkafka_error_code());
         matches!(code, Some(AllBrokersDown | BrokerTransportFailure | OperationTimedOut | Resolve))
@@ -266,7 +266,7 @@ pub(crate) fn has_silent_leader<C: ClientContext>(
 }
 
 /// Returns the settings that could be read, and logs a warning for each other topic.
-fn told(described: Described) -> BTreeMap<String, Settings> {
+fn readable_settings(described: DescribeConfigsResults) -> BTreeMap<String, TopicSettings> {
     let mut known = BTreeMap::new();
     for (topic, settings) in described {
         match settings {
@@ -283,7 +283,7 @@ fn told(described: Described) -> BTreeMap<String, Settings> {
 
 /// The DescribeConfigs result of each topic. `None` means that the user lacks the DescribeConfigs
 /// ACL.
-type Described = BTreeMap<String, std::result::Result<Option<Settings>, RDKafkaErrorCode>>;
+type DescribeConfigsResults = BTreeMap<String, std::result::Result<Option<TopicSettings>, RDKafkaErrorCode>>;
 
 /// Fetches the settings of each topic. Returns a transient error if the broker does not answer,
 /// because without the limits a batch of small records could exceed what the topic accepts.
@@ -291,9 +291,9 @@ async fn describe(
     kafka: &KafkaConfig,
     connected: Option<&AdminClient<DefaultClientContext>>,
     topics: &[String],
-) -> Result<Described> {
+) -> Result<DescribeConfigsResults> {
     let resources: Vec<ResourceSpecifier<'_>> = topics.iter().map(|t| ResourceSpecifier::Topic(t)).collect();
-    let options = AdminOptions::new().request_timeout(Some(ASK_TIMEOUT));
+    let options = AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT));
     let failed = |e| {
         Error::transient(format!("no answer from Kafka at {} to the request for the topics' size limits", kafka.brokers))
             .with_source(e)
@@ -311,20 +311,20 @@ async fn describe(
             described
         }
     };
-    let told = described
+    let settings = described
         .map_err(failed)?
         .into_iter()
-        .map(|result| result.as_ref().map(Settings::of).map_err(|e| *e));
-    Ok(topics.iter().cloned().zip(told).collect())
+        .map(|result| result.as_ref().map(TopicSettings::parse).map_err(|e| *e));
+    Ok(topics.iter().cloned().zip(settings).collect())
 }
 
 /// Returns the partition count that the partitioner uses for each topic: the recorded one, or the
 /// current one for a new topic. Returns a refusal if the cluster id has changed, or a topic has
 /// fewer partitions than recorded.
-pub(crate) fn check_placement(
+pub(crate) fn check_partition_counts(
     recorded_cluster: Option<&str>,
     recorded: &BTreeMap<String, i32>,
-    now: &Preflight,
+    now: &ClusterMetadata,
 ) -> Result<BTreeMap<String, i32>> {
     if let Some(cluster) = recorded_cluster
         && is_other_cluster(cluster, &now.cluster)
@@ -368,9 +368,9 @@ mod tests {
 
     #[test]
     fn a_cluster_without_an_id_is_not_compared() {
-        let now = |cluster: &str| Preflight { cluster: cluster.to_owned(), topics: BTreeMap::new() };
-        let judged = |recorded, cluster| check_placement(recorded, &BTreeMap::new(), &now(cluster)).is_ok();
-        assert!(judged(Some("a"), "") && judged(Some(""), "a") && judged(None, "") && judged(Some("a"), "a"));
-        assert!(!judged(Some("a"), "b"));
+        let now = |cluster: &str| ClusterMetadata { cluster: cluster.to_owned(), topics: BTreeMap::new() };
+        let passes = |recorded, cluster| check_partition_counts(recorded, &BTreeMap::new(), &now(cluster)).is_ok();
+        assert!(passes(Some("a"), "") && passes(Some(""), "a") && passes(None, "") && passes(Some("a"), "a"));
+        assert!(!passes(Some("a"), "b"));
     }
 }

@@ -12,7 +12,7 @@ use rdkafka::producer::{BaseRecord, Producer as _};
 use tokio::sync::oneshot;
 
 use super::producer::Producer;
-use super::served::{NO_EVENT, Served};
+use super::polled_producer::{NO_EVENT, PolledProducer};
 use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 
@@ -21,7 +21,7 @@ use crate::error::{Error, Result};
 pub(crate) const TRANSACTION_MAX: Duration = Duration::from_millis(200);
 /// The timeout of each blocking librdkafka call. Between calls, the thread checks whether the
 /// caller has cancelled.
-const STEP: Duration = Duration::from_secs(1);
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest time for which an unreachable broker delays the end of a session.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -35,7 +35,7 @@ pub fn transactional_id(system_identifier: &str, slot: &str) -> String {
 /// The state of the producer after a successful Kafka commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
-pub(crate) enum Committed {
+pub(crate) enum CommitOutcome {
     /// The next transaction is open.
     Continued,
     /// A copy of the EndTxn request may still arrive, so the client must be replaced: see `kafka::end_txn`.
@@ -44,12 +44,12 @@ pub(crate) enum Committed {
 
 /// A Kafka commit, or another transaction call, that is running on a blocking thread. Dropping it
 /// cancels further retries.
-pub(crate) struct Commit<T = Committed> {
+pub(crate) struct PendingCommit<T = CommitOutcome> {
     done: oneshot::Receiver<Result<T>>,
     wanted: Arc<AtomicBool>,
 }
 
-impl<T> Commit<T> {
+impl<T> PendingCommit<T> {
     /// Waits for the result. After an error, it is unknown whether the transaction was committed.
     /// Cancel-safe.
     pub(crate) async fn done(&mut self) -> Result<T> {
@@ -57,7 +57,7 @@ impl<T> Commit<T> {
     }
 }
 
-impl<T> Drop for Commit<T> {
+impl<T> Drop for PendingCommit<T> {
     fn drop(&mut self) {
         self.wanted.store(false, Ordering::Relaxed);
     }
@@ -66,16 +66,16 @@ impl<T> Drop for Commit<T> {
 impl Producer {
     /// Fences any other producer with this `transactional.id`, and begins the first transaction.
     pub(crate) async fn fence(&self) -> Result<()> {
-        self.in_thread(|served, wanted| {
-            while let Err(e) = served.producer.init_transactions(STEP) {
-                if !may_pass(&e) {
+        self.in_thread(|producer, wanted| {
+            while let Err(e) = producer.inner.init_transactions(CALL_TIMEOUT) {
+                if !is_retriable(&e) {
                     return Err(failed("could not fence the previous transactional Kafka producer", &e));
                 }
                 if !wanted.load(Ordering::Relaxed) {
                     return Err(Error::transient("the initialization of Kafka transactions was cancelled"));
                 }
             }
-            begin(served)
+            begin(producer)
         })
         .done()
         .await
@@ -83,47 +83,47 @@ impl Producer {
 
     /// Writes the witness record and commits the transaction. Every event in it must have been acknowledged, and nothing
     /// may be sent meanwhile.
-    pub(crate) fn commit(&self, witness: Option<WitnessRecord>) -> Commit {
+    pub(crate) fn commit(&self, witness: Option<EncodedWitness>) -> PendingCommit {
         self.batcher().next_transaction();
         let retry_backoff = self.retry_backoff;
-        self.in_thread(move |served, wanted| {
-            if let Some(WitnessRecord { topic, key, value }) = &witness {
+        self.in_thread(move |producer, wanted| {
+            if let Some(EncodedWitness { topic, key, value }) = &witness {
                 let record = BaseRecord::<[u8], [u8], usize>::with_opaque_to(topic, NO_EVENT)
                     .partition(0)
                     .key(key.as_bytes())
                     .payload(value);
-                let sent = served.send(record);
+                let sent = producer.send(record);
                 sent.map_err(|(e, _)| failed(&format!("could not write to witness topic {topic}"), &e))?;
             }
-            wait_for(wanted, || (served.producer.in_flight_count() <= 0).then_some(()))?;
-            if let Some(why) = served.queue().without_offset.get() {
+            wait_for(wanted, || (producer.inner.in_flight_count() <= 0).then_some(()))?;
+            if let Some(why) = producer.queue().without_offset.get() {
                 return Err(Error::transient(why.clone()));
             }
             let began = Instant::now();
-            while let Err(e) = served.producer.commit_transaction(STEP) {
-                if !may_pass(&e) {
+            while let Err(e) = producer.inner.commit_transaction(CALL_TIMEOUT) {
+                if !is_retriable(&e) {
                     return Err(failed("could not commit the Kafka transaction", &e));
                 }
                 if !wanted.load(Ordering::Relaxed) {
                     return Err(Error::transient("the commit of the Kafka transaction was cancelled"));
                 }
             }
-            let (ended, counter) = (Instant::now(), &served.queue().end_txn);
-            if served.has_sent.swap(false, Ordering::Relaxed) {
+            let (ended, counter) = (Instant::now(), &producer.queue().end_txn);
+            if producer.has_sent.swap(false, Ordering::Relaxed) {
                 counter.committed();
             }
             if ended - began >= retry_backoff && wait_for(wanted, || counter.was_repeated(ended))? {
-                return Ok(Committed::NeedsNewEpoch);
+                return Ok(CommitOutcome::NeedsNewEpoch);
             }
-            begin(served).map(|()| Committed::Continued)
+            begin(producer).map(|()| CommitOutcome::Continued)
         })
     }
 
     /// Aborts the open transaction, so that it does not block `read_committed` consumers. If that
     /// fails, the next worker aborts it, or the broker does after `transaction.timeout.ms`.
     pub(crate) async fn abort(&self) {
-        let abort = self.in_thread(|served, _| {
-            let aborted = served.producer.abort_transaction(ABORT_TIMEOUT);
+        let abort = self.in_thread(|producer, _| {
+            let aborted = producer.inner.abort_transaction(ABORT_TIMEOUT);
             aborted.map_err(|e| failed("could not abort the Kafka transaction", &e))
         });
         if let Ok(Err(e)) = tokio::time::timeout(ABORT_TIMEOUT, {
@@ -138,21 +138,21 @@ impl Producer {
 
     fn in_thread<T: Send + 'static>(
         &self,
-        act: impl FnOnce(&Served, &AtomicBool) -> Result<T> + Send + 'static,
-    ) -> Commit<T> {
-        let (told, done) = oneshot::channel();
+        act: impl FnOnce(&PolledProducer, &AtomicBool) -> Result<T> + Send + 'static,
+    ) -> PendingCommit<T> {
+        let (sender, done) = oneshot::channel();
         let wanted = Arc::new(AtomicBool::new(true));
         let (served, still) = (self.shared(), Arc::clone(&wanted));
         tokio::task::spawn_blocking(move || {
-            let _ = told.send(act(&served, &still));
+            let _ = sender.send(act(&served, &still));
             drop(served); // destroying a client blocks
         });
-        Commit { done, wanted }
+        PendingCommit { done, wanted }
     }
 }
 
 /// A serialized witness record, with its topic and key.
-pub(crate) struct WitnessRecord {
+pub(crate) struct EncodedWitness {
     pub topic: String,
     pub key: String,
     pub value: Vec<u8>,
@@ -174,13 +174,13 @@ fn wait_for<T>(wanted: &AtomicBool, condition: impl Fn() -> Option<T>) -> Result
     Err(Error::transient("the commit of the Kafka transaction was cancelled"))
 }
 
-fn begin(served: &Served) -> Result<()> {
-    served.producer.begin_transaction().map_err(|e| failed("could not begin a Kafka transaction", &e))
+fn begin(producer: &PolledProducer) -> Result<()> {
+    producer.inner.begin_transaction().map_err(|e| failed("could not begin a Kafka transaction", &e))
 }
 
 /// Returns whether to retry the call, which then resumes the same operation (librdkafka,
 /// `rd_kafka_commit_transaction`).
-fn may_pass(e: &KafkaError) -> bool {
+fn is_retriable(e: &KafkaError) -> bool {
     match e {
         KafkaError::Transaction(e) => e.is_retriable() && !e.is_fatal() && !e.txn_requires_abort(),
         KafkaError::Flush(code) => *code == RDKafkaErrorCode::OperationTimedOut,

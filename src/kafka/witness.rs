@@ -14,20 +14,20 @@ mod write;
 
 use crate::config::Config;
 
-pub(crate) use read::{read, read_settled, read_value};
-pub use record::{Record, greater};
-pub(crate) use topic::{prepare, refused, try_to_make};
+pub(crate) use read::{read, read_final, read_value};
+pub use record::{WitnessRecord, newer_record};
+pub(crate) use topic::{prepare, creation_error, validate_creation};
 pub(crate) use write::write_once;
-pub use write::{Notary, Writer};
+pub use write::{WitnessWriter, WitnessSink};
 
 /// Records in the witness record of the sealed server, `sealed_at`, that streaming has moved to the
 /// server `here`. Errors are ignored, because the entry serves only to detect a later operator
 /// error.
-pub(crate) async fn tell_old_server(config: &Config, sealed_at: &str, here: &str, epoch: i64) {
+pub(crate) async fn record_move(config: &Config, sealed_at: &str, here: &str, epoch: i64) {
     if sealed_at != here
         && let Ok(Some(witness)) = read(config, sealed_at).await
     {
-        let moved = Record { epoch, moved_to: Some(here.to_owned()), ..witness };
+        let moved = WitnessRecord { epoch, moved_to: Some(here.to_owned()), ..witness };
         let _ = write_once(config, &moved).await;
     }
 }

@@ -22,7 +22,7 @@ use crate::state::snapshot::Snapshot;
 /// The state of the slot, the position row and the witness record before a recovery.
 pub(crate) struct Ground {
     pub row: Option<PositionRow>,
-    pub witness: Option<witness::Record>,
+    pub witness: Option<witness::WitnessRecord>,
     /// The error that keeps the worker from streaming, or `None` if there is nothing to recover.
     pub why: Option<Error>,
     /// The LSN up to which Kafka has certainly acknowledged all events, if one is known.

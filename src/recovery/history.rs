@@ -9,7 +9,7 @@ use tokio_postgres::Client;
 use crate::catalog::slot::database;
 use crate::core::Diagnostic;
 use crate::error::{Error, ErrorKind, Refusal, Result};
-use crate::kafka::witness::{self, Record};
+use crate::kafka::witness::{self, WitnessRecord};
 use crate::output::note;
 use crate::postgres::Sql;
 use crate::recovery::Recovery;
@@ -37,8 +37,8 @@ impl Recovery<'_> {
         if let Some(record) = witness.take_if(|record| record.in_transaction) {
             // The witness record is exact only after fencing, and only if no open transaction hides
             // a newer one.
-            let settled = witness::read_settled(config, &server.system.identifier).await.ok().flatten();
-            witness = settled.or(Some(Record { in_transaction: false, ..record }));
+            let settled = witness::read_final(config, &server.system.identifier).await.ok().flatten();
+            witness = settled.or(Some(WitnessRecord { in_transaction: false, ..record }));
         }
         let is_older_copy =
             ground.why.as_ref().is_some_and(|why| why.kind == ErrorKind::Refusal(Refusal::Identity));

@@ -9,7 +9,7 @@ use rdkafka::message::BorrowedMessage;
 use crate::config::KafkaConfig;
 use crate::core::Outbox;
 use crate::error::{Error, Result};
-use crate::kafka::{self, TopicFacts};
+use crate::kafka::{self, TopicDescription};
 use crate::output::note;
 use crate::recovery::Recovery;
 use crate::recovery::missing::Rows;
@@ -43,7 +43,7 @@ impl Recovery<'_> {
         topics.extend(met.filter(|topic| with_gaps().any(|(table, _)| table.topic.may_route_to(topic))));
         self.wait_for_transactions(&topics).await?;
         let known = self.passed.as_ref().map_or(rows.since, |passed| passed.since);
-        let facts = kafka::found(&self.config.kafka, topics.iter().cloned().collect()).await?.topics;
+        let facts = kafka::existing_topics(&self.config.kafka, topics.iter().cloned().collect()).await?.topics;
         let wanted = topics
             .iter()
             .map(|topic| (topic.clone(), self.wanted(topic, known, &facts, &rows.gaps)))
@@ -63,7 +63,7 @@ impl Recovery<'_> {
         &self,
         topic: &str,
         known: Option<SystemTime>,
-        facts: &BTreeMap<String, TopicFacts>,
+        facts: &BTreeMap<String, TopicDescription>,
         gaps: &[Gaps],
     ) -> Wanted {
         let tables = || self.config.tables.iter().filter(|table| table.topic.may_route_to(topic));
@@ -77,7 +77,7 @@ impl Recovery<'_> {
         });
         Wanted {
             start: start.map_or(Since::Beginning, Since::Time),
-            keeps_middle: facts.get(topic).is_some_and(|facts| facts.keeps_middle),
+            keeps_middle: facts.get(topic).is_some_and(|facts| facts.is_uncompacted),
             has_column_timestamps: has_times,
             is_met: self.recorded.contains_key(topic),
             ids: tables().map(|table| table.id_header.clone()).collect(),

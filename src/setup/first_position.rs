@@ -24,7 +24,7 @@ pub(crate) async fn make_row(
     epoch: i64,
 ) -> Result<()> {
     position::insert(transaction, config, system, descriptor, position, epoch).await?;
-    let record = witness::Record {
+    let record = witness::WitnessRecord {
         slot: config.postgres.slot.clone(),
         system_identifier: system.identifier.clone(),
         timeline: system.timeline,

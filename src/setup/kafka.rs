@@ -35,25 +35,25 @@ impl Init<'_> {
             return Ok(()); // only the witness topic is needed, and it is created first
         }
         if self.args.dry_run
-            && let Err(e) = kafka::found(kafka, Vec::new()).await
+            && let Err(e) = kafka::existing_topics(kafka, Vec::new()).await
         {
             note(&format!("could not check whether Kafka would create the missing topics: {}", e.line()));
             return Ok(());
         }
         let wanted = letters.iter().copied().chain(witness).map(str::to_owned).chain(named.iter().cloned());
-        let there = kafka::found(kafka, wanted.collect()).await?.topics;
+        let there = kafka::existing_topics(kafka, wanted.collect()).await?.topics;
         let is_missing = |topic: &str| !there.contains_key(topic);
         if let Some(topic) = witness.filter(|topic| is_missing(topic)) {
-            witness::try_to_make(config, topic).await?;
+            witness::validate_creation(config, topic).await?;
         }
         for topic in letters.iter().filter(|topic| is_missing(topic)) {
-            kafka::try_dead_letters(kafka, topic).await?;
+            kafka::validate_dead_letter_topic(kafka, topic).await?;
         }
         for topic in named.iter().filter(|topic| is_missing(topic) && !letters.contains(topic.as_str())) {
-            kafka::try_topic(kafka, topic).await?;
+            kafka::validate_topic(kafka, topic).await?;
         }
         if makes_more {
-            kafka::try_new_topics(kafka).await?;
+            kafka::validate_new_topics(kafka).await?;
         }
         Ok(())
     }
@@ -98,7 +98,7 @@ impl Init<'_> {
         for topic in self.config.dead_letter_topics().collect::<BTreeSet<_>>() {
             if self.args.dry_run {
                 tell!("-- create the dead-letter topic {topic} in Kafka if it does not exist");
-            } else if kafka::make_dead_letters(&self.config.kafka, topic).await? {
+            } else if kafka::create_dead_letter_topic(&self.config.kafka, topic).await? {
                 tell!("created dead-letter topic {topic}");
             }
         }
@@ -116,8 +116,8 @@ impl Init<'_> {
             if self.args.dry_run {
                 tell!("-- create topic {topic} in Kafka, as specified by kafka.new_topics, if it does not exist");
             } else if !kafka::exists(kafka, topic).await? {
-                kafka::make_topic(kafka, topic).await?;
-                kafka::become_known(kafka, topic).await?;
+                kafka::create_topic(kafka, topic).await?;
+                kafka::wait_for_topic(kafka, topic).await?;
                 tell!("created topic {topic}, as specified by kafka.new_topics");
             }
         }
@@ -135,7 +135,7 @@ impl Init<'_> {
         if topics.len() > config.kafka.topics_max {
             return Err(Error::usage(too_many(config, topics.len())));
         }
-        let found = match kafka::found(&config.kafka, topics.iter().cloned().collect()).await {
+        let found = match kafka::existing_topics(&config.kafka, topics.iter().cloned().collect()).await {
             Ok(found) => found.topics,
             Err(e) => {
                 note(&format!(
@@ -158,7 +158,7 @@ impl Init<'_> {
     pub(crate) async fn accept_kafka(&self) -> Result<()> {
         let mut now = kafka::preflight(&self.config.kafka, self.config.topics()).await?;
         if let Some(row) = self.row().await? {
-            now.topics.extend(kafka::found(&self.config.kafka, row.met(self.config)).await?.topics);
+            now.topics.extend(kafka::existing_topics(&self.config.kafka, row.met(self.config)).await?.topics);
         }
         let partitions = now.topics.iter().map(|(name, facts)| (name.clone(), facts.partitions)).collect();
         if self.args.dry_run {

@@ -16,7 +16,7 @@ use crate::core::Lsn;
 use crate::core::fork::{LossEvidence, Fork, HistoryLoss, PositionUpdate};
 use crate::core::start_check::{Checkpoint, Server};
 use crate::error::{Error, Refusal, Result};
-use crate::kafka::witness::Record;
+use crate::kafka::witness::WitnessRecord;
 use crate::postgres::sql_error;
 use crate::state::audit::Action;
 use crate::state::position::{PositionRow, WRITTEN_BY_SQL};
@@ -167,7 +167,7 @@ impl Forks {
         slot: &str,
         server: &Server,
         row: Option<&PositionRow>,
-        witness: Option<&Record>,
+        witness: Option<&WitnessRecord>,
         is_older_copy: bool,
     ) -> Result<Self> {
         let traces = Traces::read(client, slot).await?;

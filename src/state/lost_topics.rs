@@ -14,15 +14,15 @@ use crate::core::Diagnostic;
 use crate::core::event::OnPoison;
 use crate::core::quote::Command;
 use crate::error::Result;
-use crate::kafka::offsets::checks::{Compared, compare_all};
-use crate::kafka::offsets::{Mark, Unstored};
+use crate::kafka::offsets::checks::{ComparedTopics, compare_all};
+use crate::kafka::offsets::{OffsetMark, UnstoredOffsets};
 use crate::postgres::sql_error;
 use crate::state::notes::NoteKind;
 
 /// The stored offsets and recorded losses of the topics that the configured tables publish to.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TopicNotes {
-    pub marks: BTreeMap<String, Mark>,
+    pub marks: BTreeMap<String, OffsetMark>,
     /// The losses that a worker has recorded and no operator has accepted.
     pub lost: BTreeSet<String>,
 }
@@ -41,7 +41,7 @@ impl TopicNotes {
         let is_used = |topic: &String| config.tables.iter().any(|table| publishes_to(table, topic));
         let mark = |(topic, value): (String, String)| {
             let (partition, end) = value.split_once('/')?;
-            Some((topic, Mark { partition: partition.parse().ok()?, end: end.parse().ok()? }))
+            Some((topic, OffsetMark { partition: partition.parse().ok()?, end: end.parse().ok()? }))
         };
         Ok(TopicNotes {
             marks: marks.into_iter().filter(|(topic, _)| is_used(topic)).filter_map(mark).collect(),
@@ -50,11 +50,11 @@ impl TopicNotes {
     }
 
     /// Returns the recorded losses, and those that Kafka shows now although no worker has recorded them yet.
-    pub(crate) async fn compare(mut self, config: &Config, limit: Duration) -> Compared {
+    pub(crate) async fn compare(mut self, config: &Config, limit: Duration) -> ComparedTopics {
         self.marks.retain(|topic, _| !self.lost.contains(topic));
         let unknown = self.marks.keys().cloned().collect();
         let compared = compare_all(&config.kafka, self.marks, limit).await;
-        let mut compared = compared.unwrap_or(Compared { lost: BTreeSet::new(), unknown });
+        let mut compared = compared.unwrap_or(ComparedTopics { lost: BTreeSet::new(), unknown });
         compared.lost.extend(self.lost);
         compared
     }
@@ -88,7 +88,7 @@ pub(crate) fn describe(tables: &[TableConfig], topic: &str) -> Diagnostic {
 
 /// Stores new losses and acknowledged offsets. Losses are written first, so that a crash cannot
 /// leave only the lower offset.
-pub(crate) async fn store(client: &Client, slot: &str, new: &Unstored) -> Result<(), tokio_postgres::Error> {
+pub(crate) async fn store(client: &Client, slot: &str, new: &UnstoredOffsets) -> Result<(), tokio_postgres::Error> {
     let lost: Vec<&str> = new.lost.keys().map(String::as_str).collect();
     NoteKind::Lost
         .write(client, slot, lost.iter().map(|topic| (*topic, String::new())).collect::<Vec<_>>())

@@ -7,7 +7,7 @@ use crate::catalog::slot::{database, read_slot};
 use crate::config::Config;
 use crate::core::start_check::{Server, Slot};
 use crate::error::{Error, Result};
-use crate::kafka::witness::{self, Record};
+use crate::kafka::witness::{self, WitnessRecord};
 use crate::ownership::{Ownership, Phase};
 use crate::postgres::replication::Session;
 use crate::state::facts::{identify, identify_by_sql};
@@ -35,7 +35,7 @@ pub(crate) struct Snapshot<'a> {
     pub server: Server,
     /// `None` if the witness topic was not read or could not be read; `Some(None)` if it has no
     /// record.
-    pub witness: Option<Option<Record>>,
+    pub witness: Option<Option<WitnessRecord>>,
     pub witness_error: Option<Error>,
     /// The configuration, and the publication and tables that it names.
     pub catalog: Option<(&'a Config, Descriptor)>,

@@ -18,8 +18,8 @@ use crate::core::row::{self, Event, EventOrigin, RowFormat};
 use crate::core::window::WindowLimits;
 use crate::core::{Diagnostic, UnpublishableEvent, Sources, quote};
 use crate::error::{Error, ErrorKind, Refusal, Result};
-use crate::kafka::transactions::{Committed, TRANSACTION_MAX, WitnessRecord, transactional_id};
-use crate::kafka::{self, Preflight, Producer};
+use crate::kafka::transactions::{CommitOutcome, TRANSACTION_MAX, EncodedWitness, transactional_id};
+use crate::kafka::{self, ClusterMetadata, Producer};
 use crate::output::{Waiting, note};
 use crate::postgres;
 use crate::postgres::time::postgres_micros;
@@ -47,7 +47,7 @@ pub(crate) async fn producer(
     config: &Config,
     client: &Client,
     purpose: &str,
-) -> Result<(Producer, Preflight)> {
+) -> Result<(Producer, ClusterMetadata)> {
     let mut id = None;
     if config.kafka.exactly_once {
         let server = identify_by_sql(client).await?;
@@ -143,7 +143,7 @@ impl Publisher {
     pub(crate) async fn publish_parked(
         &mut self,
         parked: &[Parked],
-        witness: Option<WitnessRecord>,
+        witness: Option<EncodedWitness>,
     ) -> (usize, Result<()>) {
         let before = self.rows;
         let mut result = self.submit_parked(parked).await;
@@ -187,7 +187,7 @@ impl Publisher {
     }
 
     /// Takes delivery reports and commits Kafka transactions until the driver has reached `goal`.
-    async fn wait(&mut self, goal: Goal, mut witness: Option<WitnessRecord>) -> Result<()> {
+    async fn wait(&mut self, goal: Goal, mut witness: Option<EncodedWitness>) -> Result<()> {
         loop {
             self.take_reports()?;
             match self.driver.next_step(goal, self.began.elapsed()) {
@@ -207,7 +207,7 @@ impl Publisher {
         }
     }
 
-    async fn commit(&mut self, witness: Option<WitnessRecord>) -> Result<()> {
+    async fn commit(&mut self, witness: Option<EncodedWitness>) -> Result<()> {
         let mut commit = self.producer.commit(witness);
         let done = loop {
             match timeout(SILENCE, commit.done()).await {
@@ -219,7 +219,7 @@ impl Publisher {
             }
         };
         self.take_reports()?; // delivery reports explain a rejection better than the commit error
-        if done? == Committed::NeedsNewEpoch {
+        if done? == CommitOutcome::NeedsNewEpoch {
             self.producer.replace_client(&self.config.kafka)?;
             self.fenced = Some(false);
         }
@@ -283,7 +283,7 @@ impl Publisher {
         if topics.is_empty() {
             return Ok(());
         }
-        let mut found = kafka::found(&config.kafka, topics.clone()).await?;
+        let mut found = kafka::existing_topics(&config.kafka, topics.clone()).await?;
         for topic in topics.clone().into_iter().filter(|topic| !found.topics.contains_key(topic)) {
             if let Some(why) = kafka::collision(&config.kafka, &topic).await {
                 topics.retain(|other| *other != topic);
@@ -307,7 +307,7 @@ impl Publisher {
             };
             placed.insert(name.clone(), partitions);
         }
-        kafka::check_placement(None, &placed, &found)?;
+        kafka::check_partition_counts(None, &placed, &found)?;
         let limit = self.producer.max_message_bytes;
         for (name, facts) in &found.topics {
             let topic = topic(config, name, placed[name], facts.max_message_bytes, limit);
@@ -398,16 +398,16 @@ fn new_driver(
 }
 
 /// Fetches the metadata of `topics`, and creates the missing ones if `kafka.new_topics` is set.
-async fn ask(config: &Config, topics: Vec<String>) -> Result<Preflight> {
+async fn ask(config: &Config, topics: Vec<String>) -> Result<ClusterMetadata> {
     let waiting = Waiting::new(MADE);
     loop {
         let missing = match kafka::preflight(&config.kafka, topics.clone()).await {
             Err(e) if e.kind == ErrorKind::Transient && config.kafka.new_topics.is_some() => e,
             found => return found,
         };
-        let there = kafka::found(&config.kafka, topics.clone()).await?.topics;
+        let there = kafka::existing_topics(&config.kafka, topics.clone()).await?.topics;
         for topic in topics.iter().filter(|topic| !there.contains_key(*topic)) {
-            kafka::make_topic(&config.kafka, topic).await?;
+            kafka::create_topic(&config.kafka, topic).await?;
         }
         waiting.pause(Duration::from_millis(100), || missing.line()).await?;
     }

@@ -70,7 +70,7 @@ impl Coverage {
 type Partitioned<'a> = (&'a str, i32);
 
 /// Reads many topics with one client. All methods block.
-pub(crate) struct TopicReader(kafka::Reader);
+pub(crate) struct TopicReader(kafka::PartitionReader);
 
 impl TopicReader {
     pub(crate) fn new(kafka: &KafkaConfig) -> Result<Self> {

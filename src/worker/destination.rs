@@ -11,14 +11,14 @@ use crate::config::Config;
 use crate::core::routing::RouterOptions;
 use crate::core::{EventPosition, Relay, Sources};
 use crate::error::Result;
-use crate::kafka::{self, Preflight, Producer, Watched};
+use crate::kafka::{self, ClusterMetadata, Producer, WatchedTopics};
 use crate::ownership::Ownership;
 use crate::state::position;
 use crate::worker::observe::Partitions;
 use crate::worker::task::AbortOnDrop;
 
 /// A background task that creates a producer and fetches the cluster's metadata.
-pub(crate) type Connecting = AbortOnDrop<(Producer, Preflight)>;
+pub(crate) type Connecting = AbortOnDrop<(Producer, ClusterMetadata)>;
 
 /// Starts creating a producer. With a `transactional_id`, the producer publishes in Kafka
 /// transactions.
@@ -31,7 +31,7 @@ pub(crate) fn connect(config: &Config, transactional_id: Option<String>) -> Conn
 
 pub(crate) struct Destination {
     pub producer: Producer,
-    pub kafka: Preflight,
+    pub kafka: ClusterMetadata,
     /// The partition count that the partitioner uses, by topic.
     placement: BTreeMap<String, i32>,
 }
@@ -49,9 +49,9 @@ impl Destination {
         let (producer, mut kafka) = connecting.result().await?;
         let met = row.met(config);
         if !met.is_empty() {
-            kafka.topics.extend(producer.ask(&config.kafka, met).await?);
+            kafka.topics.extend(producer.fetch_topics(&config.kafka, met).await?);
         }
-        let placement = kafka::check_placement(row.kafka_cluster.as_deref(), &row.partitions, &kafka)?;
+        let placement = kafka::check_partition_counts(row.kafka_cluster.as_deref(), &row.partitions, &kafka)?;
         let is_known = |topic: &&String| row.partitions.contains_key(*topic);
         if row.kafka_cluster.is_none()
             || placement.iter().any(|(topic, n)| row.partitions.get(topic) != Some(n))
@@ -102,8 +102,8 @@ impl Destination {
     }
 
     /// Returns the topics whose metadata is polled during the session.
-    pub(crate) fn watched(&self, config: &Config) -> Watched {
-        let (watched, named) = (Watched::default(), config.topics());
+    pub(crate) fn watched(&self, config: &Config) -> WatchedTopics {
+        let (watched, named) = (WatchedTopics::default(), config.topics());
         for topic in self.kafka.topics.keys() {
             watched.add(topic.clone(), named.contains(topic));
         }
@@ -111,7 +111,7 @@ impl Destination {
     }
 
     pub(crate) fn partitions(&self) -> BTreeMap<String, Partitions> {
-        let partitions = |(topic, facts): (&String, &kafka::TopicFacts)| {
+        let partitions = |(topic, facts): (&String, &kafka::TopicDescription)| {
             let placed = self.placement.get(topic).copied().unwrap_or(facts.partitions);
             (topic.clone(), Partitions { there: facts.partitions, placed })
         };

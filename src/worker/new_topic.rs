@@ -16,7 +16,7 @@ use crate::config::{Config, KafkaConfig};
 use crate::core::Diagnostic;
 use crate::core::router::TopicMetadata;
 use crate::error::{Error, ErrorKind, Refusal, Result};
-use crate::kafka::{self, Inquiry, Preflight, TopicFacts, Watched};
+use crate::kafka::{self, MetadataClient, ClusterMetadata, TopicDescription, WatchedTopics};
 use crate::output::{Throttle, bytes, seconds};
 use crate::postgres::{self, Sql};
 use crate::state::position;
@@ -55,14 +55,14 @@ pub(crate) struct Meeting {
     has_looked: bool,
     /// The time of the oldest rejection that the relay remembers.
     rejected_at: Option<Instant>,
-    watched: Watched,
+    watched: WatchedTopics,
     /// Why the current request is still waiting.
     why: watch::Sender<String>,
 }
 
 #[derive(Default)]
 struct Connections {
-    kafka: Option<Inquiry>,
+    kafka: Option<MetadataClient>,
     sql: Option<Sql>,
 }
 
@@ -78,7 +78,7 @@ pub(crate) struct Ask {
 impl Meeting {
     /// Creates a resolver. `discovered` is the number of topics that already count towards
     /// `kafka.topics_max`.
-    pub(crate) fn new(ask: Ask, met: usize, watched: Watched) -> Self {
+    pub(crate) fn new(ask: Ask, met: usize, watched: WatchedTopics) -> Self {
         let left = ask.config.kafka.topics_max.saturating_sub(met);
         Meeting {
             ask,
@@ -174,10 +174,10 @@ impl Meeting {
 }
 
 impl Connections {
-    async fn ask(&mut self, kafka: &KafkaConfig, name: &str) -> Result<Preflight> {
+    async fn ask(&mut self, kafka: &KafkaConfig, name: &str) -> Result<ClusterMetadata> {
         let inquiry = match self.kafka.take() {
             Some(inquiry) => inquiry,
-            None => Inquiry::new(kafka)?,
+            None => MetadataClient::new(kafka)?,
         };
         let found = inquiry.preflight(vec![name.to_owned()]).await?;
         self.kafka = Some(inquiry);
@@ -187,7 +187,7 @@ impl Connections {
 
 impl Ask {
     /// Commits the partition count that the partitioner uses for the topic.
-    async fn place(&self, sql: &mut Sql, name: &str, facts: &TopicFacts) -> Result<NewTopic> {
+    async fn place(&self, sql: &mut Sql, name: &str, facts: &TopicDescription) -> Result<NewTopic> {
         let (config, there) = (&self.config, facts.partitions);
         let slot = &config.postgres.slot;
         let partitions = position::place(&mut sql.client, slot, self.epoch, name, there).await?;
@@ -201,12 +201,12 @@ impl Ask {
     /// need not pause for each.
     ///
     /// On any failure it returns nothing, and each topic is resolved at its first event.
-    async fn others(&self, sql: &Sql, known: &str, most: usize) -> BTreeMap<String, TopicFacts> {
+    async fn others(&self, sql: &Sql, known: &str, most: usize) -> BTreeMap<String, TopicDescription> {
         let found = async {
             let mut topics = topics_of_rows(&sql.client, &self.config).await.ok()?;
             topics.remove(known);
             let topics: Vec<String> = topics.into_iter().take(most).collect();
-            if topics.is_empty() { None } else { kafka::found(&self.config.kafka, topics).await.ok() }
+            if topics.is_empty() { None } else { kafka::existing_topics(&self.config.kafka, topics).await.ok() }
         };
         timeout(OTHERS_TIMEOUT, found).await.ok().flatten().map(|found| found.topics).unwrap_or_default()
     }
@@ -219,7 +219,7 @@ async fn wait_for(
     name: &str,
     open: &mut Connections,
     why: &watch::Sender<String>,
-) -> Result<Result<TopicFacts, String>> {
+) -> Result<Result<TopicDescription, String>> {
     let began = Instant::now();
     let mut log = Throttle::default();
     loop {
@@ -242,7 +242,7 @@ async fn wait_for(
         };
         let is_wanted = config.kafka.new_topics.is_some();
         let line = if is_wanted && !kafka::exists(&config.kafka, name).await.unwrap_or(true) {
-            match kafka::make_topic(&config.kafka, name).await {
+            match kafka::create_topic(&config.kafka, name).await {
                 Ok(()) => continue,
                 // Keep waiting: a new session would report itself ready and then fail at the same
                 // event.

@@ -28,7 +28,7 @@ use crate::core::convert::unexpanded::UnexpandedCounts;
 use crate::core::{Diagnostic, Ignored, Lsn, quarantine};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 pub(crate) use crate::inspect::worker::document::WorkerState;
-use crate::kafka::figures::KafkaFigures;
+use crate::kafka::statistics::ProducerStatistics;
 use crate::postgres::time::system_time;
 use crate::worker::observe::latency::Latency;
 
@@ -153,7 +153,7 @@ pub(crate) struct Snapshot {
     pub topics: BTreeMap<String, Partitions>,
     /// The number of topics that have lost acknowledged events.
     pub lost_topics: usize,
-    pub kafka: KafkaFigures,
+    pub kafka: ProducerStatistics,
     /// The most recently published events, newest first.
     pub last_events: VecDeque<Shown>,
 }
@@ -197,7 +197,7 @@ impl Board {
             refusals: BTreeMap::new(),
             topics: BTreeMap::new(),
             lost_topics: 0,
-            kafka: KafkaFigures::default(),
+            kafka: ProducerStatistics::default(),
             last_events: VecDeque::new(),
         };
         Arc::new(Board { began: now, snapshot: Mutex::new(snapshot), turn: Mutex::new(now) })
@@ -290,7 +290,7 @@ impl Board {
         self.lock().lost_topics = count;
     }
 
-    pub(crate) fn kafka(&self, figures: KafkaFigures) {
+    pub(crate) fn kafka(&self, figures: ProducerStatistics) {
         self.lock().kafka = figures;
     }
 

@@ -11,7 +11,7 @@ use tokio_postgres::Client;
 
 use crate::config::{Config, WitnessConfig};
 use crate::error::Result;
-use crate::kafka::transactions::WitnessRecord;
+use crate::kafka::transactions::EncodedWitness;
 use crate::kafka::witness;
 use crate::postgres::time::postgres_micros;
 use crate::state::facts::identify_by_sql;
@@ -41,7 +41,7 @@ impl Delivered {
             return Ok(None);
         };
         let server = identify_by_sql(client).await?;
-        let key = witness::Record::key(&config.postgres.slot, &server.system.identifier) + "/parked";
+        let key = witness::WitnessRecord::key(&config.postgres.slot, &server.system.identifier) + "/parked";
         let value = witness::read_value(config, &key).await?;
         let mut record: Self =
             value.and_then(|value| serde_json::from_slice(&value).ok()).unwrap_or_default();
@@ -67,10 +67,10 @@ impl Delivered {
         next
     }
 
-    pub(crate) fn encode(&self) -> WitnessRecord {
+    pub(crate) fn encode(&self) -> EncodedWitness {
         // `in_transaction` keeps an aborted record from counting: see `witness::read_value`.
         let value = json!({ "in_transaction": true, "delivered": self.delivered, "marks": self.marks });
-        WitnessRecord {
+        EncodedWitness {
             topic: self.topic.clone(),
             key: self.key.clone(),
             value: value.to_string().into_bytes(),

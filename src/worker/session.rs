@@ -26,8 +26,8 @@ use crate::config::TableConfig;
 use crate::core::session_state::{SessionAction, SessionSummary, SessionState, StatusUpdate};
 use crate::core::{Diagnostic, Lsn, EventPosition, UnpublishableEvent, quote};
 use crate::error::{Error, ErrorKind, Refusal, Result};
-use crate::kafka::witness::Notary;
-use crate::kafka::{Answer, Producer};
+use crate::kafka::witness::WitnessWriter;
+use crate::kafka::{KafkaHealth, Producer};
 use crate::output::Throttle;
 use crate::postgres::encoding::Encoding;
 use crate::postgres::replication::Stream;
@@ -47,7 +47,7 @@ pub(crate) struct Session {
     pub line: SessionState,
     pub producer: Producer,
     /// The result of the latest periodic Kafka health check.
-    pub kafka: watch::Receiver<Answer>,
+    pub kafka: watch::Receiver<KafkaHealth>,
     pub board: Arc<Board>,
     /// The last event that an earlier session of this process published.
     pub published_before: Option<EventPosition>,
@@ -59,7 +59,7 @@ pub(crate) struct Session {
     pub notes: SessionNotes,
     pub meeting: Meeting,
     /// `None` if there is no witness, or if Kafka transactions write its record.
-    pub notary: Option<Notary>,
+    pub notary: Option<WitnessWriter>,
     pub transactions: Option<Transactions>,
     pub stream: Stream,
     /// Converts text to UTF-8 if the server sends it in the database's own encoding.
@@ -288,7 +288,7 @@ impl Session {
             // A lagging session is awake anyway, and polling for reports costs less than a wakeup
             // for each.
             let looks = behind && !course.stuck && !self.line.is_committing();
-            self.producer.look_often(looks);
+            self.producer.set_caller_polls(looks);
             self.tell(course, behind);
             tokio::select! {
                 biased;
@@ -433,7 +433,7 @@ impl Session {
 }
 
 /// Waits for the witness writer's next result. Never completes if there is no writer.
-async fn written(notary: &mut Option<Notary>) -> Result<Lsn> {
+async fn written(notary: &mut Option<WitnessWriter>) -> Result<Lsn> {
     match notary {
         None => std::future::pending().await,
         Some(notary) => {

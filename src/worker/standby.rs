@@ -9,7 +9,7 @@ use crate::catalog::columns::check_columns;
 use crate::catalog::row_filters;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
-use crate::kafka::{self, Preflight};
+use crate::kafka::{self, ClusterMetadata};
 use crate::postgres::Sql;
 use crate::postgres::replication::Session;
 use crate::state::problem::Problem;
@@ -54,7 +54,7 @@ pub(crate) async fn look(
     config: &Config,
     sql: &Sql,
     replication: &mut Session,
-    kafka: impl Future<Output = Result<Preflight>>,
+    kafka: impl Future<Output = Result<ClusterMetadata>>,
 ) -> Result<()> {
     let client = &sql.client;
     check_columns(client, &config.tables).await?;
@@ -67,5 +67,5 @@ pub(crate) async fn look(
         return Err(problem.error());
     }
     let row = snapshot.row.ok_or_else(|| Error::bug("the start check passed although the position row is missing"))?;
-    kafka::check_placement(row.kafka_cluster.as_deref(), &row.partitions, &kafka).map(drop)
+    kafka::check_partition_counts(row.kafka_cluster.as_deref(), &row.partitions, &kafka).map(drop)
 }

@@ -21,7 +21,7 @@ use crate::core::start_check::{Checkpoint, StartError, Slot};
 use crate::core::{Lsn, EventPosition, Relay};
 use crate::error::{Error, Result};
 use crate::kafka::transactions::{TRANSACTION_MAX, transactional_id};
-use crate::kafka::witness::{self, Notary, Record, Writer};
+use crate::kafka::witness::{self, WitnessWriter, WitnessRecord, WitnessSink};
 use crate::kafka::{self, Producer};
 use crate::ownership::{HELD_BACK, Ownership, Phase};
 use crate::postgres::encoding::Encoding;
@@ -156,7 +156,7 @@ impl Start<'_> {
                 let witness = if first {
                     witness::read(self.config, system).await?
                 } else {
-                    witness::read_settled(self.config, system).await?
+                    witness::read_final(self.config, system).await?
                 };
                 opening.witness(witness.map(Checkpoint::from));
             }
@@ -376,10 +376,10 @@ impl Start<'_> {
         if memory.unwitnessed && transactions.is_none() {
             // Test the witness topic first. While it rejects writes, every session would publish
             // the same events again.
-            witness::write_once(config, &Record::new(slot, taken.record.clone(), false)).await?;
+            witness::write_once(config, &WitnessRecord::new(slot, taken.record.clone(), false)).await?;
         }
-        let writer = if transactions.is_none() { Writer::new(config)? } else { None };
-        let notary = writer.map(|writer| Notary::start(writer, slot.clone()));
+        let writer = if transactions.is_none() { WitnessSink::new(config)? } else { None };
+        let notary = writer.map(|writer| WitnessWriter::start(writer, slot.clone()));
         let host = sql.endpoint.to_string();
         let TopicNotes { marks, lost } = TopicNotes::read(&sql.client, config, slot).await?;
         let (writer, notes) =

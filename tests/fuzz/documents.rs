@@ -5,7 +5,7 @@
 //! The first byte of the input says where the rest is split into two documents.
 
 use outbox_tailer::internal::{Descriptor, DescriptorDiff};
-use outbox_tailer::internal::{Record, greater};
+use outbox_tailer::internal::{WitnessRecord, newer_record};
 
 pub fn check(input: &[u8]) {
     let Some((&cut, bytes)) = input.split_first() else { return };
@@ -19,14 +19,14 @@ pub fn check(input: &[u8]) {
 }
 
 fn records(one: &[u8], other: &[u8]) {
-    let read = |bytes: &[u8]| serde_json::from_slice::<Record>(bytes).ok();
+    let read = |bytes: &[u8]| serde_json::from_slice::<WitnessRecord>(bytes).ok();
     for record in [one, other].into_iter().filter_map(read) {
         let again = serde_json::to_vec(&record).expect("a record can be written");
         assert_eq!(read(&again), Some(record));
     }
-    assert_eq!(greater(None, one.to_vec()), one);
-    let counts = greater(Some(one.to_vec()), other.to_vec());
-    let rank = |record: Record| (record.epoch, record.timeline, record.position);
+    assert_eq!(newer_record(None, one.to_vec()), one);
+    let counts = newer_record(Some(one.to_vec()), other.to_vec());
+    let rank = |record: WitnessRecord| (record.epoch, record.timeline, record.position);
     match (read(one).map(rank), read(other).map(rank)) {
         (Some(first), Some(second)) => assert_eq!(read(&counts).map(rank), Some(first.max(second))),
         // If either record is unreadable, the later one wins.

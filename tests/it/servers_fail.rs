@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use outbox_tailer::core::Lsn;
 use outbox_tailer::core::start_check::Checkpoint;
 use outbox_tailer::internal::config;
-use outbox_tailer::internal::{Notary, Writer};
+use outbox_tailer::internal::{WitnessWriter, WitnessSink};
 
 use crate::support::bed::{Bed, EVENTS, Load, Rule};
 use crate::support::oracle::{self, Committed, Topic};
@@ -387,7 +387,7 @@ fn a_transactional_client_that_has_lost_its_brokers_is_replaced() {
 fn the_witness_is_given_up(bed: &Bed) {
     let config = config::load(Some(&bed.config), [].into_iter(), &config::Overrides::default()).unwrap();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let mut notary = Notary::start(Writer::new(&config).unwrap().unwrap(), "another".to_owned());
+        let mut notary = WitnessWriter::start(WitnessSink::new(&config).unwrap().unwrap(), "another".to_owned());
         let error = loop {
             notary.requests.send(Box::new(Checkpoint { lsn: Lsn::from(1), ..Checkpoint::empty() })).await.unwrap();
             let written = tokio::time::timeout(Duration::from_secs(60), notary.results.recv()).await;

@@ -48,7 +48,7 @@ pub(crate) async fn deliver(
     let row = row.ok_or_else(|| Error::transient(format!("the position row of replication slot {slot} was deleted during the cutover")))?;
     let now = position::describe(client, config).await?;
     let (producer, facts) = producer(config, client, "").await?;
-    let placement = kafka::check_placement(row.kafka_cluster.as_deref(), &row.partitions, &facts)?;
+    let placement = kafka::check_partition_counts(row.kafka_cluster.as_deref(), &row.partitions, &facts)?;
     let bound = tables(client, config, &now, &facts, &placement, producer.max_message_bytes).await?;
     let mut publisher = Publisher::new(config, bound, producer, None);
     let mut tables = Vec::new();

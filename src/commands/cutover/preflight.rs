@@ -83,7 +83,7 @@ pub(crate) async fn stored_events(init: &Init<'_>, table: &TableConfig, conditio
     let (producer, mut facts) =
         Producer::with_transactions(&config.kafka, &config.worker, config.topics(), None).await?;
     let found = match config.kafka.new_topics {
-        Some(_) => kafka::found(&config.kafka, topics.into_iter().collect()).await?,
+        Some(_) => kafka::existing_topics(&config.kafka, topics.into_iter().collect()).await?,
         None => kafka::preflight(&config.kafka, topics.into_iter().collect()).await?,
     };
     facts.topics.extend(found.topics);

@@ -69,7 +69,7 @@ pub(crate) fn consume(config: &Config) -> Result<mpsc::Receiver<ConsumedEvent>> 
 pub(crate) async fn create_topic(config: &Config) -> Result<()> {
     // Unlike the admin client, this request reports why no broker responds.
     let silent = |e: Error| Error::new(e.kind, format!("could not create the demo's topic: {}", e.line()));
-    kafka::found(&config.kafka, Vec::new()).await.map_err(silent)?;
+    kafka::existing_topics(&config.kafka, Vec::new()).await.map_err(silent)?;
     let admin = kafka::admin(&config.kafka)?;
     let topic = NewTopic::new(TOPIC, PARTITIONS, TopicReplication::Fixed(-1));
     for again in [false, true] {

@@ -9,7 +9,7 @@ use crate::config::{Config, WitnessConfig};
 use crate::core::Lsn;
 use crate::error::{Error, ErrorKind, Result};
 use crate::inspect::standbys::FailoverRisk;
-use crate::kafka::{self, Preflight};
+use crate::kafka::{self, ClusterMetadata};
 use crate::output::seconds;
 use crate::ownership::Phase;
 use crate::state::lost_topics::TopicNotes;
@@ -168,7 +168,7 @@ pub(crate) async fn standbys(config: &Config) -> Vec<FailoverRisk> {
 
 /// Fetches the metadata of the configured topics. Fails with a transient error if Kafka is
 /// unreachable or a topic is missing.
-pub(crate) async fn kafka(config: &Config) -> Result<Preflight> {
+pub(crate) async fn kafka(config: &Config) -> Result<ClusterMetadata> {
     let mut kafka = config.kafka.clone();
     kafka.brokers_report_limits = false; // `status` does not need the topics' size limits
     let topics = config.topics();

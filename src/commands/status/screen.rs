@@ -12,7 +12,7 @@ use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, ErrorKind};
 use crate::inspect::standbys::FailoverRisk;
 use crate::inspect::worker::document::WorkerStatus;
-use crate::kafka::Preflight;
+use crate::kafka::ClusterMetadata;
 use crate::output::{bytes, seconds, visible};
 use crate::state::{lost_topics, not_streamed};
 
@@ -91,7 +91,7 @@ impl StatusReport<'_> {
 
     /// Returns each topic's name, its current partition count, and the count that the partitioner
     /// uses.
-    fn topics<'a>(&'a self, kafka: &'a Preflight) -> impl Iterator<Item = (&'a str, i32, i32)> {
+    fn topics<'a>(&'a self, kafka: &'a ClusterMetadata) -> impl Iterator<Item = (&'a str, i32, i32)> {
         let placed = self.server.as_ref().ok().map(|server| &server.partition_counts);
         kafka.topics.iter().map(move |(name, facts)| {
             let placed = placed.and_then(|placed| placed.get(name)).copied();
@@ -188,7 +188,7 @@ impl StatusReport<'_> {
         }
     }
 
-    fn show_topics(&self, kafka: &Preflight, screen: &mut Screen) {
+    fn show_topics(&self, kafka: &ClusterMetadata, screen: &mut Screen) {
         for (name, partitions, placed) in self.topics(kafka) {
             let grown =
                 if placed == partitions { String::new() } else { format!(", of which the partitioner uses {placed}") };

@@ -6,19 +6,19 @@ use std::time::{Duration, Instant};
 
 use rdkafka::error::RDKafkaErrorCode;
 
-use super::{HIGH_WATERMARK, Mark, Offsets, Topic};
+use super::{HIGH_WATERMARK, OffsetMark, AcknowledgedOffsets, TrackedTopic};
 use crate::config::KafkaConfig;
 use crate::error::{Error, Result};
 use crate::kafka::client::with_properties;
 use crate::kafka::producer::Producer;
-use crate::kafka::served::{Queue, Served};
+use crate::kafka::polled_producer::{ReportQueue, PolledProducer};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How a topic's current end offset compares with its [`OffsetMark`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Comparison {
+enum OffsetComparison {
     Intact,
     Missing,
     Shorter,
@@ -26,24 +26,24 @@ enum Comparison {
     Unknown,
 }
 
-impl Offsets {
+impl AcknowledgedOffsets {
     /// Compares every topic's end offset with its [`OffsetMark`], and returns the topics that do
     /// not exist. Blocks.
     ///
     /// A broker may learn of a new topic late, so a topic counts as deleted only if it was also in `missing_before`.
-    fn poll(&self, client: &Weak<Served>, missing_before: &BTreeSet<String>) -> BTreeSet<String> {
+    fn poll(&self, client: &Weak<PolledProducer>, missing_before: &BTreeSet<String>) -> BTreeSet<String> {
         // Read the marks first: one that is acknowledged after the broker's answer would be ahead
         // of that answer.
-        let marked = |topic: &Topic| Some((topic.name.clone(), topic.mark()?, topic.losses));
+        let marked = |topic: &TrackedTopic| Some((topic.name.clone(), topic.mark()?, topic.losses));
         let marks: Vec<_> = self.lock().all.iter().filter_map(marked).collect();
         let mut missing = BTreeSet::new();
         for (name, mark, losses) in marks {
             let is_lost =
                 match client.upgrade().and_then(|client| compare(&client, &name, mark, POLL_TIMEOUT)) {
                     None => break,
-                    Some(Comparison::Intact | Comparison::Unknown) => false,
-                    Some(Comparison::Shorter) => true,
-                    Some(Comparison::Missing) => {
+                    Some(OffsetComparison::Intact | OffsetComparison::Unknown) => false,
+                    Some(OffsetComparison::Shorter) => true,
+                    Some(OffsetComparison::Missing) => {
                         missing.insert(name.clone());
                         missing_before.contains(&name)
                     }
@@ -51,7 +51,7 @@ impl Offsets {
             let mut topics = self.lock();
             let topic = topics.get(&name);
             if is_lost && topic.losses == losses {
-                topic.lose();
+                topic.record_loss();
             }
         }
         missing
@@ -62,13 +62,13 @@ impl Producer {
     /// Starts polling the topics' end offsets to detect lost records, for as long as the producer
     /// lives. `marks` are the offsets saved by earlier sessions. Call this before the first record
     /// is sent.
-    pub(crate) fn watch_offsets(&self, marks: &BTreeMap<String, Mark>) -> Arc<Offsets> {
+    pub(crate) fn watch_offsets(&self, marks: &BTreeMap<String, OffsetMark>) -> Arc<AcknowledgedOffsets> {
         let client = self.shared();
-        let offsets = Arc::clone(&client.queue().ears.offsets);
+        let offsets = Arc::clone(&client.queue().context.offsets);
         for (name, mark) in marks {
             let mut topics = offsets.lock();
             let topic = topics.get(name);
-            topic.reach(*mark);
+            topic.advance(*mark);
             topic.stored = Some((mark.end, Instant::now()));
         }
         let (client, polled) = (Arc::downgrade(&client), Arc::clone(&offsets));
@@ -87,31 +87,31 @@ impl Producer {
 
 /// Compares a topic's end offset with `mark`, or returns `None` if no broker answers. Blocks. Needs
 /// only the Describe ACL.
-fn compare(client: &Served, topic: &str, mark: Mark, timeout: Duration) -> Option<Comparison> {
+fn compare(client: &PolledProducer, topic: &str, mark: OffsetMark, timeout: Duration) -> Option<OffsetComparison> {
     let metadata = client.client().fetch_metadata(Some(topic), timeout).ok()?;
     let Some(found) = metadata.topics().iter().find(|found| found.name() == topic) else {
-        return Some(Comparison::Unknown);
+        return Some(OffsetComparison::Unknown);
     };
     let partition = found.partitions().iter().find(|partition| partition.id() == mark.partition);
     Some(match (found.error().map(RDKafkaErrorCode::from), partition) {
-        (Some(RDKafkaErrorCode::UnknownTopicOrPartition), _) => Comparison::Missing,
+        (Some(RDKafkaErrorCode::UnknownTopicOrPartition), _) => OffsetComparison::Missing,
         // Partitions cannot be removed from a topic.
-        (None, None) if !found.partitions().is_empty() => Comparison::Shorter,
+        (None, None) if !found.partitions().is_empty() => OffsetComparison::Shorter,
         // A new leader answers with an error until its high watermark has caught up (KIP-207).
         (None, Some(partition)) if partition.leader() >= 0 => {
             match client.client().fetch_watermarks(topic, mark.partition, timeout) {
-                Ok((_, end)) if end < mark.end => Comparison::Shorter,
-                Ok(_) => Comparison::Intact,
-                Err(_) => Comparison::Unknown,
+                Ok((_, end)) if end < mark.end => OffsetComparison::Shorter,
+                Ok(_) => OffsetComparison::Intact,
+                Err(_) => OffsetComparison::Unknown,
             }
         }
-        _ => Comparison::Unknown,
+        _ => OffsetComparison::Unknown,
     })
 }
 
 /// The result of comparing the topics' end offsets with the offsets that were acknowledged earlier.
 #[derive(Debug, Default)]
-pub(crate) struct Compared {
+pub(crate) struct ComparedTopics {
     /// The topics that do not exist, or that end before an offset that was acknowledged earlier.
     pub lost: BTreeSet<String>,
     /// The topics for which Kafka gave no offset in time.
@@ -121,26 +121,26 @@ pub(crate) struct Compared {
 /// Compares each topic's end offset once with its [`OffsetMark`], and gives up after about `limit`.
 pub(crate) async fn compare_all(
     kafka: &KafkaConfig,
-    marks: BTreeMap<String, Mark>,
+    marks: BTreeMap<String, OffsetMark>,
     limit: Duration,
-) -> Result<Compared> {
+) -> Result<ComparedTopics> {
     if marks.is_empty() {
-        return Ok(Compared::default());
+        return Ok(ComparedTopics::default());
     }
     let mut config = with_properties(kafka)?;
     config.set(HIGH_WATERMARK.0, HIGH_WATERMARK.1);
-    let client = Served::start(&config, kafka, &Queue::of(kafka))?;
+    let client = PolledProducer::start(&config, kafka, &ReportQueue::new(kafka))?;
     let deadline = Instant::now() + limit;
     let compared = tokio::task::spawn_blocking(move || {
-        let (mut compared, mut answers) = (Compared::default(), true);
+        let (mut compared, mut answers) = (ComparedTopics::default(), true);
         for (topic, mark) in marks {
             let left = deadline.checked_duration_since(Instant::now()).filter(|_| answers);
             let comparison = left.and_then(|left| compare(&client, &topic, mark, left.min(POLL_INTERVAL)));
             answers = comparison.is_some();
             match comparison {
-                Some(Comparison::Intact) => {}
-                Some(Comparison::Missing | Comparison::Shorter) => drop(compared.lost.insert(topic)),
-                Some(Comparison::Unknown) | None => drop(compared.unknown.insert(topic)),
+                Some(OffsetComparison::Intact) => {}
+                Some(OffsetComparison::Missing | OffsetComparison::Shorter) => drop(compared.lost.insert(topic)),
+                Some(OffsetComparison::Unknown) | None => drop(compared.unknown.insert(topic)),
             }
         }
         std::thread::spawn(move || drop(client)); // destroying a client blocks

@@ -10,7 +10,7 @@ use crate::error::Error;
 /// The witness record of one replication slot: its position and server identity, stored outside the
 /// database.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct WitnessRecord {
     pub slot: String,
     pub system_identifier: String,
     pub timeline: u32,
@@ -40,19 +40,19 @@ pub struct Record {
     pub moved_to: Option<String>,
 }
 
-impl Record {
-    pub fn new(slot: &str, held: Checkpoint, in_transaction: bool) -> Self {
-        Record {
+impl WitnessRecord {
+    pub fn new(slot: &str, checkpoint: Checkpoint, in_transaction: bool) -> Self {
+        WitnessRecord {
             slot: slot.to_owned(),
-            system_identifier: held.system_identifier,
-            timeline: held.timeline,
-            history: held.history,
-            position: held.lsn,
-            epoch: held.epoch,
-            instance: held.instance,
-            set_aside: held.set_aside,
+            system_identifier: checkpoint.system_identifier,
+            timeline: checkpoint.timeline,
+            history: checkpoint.history,
+            position: checkpoint.lsn,
+            epoch: checkpoint.epoch,
+            instance: checkpoint.instance,
+            set_aside: checkpoint.set_aside,
             in_transaction,
-            published: held.published,
+            published: checkpoint.published,
             moved_to: None,
         }
     }
@@ -69,23 +69,23 @@ impl Record {
         Checkpoint::from(self.clone()).rank()
     }
 
-    fn parse(bytes: &[u8]) -> Option<Record> {
+    fn parse(bytes: &[u8]) -> Option<WitnessRecord> {
         serde_json::from_slice(bytes).ok()
     }
 }
 
 /// Returns the higher-ranking of two serialized witness records, where `next` was written later. An
 /// unparsable `next` wins, so that it is reported unless a valid record follows.
-pub fn greater(one: Option<Vec<u8>>, next: Vec<u8>) -> Vec<u8> {
-    let rank = |bytes: &[u8]| Record::parse(bytes).map(|record| record.rank());
-    match one {
+pub fn newer_record(previous: Option<Vec<u8>>, next: Vec<u8>) -> Vec<u8> {
+    let rank = |bytes: &[u8]| WitnessRecord::parse(bytes).map(|record| record.rank());
+    match previous {
         Some(one) if rank(&next).is_some() && rank(&one) > rank(&next) => one,
         _ => next,
     }
 }
 
-impl From<Record> for Checkpoint {
-    fn from(record: Record) -> Self {
+impl From<WitnessRecord> for Checkpoint {
+    fn from(record: WitnessRecord) -> Self {
         Checkpoint {
             system_identifier: record.system_identifier,
             timeline: record.timeline,
@@ -108,20 +108,20 @@ mod last {
     use crate::core::published::LastPublished;
 
     /// A row's commit LSN and its number within the transaction.
-    type At = (String, u64);
+    type RowAtJson = (String, u64);
 
     #[derive(Serialize, Deserialize)]
-    struct Written {
+    struct PublishedJson {
         timeline: u32,
-        at: At,
+        at: RowAtJson,
         xid: u32,
         commit_time_micros: i64,
         event_id: String,
         through: String,
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        parked: Vec<At>,
+        parked: Vec<RowAtJson>,
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        dead_letters: Vec<At>,
+        dead_letters: Vec<RowAtJson>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         kept: Option<String>,
     }
@@ -133,7 +133,7 @@ mod last {
                 let set_aside = published.set_aside.iter().filter(move |(_, way)| *way == wanted);
                 set_aside.map(|(place, _)| at(place)).collect()
             };
-            Written {
+            PublishedJson {
                 timeline: published.timeline,
                 at: at(&published.at),
                 xid: published.xid,
@@ -149,8 +149,8 @@ mod last {
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<LastPublished>, D::Error> {
-        let Some(written) = Option::<Written>::deserialize(from)? else { return Ok(None) };
-        let at = |(lsn, row): At| {
+        let Some(written) = Option::<PublishedJson>::deserialize(from)? else { return Ok(None) };
+        let at = |(lsn, row): RowAtJson| {
             let commit_lsn = lsn.parse().map_err(|_| D::Error::custom("invalid LSN"))?;
             Ok::<_, D::Error>(RowPosition { commit_lsn, row })
         };
@@ -225,7 +225,7 @@ mod switches {
     }
 }
 
-pub(crate) fn unavailable(message: &str, e: impl std::error::Error + Send + Sync + 'static) -> Error {
+pub(crate) fn witness_unavailable(message: &str, e: impl std::error::Error + Send + Sync + 'static) -> Error {
     Error::transient(message).with_source(e)
 }
 
@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     fn a_record_round_trips_through_json() {
-        let record = Record {
+        let record = WitnessRecord {
             slot: "s".into(),
             system_identifier: "7".into(),
             timeline: 3,
@@ -261,6 +261,6 @@ mod tests {
         };
         let json = serde_json::to_string(&record).unwrap();
         assert!(json.contains(r#""history":[[1,"0/16B3748"],[2,"1/0"]],"position":"2/A""#), "{json}");
-        assert_eq!(serde_json::from_str::<Record>(&json).unwrap(), record);
+        assert_eq!(serde_json::from_str::<WitnessRecord>(&json).unwrap(), record);
     }
 }

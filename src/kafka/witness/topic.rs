@@ -3,13 +3,13 @@
 use rdkafka::admin::{AdminOptions, NewTopic, TopicReplication, TopicResult};
 use rdkafka::error::RDKafkaErrorCode;
 
-use super::file::beside;
-use super::record::unavailable;
+use super::file::temporary_path;
+use super::record::witness_unavailable;
 use crate::config::{Config, WitnessConfig as Settings};
 use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 use crate::kafka;
-use crate::kafka::topics::ASK_TIMEOUT;
+use crate::kafka::topics::REQUEST_TIMEOUT;
 
 /// Creates the witness topic if it is missing, or checks that the witness file is writable. Returns
 /// a line to print if a topic was created.
@@ -18,56 +18,56 @@ pub(crate) async fn prepare(config: &Config) -> Result<Option<String>> {
         Settings::Kafka { topic } => topic,
         Settings::None => return Ok(None),
         Settings::File(path) => {
-            let beside = beside(path, &config.postgres.slot);
-            let tried = std::fs::File::create(&beside).and_then(|_| std::fs::remove_file(&beside));
+            let temporary = temporary_path(path, &config.postgres.slot);
+            let tried = std::fs::File::create(&temporary).and_then(|_| std::fs::remove_file(&temporary));
             return tried
                 .map(|()| None)
-                .map_err(|e| unavailable(&format!("could not write witness file {}", path.display()), e));
+                .map_err(|e| witness_unavailable(&format!("could not write witness file {}", path.display()), e));
         }
     };
     if kafka::exists(&config.kafka, topic).await? {
         return Ok(None); // a CreateTopics request would need the Create ACL
     }
-    needs_no_token(config, topic)?;
+    check_admin_can_authenticate(config, topic)?;
     match create(config, topic, &options()).await? {
         Ok(()) => {
-            kafka::become_known(&config.kafka, topic).await?;
+            kafka::wait_for_topic(&config.kafka, topic).await?;
             Ok(Some(format!("created witness topic {topic}")))
         }
         Err(RDKafkaErrorCode::TopicAlreadyExists) => {
-            kafka::become_known(&config.kafka, topic).await?; // a concurrent `init` has just created it
+            kafka::wait_for_topic(&config.kafka, topic).await?; // a concurrent `init` has just created it
             Ok(None)
         }
-        Err(code) => Err(by_hand(topic, &code)),
+        Err(code) => Err(cannot_create(topic, &code)),
     }
 }
 
 /// Returns the error with which the broker would reject the creation of the witness topic, if any.
 /// Creates nothing.
-pub(crate) async fn refused(config: &Config, topic: &str) -> Result<Option<RDKafkaErrorCode>> {
+pub(crate) async fn creation_error(config: &Config, topic: &str) -> Result<Option<RDKafkaErrorCode>> {
     let asked = create(config, topic, &options().validate_only(true)).await?;
     Ok(asked.err().filter(|code| *code != RDKafkaErrorCode::TopicAlreadyExists))
 }
 
 /// Checks that the witness topic could be created, without creating it.
-pub(crate) async fn try_to_make(config: &Config, topic: &str) -> Result<()> {
-    needs_no_token(config, topic)?;
-    refused(config, topic).await?.map_or(Ok(()), |code| Err(by_hand(topic, &code)))
+pub(crate) async fn validate_creation(config: &Config, topic: &str) -> Result<()> {
+    check_admin_can_authenticate(config, topic)?;
+    creation_error(config, topic).await?.map_or(Ok(()), |code| Err(cannot_create(topic, &code)))
 }
 
-fn needs_no_token(config: &Config, topic: &str) -> Result<()> {
+fn check_admin_can_authenticate(config: &Config, topic: &str) -> Result<()> {
     let why = "the Kafka admin client cannot use an OAuth token from a file or a command";
-    if config.kafka.tokens.is_some() { Err(by_hand(topic, &why)) } else { Ok(()) }
+    if config.kafka.tokens.is_some() { Err(cannot_create(topic, &why)) } else { Ok(()) }
 }
 
-fn by_hand(topic: &str, why: &dyn std::fmt::Display) -> Error {
+fn cannot_create(topic: &str, why: &dyn std::fmt::Display) -> Error {
     let hint = "create it manually (one partition, cleanup.policy=compact), or change witness.kind";
     let message = format!("witness topic {topic} cannot be created");
     Error::usage(Diagnostic::new(message).with_detail(why).with_hint(hint))
 }
 
 fn options() -> AdminOptions {
-    AdminOptions::new().request_timeout(Some(ASK_TIMEOUT))
+    AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT))
 }
 
 /// Sends a CreateTopics request for the witness topic. The inner result is the broker's answer for
@@ -81,8 +81,8 @@ async fn create(
     let mut results = admin.create_topics([&new_topic(topic)], options).await;
     let code =
         |results: &[TopicResult]| results.first().and_then(|result| result.as_ref().err()).map(|e| e.1);
-    if results.as_ref().is_ok_and(|results| code(results).is_some_and(wants_less)) {
-        results = admin.create_topics([&least_topic(topic)], options).await;
+    if results.as_ref().is_ok_and(|results| code(results).is_some_and(rejects_settings)) {
+        results = admin.create_topics([&minimal_topic(topic)], options).await;
     }
     tokio::task::spawn_blocking(move || drop(admin)); // destroying a client blocks
     match results {
@@ -103,16 +103,16 @@ async fn create(
 /// Returns the witness topic's definition: one partition, because one reader reads all of it, and
 /// the broker's default replication factor.
 fn new_topic(name: &str) -> NewTopic<'_> {
-    least_topic(name).set("segment.bytes", "1048576").set("min.cleanable.dirty.ratio", "0.1")
+    minimal_topic(name).set("segment.bytes", "1048576").set("min.cleanable.dirty.ratio", "0.1")
 }
 
 /// Returns whether to retry with minimal settings. Some brokers enforce a higher minimum for
 /// `segment.bytes`, such as 50 MiB; the topic is then compacted later.
-fn wants_less(code: RDKafkaErrorCode) -> bool {
+fn rejects_settings(code: RDKafkaErrorCode) -> bool {
     matches!(code, RDKafkaErrorCode::InvalidConfig | RDKafkaErrorCode::PolicyViolation)
 }
 
 /// Returns the witness topic's definition with only the settings that every broker accepts.
-fn least_topic(name: &str) -> NewTopic<'_> {
+fn minimal_topic(name: &str) -> NewTopic<'_> {
     NewTopic::new(name, 1, TopicReplication::Fixed(-1)).set("cleanup.policy", "compact")
 }

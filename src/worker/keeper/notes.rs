@@ -9,7 +9,7 @@ use tokio_postgres::Client;
 
 use crate::config::TableConfig;
 use crate::error::Result;
-use crate::kafka::offsets::Offsets;
+use crate::kafka::offsets::AcknowledgedOffsets;
 use crate::postgres::sql_error;
 use crate::state::blocked::BlockedEvent;
 use crate::state::lost_topics;
@@ -29,7 +29,7 @@ pub(crate) struct SessionNotes {
 
 pub(crate) struct NoteWriter {
     tables: Vec<TableConfig>,
-    offsets: Arc<Offsets>,
+    offsets: Arc<AcknowledgedOffsets>,
     lost: watch::Sender<BTreeSet<String>>,
     blocked: watch::Receiver<Option<BlockedEvent>>,
     stored_blocked: Option<BlockedEvent>,
@@ -42,7 +42,7 @@ impl NoteWriter {
     /// recorded.
     pub(crate) fn new(
         tables: &[TableConfig],
-        offsets: Arc<Offsets>,
+        offsets: Arc<AcknowledgedOffsets>,
         lost: BTreeSet<String>,
     ) -> (Self, SessionNotes) {
         for topic in &lost {

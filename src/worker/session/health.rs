@@ -7,8 +7,8 @@ use tokio::time::Instant;
 use super::{Course, Session};
 use crate::core::session_state::SessionTimeout;
 use crate::error::{Error, Result};
-use crate::kafka::Answer;
-use crate::kafka::heard::quota;
+use crate::kafka::KafkaHealth;
+use crate::kafka::broker_errors::describe_throttling;
 use crate::worker::observe::{Counts, Flow, WorkerState};
 
 /// The worker is not ready if an acknowledgement, position write or witness write takes this long.
@@ -91,7 +91,7 @@ impl Session {
         course.shown = 0;
         self.log_unexpanded();
         self.board.lost_topics(self.notes.lost.borrow().len());
-        self.board.kafka(self.producer.figures());
+        self.board.kafka(self.producer.statistics());
         for (topic, partitions) in &self.kafka.borrow().partitions {
             self.board.partitions(topic, *partitions);
         }
@@ -172,10 +172,10 @@ impl Session {
 
 /// Returns the likely cause of missing acknowledgements, as a suffix for a message. librdkafka
 /// would report a deleted topic only half a minute later.
-fn why(kafka: &Answer) -> String {
-    match (&kafka.gone[..], kafka.held_back) {
+fn why(kafka: &KafkaHealth) -> String {
+    match (&kafka.deleted[..], kafka.throttle_time) {
         ([], None) => String::new(),
-        ([], Some(pause)) => format!(": {}", quota(pause)),
+        ([], Some(pause)) => format!(": {}", describe_throttling(pause)),
         (gone, _) => format!(": topic {} no longer exists", gone.join(", ")),
     }
 }

@@ -4,31 +4,31 @@ use super::{Course, Session};
 use crate::core::start_check::Checkpoint;
 use crate::error::{Error, Result};
 use crate::kafka::Producer;
-use crate::kafka::transactions::{Commit, Committed, WitnessRecord};
-use crate::kafka::witness::Record;
+use crate::kafka::transactions::{PendingCommit, CommitOutcome, EncodedWitness};
+use crate::kafka::witness::WitnessRecord;
 use crate::postgres::time::postgres_micros;
 
 pub(crate) struct Transactions {
     /// The witness topic.
     pub topic: String,
     pub slot: String,
-    pub commit: Option<Commit>,
+    pub commit: Option<PendingCommit>,
 }
 
 impl Session {
     pub(super) fn commit(&mut self, held: Checkpoint) -> Result<()> {
         let transactions =
             self.transactions.as_mut().ok_or_else(|| Error::bug("a commit was requested, but Kafka transactions are not in use"))?;
-        let record = Record::new(&transactions.slot, held, true);
+        let record = WitnessRecord::new(&transactions.slot, held, true);
         let value = serde_json::to_vec(&record).map_err(|e| Error::bug("could not serialize the witness record").with_source(e))?;
-        let key = Record::key(&record.slot, &record.system_identifier);
+        let key = WitnessRecord::key(&record.slot, &record.system_identifier);
         let topic = transactions.topic.clone();
-        transactions.commit = Some(self.producer.commit(Some(WitnessRecord { topic, key, value })));
+        transactions.commit = Some(self.producer.commit(Some(EncodedWitness { topic, key, value })));
         Ok(())
     }
 
     /// Handles the result of a Kafka commit. On success its events count as acknowledged.
-    pub(super) fn committed(&mut self, course: &mut Course, done: Result<Committed>) -> Result<()> {
+    pub(super) fn committed(&mut self, course: &mut Course, done: Result<CommitOutcome>) -> Result<()> {
         if let Some(transactions) = &mut self.transactions {
             transactions.commit = None;
         }
@@ -45,9 +45,9 @@ impl Session {
         }
         self.line.committed();
         match done? {
-            Committed::Continued => Ok(()),
+            CommitOutcome::Continued => Ok(()),
             // The next session finds the position in the witness record.
-            Committed::NeedsNewEpoch => Err(std::mem::replace(&mut course.why, Ok(())).err().unwrap_or_else(|| {
+            CommitOutcome::NeedsNewEpoch => Err(std::mem::replace(&mut course.why, Ok(())).err().unwrap_or_else(|| {
                 Error::transient("the Kafka transaction was committed after a retry; restarting with a new producer epoch")
             })),
         }
@@ -62,7 +62,7 @@ pub(super) async fn abort(transactions: Option<Transactions>, producer: &Produce
 }
 
 /// Waits for the result of the commit in progress. Never completes if there is none.
-pub(super) async fn done(transactions: &mut Option<Transactions>) -> Result<Committed> {
+pub(super) async fn done(transactions: &mut Option<Transactions>) -> Result<CommitOutcome> {
     match transactions.as_mut().and_then(|transactions| transactions.commit.as_mut()) {
         None => std::future::pending().await,
         Some(commit) => commit.done().await,
