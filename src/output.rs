@@ -14,7 +14,7 @@ use crate::error::Result;
 
 pub(crate) use crate::core::quote::visible;
 pub(crate) use throttle::Throttle;
-pub(crate) use waiting::Waiting;
+pub(crate) use waiting::Waiter;
 
 /// Receives text in which hidden characters are already escaped.
 pub(crate) trait Sink: Sync {
@@ -26,9 +26,9 @@ pub(crate) trait Sink: Sync {
     fn is_interactive(&self) -> bool;
 }
 
-struct Log;
+struct LogSink;
 
-impl Sink for Log {
+impl Sink for LogSink {
     fn print(&self, text: &str) -> Result<bool> {
         self.note(text.trim_end());
         Ok(true)
@@ -54,7 +54,7 @@ pub(crate) fn set_sink(sink: &'static dyn Sink) {
 }
 
 fn sink() -> &'static dyn Sink {
-    SINK.get().copied().unwrap_or(&Log)
+    SINK.get().copied().unwrap_or(&LogSink)
 }
 
 /// Prints lines of text or JSON with hidden characters escaped. Returns `false` if the pipe is closed, as by `| head`.
@@ -68,22 +68,22 @@ pub(crate) fn print_verbatim(text: &str) -> Result<bool> {
 }
 
 /// Prints one line of a command's result. Unlike `println!`, it does not panic on a closed pipe.
-macro_rules! tell {
+macro_rules! outln {
     ($($text:tt)*) => { $crate::output::tell_line(format_args!($($text)*)) };
 }
-pub(crate) use tell;
+pub(crate) use outln;
 
 /// Prints the SQL of a dry run, which may have several lines. `outln!` would escape the newlines.
-macro_rules! tell_sql {
+macro_rules! out_sql {
     ($($text:tt)*) => { $crate::output::tell_lines(&$crate::core::quote::sql_script(&format!($($text)*))) };
 }
-pub(crate) use tell_sql;
+pub(crate) use out_sql;
 
-pub(crate) fn tell_line(text: std::fmt::Arguments<'_>) {
-    tell_lines(&visible(&text.to_string()));
+pub(crate) fn print_line(text: std::fmt::Arguments<'_>) {
+    print_lines(&visible(&text.to_string()));
 }
 
-pub(crate) fn tell_lines(text: &str) {
+pub(crate) fn print_lines(text: &str) {
     if let Err(e) = print(&format!("{text}\n")) {
         note(&e.line());
     }
@@ -110,7 +110,7 @@ pub(crate) fn seconds(seconds: f64) -> String {
 }
 
 /// How often progress is printed: on a terminal, and elsewhere.
-const TELL: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(10)];
+const PROGRESS_INTERVALS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(10)];
 
 /// The remaining time is estimated only after this long, and once 1% of the work is done.
 const ESTIMATE_AFTER: Duration = Duration::from_secs(5);
@@ -121,31 +121,31 @@ pub(crate) fn note(text: &str) {
 }
 
 /// Prints the progress of a long operation periodically.
-pub(crate) struct Progress {
-    what: String,
+pub(crate) struct ProgressMeter {
+    label: String,
     total: Option<u64>,
     began: Instant,
-    told: Instant,
+    last_printed: Instant,
     on_terminal: bool,
 }
 
-impl Progress {
+impl ProgressMeter {
     pub(crate) fn new(what: impl Into<String>, total: Option<u64>) -> Self {
         let (now, on_terminal) = (Instant::now(), sink().is_interactive());
-        Progress { what: what.into(), total, began: now, told: now, on_terminal }
+        ProgressMeter { label: what.into(), total, began: now, last_printed: now, on_terminal }
     }
 
-    pub(crate) fn tell(&mut self, done: u64) {
-        if self.told.elapsed() < TELL[usize::from(!self.on_terminal)] {
+    pub(crate) fn update(&mut self, done: u64) {
+        if self.last_printed.elapsed() < PROGRESS_INTERVALS[usize::from(!self.on_terminal)] {
             return;
         }
-        self.told = Instant::now();
+        self.last_printed = Instant::now();
         sink().progress(&self.line(done, self.began.elapsed()));
     }
 
     fn line(&self, done: u64, took: Duration) -> String {
         let per_second = done as f64 / took.as_secs_f64().max(0.001);
-        let what = visible(&self.what);
+        let what = visible(&self.label);
         match self.total {
             // An estimate from the first few seconds, or from the first few items, would be noise.
             Some(total) if took >= ESTIMATE_AFTER && done.saturating_mul(100) >= total.max(1) => {
@@ -158,9 +158,9 @@ impl Progress {
     }
 }
 
-impl Drop for Progress {
+impl Drop for ProgressMeter {
     fn drop(&mut self) {
-        if self.on_terminal && self.told > self.began {
+        if self.on_terminal && self.last_printed > self.began {
             sink().progress("");
         }
     }
@@ -180,11 +180,11 @@ mod tests {
 
     #[test]
     fn progress_says_how_much_is_left() {
-        let progress = |total| Progress::new("published", total).line(500, Duration::from_secs(5));
+        let progress = |total| ProgressMeter::new("published", total).line(500, Duration::from_secs(5));
         assert_eq!(progress(Some(1500)), "published: 500 of 1500, 100/s, 10 s left");
         assert_eq!(progress(None), "published: 500, 100/s");
         assert_eq!(progress(Some(60_000)), "published: 500 of 60000");
-        let early = Progress::new("published", Some(1500)).line(500, Duration::from_secs(1));
+        let early = ProgressMeter::new("published", Some(1500)).line(500, Duration::from_secs(1));
         assert_eq!(early, "published: 500 of 1500");
     }
 }

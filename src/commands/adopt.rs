@@ -32,7 +32,7 @@ use crate::debezium::plan::AdoptionPlan;
 use crate::debezium::{differences, compare, connector};
 use crate::error::{Error, ErrorKind, Result};
 use crate::inspect::postgres::require_replication;
-use crate::output::{print, print_verbatim, tell, visible};
+use crate::output::{print, print_verbatim, outln, visible};
 use crate::postgres::{self, sql_error};
 use crate::setup::fresh::open_transactions;
 use crate::setup::init::{Init, InitOptions};
@@ -165,7 +165,7 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
     adoption.init.migrate().await?;
     adoption.init.make_publication().await?;
     if args.dry_run {
-        tell!("-- wait until Debezium has confirmed all WAL written up to this point, then until it is stopped");
+        outln!("-- wait until Debezium has confirmed all WAL written up to this point, then until it is stopped");
         adoption.init.adopt(&slot).await?;
         return print(&format!("{compared}\n")).map(drop);
     }

@@ -31,7 +31,7 @@ use crate::core::quote;
 use crate::core::topics::TopicPattern;
 use crate::error::{Error, Result};
 use crate::kafka;
-use crate::output::{Progress, Waiting, note, print};
+use crate::output::{ProgressMeter, Waiter, note, print};
 use crate::postgres::encoding::Encoding;
 use crate::postgres::{self, sql_error, write_as_streamed};
 use crate::signals::interruptible;
@@ -116,7 +116,7 @@ pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()>
         keys: VecDeque::new(),
         not_streamed_ids: VecDeque::new(),
         saved: Instant::now(),
-        progress: Progress::new("events published", Some(total)),
+        progress: ProgressMeter::new("events published", Some(total)),
         run,
     };
     interruptible(backfill.publish(&mut reader.client, &mut selected)).await?;
@@ -204,7 +204,7 @@ async fn check_encoding(config: &Config, selected: &mut [TableSelection]) -> Res
 
 /// Takes a session-level advisory lock that keeps `prune` from deleting rows during the backfill.
 async fn lock_out_prune(client: &Client, wait: u64) -> Result<()> {
-    let waiting = Waiting::new(Duration::from_secs(wait));
+    let waiting = Waiter::new(Duration::from_secs(wait));
     let lock = "SELECT pg_try_advisory_lock_shared(hashtextextended('outbox-tailer prune', 0))";
     while !client.query_one(lock, &[]).await.map_err(unreadable)?.get::<_, bool>(0) {
         let given_up = || "`outbox-tailer prune` is running and might delete the rows selected for this backfill".to_owned();
@@ -359,7 +359,7 @@ struct Backfill<'a> {
     not_streamed_ids: VecDeque<(u64, String)>,
     run: Run,
     saved: Instant,
-    progress: Progress,
+    progress: ProgressMeter,
 }
 
 impl Backfill<'_> {
@@ -462,7 +462,7 @@ impl Backfill<'_> {
     /// Reports progress, and periodically stores the first key that is not fully acknowledged as
     /// the resume point.
     async fn save_resume_point(&mut self, part: &TableSelection) -> Result<()> {
-        self.progress.tell(self.publisher.acknowledged());
+        self.progress.update(self.publisher.acknowledged());
         if self.saved.elapsed() < SAVE_INTERVAL {
             return Ok(());
         }

@@ -37,7 +37,7 @@ use crate::config::{Config, qualified};
 use crate::core::quote::{self, Command};
 use crate::error::{Error, Refusal, Result};
 use crate::inspect::postgres::require_replication;
-use crate::output::{Progress, Waiting, note, tell, tell_sql, visible};
+use crate::output::{ProgressMeter, Waiter, note, outln, out_sql, visible};
 use crate::ownership::{self, Ownership, POLLERS_COLUMN, Phase};
 use crate::postgres::{self, sql_error};
 use crate::setup::fence::{Fenced, Flag, function, is_stamped, removal};
@@ -127,8 +127,8 @@ pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
     delivery_timestamps::set_remaining_timestamps(&init, args, &tables).await?;
     interruptible(finish_pollers(&mut init, args, &ownership, &tables)).await?;
     ownership.take_over(&init.sql.client).await?;
-    tell!("{}", boundary(&init, &ownership).await?);
-    tell!("cutover complete: `outbox-tailer run` publishes all events from now on; the pollers will find no pending rows and can be stopped");
+    outln!("{}", boundary(&init, &ownership).await?);
+    outln!("cutover complete: `outbox-tailer run` publishes all events from now on; the pollers will find no pending rows and can be stopped");
     Ok(())
 }
 
@@ -272,7 +272,7 @@ async fn is_done(init: &Init<'_>, ownership: &Ownership) -> Result<bool> {
     match (pending, slot.and_then(|slot| slot.active_pid)) {
         (0, worker) => {
             let rest = if worker.is_some() { "" } else { " except start the worker" };
-            tell!("nothing to do{rest}: {}", boundary(init, ownership).await?);
+            outln!("nothing to do{rest}: {}", boundary(init, ownership).await?);
             Ok(true)
         }
         (pending, Some(pid)) => Err(Error::usage(
@@ -371,7 +371,7 @@ async fn install_trigger(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced],
     };
     Action::Cutover.record(client, slot, &json!(detail)).await?;
     client.batch_execute("COMMIT").await.map_err(failed)?;
-    tell!("created the cutover trigger, which marks every new row as stream-owned; rows committed before {fence} remain poller-owned");
+    outln!("created the cutover trigger, which marks every new row as stream-owned; rows committed before {fence} remain poller-owned");
     Ok(())
 }
 
@@ -383,13 +383,13 @@ async fn finish_pollers(
     tables: &[Fenced],
 ) -> Result<()> {
     let all = ownership.pending(&init.sql.client).await?;
-    tell!("{} still to be delivered by the pollers", counted_as(all, "event is", "events are"));
+    outln!("{} still to be delivered by the pollers", counted_as(all, "event is", "events are"));
     if args.drain && all > 0 {
         let delivered = drain::deliver(init.config, &mut init.sql.client, tables, ownership, all).await?;
-        tell!("delivered {} on behalf of the pollers", counted(delivered, "event"));
+        outln!("delivered {} on behalf of the pollers", counted(delivered, "event"));
     }
-    let mut progress = Progress::new("events delivered by the pollers", Some(all));
-    let (mut before, mut idle) = (all, Waiting::for_ever());
+    let mut progress = ProgressMeter::new("events delivered by the pollers", Some(all));
+    let (mut before, mut idle) = (all, Waiter::without_timeout());
     loop {
         let began = Instant::now();
         let left = ownership.pending(&init.sql.client).await?;
@@ -397,9 +397,9 @@ async fn finish_pollers(
             return Ok(());
         }
         if left != before {
-            progress.tell(all.saturating_sub(left));
-            (before, idle) = (left, Waiting::for_ever());
-        } else if idle.is_long(IDLE_POLLERS) {
+            progress.update(all.saturating_sub(left));
+            (before, idle) = (left, Waiter::without_timeout());
+        } else if idle.needs_note(IDLE_POLLERS) {
             note(&format!(
                 "no poller has delivered an event for {} s, and {} still pending; restart the pollers, or stop them all and run this command with --drain; to skip an event that the pollers have abandoned, set its ownership column to the current time",
                 IDLE_POLLERS.as_secs(),
@@ -410,7 +410,7 @@ async fn finish_pollers(
                     note(&visible(&text));
                 }
             }
-            idle = Waiting::for_ever();
+            idle = Waiter::without_timeout();
         }
         // Without an index, each count scans the whole table, so sleep in proportion to its
         // duration.
@@ -430,10 +430,10 @@ async fn boundary(init: &Init<'_>, ownership: &Ownership) -> Result<String> {
 
 async fn print_plan(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
     for timing in tables.iter().filter_map(delivery_timestamps::update_sql) {
-        tell_sql!("-- in batches of pages, once before the slot is created and once after the trigger:\n{timing};");
+        out_sql!("-- in batches of pages, once before the slot is created and once after the trigger:\n{timing};");
     }
-    tell_sql!("BEGIN;\n{};", crate::setup::locks::lock_command(&init.config.tables));
-    tell_sql!(
+    out_sql!("BEGIN;\n{};", crate::setup::locks::lock_command(&init.config.tables));
+    out_sql!(
         "{};\n-- record the cutover LSN, after which every new row is stream-owned\nCOMMIT;",
         trial::statements(tables)
     );
@@ -442,7 +442,7 @@ async fn print_plan(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> R
         pending += table.count(&init.sql.client, &table.is_pending()).await?;
     }
     let who = if args.drain { "this command delivers" } else { "the pollers deliver" };
-    tell!("-- then {who} the pending rows (currently {}), and streaming starts", counted(pending, "event"));
+    outln!("-- then {who} the pending rows (currently {}), and streaming starts", counted(pending, "event"));
     Ok(())
 }
 
@@ -483,11 +483,11 @@ async fn make_permanent(init: &Init<'_>, args: &CutoverArgs) -> Result<()> {
     let statements = statements.join(";\n");
     preflight::privileges(init, true).await?;
     if args.dry_run {
-        tell_sql!("BEGIN;\n{statements};\nCOMMIT;");
+        out_sql!("BEGIN;\n{statements};\nCOMMIT;");
         return Ok(());
     }
     let wait = Duration::from_secs(args.wait);
     change(client, &init.config.tables, wait, BESIDE_ALTER, &statements).await?;
-    tell!("removed the cutover trigger; every new event is now streamed, and the pollers' column can be dropped");
+    outln!("removed the cutover trigger; every new event is now streamed, and the pollers' column can be dropped");
     Ok(())
 }

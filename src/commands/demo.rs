@@ -21,7 +21,7 @@ use crate::commands::init;
 use crate::config::{self, Config};
 use crate::core::topics::TopicPattern;
 use crate::error::{Error, Result};
-use crate::output::tell;
+use crate::output::outln;
 use crate::postgres::{self, sql_error};
 use crate::setup::init::InitOptions;
 use crate::worker::run;
@@ -44,15 +44,15 @@ pub(crate) async fn demo(common: &GlobalArgs, args: &DemoArgs, mut stop: watch::
             // The mock broker does not implement the admin API.
             let made = cluster.create_topic(TOPIC, PARTITIONS, 1);
             made.map_err(|e| Error::bug("could not create the topic on the mock broker").with_source(e))?;
-            tell!("broker: librdkafka's mock broker, inside this process (no Kafka brokers are configured)");
+            outln!("broker: librdkafka's mock broker, inside this process (no Kafka brokers are configured)");
         }
-        None => tell!("broker: Kafka at {}", config.kafka.brokers),
+        None => outln!("broker: Kafka at {}", config.kafka.brokers),
     }
     config.kafka.brokers_report_limits = mock.is_none();
     config.witness = config::WitnessConfig::None; // its topic would be left behind
     config.kafka.exactly_once = false; // requires a witness topic
     let server = postgres::connect(&config.postgres).await?;
-    tell!(
+    outln!(
         "database: {NAME}, created for the demo, on PostgreSQL {} at {}",
         server.version / 10_000,
         server.endpoint

@@ -21,7 +21,7 @@ use crate::config::Config;
 use crate::core::Lsn;
 use crate::core::start_check::Slot;
 use crate::error::{Error, Refusal, Result};
-use crate::output::{tell, tell_sql};
+use crate::output::{outln, out_sql};
 use crate::ownership::{Ownership, Phase};
 use crate::postgres::{self, sql_error};
 use crate::setup::forget::{forget_statements, unneeded_publication};
@@ -69,9 +69,9 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     let forget = forget_statements(&sql.client, name, publication.as_deref()).await?;
     if args.dry_run {
         if slot.is_some() {
-            tell_sql!("SELECT pg_drop_replication_slot({});", escape_literal(name));
+            out_sql!("SELECT pg_drop_replication_slot({});", escape_literal(name));
         }
-        tell_sql!("BEGIN;\n{forget};\nCOMMIT;");
+        out_sql!("BEGIN;\n{forget};\nCOMMIT;");
         return Ok(());
     }
     if slot.is_some() {
@@ -89,7 +89,7 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
         Action::Drop.record(&reader.client, name, &detail).await?;
         let dropped = reader.client.execute("SELECT pg_drop_replication_slot($1::text::name)", &[name]).await;
         dropped.map_err(|e| sql_error(&format!("could not drop replication slot {name}"), e))?;
-        tell!("dropped replication slot {name}");
+        outln!("dropped replication slot {name}");
         if !given_up {
             let unlocked = sql.client.batch_execute("ROLLBACK").await;
             unlocked.map_err(|e| sql_error("could not unlock the outbox table", e))?;
@@ -98,8 +98,8 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     let forgotten = reader.client.batch_execute(&format!("BEGIN; {forget}; COMMIT")).await;
     forgotten.map_err(|e| sql_error("could not delete the position row", e))?;
     match publication {
-        Some(publication) => tell!("dropped publication {publication} and deleted the position row"),
-        None => tell!("deleted the position row"),
+        Some(publication) => outln!("dropped publication {publication} and deleted the position row"),
+        None => outln!("deleted the position row"),
     }
     Ok(())
 }
@@ -167,7 +167,7 @@ async fn keep_slot(
     let to_debezium = check_way_back(client, name, now).await?;
     let forget = forget_statements(client, name, publication).await?;
     if args.dry_run {
-        tell_sql!("BEGIN;\n{forget};\nCOMMIT;");
+        out_sql!("BEGIN;\n{forget};\nCOMMIT;");
         return Ok(());
     }
     let confirmed = slot.confirmed.map(|lsn| lsn.to_string()).unwrap_or_default();
@@ -175,7 +175,7 @@ async fn keep_slot(
     Action::Drop.record(client, name, &detail).await?;
     let forgotten = client.batch_execute(&format!("BEGIN; {forget}; COMMIT")).await;
     forgotten.map_err(|e| sql_error("could not delete the position row", e))?;
-    tell!("deleted the position row; kept replication slot {name}, whose confirmed_flush_lsn is {confirmed}");
+    outln!("deleted the position row; kept replication slot {name}, whose confirmed_flush_lsn is {confirmed}");
     if to_debezium {
         print_debezium_steps(slot.confirmed.unwrap_or(Lsn::from(0)));
     }
@@ -185,7 +185,7 @@ async fn keep_slot(
 /// Prints how to make the Debezium connector resume from the slot. By default it resumes from its
 /// stored offset, whose WAL the server might have removed.
 fn print_debezium_steps(confirmed: Lsn) {
-    tell!(
+    outln!(
         "before you start the Debezium connector, set offset.mismatch.strategy = trust_slot in its configuration, or set lsn, lsn_proc and lsn_commit in its offset to {} (PATCH /connectors/NAME/offsets)",
         u64::from(confirmed)
     );

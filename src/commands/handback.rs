@@ -25,7 +25,7 @@ use crate::cli::HandbackArgs;
 use crate::config::{Config, TableConfig};
 use crate::core::Lsn;
 use crate::error::{Error, Result};
-use crate::output::{Progress, Waiting, note, tell, tell_sql};
+use crate::output::{ProgressMeter, Waiter, note, outln, out_sql};
 use crate::ownership::{self, OwnerColumn, Ownership, Phase};
 use crate::postgres::{self, sql_error};
 use crate::prune::bounds::{PAGES, on_pages};
@@ -69,7 +69,7 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
         ));
     };
     let Some(row) = row else {
-        tell!("nothing to do: the pollers already deliver the outbox");
+        outln!("nothing to do: the pollers already deliver the outbox");
         return Ok(());
     };
     let Some(column) = ownership.columns.values().next() else {
@@ -188,7 +188,7 @@ impl Handback<'_> {
         // A worker might be starting to stream right now. It updates the same row, so only one of
         // the two succeeds.
         if ownership::give_up_cutover(client, slot).await? {
-            tell!("cancelled the unfinished cutover of replication slot {slot}");
+            outln!("cancelled the unfinished cutover of replication slot {slot}");
         }
         let ownership = Ownership::read(client, slot).await?;
         ownership.ok_or_else(|| Error::bug("outbox_tailer.ownership has no row for this handback"))
@@ -241,7 +241,7 @@ impl Handback<'_> {
     /// would stay held.
     async fn wait_for_worker(&self) -> Result<()> {
         let (client, slot, began) = (&self.init.sql.client, self.slot(), Instant::now());
-        let mut waiting = Waiting::for_ever();
+        let mut waiting = Waiter::without_timeout();
         while !has_worker(client, slot).await? {
             let row = position::read(client, slot).await?;
             let refusal = row.as_ref().and_then(|row| row.refusal.as_ref()).map(LastRefusal::message);
@@ -254,7 +254,7 @@ impl Handback<'_> {
                     "handback needs a running worker and has changed nothing: {why}"
                 )));
             }
-            waiting.say(&why, || format!("waiting for a worker: {why}"));
+            waiting.note_once(&why, || format!("waiting for a worker: {why}"));
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
@@ -264,7 +264,7 @@ impl Handback<'_> {
         let mut statements = self.each(|table| table.stamping(Stamp::Held));
         statements.push(ownership::entering(self.slot(), Phase::Ours, Phase::Returning));
         self.execute_locked(self.wait(), &statements).await?;
-        tell!("new events are now held back until the pollers take over");
+        outln!("new events are now held back until the pollers take over");
         Ok(())
     }
 
@@ -275,7 +275,7 @@ impl Handback<'_> {
         let end: Lsn =
             client.query_one("SELECT pg_current_wal_insert_lsn()", &[]).await.map_err(failed)?.get(0);
         let mut nudged: Option<Instant> = None;
-        let mut waiting = Waiting::for_ever();
+        let mut waiting = Waiter::without_timeout();
         loop {
             let row = position::read(client, slot).await?;
             let row = row.ok_or_else(|| Error::transient(format!("the position row of replication slot {slot} was deleted during the handback")))?;
@@ -291,7 +291,7 @@ impl Handback<'_> {
                         (false, Some(refusal)) => format!("the worker has halted: {refusal}"),
                         (false, None) => "no worker is streaming from the slot; start one".to_owned(),
                     };
-                    waiting.say(&doing, || {
+                    waiting.note_once(&doing, || {
                         format!("waiting until the events committed before {end} are published from replication slot {slot}: {doing}")
                     });
                 }
@@ -306,20 +306,20 @@ impl Handback<'_> {
             position::taking_away(self.slot())
         );
         client.batch_execute(&leave).await.map_err(|e| sql_error("could not signal the worker to release the replication slot", e))?;
-        tell!("the worker has published every event committed before {end}");
+        outln!("the worker has published every event committed before {end}");
         Ok(())
     }
 
     /// Waits until the worker has released the slot, because it must not stream the poller-owned
     /// rows that follow.
     async fn wait_for_slot_release(&self) -> Result<()> {
-        let (mut waiting, slot) = (Waiting::for_ever(), self.slot());
+        let (mut waiting, slot) = (Waiter::without_timeout(), self.slot());
         loop {
             let found = read_slot(&self.init.sql.client, slot).await?;
             let Some(pid) = found.and_then(|slot| slot.active_pid) else { return Ok(()) };
-            if waiting.is_long(NUDGE_INTERVAL) {
+            if waiting.needs_note(NUDGE_INTERVAL) {
                 note(&format!("waiting for PID {pid} to release replication slot {slot}"));
-                waiting = Waiting::for_ever();
+                waiting = Waiter::without_timeout();
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -336,7 +336,7 @@ impl Handback<'_> {
         let mut statements = self.each(|table| table.stamping(stamp));
         statements.extend(self.each(|table| reset_to_pending_sql(table, undelivered)));
         self.execute_locked(Duration::MAX, &statements).await?;
-        tell!("the pollers deliver the outbox from now on");
+        outln!("the pollers deliver the outbox from now on");
         Ok(())
     }
 
@@ -345,7 +345,7 @@ impl Handback<'_> {
             "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1";
         let dropped = self.init.sql.client.execute(drop, &[&self.slot()]).await;
         if dropped.map_err(|e| sql_error("could not drop the replication slot", e))? > 0 {
-            tell!("dropped replication slot {}", self.slot());
+            outln!("dropped replication slot {}", self.slot());
         }
         Ok(())
     }
@@ -359,7 +359,7 @@ impl Handback<'_> {
         for (table, target) in config.tables.iter().zip(&self.tables) {
             for heap in Heap::of(client, table, &now).await? {
                 let what = format!("pages of {} scanned", heap.name);
-                let mut progress = Progress::new(what, Some(heap.pages.into()));
+                let mut progress = ProgressMeter::new(what, Some(heap.pages.into()));
                 for page in (0..heap.pages).step_by(PAGES as usize) {
                     let pages = page..heap.pages.min(page.saturating_add(PAGES));
                     let mark = format!(
@@ -371,14 +371,14 @@ impl Handback<'_> {
                     );
                     let rows = change(client, &config.tables, self.wait(), BESIDE_UPDATE, &mark).await?;
                     marked += rows;
-                    progress.tell(page.into());
+                    progress.update(page.into());
                     if rows > 0 {
                         sleep(PAUSE).await;
                     }
                 }
             }
         }
-        tell!("marked {} as delivered", counted(marked, "streamed event"));
+        outln!("marked {} as delivered", counted(marked, "streamed event"));
         Ok(())
     }
 
@@ -392,7 +392,7 @@ impl Handback<'_> {
         let forget = forget_statements(&self.init.sql.client, self.slot(), publication.as_deref()).await?;
         let forget = format!("BEGIN; {forget}; COMMIT");
         client.batch_execute(&forget).await.map_err(|e| sql_error("could not delete the position row", e))?;
-        tell!(
+        outln!(
             "removed the cutover trigger and the position row{}",
             publication.map_or(String::new(), |name| { format!(", and dropped publication {name}") })
         );
@@ -410,15 +410,15 @@ fn reset_to_pending_sql(table: &Fenced, which: fn(&OwnerColumn) -> String) -> St
 
 async fn print_plan(init: &Init<'_>, ownership: &Ownership, tables: &[Fenced]) -> Result<()> {
     if ownership.phase == Phase::Ours && !has_worker(&init.sql.client, &ownership.slot).await? {
-        tell!("-- no worker is streaming from replication slot {}; start one first", ownership.slot);
+        outln!("-- no worker is streaming from replication slot {}; start one first", ownership.slot);
     }
-    tell_sql!("-- 1. hold back new events\nBEGIN;\n{};", lock_command(&init.config.tables));
-    tables.iter().for_each(|table| tell_sql!("{};", table.stamping(Stamp::Held)));
-    tell_sql!("COMMIT;\n-- 2. wait for the worker to publish the remaining events and release replication slot {}", ownership.slot);
-    tell_sql!("-- 3. release the held events to the pollers\nBEGIN;\n{};", lock_command(&init.config.tables));
-    tables.iter().for_each(|table| tell_sql!("{};", reset_to_pending_sql(table, OwnerColumn::is_held)));
+    out_sql!("-- 1. hold back new events\nBEGIN;\n{};", lock_command(&init.config.tables));
+    tables.iter().for_each(|table| out_sql!("{};", table.stamping(Stamp::Held)));
+    out_sql!("COMMIT;\n-- 2. wait for the worker to publish the remaining events and release replication slot {}", ownership.slot);
+    out_sql!("-- 3. release the held events to the pollers\nBEGIN;\n{};", lock_command(&init.config.tables));
+    tables.iter().for_each(|table| out_sql!("{};", reset_to_pending_sql(table, OwnerColumn::is_held)));
     let ours = ownership.ours(&init.sql.client).await?;
-    tell_sql!("COMMIT;\n-- 4. mark {} as delivered with the current time", counted(ours, "stream-owned event"));
-    tell!("-- 5. remove the cutover trigger, the replication slot, the position row and, unless it is still needed, the publication");
+    out_sql!("COMMIT;\n-- 4. mark {} as delivered with the current time", counted(ours, "stream-owned event"));
+    outln!("-- 5. remove the cutover trigger, the replication slot, the position row and, unless it is still needed, the publication");
     Ok(())
 }

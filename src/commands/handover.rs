@@ -36,7 +36,7 @@ use crate::core::start_check::WORKER_NAME;
 use crate::error::{Error, Result};
 use crate::inspect::subscription::subscription;
 use crate::kafka::witness::{self, record_move};
-use crate::output::{Waiting, print};
+use crate::output::{Waiter, print};
 use crate::ownership::{Ownership, Phase};
 use crate::postgres::{self, replication, sql_error};
 use crate::recovery::RecoverOptions;
@@ -227,11 +227,11 @@ async fn checksums(
 /// Terminates the worker's replication connection and waits until the slot is free. The worker sees
 /// the seal when it reconnects.
 async fn disconnect_worker(client: &Client, slot: &str, wait: Duration) -> Result<()> {
-    let waiting = Waiting::new(wait);
+    let waiting = Waiter::new(wait);
     while let Some((pid, holder)) =
         read_slot(client, slot).await?.and_then(|slot| Some((slot.active_pid?, slot.holder)))
     {
-        if holder.as_deref() == Some(WORKER_NAME) && !waiting.is_over() {
+        if holder.as_deref() == Some(WORKER_NAME) && !waiting.has_timed_out() {
             // The role might lack the privilege. An operator must then stop the worker.
             let _ = client.execute("SELECT pg_terminate_backend($1)", &[&pid]).await;
         }

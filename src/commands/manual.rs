@@ -8,7 +8,7 @@ use clap_complete::Shell;
 
 use crate::cli::{Cli, ManualArgs};
 use crate::error::{Error, Result};
-use crate::output::tell;
+use crate::output::outln;
 
 const NAME: &str = "outbox-tailer";
 
@@ -25,7 +25,7 @@ pub(crate) fn manual(args: &ManualArgs) -> Result<()> {
     let directory = &args.directory;
     write(directory)
         .map_err(|e| Error::usage(format!("could not write to directory {}", directory.display())).with_source(e))?;
-    tell!("wrote man pages and completions for bash, zsh and fish to {}", directory.display());
+    outln!("wrote man pages and completions for bash, zsh and fish to {}", directory.display());
     Ok(())
 }
 

@@ -14,7 +14,7 @@ use crate::cli::ParkedArgs;
 use crate::config::Config;
 use crate::core::quote;
 use crate::error::{Error, Refusal, Result};
-use crate::output::{Waiting, print, seconds, visible};
+use crate::output::{Waiter, print, seconds, visible};
 use crate::postgres::{self, sql_error};
 use crate::state::audit::Action;
 use crate::state::parked::{self, Listed};
@@ -99,7 +99,7 @@ async fn give_up(client: &mut Client, slot: &str, event_id: &str, reason: &str) 
 /// Waits until the worker has processed the request, then lists the remaining events. Fails if an
 /// event whose key or id is `key` (any event, for `None`) is still parked.
 async fn report_outcome(client: &Client, slot: &str, wait: u64, key: Option<&str>) -> Result<()> {
-    let waiting = Waiting::new(Duration::from_secs(wait));
+    let waiting = Waiter::new(Duration::from_secs(wait));
     while parked::is_wanted(client, slot).await? {
         let late = || "no worker has processed the request yet; it stays queued for the next worker that streams".to_owned();
         waiting.pause(POLL_INTERVAL, late).await?;

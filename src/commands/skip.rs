@@ -5,7 +5,7 @@ use crate::cli::SkipArgs;
 use crate::config::Config;
 use crate::core::quote;
 use crate::error::{Error, ErrorKind, Refusal, Result};
-use crate::output::tell;
+use crate::output::outln;
 use crate::postgres;
 use crate::state::audit::Action;
 use crate::state::blocked::BlockedEvent;
@@ -43,7 +43,7 @@ pub(crate) async fn skip(config: &Config, args: &SkipArgs) -> Result<()> {
         )));
     }
     Action::Skip.record(&sql.client, slot, &refusal.skip_record(&args.reason)).await?;
-    tell!(
+    outln!(
         "event {id} of {} (key {}) will be skipped; recorded in outbox_tailer.audit",
         quote::text(event.table.as_deref().unwrap_or("?")),
         quote::value(event.key.as_deref().unwrap_or("NULL"))

@@ -11,7 +11,7 @@ use super::topics::{REQUEST_TIMEOUT, exists, preflight};
 use crate::config::KafkaConfig;
 use crate::core::Diagnostic;
 use crate::error::{Error, ErrorKind, Result};
-use crate::output::Waiting;
+use crate::output::Waiter;
 
 /// `max.message.bytes` of a dead-letter topic: ten times Kafka's default, because some events are
 /// dead-lettered for their size.
@@ -37,7 +37,7 @@ pub(crate) async fn create_dead_letter_topic(kafka: &KafkaConfig, name: &str) ->
 /// Waits until the brokers know a newly created topic. They fetch it from the controller's log only
 /// after CreateTopics has returned (KIP-631), so an immediate request could find no such topic.
 pub(crate) async fn wait_for_topic(kafka: &KafkaConfig, name: &str) -> Result<()> {
-    let waiting = Waiting::new(PROPAGATION_TIMEOUT);
+    let waiting = Waiter::new(PROPAGATION_TIMEOUT);
     loop {
         match preflight(kafka, vec![name.to_owned()]).await {
             Err(e) if e.kind == ErrorKind::Transient => {

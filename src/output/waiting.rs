@@ -7,44 +7,44 @@ use tokio::time::{Instant, sleep};
 use crate::error::{Error, Result};
 use crate::output::note;
 
-pub(crate) struct Waiting {
+pub(crate) struct Waiter {
     began: Instant,
     /// The deadline. `None` means no timeout.
     until: Option<Instant>,
-    said: Option<String>,
+    last_subject: Option<String>,
 }
 
-impl Waiting {
+impl Waiter {
     pub(crate) fn new(limit: Duration) -> Self {
         let began = Instant::now();
-        Waiting { began, until: began.checked_add(limit), said: None }
+        Waiter { began, until: began.checked_add(limit), last_subject: None }
     }
 
-    pub(crate) fn for_ever() -> Self {
-        Waiting::new(Duration::MAX)
+    pub(crate) fn without_timeout() -> Self {
+        Waiter::new(Duration::MAX)
     }
 
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn has_timed_out(&self) -> bool {
         self.until.is_some_and(|until| Instant::now() >= until)
     }
 
     /// Returns whether the wait has lasted for `after` without any note being printed.
-    pub(crate) fn is_long(&self, after: Duration) -> bool {
-        self.said.is_none() && self.began.elapsed() >= after
+    pub(crate) fn needs_note(&self, after: Duration) -> bool {
+        self.last_subject.is_none() && self.began.elapsed() >= after
     }
 
     /// Prints `text` as a note, unless the previous note had the same subject.
-    pub(crate) fn say(&mut self, about: &str, text: impl FnOnce() -> String) {
-        if self.said.as_deref() != Some(about) {
+    pub(crate) fn note_once(&mut self, about: &str, text: impl FnOnce() -> String) {
+        if self.last_subject.as_deref() != Some(about) {
             note(&text());
-            self.said = Some(about.to_owned());
+            self.last_subject = Some(about.to_owned());
         }
     }
 
     /// Sleeps until the next poll, or returns a transient error with the given text after the
     /// timeout.
     pub(crate) async fn pause(&self, pause: Duration, given_up: impl FnOnce() -> String) -> Result<()> {
-        if self.is_over() {
+        if self.has_timed_out() {
             return Err(Error::transient(given_up()));
         }
         sleep(pause).await;
@@ -58,10 +58,10 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_fails_at_the_timeout_and_not_before() {
-        let given_up = Waiting::new(Duration::ZERO).pause(Duration::MAX, || "timed out".to_owned()).await;
+        let given_up = Waiter::new(Duration::ZERO).pause(Duration::MAX, || "timed out".to_owned()).await;
         assert_eq!(given_up.unwrap_err().line(), "timed out");
-        let waiting = Waiting::for_ever();
+        let waiting = Waiter::without_timeout();
         waiting.pause(Duration::from_millis(1), || "for ever is over".to_owned()).await.unwrap();
-        assert!(waiting.is_long(Duration::from_millis(1)) && !waiting.is_long(Duration::from_secs(3600)));
+        assert!(waiting.needs_note(Duration::from_millis(1)) && !waiting.needs_note(Duration::from_secs(3600)));
     }
 }

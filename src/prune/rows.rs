@@ -15,7 +15,7 @@ use tokio_postgres::types::ToSql;
 
 use crate::core::plural::counted;
 use crate::error::Result;
-use crate::output::Progress;
+use crate::output::ProgressMeter;
 use crate::postgres::sql_error;
 use crate::prune::bounds::{Bounds, LOCKED, PAGES, Report, is, lock, on_pages};
 use crate::prune::references::{References, refers};
@@ -42,7 +42,7 @@ pub(crate) async fn delete_rows(
         return Ok(());
     }
     let mut progress =
-        Progress::new(format!("pages of {} scanned", heap.name), Some(heap.pages.into()));
+        ProgressMeter::new(format!("pages of {} scanned", heap.name), Some(heap.pages.into()));
     let mut starts: Vec<u32> = (0..heap.pages).step_by(PAGES as usize).collect();
     if references.are_own() {
         starts.reverse();
@@ -52,7 +52,7 @@ pub(crate) async fn delete_rows(
         if report.rows >= bounds.rows_max {
             break;
         }
-        progress.tell(done * u64::from(PAGES));
+        progress.update(done * u64::from(PAGES));
         let rows = sweep.look(client, &(start..heap.pages.min(start.saturating_add(PAGES)))).await?;
         let limit = usize::try_from(bounds.rows_max - report.rows).unwrap_or(usize::MAX);
         if bounds.dry_run {

@@ -10,7 +10,7 @@ use crate::core::Diagnostic;
 use crate::core::fork::{RowOrigin, is_random_id};
 use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, Result};
-use crate::output::{Progress, note};
+use crate::output::{ProgressMeter, note};
 use crate::recovery::{Behind, Recovery};
 use crate::state::forks::{CLOCK_SKEW, full_xid};
 use crate::stored::gaps::Gaps;
@@ -45,10 +45,10 @@ impl Recovery<'_> {
     /// in the report.
     pub(super) async fn look_for_missing(&mut self, transaction: &Transaction<'_>) -> Result<()> {
         let mut rows = Rows { since: self.first_published(), ..Rows::default() };
-        let mut progress = Progress::new("tables read", Some(self.tables.len() as u64));
+        let mut progress = ProgressMeter::new("tables read", Some(self.tables.len() as u64));
         for table in 0..self.tables.len() {
             self.look_at_rows(transaction, table, &mut rows).await?;
-            progress.tell(table as u64 + 1);
+            progress.update(table as u64 + 1);
         }
         drop(progress);
         self.look_for_twins(transaction).await?;

@@ -7,7 +7,7 @@ use tokio_postgres::Transaction;
 use crate::core::quarantine::Disposition;
 use crate::core::{Diagnostic, quote};
 use crate::error::{Error, Result};
-use crate::output::{Progress, note};
+use crate::output::{ProgressMeter, note};
 use crate::recovery::Recovery;
 use crate::stored::topic_events::Name;
 use crate::stored::{reading, texts};
@@ -24,7 +24,7 @@ impl Recovery<'_> {
             self.publisher.stop_sending().await?;
         }
         let before = self.publisher.rows();
-        let mut progress = Progress::new("published", Some(self.events.count(false)).filter(|n| *n > 0));
+        let mut progress = ProgressMeter::new("published", Some(self.events.count(false)).filter(|n| *n > 0));
         for at in 0..self.tables.len() {
             let sql = self.tables[at].select_with_left_out(&self.condition(&self.tables[at]));
             let mut rows = pin!(reading::rows(transaction, &sql).await?);
@@ -74,7 +74,7 @@ impl Recovery<'_> {
                 let published = self.publisher.publish_encoded(table, insert).await;
                 self.note_failure(published).await?;
                 if self.unpublishable.is_empty() {
-                    progress.tell(self.publisher.rows().saturating_sub(before));
+                    progress.update(self.publisher.rows().saturating_sub(before));
                 }
             }
         }

@@ -6,7 +6,7 @@ use tokio::time::sleep;
 
 use crate::core::Diagnostic;
 use crate::error::{Error, Result};
-use crate::output::Waiting;
+use crate::output::Waiter;
 use crate::postgres::sql_error;
 use crate::setup::init::Init;
 
@@ -14,7 +14,7 @@ impl Init<'_> {
     /// Acquires the session-level lock that serializes setup commands. Without it, one command
     /// would treat another's unfinished work as the remains of an interrupted run.
     pub(crate) async fn wait_for_others(&self) -> Result<()> {
-        let mut waiting = Waiting::new(Duration::from_secs(self.args.wait));
+        let mut waiting = Waiter::new(Duration::from_secs(self.args.wait));
         loop {
             let sql = "SELECT pg_try_advisory_lock(hashtextextended('outbox-tailer init', 0))";
             let row = self.sql.client.query_one(sql, &[]).await;
@@ -23,14 +23,14 @@ impl Init<'_> {
             }
             // Stay quiet for a second, because a command that has just exited can still hold the
             // lock.
-            if waiting.is_over() || waiting.is_long(Duration::from_secs(1)) {
+            if waiting.has_timed_out() || waiting.needs_note(Duration::from_secs(1)) {
                 let what = self.other_command().await?;
-                if waiting.is_over() {
+                if waiting.has_timed_out() {
                     return Err(Error::transient(
                         Diagnostic::new(what).with_hint("wait for it to finish; a waiting cutover or handback can safely be interrupted and run again later"),
                     ));
                 }
-                waiting.say(&what, || format!("waiting: {what}"));
+                waiting.note_once(&what, || format!("waiting: {what}"));
             }
             sleep(Duration::from_millis(200)).await;
         }

@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::core::plural::counted;
 use crate::core::start_check::Slot;
 use crate::error::{Error, Result};
-use crate::output::tell;
+use crate::output::outln;
 use crate::ownership;
 use crate::postgres::{self, replication, sql_error};
 use crate::setup::first_position::make_row;
@@ -30,7 +30,7 @@ impl Init<'_> {
         let system = replication.identify_system().await?;
         let history = replication.timeline_history(system.timeline).await?;
         if self.args.dry_run {
-            tell!("-- create the position row for replication slot {name} at {confirmed}");
+            outln!("-- create the position row for replication slot {name} at {confirmed}");
             return Ok(());
         }
         let failed = |e| sql_error("could not write the position row", e);
@@ -49,9 +49,9 @@ impl Init<'_> {
         let detail = json!({ "confirmed_lsn": confirmed.to_string(), "rows_not_streamed": others });
         Action::AdoptSlot.record(&transaction, &name, &detail).await?;
         transaction.commit().await.map_err(failed)?;
-        tell!("adopted replication slot {name} at {confirmed}, publication {}", self.publication());
+        outln!("adopted replication slot {name} at {confirmed}, publication {}", self.publication());
         if others > 0 {
-            tell!(
+            outln!(
                 "the replication slot will not stream {} already in the outbox; the ids are recorded in outbox_tailer.not_streamed",
                 counted(others, "row")
             );
@@ -62,7 +62,7 @@ impl Init<'_> {
     pub(crate) async fn tell_of_young_publication(&self) -> Result<()> {
         let (publication, slot) = (self.publication(), self.slot_name());
         if !self.args.dry_run && publication_may_be_younger(&self.sql.client, publication, slot).await? {
-            tell!(
+            outln!(
                 "note: publication {publication} might have been created or altered after the position of replication slot {slot}; rows committed in between will not be streamed"
             );
         }
@@ -71,7 +71,7 @@ impl Init<'_> {
 
     /// Deletes the state left by an `init` that was interrupted before it created the slot.
     pub(crate) async fn forget_unfinished(&self) -> Result<()> {
-        tell!("an earlier init did not finish; starting again");
+        outln!("an earlier init did not finish; starting again");
         let delete = format!(
             "{};\n{}",
             position::forgetting(self.slot_name()),
@@ -95,7 +95,7 @@ impl Init<'_> {
         }
         let forget = position::forgetting(self.slot_name());
         self.execute(&self.sql.client, "could not delete the position row", &forget).await?;
-        tell!(
+        outln!(
             "starting over: events after {} that have not been streamed yet will never be streamed",
             was.as_deref().unwrap_or("the slot's start")
         );

@@ -6,7 +6,7 @@ use tokio_postgres::Client;
 use crate::catalog::descriptor::{Descriptor, table_parameters};
 use crate::config::Config;
 use crate::error::Result;
-use crate::output::tell;
+use crate::output::outln;
 use crate::postgres::sql_error;
 use crate::state::{aside, not_streamed, notes, position, watermark};
 
@@ -49,7 +49,7 @@ pub(crate) async fn unneeded_publication(
     let row = client.query_one(sql, &[name, &is_shared, &schemas, &tables]).await;
     let why: Option<String> = row.map_err(|e| sql_error("could not read the publication", e))?.get(0);
     if let Some(why) = &why {
-        tell!("kept publication {name}: {why}");
+        outln!("kept publication {name}: {why}");
     }
     Ok(why.is_none().then(|| name.clone()))
 }

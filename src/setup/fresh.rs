@@ -12,7 +12,7 @@ use crate::catalog::descriptor::Descriptor;
 use crate::catalog::slot::read_slot;
 use crate::config::qualified;
 use crate::error::{Error, Result};
-use crate::output::{tell, tell_sql};
+use crate::output::{outln, out_sql};
 use crate::ownership::{self, POLLERS_COLUMN};
 use crate::postgres::{replication, sql_error};
 use crate::setup::first_position::{make_row, record_not_streamed};
@@ -32,23 +32,23 @@ impl Init<'_> {
             let open = open_transactions(&self.sql.client, Duration::ZERO).await?;
             if !open.is_empty() {
                 let open: Vec<String> = open.into_iter().map(|open| open.what).collect();
-                tell!("-- wait for these transactions to end: {}", open.join(", "));
+                outln!("-- wait for these transactions to end: {}", open.join(", "));
             }
-            tell!("-- on a replication connection:");
-            tell_sql!("{};", self.create_slot_command("<temporary>"));
-            tell!(
+            outln!("-- on a replication connection:");
+            out_sql!("{};", self.create_slot_command("<temporary>"));
+            outln!(
                 "-- in the temporary slot's snapshot: record {}, and create the position row",
                 match self.shared {
                     Some(_) => "that the pollers deliver until streaming starts",
                     None => "the ids of the existing rows, which will not be streamed",
                 }
             );
-            tell_sql!(
+            out_sql!(
                 "SELECT pg_copy_logical_replication_slot('<temporary>', {});",
                 escape_literal(self.slot_name())
             );
             if self.wants_failover() {
-                tell_sql!("{};", self.failover_command());
+                out_sql!("{};", self.failover_command());
             }
             return Ok(());
         }
@@ -69,9 +69,9 @@ impl Init<'_> {
             if let Some(problem) = now.problem_message(self.publication()) {
                 return Err(Error::usage(problem));
             }
-            tell!("kept publication {}", self.publication());
+            outln!("kept publication {}", self.publication());
             if let Some(excess) = now.excess() {
-                tell!("note: {excess}; the worker ignores and counts the changes that it does not need");
+                outln!("note: {excess}; the worker ignores and counts the changes that it does not need");
             }
             return Ok(false);
         }
@@ -82,7 +82,7 @@ impl Init<'_> {
             tables.join(", ")
         );
         if self.args.dry_run {
-            tell_sql!("BEGIN;\n{};\n{create};\nCOMMIT;", lock_command(&self.config.tables));
+            out_sql!("BEGIN;\n{};\n{create};\nCOMMIT;", lock_command(&self.config.tables));
             return Ok(false);
         }
         let mut patience = Patience::new(Duration::from_secs(self.args.wait));
@@ -94,7 +94,7 @@ impl Init<'_> {
                     let what = format!("could not create publication {}", self.config.postgres.publication);
                     transaction.batch_execute(&create).await.map_err(|e| sql_error(&what, e))?;
                     transaction.commit().await.map_err(|e| sql_error(&what, e))?;
-                    tell!("created publication {} for {}", self.publication(), tables.join(", "));
+                    outln!("created publication {} for {}", self.publication(), tables.join(", "));
                     return Ok(true);
                 }
                 Err(e) => {
@@ -146,13 +146,13 @@ impl Init<'_> {
 
         self.name_slot(&mut replication, &temporary).await?;
         Action::InitDone.record(&self.sql.client, &slot, &json!({ "lsn": point.to_string() })).await?;
-        tell!("created replication slot {slot}, position {point}");
+        outln!("created replication slot {slot}, position {point}");
         if self.shared.is_none() {
             self.tell_of_pollers(&descriptor).await?;
         }
         self.tell_of_order(&descriptor).await?;
         if existing > 0 {
-            tell!("{}", not_streamed::announcement(existing));
+            outln!("{}", not_streamed::announcement(existing));
         }
         Ok(())
     }
@@ -164,7 +164,7 @@ impl Init<'_> {
             let Some(oid) = now.table(&table.name()).map(|found| found.oid) else { continue };
             let order = order_of(&self.sql.client, table, oid).await?;
             if matches!(order, Order::Unknown | Order::Doubtful(..) | Order::CommitTimes) {
-                tell!("note: `outbox-tailer recover` needs the order of the events in table {}: {order}", table.name());
+                outln!("note: `outbox-tailer recover` needs the order of the events in table {}: {order}", table.name());
             }
         }
         Ok(())
@@ -178,7 +178,7 @@ impl Init<'_> {
         let tables: Vec<u32> = now.tables.values().flatten().map(|table| table.oid).collect();
         let marked = self.sql.client.query(sql, &[&tables, &POLLERS_COLUMN]).await;
         for table in marked.map_err(|e| sql_error("could not read the columns of the outbox table", e))? {
-            tell!(
+            outln!(
                 "note: {} has a column {POLLERS_COLUMN}; if pollers deliver its events, every event will be published twice; to take over from pollers, run `outbox-tailer drop`, then `outbox-tailer cutover`",
                 table.get::<_, String>(0)
             );

@@ -23,7 +23,7 @@ use crate::catalog::slot::read_slot;
 use crate::config::{Config, TableConfig};
 use crate::core::start_check::Slot;
 use crate::error::{Error, Result};
-use crate::output::{tell, tell_sql};
+use crate::output::{outln, out_sql};
 use crate::postgres::{Sql, replication, sql_error};
 use crate::setup::migrations;
 use crate::signals::interruptible;
@@ -172,7 +172,7 @@ impl Init<'_> {
         statement: &str,
     ) -> Result<()> {
         if self.args.dry_run {
-            tell_sql!("{statement};");
+            out_sql!("{statement};");
             return Ok(());
         }
         client.batch_execute(statement).await.map_err(|e| sql_error(what, e))
@@ -213,7 +213,7 @@ impl Init<'_> {
             self.add_tables(&added).await?;
         }
         if added.is_empty() && removed.is_empty() {
-            tell!(
+            outln!(
                 "kept publication {}, replication slot {}, position {}",
                 self.publication(),
                 self.slot_name(),
@@ -245,7 +245,7 @@ impl Init<'_> {
         let what = "could not create schema outbox_tailer";
         self.execute(&self.sql.client, what, "CREATE SCHEMA IF NOT EXISTS outbox_tailer").await?;
         migrations::WORKER.apply(&mut self.sql.client, version, what).await?;
-        tell!("created schema outbox_tailer, version {version}");
+        outln!("created schema outbox_tailer, version {version}");
         Ok(())
     }
 
@@ -258,7 +258,7 @@ impl Init<'_> {
         self.execute(&self.sql.client, what, "SET search_path = public").await?;
         migrations::SAMPLE.apply(&mut self.sql.client, 1, what).await?;
         self.execute(&self.sql.client, what, "SET search_path = pg_catalog").await?;
-        tell!("created the sample tables sales_order and outbox_event");
+        outln!("created the sample tables sales_order and outbox_event");
         Ok(())
     }
 }

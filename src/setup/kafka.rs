@@ -13,7 +13,7 @@ use crate::config;
 use crate::error::{Error, ErrorKind, Result};
 use crate::kafka::topics::is_other_cluster;
 use crate::kafka::{self, witness};
-use crate::output::{note, tell};
+use crate::output::{note, outln};
 use crate::postgres::{replication, sql_error};
 use crate::setup::init::Init;
 use crate::state::audit::Action;
@@ -64,12 +64,12 @@ impl Init<'_> {
     pub(crate) async fn prepare_witness(&mut self) -> Result<()> {
         if self.args.dry_run {
             if let config::WitnessConfig::Kafka { topic } = &self.config.witness {
-                tell!("-- create the witness topic {topic} in Kafka if it does not exist");
+                outln!("-- create the witness topic {topic} in Kafka if it does not exist");
             }
             return Ok(());
         }
         if let Some(made) = witness::prepare(self.config).await? {
-            tell!("{made}");
+            outln!("{made}");
         }
         let mut replication =
             replication::Session::connect(&self.config.postgres, &self.sql.endpoint).await?;
@@ -78,7 +78,7 @@ impl Init<'_> {
         let earlier = loop {
             match witness::read(self.config, &system.identifier).await {
                 Err(e) if self.args.start_over && matches!(e.kind, ErrorKind::Refusal(_)) => {
-                    tell!("{}; --start-over overwrites the witness record", e.line());
+                    outln!("{}; --start-over overwrites the witness record", e.line());
                     break None;
                 }
                 // Metadata of a new topic reaches the brokers at different times, and each client
@@ -97,9 +97,9 @@ impl Init<'_> {
     pub(crate) async fn prepare_dead_letters(&self) -> Result<()> {
         for topic in self.config.dead_letter_topics().collect::<BTreeSet<_>>() {
             if self.args.dry_run {
-                tell!("-- create the dead-letter topic {topic} in Kafka if it does not exist");
+                outln!("-- create the dead-letter topic {topic} in Kafka if it does not exist");
             } else if kafka::create_dead_letter_topic(&self.config.kafka, topic).await? {
-                tell!("created dead-letter topic {topic}");
+                outln!("created dead-letter topic {topic}");
             }
         }
         Ok(())
@@ -114,11 +114,11 @@ impl Init<'_> {
         let is_wanted = |topic: &&String| kafka.new_topics.is_some() && !letters.contains(topic.as_str());
         for topic in named.iter().filter(is_wanted) {
             if self.args.dry_run {
-                tell!("-- create topic {topic} in Kafka, as specified by kafka.new_topics, if it does not exist");
+                outln!("-- create topic {topic} in Kafka, as specified by kafka.new_topics, if it does not exist");
             } else if !kafka::exists(kafka, topic).await? {
                 kafka::create_topic(kafka, topic).await?;
                 kafka::wait_for_topic(kafka, topic).await?;
-                tell!("created topic {topic}, as specified by kafka.new_topics");
+                outln!("created topic {topic}, as specified by kafka.new_topics");
             }
         }
         Ok(())
@@ -150,7 +150,7 @@ impl Init<'_> {
                 Some(_) => "the worker will create it when the next event is routed to it",
                 None => "create it, or streaming will stall when the next event is routed to it",
             };
-            tell!("existing outbox rows are routed to topic {missing}, which does not exist; {then}");
+            outln!("existing outbox rows are routed to topic {missing}, which does not exist; {then}");
         }
         Ok(())
     }
@@ -162,7 +162,7 @@ impl Init<'_> {
         }
         let partitions = now.topics.iter().map(|(name, facts)| (name.clone(), facts.partitions)).collect();
         if self.args.dry_run {
-            tell!("-- record Kafka cluster {} and partition counts {partitions:?}", now.cluster);
+            outln!("-- record Kafka cluster {} and partition counts {partitions:?}", now.cluster);
             return Ok(());
         }
         if read_slot(&self.sql.client, self.slot_name()).await?.is_some_and(|slot| slot.active_pid.is_some())
@@ -183,7 +183,7 @@ impl Init<'_> {
         position::take_away(&self.sql.client, self.slot_name()).await.map_err(failed)?;
         let detail = json!({ "cluster": now.cluster, "partitions": partitions });
         Action::AcceptKafka.record(&self.sql.client, self.slot_name(), &detail).await?;
-        tell!("recorded Kafka cluster {} with partition counts {partitions:?}", now.cluster);
+        outln!("recorded Kafka cluster {} with partition counts {partitions:?}", now.cluster);
         Ok(())
     }
 }

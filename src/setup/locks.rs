@@ -9,7 +9,7 @@ use tokio_postgres::{Client, GenericClient, SimpleQueryMessage};
 use crate::catalog::descriptor::table_parameters;
 use crate::config::{TableConfig, qualified};
 use crate::error::{Error, Result};
-use crate::output::Waiting;
+use crate::output::Waiter;
 use crate::postgres::sql_error;
 
 pub(crate) fn lock_command(tables: &[TableConfig]) -> String {
@@ -80,7 +80,7 @@ pub(crate) const BESIDE_ALTER: Harmless = &[];
 /// The state of a retry loop for a table lock: its deadline, the next lock timeout, and the
 /// blocking sessions already reported.
 pub(crate) struct Patience {
-    waiting: Waiting,
+    waiting: Waiter,
     lock_timeout_ms: i32,
 }
 
@@ -90,7 +90,7 @@ const LOCK_TIMEOUT_MS: i32 = 800;
 
 impl Patience {
     pub(crate) fn new(wait: Duration) -> Self {
-        Patience { waiting: Waiting::new(wait), lock_timeout_ms: LOCK_TIMEOUT_MS }
+        Patience { waiting: Waiter::new(wait), lock_timeout_ms: LOCK_TIMEOUT_MS }
     }
 
     fn limit(&self) -> String {
@@ -132,7 +132,7 @@ impl Patience {
         let holders = if holders.is_empty() { "another session".to_owned() } else { holders.join(", ") };
         let given_up =
             || format!("the outbox table is locked by {holders}; run this command again once the lock is released");
-        if self.waiting.is_over() {
+        if self.waiting.has_timed_out() {
             return Err(Error::transient(given_up()));
         }
         // The server cancels an autovacuum only for a session that has waited for
@@ -141,7 +141,7 @@ impl Patience {
         self.lock_timeout_ms =
             if cleans_up { deadlock_timeout_ms(client).await? + 1000 } else { LOCK_TIMEOUT_MS };
         let pids: Vec<Option<i32>> = rows.iter().map(|row| row.get(0)).collect();
-        self.waiting.say(&format!("{pids:?}"), || format!("waiting for a lock on the outbox table, held by {holders}"));
+        self.waiting.note_once(&format!("{pids:?}"), || format!("waiting for a lock on the outbox table, held by {holders}"));
         self.waiting.pause(Duration::from_millis(500), given_up).await
     }
 }

@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::core::Diagnostic;
 use crate::core::quote::{self, Command};
 use crate::error::{Error, Result};
-use crate::output::{Waiting, note, tell};
+use crate::output::{Waiter, note, outln};
 use crate::postgres::sql_error;
 use crate::setup::init::Init;
 use crate::state::audit::Action;
@@ -44,10 +44,10 @@ impl Init<'_> {
         };
         let mut loss = self.find_loss(topic).await?;
         if self.args.dry_run {
-            tell!("-- accept that topic {topic} has lost events; prune could then delete {given_up}");
+            outln!("-- accept that topic {topic} has lost events; prune could then delete {given_up}");
             return Ok(());
         }
-        let (waiting, mut is_announced) = (Waiting::new(Duration::from_secs(self.args.wait)), false);
+        let (waiting, mut is_announced) = (Waiter::new(Duration::from_secs(self.args.wait)), false);
         while !self.try_accept(topic, loss).await? {
             if !std::mem::replace(&mut is_announced, true) {
                 note("waiting for the running worker to record that the topic has lost events");
@@ -60,7 +60,7 @@ impl Init<'_> {
             waiting.pause(RETRY_INTERVAL, timed_out).await?;
             loss = self.find_loss(topic).await?;
         }
-        tell!("accepted that topic {topic} has lost events; prune can now delete {given_up}");
+        outln!("accepted that topic {topic} has lost events; prune can now delete {given_up}");
         Ok(())
     }
 

@@ -8,7 +8,7 @@
 use tokio_postgres::{Client, Transaction};
 
 use crate::error::{Error, Result};
-use crate::output::tell_lines;
+use crate::output::print_lines;
 use crate::postgres::sql_error;
 use crate::state::schema::SETS_ASIDE;
 
@@ -66,7 +66,7 @@ pub(crate) const SAMPLE: Migrations = Migrations {
 impl Migrations {
     /// Prints the SQL of the migrations up to version `to`.
     pub(crate) fn print(&self, to: i32) {
-        self.files_to(to).for_each(|file| tell_lines(file.sql));
+        self.files_to(to).for_each(|file| print_lines(file.sql));
     }
 
     fn files_to(&self, to: i32) -> impl Iterator<Item = &'static File> {

@@ -10,7 +10,7 @@ use tokio_postgres::types::PgLsn;
 
 use crate::core::Diagnostic;
 use crate::error::{Error, Result};
-use crate::output::Waiting;
+use crate::output::Waiter;
 use crate::postgres::{replication, sql_error};
 use crate::setup::init::Init;
 use crate::setup::open_transactions::{OpenTransaction, open_transactions};
@@ -72,7 +72,7 @@ impl Init<'_> {
         let have_ended = "SELECT pg_snapshot_xmin(pg_current_snapshot()) >= $1::text::xid8";
         let mut waiting = self.waiting();
         while !client.query_one(have_ended, &[&next]).await.map_err(failed)?.get::<_, bool>(0) {
-            if waiting.is_over() || waiting.is_long(Duration::from_secs(1)) {
+            if waiting.has_timed_out() || waiting.needs_note(Duration::from_secs(1)) {
                 self.tell_who_is_open(&mut waiting).await?;
             }
             sleep(Duration::from_millis(50)).await;
@@ -80,16 +80,16 @@ impl Init<'_> {
         Ok(())
     }
 
-    fn waiting(&self) -> Waiting {
-        Waiting::new(Duration::from_secs(self.args.wait.max(1))) // a busy server always has an open transaction
+    fn waiting(&self) -> Waiter {
+        Waiter::new(Duration::from_secs(self.args.wait.max(1))) // a busy server always has an open transaction
     }
 
     /// Prints the open transactions that block slot creation, or fails if the wait has timed out.
-    async fn tell_who_is_open(&self, waiting: &mut Waiting) -> Result<()> {
+    async fn tell_who_is_open(&self, waiting: &mut Waiter) -> Result<()> {
         let open = open_transactions(&self.sql.client, Duration::ZERO).await?;
         let list = |of: fn(&OpenTransaction) -> &str| open.iter().map(of).collect::<Vec<_>>().join(", ");
         let (ends, what) = (list(|open| &open.end), list(|open| &open.what));
-        if waiting.is_over() {
+        if waiting.has_timed_out() {
             let (slot, wait) = (self.slot_name(), self.args.wait);
             let what = if open.is_empty() { "a transaction" } else { &what };
             return Err(Error::transient(
@@ -99,7 +99,7 @@ impl Init<'_> {
             ));
         }
         if !open.is_empty() {
-            waiting.say(&ends, || format!("waiting for older transactions to end: {what}"));
+            waiting.note_once(&ends, || format!("waiting for older transactions to end: {what}"));
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use crate::core::plural::counted;
 use crate::catalog::descriptor::Descriptor;
 use crate::config::{TableConfig, qualified};
 use crate::error::{Error, Result};
-use crate::output::{tell, tell_sql};
+use crate::output::{outln, out_sql};
 use crate::postgres::sql_error;
 use crate::setup::first_position::record_not_streamed;
 use crate::setup::init::Init;
@@ -33,12 +33,12 @@ impl Init<'_> {
             names.join(", ")
         );
         if self.args.dry_run {
-            tell_sql!(
+            out_sql!(
                 "BEGIN;\n{};\n{alter};\n-- record the ids of the existing rows and the new publication definition\nCOMMIT;",
                 lock_command(added)
             );
             if self.args.from_now {
-                tell!("-- existing rows of the added tables will not be published");
+                outln!("-- existing rows of the added tables will not be published");
             }
             return Ok(());
         }
@@ -103,9 +103,9 @@ impl Init<'_> {
             let detail = json!({ "tables": names, "rows_not_streamed": existing });
             store_descriptor(&transaction, &slot, &descriptor, Action::AddTable, &detail).await?;
             transaction.commit().await.map_err(failed)?;
-            tell!("added {} to publication {}", names.join(", "), self.publication());
+            outln!("added {} to publication {}", names.join(", "), self.publication());
             if existing > 0 {
-                tell!("{}", not_streamed::announcement(existing));
+                outln!("{}", not_streamed::announcement(existing));
             }
             return Ok(());
         }
@@ -140,7 +140,7 @@ impl Init<'_> {
             format!("ALTER PUBLICATION {} DROP TABLE {table}", escape_identifier(&publication))
         });
         if self.args.dry_run {
-            tell_sql!("BEGIN;\n{lock};\n{alter};\n-- record the new publication definition\nCOMMIT;");
+            out_sql!("BEGIN;\n{lock};\n{alter};\n-- record the new publication definition\nCOMMIT;");
             return Ok(());
         }
         // The count below would miss events that the slot skips. A slot in use is ignored here,
@@ -185,7 +185,7 @@ impl Init<'_> {
         store_descriptor(&transaction, &slot, &descriptor, Action::RemoveTable, &json!({ "table": name }))
             .await?;
         transaction.commit().await.map_err(failed)?;
-        tell!("removed {} from publication {publication}", table.as_deref().unwrap_or(name));
+        outln!("removed {} from publication {publication}", table.as_deref().unwrap_or(name));
         Ok(())
     }
 }

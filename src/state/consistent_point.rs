@@ -11,7 +11,7 @@ use crate::config::Config;
 use crate::core::{Diagnostic, Lsn};
 use crate::core::start_check::consistent_point::{ConsistencyCheck, ConsistencyGap, Signal, Verdict};
 use crate::error::{Error, Refusal, Result};
-use crate::output::{Waiting, note};
+use crate::output::{Waiter, note};
 use crate::postgres::replication::{Preamble, Session, Stream};
 use crate::postgres::{self, Sql, sql_error};
 use crate::state::position;
@@ -92,10 +92,10 @@ impl Search<'_> {
     /// Reads until the walsender has finished searching for the consistent point, and returns the
     /// final signal.
     async fn outcome(&mut self, limit: Duration) -> Result<Signal> {
-        let waiting = Waiting::new(limit);
+        let waiting = Waiter::new(limit);
         loop {
             match self.next_signal(&mut print_warning).await? {
-                Signal::Searching(_) | Signal::ReadUpTo(_) | Signal::Blocked if waiting.is_over() => {
+                Signal::Searching(_) | Signal::ReadUpTo(_) | Signal::Blocked if waiting.has_timed_out() => {
                     let message = format!(
                         "replication slot {} did not reach a consistent point within {} s",
                         self.config.postgres.slot,
@@ -119,13 +119,13 @@ impl Search<'_> {
 pub(crate) async fn release(stream: Stream, client: &Client, config: &Config, slot: &str) -> Result<()> {
     let walsender = stream.walsender();
     stream.finish().await;
-    let waiting = Waiting::new(config.postgres.connect_timeout);
+    let waiting = Waiter::new(config.postgres.connect_timeout);
     let is_held = async || {
         let slot = read_slot(client, slot).await?;
         Ok::<_, Error>(slot.is_some_and(|slot| slot.active_pid == Some(walsender)))
     };
     if is_held().await? && client.execute("SELECT pg_terminate_backend($1)", &[&walsender]).await.is_ok() {
-        while is_held().await? && !waiting.is_over() {
+        while is_held().await? && !waiting.has_timed_out() {
             sleep(RELEASE_POLL).await;
         }
     }

@@ -6,7 +6,7 @@ use tokio_postgres::Client;
 
 use crate::core::Lsn;
 use crate::error::Result;
-use crate::output::Waiting;
+use crate::output::Waiter;
 use crate::postgres::sql_error;
 use crate::state::position;
 
@@ -20,14 +20,14 @@ pub(crate) async fn wait_until_published(
     end: Lsn,
     wait: Duration,
 ) -> Result<()> {
-    let mut waiting = Waiting::new(wait);
+    let mut waiting = Waiter::new(wait);
     loop {
         let position = position::confirmed(client, slot).await?;
         if position >= Some(end) {
             return Ok(());
         }
-        if waiting.is_long(NUDGE_AFTER) {
-            waiting.say("", || format!("waiting for the worker to publish the events committed before LSN {end}"));
+        if waiting.needs_note(NUDGE_AFTER) {
+            waiting.note_once("", || format!("waiting for the worker to publish the events committed before LSN {end}"));
             nudge(client).await?;
         }
         let given_up = || {

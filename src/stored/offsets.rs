@@ -7,7 +7,7 @@ use tokio::task::spawn_blocking;
 
 use crate::config::KafkaConfig;
 use crate::error::{Error, Result};
-use crate::output::Waiting;
+use crate::output::Waiter;
 use crate::stored::topic::TopicReader;
 
 /// The end offset of each partition, by topic. A topic that does not exist has no partitions.
@@ -42,15 +42,15 @@ pub(crate) async fn wait_until_stable(
     mut ends: EndOffsets,
     limit: Duration,
 ) -> Result<Option<String>> {
-    let (mut waiting, mut reader) = (Waiting::new(limit), TopicReader::new(kafka)?);
+    let (mut waiting, mut reader) = (Waiter::new(limit), TopicReader::new(kafka)?);
     let open = loop {
         let polled = spawn_blocking(move || (first_unstable(&reader, &mut ends), reader, ends)).await;
         let open;
         (open, reader, ends) = polled.map_err(|e| Error::bug("the task that reads last stable offsets failed").with_source(e))?;
         match open {
-            Ok(Some(open)) if !waiting.is_over() => {
-                if waiting.is_long(Duration::from_secs(2)) {
-                    waiting.say("transaction", || format!("waiting: {open}"));
+            Ok(Some(open)) if !waiting.has_timed_out() => {
+                if waiting.needs_note(Duration::from_secs(2)) {
+                    waiting.note_once("transaction", || format!("waiting: {open}"));
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }

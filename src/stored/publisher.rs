@@ -20,7 +20,7 @@ use crate::core::{Diagnostic, UnpublishableEvent, Sources, quote};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::transactions::{CommitOutcome, TRANSACTION_MAX, EncodedWitness, transactional_id};
 use crate::kafka::{self, ClusterMetadata, Producer};
-use crate::output::{Waiting, note};
+use crate::output::{Waiter, note};
 use crate::postgres;
 use crate::postgres::time::postgres_micros;
 use crate::state::facts::identify_by_sql;
@@ -399,7 +399,7 @@ fn new_driver(
 
 /// Fetches the metadata of `topics`, and creates the missing ones if `kafka.new_topics` is set.
 async fn ask(config: &Config, topics: Vec<String>) -> Result<ClusterMetadata> {
-    let waiting = Waiting::new(MADE);
+    let waiting = Waiter::new(MADE);
     loop {
         let missing = match kafka::preflight(&config.kafka, topics.clone()).await {
             Err(e) if e.kind == ErrorKind::Transient && config.kafka.new_topics.is_some() => e,

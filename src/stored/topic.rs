@@ -14,7 +14,7 @@ use crate::core::Diagnostic;
 use crate::core::fork::RecordOrigin;
 use crate::error::{Error, Result};
 use crate::kafka;
-use crate::output::Progress;
+use crate::output::ProgressMeter;
 
 /// The timeout of one request to the brokers.
 const ASK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -190,14 +190,14 @@ impl TopicReader {
         mut take: impl FnMut(&BorrowedMessage<'_>),
         on_error: impl FnMut(&str, Error) -> Result<()>,
     ) -> Result<BTreeMap<String, Coverage>> {
-        let mut progress = Progress::new("records read from Kafka", None);
+        let mut progress = ProgressMeter::new("records read from Kafka", None);
         let mut records = 0;
         let mut read = BTreeMap::new();
         let request = |batch: &[Partitioned<'_>]| {
             let coverage = self.read_batch(batch, topics, |message| {
                 take(message);
                 records += 1;
-                progress.tell(records);
+                progress.update(records);
             })?;
             read.extend(batch.iter().map(|(topic, _)| (*topic).to_owned()).zip(coverage));
             Ok(())

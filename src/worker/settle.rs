@@ -14,7 +14,7 @@ use tokio_postgres::error::SqlState;
 use crate::catalog::descriptor::Descriptor;
 use crate::config::Config;
 use crate::error::{Error, Result};
-use crate::output::Waiting;
+use crate::output::Waiter;
 use crate::postgres::sql_error;
 use crate::state::position;
 
@@ -154,8 +154,8 @@ async fn wait_for_writers(client: &Client, heaps: &[u32]) -> Result<Vec<String>>
         let found = client.query(WRITERS_SQL, &[&heaps]).await;
         Ok(found.map_err(|e| sql_error("could not read pg_locks", e))?.iter().map(|row| row.get(0)).collect())
     };
-    let (mut open, waiting) = (writers().await?, Waiting::new(PATIENCE));
-    while !open.is_empty() && !waiting.is_over() {
+    let (mut open, waiting) = (writers().await?, Waiter::new(PATIENCE));
+    while !open.is_empty() && !waiting.has_timed_out() {
         sleep(Duration::from_millis(50)).await;
         open = open.intersection(&writers().await?).cloned().collect();
     }

@@ -14,7 +14,7 @@ use crate::catalog::slot::read_slot;
 use crate::cli::CutoverArgs;
 use crate::config::qualified;
 use crate::error::{Error, Result};
-use crate::output::{note, tell};
+use crate::output::{note, outln};
 use crate::postgres::sql_error;
 use crate::recovery::{Behind, RecoverOptions, begin_behind};
 use crate::setup::init::Init;
@@ -40,7 +40,7 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
     };
     match (row, read_slot(&init.sql.client, slot).await?) {
         (Some(row), _) if begun.is_some() => {
-            tell!("nothing to do: the cutover is complete, and the stream's position is {}", row.confirmed);
+            outln!("nothing to do: the cutover is complete, and the stream's position is {}", row.confirmed);
             return Ok(());
         }
         (None, Some(_)) if begun.is_some() => {} // an earlier run was interrupted before its last step
@@ -83,7 +83,7 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
     }
     if args.dry_run {
         preflight::witness(init).await?;
-        tell!("would publish {} after id {id}, then create replication slot {slot} and stream from there", counted(left, "event"));
+        outln!("would publish {} after id {id}, then create replication slot {slot} and stream from there", counted(left, "event"));
         return Ok(());
     }
     init.prepare_witness().await?;
@@ -92,7 +92,7 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
         let detail = json!({ "after_id": id, "column": column });
         Action::Cutover.record(&init.sql.client, slot, &detail).await?;
     }
-    tell!("{} after id {id} to publish", counted(left, "event"));
+    outln!("{} after id {id} to publish", counted(left, "event"));
     if before > 0 {
         note(&format!(
             "{} up to id {id} {} assumed to be delivered by the poller and can be deleted by `outbox-tailer prune`",

@@ -16,7 +16,7 @@ use crate::catalog::tables::tables;
 use crate::config::{Config, qualified};
 use crate::error::{Error, Result};
 use crate::kafka;
-use crate::output::Progress;
+use crate::output::ProgressMeter;
 use crate::ownership::Ownership;
 use crate::postgres::sql_error;
 use crate::setup::fence::Fenced;
@@ -66,7 +66,7 @@ pub(crate) async fn deliver(
     }
     sleep_until(others.checked_at + POLLER_INTERVAL).await;
     others.check(client, ownership).await?;
-    let mut progress = Progress::new("events delivered", Some(total));
+    let mut progress = ProgressMeter::new("events delivered", Some(total));
     for (stored, target) in tables {
         // A leftover poller or the application can hold a row lock for a long time, so wait without
         // a limit.
@@ -74,7 +74,7 @@ pub(crate) async fn deliver(
         loop {
             match deliver_batch(client, &mut publisher, &stored, target).await? {
                 DrainOutcome::Delivered(marked) => {
-                    progress.tell(publisher.rows());
+                    progress.update(publisher.rows());
                     others.pending = others.pending.saturating_sub(marked);
                     others.check(client, ownership).await?;
                 }

@@ -12,7 +12,7 @@ use crate::core::Diagnostic;
 use crate::core::plural::counted_as;
 use crate::cli::CutoverArgs;
 use crate::error::{Error, Result};
-use crate::output::{Waiting, note, visible};
+use crate::output::{Waiter, note, visible};
 use crate::ownership;
 use crate::postgres::sql_error;
 use crate::setup::fence::{Fenced, Flag};
@@ -142,12 +142,12 @@ impl<'a> FlagValues<'a> {
         );
         let Some(writers) = self.text(&oldest).await? else { return Ok(()) };
         let unchanged = format!("{other} AND r.xmin = ANY ({}::xid[])", escape_literal(&writers));
-        let mut waiting = Waiting::new(wait);
+        let mut waiting = Waiter::new(wait);
         while let Some(found) = self.values(&unchanged).await? {
-            if waiting.is_over() {
+            if waiting.has_timed_out() {
                 return Err(Error::usage(self.stuck_rows(&found)));
             }
-            waiting.say("", || {
+            waiting.note_once("", || {
                 format!("waiting for the pollers to finish the events whose {flag} is {}", visible(&found))
             });
             sleep(Duration::from_secs(1)).await;

@@ -10,7 +10,7 @@ use crate::core::plural::counted;
 use crate::cli::CutoverArgs;
 use crate::config::qualified;
 use crate::error::{Error, Result};
-use crate::output::Progress;
+use crate::output::ProgressMeter;
 use crate::prune::bounds::{PAGES, on_pages};
 use crate::setup::fence::Fenced;
 use crate::setup::init::Init;
@@ -63,14 +63,14 @@ pub(crate) async fn set_timestamps(init: &Init<'_>, args: &CutoverArgs, tables: 
         let Some(which) = target.only_flagged() else { continue };
         for heap in Heap::of(client, table, &now).await? {
             let what = format!("pages of {} scanned", heap.name);
-            let mut progress = Progress::new(what, Some(heap.pages.into()));
+            let mut progress = ProgressMeter::new(what, Some(heap.pages.into()));
             for page in (0..heap.pages).step_by(PAGES as usize) {
                 let pages = on_pages(&(page..heap.pages.min(page.saturating_add(PAGES))));
                 let only = format!("ONLY {}", heap.name);
                 let time = statement(&only, target, &format!("{pages} AND {which}"));
                 let wait = Duration::from_secs(args.wait);
                 let rows = change(client, &config.tables, wait, BESIDE_UPDATE, &time).await?;
-                progress.tell(page.into());
+                progress.update(page.into());
                 if rows > 0 {
                     sleep(PAUSE).await;
                 }

@@ -10,7 +10,7 @@ use uuid::Uuid;
 use crate::commands::demo::database::NAME;
 use crate::commands::demo::topic::ConsumedEvent;
 use crate::error::{Error, Result};
-use crate::output::tell;
+use crate::output::outln;
 use crate::postgres::sql_error;
 
 /// The demo fails if no message arrives for this long.
@@ -68,7 +68,7 @@ impl Verifier {
                 }
                 _ = stop.changed(), if !stopping => {
                     stopping = true;
-                    tell!("stopping the producer and waiting for the remaining events");
+                    outln!("stopping the producer and waiting for the remaining events");
                     let _ = stop_producer.send(true);
                     last_progress = Instant::now();
                 }
@@ -112,7 +112,7 @@ impl Verifier {
                 .and_then(|row| row.get::<_, Option<i64>>(i))
                 .map_or_else(|| "?".to_owned(), |bytes| format!("{:.1}", bytes.max(0) as f64 / 1024.0))
         };
-        tell!(
+        outln!(
             "{per_second:>6} events/s   {:>8} published   slot lag {:>8} KiB unconfirmed, {:>8} KiB retained   duplicates: {}",
             self.seen.len(),
             kib(0),
@@ -120,7 +120,7 @@ impl Verifier {
             self.duplicates
         );
         let tail = self.last.len().saturating_sub(2);
-        self.last.drain(..).skip(tail).for_each(|line| tell!("         {line}"));
+        self.last.drain(..).skip(tail).for_each(|line| outln!("         {line}"));
         Ok(())
     }
 
@@ -130,7 +130,7 @@ impl Verifier {
         }
         let lost = self.committed.difference(&self.seen).count();
         let invented = self.seen.difference(&self.committed).count();
-        tell!(
+        outln!(
             "events={} published={} lost={lost} inverted={} repeats={}",
             self.committed.len(),
             self.seen.len(),
