@@ -35,26 +35,26 @@ pub(crate) const POLLERS_COLUMN: &str = "published_at";
 
 /// The stage that an outbox has reached in a cutover or handback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Phase {
+pub(crate) enum OwnershipPhase {
     /// The pollers are delivering their remaining rows, and streaming has not started.
     Draining,
     /// The worker delivers all new rows.
-    Ours,
+    Streaming,
     /// The worker is publishing the remaining stream-owned rows, and new rows are held back.
     Returning,
     /// The pollers deliver again, and nothing is streamed.
     Returned,
 }
 
-impl Phase {
-    const ALL: [Phase; 4] = [Phase::Draining, Phase::Ours, Phase::Returning, Phase::Returned];
+impl OwnershipPhase {
+    const ALL: [OwnershipPhase; 4] = [OwnershipPhase::Draining, OwnershipPhase::Streaming, OwnershipPhase::Returning, OwnershipPhase::Returned];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Phase::Draining => "draining",
-            Phase::Ours => "ours",
-            Phase::Returning => "returning",
-            Phase::Returned => "returned",
+            OwnershipPhase::Draining => "draining",
+            OwnershipPhase::Streaming => "ours",
+            OwnershipPhase::Returning => "returning",
+            OwnershipPhase::Returned => "returned",
         }
     }
 }
@@ -69,11 +69,11 @@ pub(crate) const HELD_BACK: &str =
 #[derive(Debug, Clone)]
 pub(crate) struct Ownership {
     pub slot: String,
-    pub phase: Phase,
+    pub phase: OwnershipPhase,
     /// The cutover LSN, after which no poller-owned row was committed. It is `None` before the
     /// trigger exists, and after a cancelled cutover, whose stream-owned rows return to the
     /// pollers.
-    pub fence: Option<Lsn>,
+    pub cutover_lsn: Option<Lsn>,
     /// The ownership column of each table, by table OID.
     pub columns: BTreeMap<u32, OwnerColumn>,
 }
@@ -83,13 +83,13 @@ impl Ownership {
     /// pollers.
     pub(crate) async fn read(client: &impl GenericClient, slot: &str) -> Result<Option<Self>> {
         let sql = "SELECT phase, fence_lsn, table_oid::oid, column_name FROM outbox_tailer.ownership WHERE slot = $1";
-        let rows = client.query(sql, &[&slot]).await.map_err(unreadable)?;
+        let rows = client.query(sql, &[&slot]).await.map_err(read_error)?;
         let Some(first) = rows.first() else { return Ok(None) };
-        let phase = Phase::ALL.into_iter().find(|phase| phase.name() == first.get::<_, &str>(0));
+        let phase = OwnershipPhase::ALL.into_iter().find(|phase| phase.name() == first.get::<_, &str>(0));
         Ok(Some(Ownership {
             slot: slot.to_owned(),
             phase: phase.ok_or_else(|| Error::bug("outbox_tailer.ownership contains an unknown phase"))?,
-            fence: first.get(1),
+            cutover_lsn: first.get(1),
             columns: rows.iter().map(|row| (row.get(2), OwnerColumn(row.get(3)))).collect(),
         }))
     }
@@ -100,7 +100,7 @@ impl Ownership {
         for table in tables {
             let shared = |column: &OwnerColumn| SharedOwnership {
                 column: column.0.clone(),
-                fence: self.fence.unwrap_or(Lsn::from(u64::MAX)),
+                fence: self.cutover_lsn.unwrap_or(Lsn::from(u64::MAX)),
             };
             table.shared = self.columns.get(&table.oid).map(shared);
         }
@@ -110,19 +110,19 @@ impl Ownership {
     /// deliver the outbox.
     pub(crate) async fn allows_stream(&self, client: &Client) -> Result<()> {
         let standby = |text: String| Err(Error::new(ErrorKind::Standby, text));
-        match (self.phase, self.fence) {
-            (Phase::Ours | Phase::Returning, _) => Ok(()),
-            (Phase::Returned, _) => {
+        match (self.phase, self.cutover_lsn) {
+            (OwnershipPhase::Streaming | OwnershipPhase::Returning, _) => Ok(()),
+            (OwnershipPhase::Returned, _) => {
                 standby("the outbox was returned to the pollers by `outbox-tailer handback`".to_owned())
             }
-            (Phase::Draining, None) => {
+            (OwnershipPhase::Draining, None) => {
                 standby("pollers deliver the outbox until `outbox-tailer cutover` has finished".to_owned())
             }
-            (Phase::Draining, Some(_)) if !self.may_count(client).await? => standby(
+            (OwnershipPhase::Draining, Some(_)) if !self.may_count(client).await? => standby(
                 "streaming starts once `outbox-tailer cutover` has seen the pollers deliver their remaining rows (this role lacks the privilege to read the ownership column)"
                     .to_owned(),
             ),
-            (Phase::Draining, Some(_)) => match self.pending(client).await? {
+            (OwnershipPhase::Draining, Some(_)) => match self.pending(client).await? {
                 0 => Ok(()),
                 n => standby(format!(
                     "streaming starts once the pollers have delivered {}; if they find none, check the output of `outbox-tailer cutover`",
@@ -136,7 +136,7 @@ impl Ownership {
         let sql = "SELECT coalesce(bool_and(has_schema_privilege(c.relnamespace, 'USAGE')
                                             AND has_column_privilege(c.oid, o.column_name, 'SELECT')), false)
                    FROM outbox_tailer.ownership o JOIN pg_class c ON c.oid = o.table_oid WHERE o.slot = $1";
-        Ok(client.query_one(sql, &[&self.slot]).await.map_err(unreadable)?.get(0))
+        Ok(client.query_one(sql, &[&self.slot]).await.map_err(read_error)?.get(0))
     }
 
     /// Counts the rows that the pollers have not delivered yet.
@@ -145,8 +145,8 @@ impl Ownership {
     }
 
     /// Counts the stream-owned rows, whether published or not.
-    pub(crate) async fn ours(&self, client: &impl GenericClient) -> Result<u64> {
-        self.count(client, OwnerColumn::is_ours).await
+    pub(crate) async fn stream_owned(&self, client: &impl GenericClient) -> Result<u64> {
+        self.count(client, OwnerColumn::is_stream_owned).await
     }
 
     async fn count(&self, client: &impl GenericClient, which: fn(&OwnerColumn) -> String) -> Result<u64> {
@@ -171,7 +171,7 @@ impl Ownership {
         let taken = client.execute(sql, &[&self.slot]).await;
         taken.map_err(|e| sql_error("could not record that the worker has taken over the outbox", e))?;
         match Self::read(client, &self.slot).await? {
-            Some(now) if now.phase == Phase::Ours => *self = now,
+            Some(now) if now.phase == OwnershipPhase::Streaming => *self = now,
             _ => return Err(Error::transient("a concurrent cutover or handback has changed the ownership of the outbox")),
         }
         Ok(())
@@ -198,7 +198,7 @@ pub(crate) async fn begin(
 /// Stores the current WAL position as the cutover LSN and returns it. The caller holds the table
 /// lock, so transactions that wrote without the trigger commit before that LSN and all others after
 /// it.
-pub(crate) async fn raise_fence(
+pub(crate) async fn set_cutover_lsn(
     client: &impl GenericClient,
     slot: &str,
 ) -> Result<Option<Lsn>, tokio_postgres::Error> {
@@ -210,14 +210,14 @@ pub(crate) async fn raise_fence(
 }
 
 /// Moves the cutover LSN to `to`, if the slot has one.
-pub(crate) async fn move_fence(client: &impl GenericClient, slot: &str, to: Lsn) -> Result<()> {
+pub(crate) async fn move_cutover_lsn(client: &impl GenericClient, slot: &str, to: Lsn) -> Result<()> {
     let fence = "UPDATE outbox_tailer.ownership SET fence_lsn = $2 WHERE slot = $1 AND fence_lsn IS NOT NULL";
     let moved = client.execute(fence, &[&slot, &to]).await;
     moved.map(drop).map_err(|e| sql_error("could not update the cutover LSN", e))
 }
 
 /// Returns the UPDATE that moves a slot from phase `from` to phase `to`.
-pub(crate) fn entering(slot: &str, from: Phase, to: Phase) -> String {
+pub(crate) fn change_phase_sql(slot: &str, from: OwnershipPhase, to: OwnershipPhase) -> String {
     format!(
         "UPDATE outbox_tailer.ownership SET phase = {} WHERE slot = {} AND phase = {}",
         escape_literal(to.name()),
@@ -228,7 +228,7 @@ pub(crate) fn entering(slot: &str, from: Phase, to: Phase) -> String {
 
 /// Cancels a cutover after which streaming has not started, and returns whether there was one.
 /// Clearing the cutover LSN records that the stream-owned rows were never delivered.
-pub(crate) async fn give_up_cutover(client: &Client, slot: &str) -> Result<bool> {
+pub(crate) async fn cancel_cutover(client: &Client, slot: &str) -> Result<bool> {
     let give_up = "UPDATE outbox_tailer.ownership SET phase = 'returned', fence_lsn = NULL
                    WHERE slot = $1 AND phase = 'draining'";
     let given_up = client.execute(give_up, &[&slot]).await;
@@ -239,26 +239,26 @@ pub(crate) async fn give_up_cutover(client: &Client, slot: &str) -> Result<bool>
 pub(crate) async fn other_owner(client: &Client, slot: &str, tables: &[u32]) -> Result<Option<String>> {
     let others = "SELECT slot FROM outbox_tailer.ownership
                   WHERE slot <> $1 AND table_oid = ANY ($2) AND phase <> 'returned' LIMIT 1";
-    let other = client.query_opt(others, &[&slot, &tables]).await.map_err(unreadable)?;
+    let other = client.query_opt(others, &[&slot, &tables]).await.map_err(read_error)?;
     Ok(other.map(|row| row.get(0)))
 }
 
 /// Returns whether `outbox_tailer.ownership` exists. Older schema versions lack it.
-pub(crate) async fn is_there(client: &Client) -> Result<bool> {
+pub(crate) async fn table_exists(client: &Client) -> Result<bool> {
     let sql = "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
                WHERE n.nspname = 'outbox_tailer' AND c.relname = 'ownership')";
-    Ok(client.query_one(sql, &[]).await.map_err(unreadable)?.get(0))
+    Ok(client.query_one(sql, &[]).await.map_err(read_error)?.get(0))
 }
 
 /// The objects of a slot that still exist after its outbox was handed back to the pollers.
-pub(crate) struct Left {
+pub(crate) struct HandbackRemains {
     pub has_row: bool,
     pub has_slot: bool,
 }
 
 /// Returns the slot's remaining objects if its tables were handed back to pollers. Returns `None`
 /// otherwise, or if the ownership column was dropped, which means that the pollers are gone.
-pub(crate) async fn returned(client: &Client, slot: &str, tables: &[TableConfig]) -> Result<Option<Left>> {
+pub(crate) async fn returned(client: &Client, slot: &str, tables: &[TableConfig]) -> Result<Option<HandbackRemains>> {
     let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.position p WHERE p.slot = o.slot),
                       EXISTS (SELECT FROM pg_replication_slots s WHERE s.slot_name::text = o.slot)
                FROM outbox_tailer.ownership o
@@ -267,18 +267,18 @@ pub(crate) async fn returned(client: &Client, slot: &str, tables: &[TableConfig]
                WHERE o.slot = $1 AND o.phase = 'returned'
                  AND (n.nspname::text, c.relname::text) IN (SELECT * FROM unnest($2::text[], $3::text[])) LIMIT 1";
     let (schemas, names) = table_parameters(tables);
-    let found = client.query_opt(sql, &[&slot, &schemas, &names]).await.map_err(unreadable)?;
-    Ok(found.map(|row| Left { has_row: row.get(0), has_slot: row.get(1) }))
+    let found = client.query_opt(sql, &[&slot, &schemas, &names]).await.map_err(read_error)?;
+    Ok(found.map(|row| HandbackRemains { has_row: row.get(0), has_slot: row.get(1) }))
 }
 
 /// Returns the DELETE that removes a slot's cutover state.
-pub(crate) fn forgetting(slot: &str) -> String {
+pub(crate) fn delete_sql(slot: &str) -> String {
     format!("DELETE FROM outbox_tailer.ownership WHERE slot = {}", escape_literal(slot))
 }
 
 /// Deletes the state of a returned or cancelled cutover, which does not apply to a slot that is set
 /// up without pollers.
-pub(crate) async fn forget_returned(client: &impl GenericClient, slot: &str) -> Result<()> {
+pub(crate) async fn delete_returned(client: &impl GenericClient, slot: &str) -> Result<()> {
     let forget =
         "DELETE FROM outbox_tailer.ownership WHERE slot = $1 AND (phase = 'returned' OR fence_lsn IS NULL)";
     let forgotten = client.execute(forget, &[&slot]).await;
@@ -288,10 +288,10 @@ pub(crate) async fn forget_returned(client: &impl GenericClient, slot: &str) -> 
 /// Returns a table's name, quoted for SQL, or `None` if the table was dropped.
 async fn name(client: &impl GenericClient, table: u32) -> Result<Option<String>> {
     let sql = "SELECT oid::regclass::text FROM pg_class WHERE oid = $1";
-    Ok(client.query_opt(sql, &[&table]).await.map_err(unreadable)?.map(|row| row.get(0)))
+    Ok(client.query_opt(sql, &[&table]).await.map_err(read_error)?.map(|row| row.get(0)))
 }
 
-fn unreadable(e: tokio_postgres::Error) -> Error {
+fn read_error(e: tokio_postgres::Error) -> Error {
     sql_error("could not read the cutover state from outbox_tailer.ownership", e)
 }
 
@@ -311,7 +311,7 @@ impl OwnerColumn {
     pub(crate) async fn of(client: &impl GenericClient, table: u32) -> Result<Option<Self>> {
         let sql = "SELECT column_name FROM outbox_tailer.ownership o WHERE table_oid = $1
                      AND (phase <> 'returned' OR EXISTS (SELECT FROM outbox_tailer.position p WHERE p.slot = o.slot))";
-        Ok(client.query_opt(sql, &[&table]).await.map_err(unreadable)?.map(|row| OwnerColumn(row.get(0))))
+        Ok(client.query_opt(sql, &[&table]).await.map_err(read_error)?.map(|row| OwnerColumn(row.get(0))))
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -327,12 +327,12 @@ impl OwnerColumn {
         format!("r.{} IS NULL", self.quoted())
     }
 
-    pub(crate) fn is_ours(&self) -> String {
-        self.is(STREAM_OWNED)
+    pub(crate) fn is_stream_owned(&self) -> String {
+        self.has_marker(STREAM_OWNED)
     }
 
     pub(crate) fn is_held(&self) -> String {
-        self.is(HELD_FOR_POLLERS)
+        self.has_marker(HELD_FOR_POLLERS)
     }
 
     /// Returns the condition for rows that a poller has delivered or that are stream-owned.
@@ -340,14 +340,14 @@ impl OwnerColumn {
         format!("(r.{} IS NOT NULL AND NOT {})", self.quoted(), self.is_held())
     }
 
-    fn is(&self, stamp: &str) -> String {
+    fn has_marker(&self, marker: &str) -> String {
         let column = self.quoted();
-        format!("(r.{column} IS NOT NULL AND r.{column} = {})", escape_literal(&midnight(stamp)))
+        format!("(r.{column} IS NOT NULL AND r.{column} = {})", escape_literal(&midnight(marker)))
     }
 }
 
 /// Returns a literal for midnight UTC of a marker date. It denotes the same day as a date,
 /// timestamp or timestamptz, whatever the session's time zone.
-pub(crate) fn midnight(stamp: &str) -> String {
-    format!("{stamp} 00:00:00+00")
+pub(crate) fn midnight(marker: &str) -> String {
+    format!("{marker} 00:00:00+00")
 }

@@ -292,7 +292,7 @@ impl<'a> Recovery<'a> {
         let first = self.behind.as_ref().map_or(0, |behind| behind.epoch);
         let epoch = epochs.flatten().max().map_or(first, |epoch| epoch + 1);
         if self.behind.is_some() {
-            ownership::forget_returned(&transaction, slot).await?;
+            ownership::delete_returned(&transaction, slot).await?;
         }
         position::forget(&transaction, slot).await.map_err(failed)?;
         if self.args.accept_identity {

@@ -25,7 +25,7 @@ use crate::core::start_check::Server;
 use crate::core::start_check::consistent_point::{self as point, ConsistencyCheck, Signal, Verdict};
 use crate::error::{Error, Result};
 use crate::output::print;
-use crate::ownership::{Ownership, Phase};
+use crate::ownership::{Ownership, OwnershipPhase};
 use crate::postgres::replication::Session;
 use crate::postgres::{self, sql_error};
 use crate::setup::locks::lock_out_writers;
@@ -72,7 +72,7 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
     let known = GapEvidence::read(config, &sql, Duration::from_secs(args.wait)).await?;
     let failed = |e| sql_error("could not accept the gap", e);
     if let Some(ownership) = Ownership::read(&sql.client, name).await?
-        && ownership.phase == Phase::Ours
+        && ownership.phase == OwnershipPhase::Streaming
         && let pending @ 1.. = ownership.pending(&sql.client).await?
     {
         return Err(Error::usage(

@@ -38,7 +38,7 @@ use crate::core::quote::{self, Command};
 use crate::error::{Error, Refusal, Result};
 use crate::inspect::postgres::require_replication;
 use crate::output::{ProgressMeter, Waiter, note, outln, out_sql, visible};
-use crate::ownership::{self, Ownership, POLLERS_COLUMN, Phase};
+use crate::ownership::{self, Ownership, POLLERS_COLUMN, OwnershipPhase};
 use crate::postgres::{self, sql_error};
 use crate::setup::fence::{Fenced, Flag, function, is_stamped, removal};
 use crate::setup::init::{Init, InitOptions};
@@ -91,7 +91,7 @@ pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
                 .with_hint("run the cutover, and later `outbox-tailer cutover --for-good`, with a slot and a publication that have no row filter, and only then split the outbox with row filters"),
         ));
     }
-    let triggered_before = begun.filter(|ownership| ownership.fence.is_some());
+    let triggered_before = begun.filter(|ownership| ownership.cutover_lsn.is_some());
     if triggered_before.is_none() {
         flag_values::check(&init, args, &tables).await?;
     }
@@ -99,7 +99,7 @@ pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
     let mut needs_trigger = true;
     if let Some(ownership) = &triggered_before {
         let stands = is_trigger_intact(&init, ownership, &tables).await?;
-        let is_ours = ownership.phase == Phase::Ours;
+        let is_ours = ownership.phase == OwnershipPhase::Streaming;
         if is_ours {
             if stands && is_done(&init, ownership).await? {
                 return Ok(());
@@ -183,7 +183,7 @@ async fn create_slot(init: &mut Init<'_>, args: &CutoverArgs, tables: &[Fenced])
 /// Returns the ownership column of an earlier cutover, or the default column if there was none.
 async fn recorded_column(client: &Client, slot: &str) -> Result<String> {
     let recorded =
-        if ownership::is_there(client).await? { Ownership::read(client, slot).await? } else { None };
+        if ownership::table_exists(client).await? { Ownership::read(client, slot).await? } else { None };
     let column =
         recorded.and_then(|ownership| Some(ownership.columns.into_values().next()?.name().to_owned()));
     Ok(column.unwrap_or_else(|| POLLERS_COLUMN.to_owned()))
@@ -195,7 +195,7 @@ async fn earlier_cutover(init: &Init<'_>, tables: &[Fenced]) -> Result<Option<Ow
     let (client, name) = (&init.sql.client, &init.config.postgres.slot);
     let row = init.row().await?;
     let slot = read_slot(client, name).await?;
-    let there = ownership::is_there(client).await?;
+    let there = ownership::table_exists(client).await?;
     let ownership = if there { Ownership::read(client, name).await? } else { None };
     if there {
         let oids: Vec<u32> = tables.iter().map(|table| table.oid).collect();
@@ -206,7 +206,7 @@ async fn earlier_cutover(init: &Init<'_>, tables: &[Fenced]) -> Result<Option<Ow
         }
     }
     match ownership {
-        Some(ownership) if matches!(ownership.phase, Phase::Draining | Phase::Ours) => {
+        Some(ownership) if matches!(ownership.phase, OwnershipPhase::Draining | OwnershipPhase::Streaming) => {
             let differs =
                 |table: &&Fenced| ownership.columns.get(&table.oid).is_some_and(|c| *c != table.column);
             if let Some(table) = tables.iter().find(differs) {
@@ -228,7 +228,7 @@ async fn earlier_cutover(init: &Init<'_>, tables: &[Fenced]) -> Result<Option<Ow
             }
             Ok(Some(ownership))
         }
-        Some(ownership) if ownership.phase == Phase::Returning || row.is_some() => Err(handback_unfinished()),
+        Some(ownership) if ownership.phase == OwnershipPhase::Returning || row.is_some() => Err(handback_unfinished()),
         _ if row.is_some() && slot.is_some() => Err(Error::usage(
             Diagnostic::new("there is nothing to take over from pollers")
                 .with_detail(format!("replication slot {name} was created by init and has streamed every new event since"))
@@ -252,7 +252,7 @@ async fn is_trigger_intact(init: &Init<'_>, ownership: &Ownership, tables: &[Fen
     // Even if a poller has since delivered the row that bypassed the trigger, the worker needs a
     // new cutover LSN to get past it.
     let is_passed = refusal.is_some_and(|refusal| refusal.is(Refusal::Fence));
-    if ownership.fence.is_none() || is_passed {
+    if ownership.cutover_lsn.is_none() || is_passed {
         return Ok(false);
     }
     for table in tables {
@@ -358,7 +358,7 @@ async fn install_trigger(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced],
     lock_out_writers(client, &init.config.tables, Duration::from_secs(args.wait)).await?;
     // The table may have changed since the rehearsal.
     trial::create_triggers(client, tables).await?;
-    let fence = ownership::raise_fence(client, slot).await.map_err(failed)?;
+    let fence = ownership::set_cutover_lsn(client, slot).await.map_err(failed)?;
     let fence = fence.ok_or_else(|| Error::bug("outbox_tailer.ownership has no row for this cutover"))?;
     // A worker that uses an older cutover LSN must reread it. The row at which it halted precedes
     // the new LSN.
@@ -419,8 +419,8 @@ async fn finish_pollers(
 }
 
 async fn boundary(init: &Init<'_>, ownership: &Ownership) -> Result<String> {
-    let ours = ownership.ours(&init.sql.client).await?;
-    let fence = ownership.fence.map_or_else(String::new, |fence| fence.to_string());
+    let ours = ownership.stream_owned(&init.sql.client).await?;
+    let fence = ownership.cutover_lsn.map_or_else(String::new, |fence| fence.to_string());
     Ok(format!(
         "the pollers have delivered every event committed before {fence}; {} committed since then {} stream-owned",
         counted(ours, "event"),
@@ -451,7 +451,7 @@ async fn print_plan(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> R
 async fn make_permanent(init: &Init<'_>, args: &CutoverArgs) -> Result<()> {
     let (client, name) = (&init.sql.client, &init.config.postgres.slot);
     let row = position::read(client, name).await?;
-    let ownership = Ownership::read(client, name).await?.filter(|ownership| ownership.phase == Phase::Ours);
+    let ownership = Ownership::read(client, name).await?.filter(|ownership| ownership.phase == OwnershipPhase::Streaming);
     let Some((ownership, row)) = ownership.zip(row) else {
         return Err(Error::usage("--for-good requires a completed cutover: the outbox has not been taken over from its pollers yet"));
     };
@@ -462,7 +462,7 @@ async fn make_permanent(init: &Init<'_>, args: &CutoverArgs) -> Result<()> {
                 .with_hint("stop the worker while this command runs"),
         ));
     }
-    if ownership.fence.is_none_or(|fence| row.confirmed < fence) {
+    if ownership.cutover_lsn.is_none_or(|fence| row.confirmed < fence) {
         return Err(Error::usage(
             Diagnostic::new("cannot apply --for-good yet")
                 .with_detail("the worker has not streamed past the last poller-owned event")
@@ -477,7 +477,7 @@ async fn make_permanent(init: &Init<'_>, args: &CutoverArgs) -> Result<()> {
             statements.push(removal(&qualified(table), &function(client, oid).await?));
         }
     }
-    statements.push(ownership::forgetting(name));
+    statements.push(ownership::delete_sql(name));
     statements.push(position::taking_away(name));
     statements.push(Action::CutoverForGood.recording(name, None));
     let statements = statements.join(";\n");

@@ -22,7 +22,7 @@ use crate::core::Lsn;
 use crate::core::start_check::Slot;
 use crate::error::{Error, Refusal, Result};
 use crate::output::{outln, out_sql};
-use crate::ownership::{Ownership, Phase};
+use crate::ownership::{Ownership, OwnershipPhase};
 use crate::postgres::{self, sql_error};
 use crate::setup::forget::{forget_statements, unneeded_publication};
 use crate::setup::locks::lock_out_writers;
@@ -138,10 +138,10 @@ async fn refuse_foreign_slot(client: &Client, name: &str, slot: &Slot) -> Result
 async fn refuse_during_cutover(client: &Client, name: &str, has_row: bool) -> Result<()> {
     let ownership = Ownership::read(client, name).await?;
     // While the position row exists, the handback might still be holding back new events.
-    if ownership.as_ref().is_some_and(|ownership| ownership.phase == Phase::Returned && has_row) {
+    if ownership.as_ref().is_some_and(|ownership| ownership.phase == OwnershipPhase::Returned && has_row) {
         return Err(handback_unfinished());
     }
-    if ownership.is_some_and(|ownership| ownership.phase != Phase::Returned) {
+    if ownership.is_some_and(|ownership| ownership.phase != OwnershipPhase::Returned) {
         return Err(Error::usage(
             Diagnostic::new("cannot drop the replication slot while the cutover trigger is installed")
                 .with_detail("the trigger hides new rows from the pollers, so they would never be published")

@@ -26,7 +26,7 @@ use crate::config::{Config, TableConfig};
 use crate::core::Lsn;
 use crate::error::{Error, Result};
 use crate::output::{ProgressMeter, Waiter, note, outln, out_sql};
-use crate::ownership::{self, OwnerColumn, Ownership, Phase};
+use crate::ownership::{self, OwnerColumn, Ownership, OwnershipPhase};
 use crate::postgres::{self, sql_error};
 use crate::prune::bounds::{PAGES, on_pages};
 use crate::setup::fence::{Fenced, Stamp, removal};
@@ -88,7 +88,7 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
         ));
     }
     let tables = Fenced::all(&init.sql.client, &config.tables, &now, column.name(), None).await?;
-    if ownership.phase == Phase::Ours
+    if ownership.phase == OwnershipPhase::Streaming
         && audit::last_cutover(&init.sql.client, init.slot_name()).await?.keys_move
     {
         note(
@@ -98,7 +98,7 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
     if args.dry_run {
         return print_plan(&init, &ownership, &tables).await;
     }
-    if ownership.phase == Phase::Draining && row.instance.is_some() {
+    if ownership.phase == OwnershipPhase::Draining && row.instance.is_some() {
         return Err(Error::usage(
             Diagnostic::new("a repeated cutover is still waiting for the pollers to deliver the events that bypassed the cutover trigger")
                 .with_hint("run `outbox-tailer cutover` to finish it first")
@@ -130,20 +130,20 @@ impl Handback<'_> {
 
     /// Runs the remaining steps, starting from the phase that an earlier run reached.
     async fn resume(&self, mut ownership: Ownership) -> Result<()> {
-        if ownership.phase == Phase::Draining {
+        if ownership.phase == OwnershipPhase::Draining {
             ownership = self.cancel_cutover().await?;
         }
-        if matches!(ownership.phase, Phase::Ours | Phase::Returning) {
+        if matches!(ownership.phase, OwnershipPhase::Streaming | OwnershipPhase::Returning) {
             self.check_parked().await?;
             self.check_not_streamed().await?;
         }
-        if ownership.phase == Phase::Ours {
+        if ownership.phase == OwnershipPhase::Streaming {
             self.wait_for_worker().await?;
             self.hold().await?;
-            ownership.phase = Phase::Returning;
+            ownership.phase = OwnershipPhase::Returning;
         }
         self.holds.set(true);
-        if ownership.phase == Phase::Returning {
+        if ownership.phase == OwnershipPhase::Returning {
             self.wait_for_stream().await?;
         }
         self.wait_for_slot_release().await?;
@@ -187,7 +187,7 @@ impl Handback<'_> {
         let (client, slot) = (&self.init.sql.client, self.slot());
         // A worker might be starting to stream right now. It updates the same row, so only one of
         // the two succeeds.
-        if ownership::give_up_cutover(client, slot).await? {
+        if ownership::cancel_cutover(client, slot).await? {
             outln!("cancelled the unfinished cutover of replication slot {slot}");
         }
         let ownership = Ownership::read(client, slot).await?;
@@ -216,7 +216,7 @@ impl Handback<'_> {
             for Heap { name, id, .. } in Heap::of(client, table, &now).await? {
                 let count = format!(
                     "SELECT count(*) FROM ONLY {name} r WHERE {} AND {} AND NOT {}",
-                    target.column.is_ours(),
+                    target.column.is_stream_owned(),
                     is_on_record("$1", "$2::oid", &format!("r.{id}")),
                     audit::is_skipped("$1", &format!("r.{id}"))
                 );
@@ -262,7 +262,7 @@ impl Handback<'_> {
 
     async fn hold(&self) -> Result<()> {
         let mut statements = self.each(|table| table.stamping(Stamp::Held));
-        statements.push(ownership::entering(self.slot(), Phase::Ours, Phase::Returning));
+        statements.push(ownership::change_phase_sql(self.slot(), OwnershipPhase::Streaming, OwnershipPhase::Returning));
         self.execute_locked(self.wait(), &statements).await?;
         outln!("new events are now held back until the pollers take over");
         Ok(())
@@ -302,7 +302,7 @@ impl Handback<'_> {
         }
         let leave = format!(
             "BEGIN; {}; {}; COMMIT",
-            ownership::entering(self.slot(), Phase::Returning, Phase::Returned),
+            ownership::change_phase_sql(self.slot(), OwnershipPhase::Returning, OwnershipPhase::Returned),
             position::taking_away(self.slot())
         );
         client.batch_execute(&leave).await.map_err(|e| sql_error("could not signal the worker to release the replication slot", e))?;
@@ -329,9 +329,9 @@ impl Handback<'_> {
     /// together, and the table lock ensures that no row stays held. The lock wait has no timeout,
     /// because held rows are not delivered until it succeeds.
     async fn release(&self, ownership: &Ownership) -> Result<()> {
-        let (stamp, undelivered): (_, fn(&OwnerColumn) -> String) = match ownership.fence {
+        let (stamp, undelivered): (_, fn(&OwnerColumn) -> String) = match ownership.cutover_lsn {
             Some(_) => (Stamp::Delivered, OwnerColumn::is_held),
-            None => (Stamp::Nothing, OwnerColumn::is_ours),
+            None => (Stamp::Nothing, OwnerColumn::is_stream_owned),
         };
         let mut statements = self.each(|table| table.stamping(stamp));
         statements.extend(self.each(|table| reset_to_pending_sql(table, undelivered)));
@@ -367,7 +367,7 @@ impl Handback<'_> {
                         heap.name,
                         target.column.quoted(),
                         on_pages(&pages),
-                        target.column.is_ours()
+                        target.column.is_stream_owned()
                     );
                     let rows = change(client, &config.tables, self.wait(), BESIDE_UPDATE, &mark).await?;
                     marked += rows;
@@ -409,7 +409,7 @@ fn reset_to_pending_sql(table: &Fenced, which: fn(&OwnerColumn) -> String) -> St
 }
 
 async fn print_plan(init: &Init<'_>, ownership: &Ownership, tables: &[Fenced]) -> Result<()> {
-    if ownership.phase == Phase::Ours && !has_worker(&init.sql.client, &ownership.slot).await? {
+    if ownership.phase == OwnershipPhase::Streaming && !has_worker(&init.sql.client, &ownership.slot).await? {
         outln!("-- no worker is streaming from replication slot {}; start one first", ownership.slot);
     }
     out_sql!("-- 1. hold back new events\nBEGIN;\n{};", lock_command(&init.config.tables));
@@ -417,7 +417,7 @@ async fn print_plan(init: &Init<'_>, ownership: &Ownership, tables: &[Fenced]) -
     out_sql!("COMMIT;\n-- 2. wait for the worker to publish the remaining events and release replication slot {}", ownership.slot);
     out_sql!("-- 3. release the held events to the pollers\nBEGIN;\n{};", lock_command(&init.config.tables));
     tables.iter().for_each(|table| out_sql!("{};", reset_to_pending_sql(table, OwnerColumn::is_held)));
-    let ours = ownership.ours(&init.sql.client).await?;
+    let ours = ownership.stream_owned(&init.sql.client).await?;
     out_sql!("COMMIT;\n-- 4. mark {} as delivered with the current time", counted(ours, "stream-owned event"));
     outln!("-- 5. remove the cutover trigger, the replication slot, the position row and, unless it is still needed, the publication");
     Ok(())

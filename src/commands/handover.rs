@@ -37,7 +37,7 @@ use crate::error::{Error, Result};
 use crate::inspect::subscription::subscription;
 use crate::kafka::witness::{self, record_move};
 use crate::output::{Waiter, print};
-use crate::ownership::{Ownership, Phase};
+use crate::ownership::{Ownership, OwnershipPhase};
 use crate::postgres::{self, replication, sql_error};
 use crate::recovery::RecoverOptions;
 use crate::setup::first_position::make_row;
@@ -75,7 +75,7 @@ async fn seal(config: &Config, args: &HandoverArgs) -> Result<()> {
     let mut reader = postgres::connect(&config.postgres).await?;
     let row = position_row(&sql.client, slot).await?;
     let ownership = Ownership::read(&sql.client, slot).await?;
-    if ownership.is_some_and(|ownership| ownership.phase != Phase::Ours) {
+    if ownership.is_some_and(|ownership| ownership.phase != OwnershipPhase::Streaming) {
         return Err(Error::usage(
             Diagnostic::new("cannot seal the stream during a cutover or handback")
                 .with_hint("finish `outbox-tailer cutover` or `outbox-tailer handback` first"),

@@ -6,7 +6,7 @@ use crate::config::Config;
 use crate::error::Result;
 use crate::inspect::postgres::require_replication;
 use crate::output::print;
-use crate::ownership::{Ownership, Phase};
+use crate::ownership::{Ownership, OwnershipPhase};
 use crate::postgres;
 use crate::recovery::{Ground, RecoverOptions, bring_back};
 use crate::setup::init::{Init, InitOptions};
@@ -35,6 +35,6 @@ pub(crate) async fn recover(config: &Config, args: &RecoverOptions) -> Result<()
         print(&format!("nothing to recover: replication slot {} can resume streaming from the stored position\n", config.postgres.slot))?;
         return Ok(());
     }
-    let is_stream_owned = ownership.is_some_and(|ownership| ownership.phase == Phase::Ours);
+    let is_stream_owned = ownership.is_some_and(|ownership| ownership.phase == OwnershipPhase::Streaming);
     bring_back(&mut init, args, &ground, None, is_stream_owned).await
 }

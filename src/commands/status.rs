@@ -27,7 +27,7 @@ use crate::inspect::{self, standbys::FailoverRisk};
 use crate::kafka::ClusterMetadata;
 use crate::kafka::topics::is_other_cluster;
 use crate::output::{bytes, print_verbatim, seconds, visible};
-use crate::ownership::{HELD_BACK, Phase};
+use crate::ownership::{HELD_BACK, OwnershipPhase};
 
 /// The worker's sample of the slot is ignored if it is older than this.
 const FRESH_SECONDS: f64 = 15.0;
@@ -170,7 +170,7 @@ impl<'a> StatusReport<'a> {
             && !keeps_up
             && look.refusal().is_none()
             && look.blocked_reason(server).is_none()
-            && server.phase != Some(Phase::Draining)
+            && server.phase != Some(OwnershipPhase::Draining)
         {
             look.progress = progress::probe(config, &server.sample).await;
         }
@@ -267,7 +267,7 @@ impl<'a> StatusReport<'a> {
             Ok(server) if server.refusal.is_some() => server.refusal.as_ref(),
             // After a handback, the worker may still report a refusal until it notices that it is
             // on standby.
-            Ok(server) if server.phase == Some(Phase::Returned) => None,
+            Ok(server) if server.phase == Some(OwnershipPhase::Returned) => None,
             Ok(server) if !server.sample.is_active() => self.reported_refusal.as_ref(),
             Ok(_) => None, // another worker is publishing
             Err(e) => matches!(e.kind, ErrorKind::Refusal(_)).then_some(e),
@@ -311,7 +311,7 @@ impl<'a> StatusReport<'a> {
             (Ok(server), Ok(_)) => server,
         };
         let sample = &server.sample;
-        if server.phase == Some(Phase::Returned) && sample.slot.is_none() {
+        if server.phase == Some(OwnershipPhase::Returned) && sample.slot.is_none() {
             return (StatusLevel::Fine, "pollers deliver the outbox events: it was handed back to them, so no replication slot is needed".to_owned());
         }
         match self.blocked_reason(server) {
@@ -346,7 +346,7 @@ impl<'a> StatusReport<'a> {
         let lag = self.lag_seconds();
         let behind =
             lag.map_or("lag unknown".to_owned(), |lag| format!("{} behind", seconds(lag)));
-        if matches!(server.phase, Some(Phase::Returning | Phase::Returned)) {
+        if matches!(server.phase, Some(OwnershipPhase::Returning | OwnershipPhase::Returned)) {
             return (StatusLevel::Lagging, format!("{HELD_BACK}; {behind}, {holder}"));
         }
         if sample.wal_status() == Some("unreserved") {
@@ -394,7 +394,7 @@ impl<'a> StatusReport<'a> {
     /// advancing.
     fn stalled(&self, server: &PostgresStatus) -> Option<String> {
         match server.inactivity() {
-            Some(_) if server.phase == Some(Phase::Draining) => {
+            Some(_) if server.phase == Some(OwnershipPhase::Draining) => {
                 return Some("the cutover is waiting for the pollers to deliver the remaining poller-owned rows".to_owned());
             }
             Some(away) => return Some(format!("no worker has been connected to the slot for {away}")),
@@ -540,7 +540,7 @@ mod tests {
     #[test]
     fn a_missing_slot_is_fine_after_a_handback() {
         let mut server = query::tests::server(KEEPS_UP, None);
-        (server.sample.slot, server.phase) = (None, Some(Phase::Returned));
+        (server.sample.slot, server.phase) = (None, Some(OwnershipPhase::Returned));
         let refused = json!({ "state": "refused", "refusal": "gap", "reason": "the slot is gone" });
         let (level, line) = summarize(server, refused);
         assert!(level == StatusLevel::Fine && line.starts_with("pollers deliver the outbox"), "{line}");

@@ -14,7 +14,7 @@ use crate::inspect::server::InspectedServer;
 use crate::inspect::{
     Finding, Severity, grants, not_streamed, publication, rows, quarantine, setup, slot, standbys,
 };
-use crate::ownership::{self, Phase};
+use crate::ownership::{self, OwnershipPhase};
 use crate::postgres::{Sql, replication};
 use crate::setup::fence::Flag;
 use crate::setup::fresh::open_transactions;
@@ -114,7 +114,7 @@ async fn check_primary(
     findings.extend(snapshot.witness_error.as_ref().map(|e| unusable_witness(error_text(e))));
     findings.extend(publication::publication(config, &now, snapshot.slot.is_some(), snapshot.row.as_ref()));
     // After a handback, the pollers deliver and no slot is needed.
-    if snapshot.slot.is_some() || snapshot.phase != Some(Phase::Returned) {
+    if snapshot.slot.is_some() || snapshot.phase != Some(OwnershipPhase::Returned) {
         // List what has stopped the stream before anything that is needed to repair it.
         findings.splice(
             0..0,

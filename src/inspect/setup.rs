@@ -13,7 +13,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::inspect::finding::{Finding, Severity, error_text};
 use crate::inspect::purpose::Purpose;
 use crate::inspect::server::InspectedServer;
-use crate::ownership::{HELD_BACK, OwnerColumn, Ownership, POLLERS_COLUMN, Phase};
+use crate::ownership::{HELD_BACK, OwnerColumn, Ownership, POLLERS_COLUMN, OwnershipPhase};
 use crate::postgres::sql_error;
 use crate::setup::fence::{Flag, is_stamped, look};
 use crate::setup::init::publication_may_be_younger;
@@ -77,9 +77,9 @@ pub(crate) async fn cutover_trigger(
                    AND has_table_privilege(c.oid, 'SELECT'))";
     let there: bool = client.query_one(there, &[]).await.map_err(failed)?.get(0);
     let ownership = if there { Ownership::read(client, &server.config.postgres.slot).await? } else { None };
-    let expects_trigger = ownership.as_ref().is_some_and(|o| o.fence.is_some() && o.phase != Phase::Returned);
+    let expects_trigger = ownership.as_ref().is_some_and(|o| o.cutover_lsn.is_some() && o.phase != OwnershipPhase::Returned);
     let mut findings = Vec::new();
-    let is_held = |o: &Ownership| o.phase == Phase::Returning || (o.phase == Phase::Returned && has_slot);
+    let is_held = |o: &Ownership| o.phase == OwnershipPhase::Returning || (o.phase == OwnershipPhase::Returned && has_slot);
     if ownership.as_ref().is_some_and(is_held) {
         let needed = "a completed handback, so that the pollers deliver new events";
         findings.push(Finding::fault("handback_unfinished", HELD_BACK, needed, "run `outbox-tailer handback`"));
@@ -118,7 +118,7 @@ pub(crate) async fn cutover_trigger(
                 "run `outbox-tailer cutover`",
             ));
         }
-        let drains = ownership.as_ref().is_some_and(|ownership| ownership.phase == Phase::Draining);
+        let drains = ownership.as_ref().is_some_and(|ownership| ownership.phase == OwnershipPhase::Draining);
         if purpose == Purpose::Run && drains {
             findings.extend(unseen_pollers(server, table, oid, column).await?);
         }
@@ -237,7 +237,7 @@ pub(crate) async fn before_init(
     }
     // After a handback the pollers deliver the stored rows, and `init` refuses to create a slot.
     if let Ok(Some(ownership)) = Ownership::read(client, &settings.slot).await
-        && ownership.phase == Phase::Returned
+        && ownership.phase == OwnershipPhase::Returned
     {
         return Ok(findings);
     }

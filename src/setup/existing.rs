@@ -40,7 +40,7 @@ impl Init<'_> {
             return Err(Error::usage(problem));
         }
         make_row(self.config, &transaction, &system, history, &descriptor, confirmed, self.epoch).await?;
-        ownership::forget_returned(&transaction, &name).await?;
+        ownership::delete_returned(&transaction, &name).await?;
         let mut reader = postgres::connect(&self.config.postgres).await?;
         let from = Some(confirmed);
         let others =

@@ -128,7 +128,7 @@ impl Init<'_> {
             let tables: Vec<u32> = descriptor.tables.values().flatten().map(|table| table.oid).collect();
             ownership::begin(&transaction, &slot, &tables, column).await?;
         } else {
-            ownership::forget_returned(&transaction, &slot).await?;
+            ownership::delete_returned(&transaction, &slot).await?;
             for table in &self.config.tables {
                 existing += record_not_streamed(&transaction, self.config, table, &descriptor).await?;
             }

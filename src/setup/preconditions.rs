@@ -20,7 +20,7 @@ impl Init<'_> {
     /// every event twice. If their column was dropped, the pollers are assumed to be gone.
     pub(crate) async fn refuse_beside_pollers(&self) -> Result<()> {
         let (client, name) = (&self.sql.client, self.slot_name());
-        if !ownership::is_there(client).await? {
+        if !ownership::table_exists(client).await? {
             return Ok(());
         }
         let Some(left) = ownership::returned(client, name, &self.config.tables).await? else { return Ok(()) };

@@ -49,7 +49,7 @@ pub(crate) async fn insert(
     let identifier = &system.identifier;
     let forgotten = client.execute(&watermark::forgetting(&settings.slot), &[]).await;
     forgotten.map_err(|e| sql_error("could not delete old watermarks", e))?;
-    ownership::move_fence(client, &settings.slot, confirmed).await?;
+    ownership::move_cutover_lsn(client, &settings.slot, confirmed).await?;
     client
         .execute(
             sql,

@@ -8,7 +8,7 @@ use crate::config::Config;
 use crate::core::start_check::{Server, Slot};
 use crate::error::{Error, Result};
 use crate::kafka::witness::{self, WitnessRecord};
-use crate::ownership::{Ownership, Phase};
+use crate::ownership::{Ownership, OwnershipPhase};
 use crate::postgres::replication::Session;
 use crate::state::facts::{identify, identify_by_sql};
 use crate::state::position::{self, PositionRow};
@@ -40,7 +40,7 @@ pub(crate) struct Snapshot<'a> {
     /// The configuration, and the publication and tables that it names.
     pub catalog: Option<(&'a Config, Descriptor)>,
     /// The cutover phase. It is read only with a configuration, or if there is no position row.
-    pub phase: Option<Phase>,
+    pub phase: Option<OwnershipPhase>,
     /// The message that pollers deliver the outbox, if they do and neither the slot nor the
     /// position row exists.
     pub pollers: Option<String>,

@@ -183,7 +183,7 @@ pub(crate) async fn record_rest(
                 _ => ("true".to_owned(), Vec::new()),
             };
             // Poller-owned rows are not the worker's to publish.
-            let ours = heap.shared.as_ref().map_or("true".to_owned(), OwnerColumn::is_ours);
+            let ours = heap.shared.as_ref().map_or("true".to_owned(), OwnerColumn::is_stream_owned);
             let look = format!(
                 "INSERT INTO pg_temp.stored
                  SELECT {}, r.{id}::text FROM ONLY {} r WHERE r.{id} IS NOT NULL AND {ours} AND {} AND {condition}",

@@ -50,7 +50,7 @@ impl Passed {
 /// excludes poller-owned rows and rows that the slot never had to stream. If `unstamped` is set,
 /// the pollers have stopped, so pending rows bypassed the cutover trigger and are included.
 pub(crate) fn unproven(table: &Stored, passed: Option<&Passed>, astray: bool) -> String {
-    let ours = table.shared.as_ref().map_or("true".to_owned(), OwnerColumn::is_ours);
+    let ours = table.shared.as_ref().map_or("true".to_owned(), OwnerColumn::is_stream_owned);
     let unproven = match passed {
         None => ours,
         Some(Passed { watermark, doubtful, .. }) => {

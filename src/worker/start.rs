@@ -23,7 +23,7 @@ use crate::error::{Error, Result};
 use crate::kafka::transactions::{TRANSACTION_MAX, transactional_id};
 use crate::kafka::witness::{self, WitnessWriter, WitnessRecord, WitnessSink};
 use crate::kafka::{self, Producer};
-use crate::ownership::{HELD_BACK, Ownership, Phase};
+use crate::ownership::{HELD_BACK, Ownership, OwnershipPhase};
 use crate::postgres::encoding::Encoding;
 use crate::postgres::replication::{self, Stream};
 use crate::postgres::{self, Sql};
@@ -186,10 +186,10 @@ impl Start<'_> {
         self.found.ownership = Ownership::read(client, slot).await?;
         if let Some(ownership) = &mut self.found.ownership {
             ownership.allows_stream(client).await?;
-            if ownership.phase == Phase::Returning {
+            if ownership.phase == OwnershipPhase::Returning {
                 tracing::warn!("{HELD_BACK}");
             }
-            if ownership.phase == Phase::Draining {
+            if ownership.phase == OwnershipPhase::Draining {
                 ownership.take_over(client).await?;
             }
         }

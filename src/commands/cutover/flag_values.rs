@@ -35,7 +35,7 @@ pub(crate) async fn check(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]
 /// Fails if the previous cutover used `--flag` and this one does not. Pollers that select by the
 /// flag would still see new rows, and every event would be published twice.
 async fn refuse_forgotten_flag(init: &Init<'_>) -> Result<()> {
-    if !ownership::is_there(&init.sql.client).await? {
+    if !ownership::table_exists(&init.sql.client).await? {
         return Ok(());
     }
     match audit::last_cutover(&init.sql.client, init.slot_name()).await?.flag {

@@ -11,7 +11,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::inspect::standbys::FailoverRisk;
 use crate::kafka::{self, ClusterMetadata};
 use crate::output::seconds;
-use crate::ownership::Phase;
+use crate::ownership::OwnershipPhase;
 use crate::state::lost_topics::TopicNotes;
 use crate::state::problem::Problem;
 use crate::state::snapshot::Snapshot;
@@ -47,7 +47,7 @@ pub(crate) struct PostgresStatus {
     /// verifies that automatically.
     pub altered: Option<Error>,
     /// The phase of the cutover or handback, if pollers have ever delivered this outbox.
-    pub phase: Option<Phase>,
+    pub phase: Option<OwnershipPhase>,
 }
 
 /// How long the slot has been inactive. Before PostgreSQL 17 only an upper bound is known: the time
@@ -142,7 +142,7 @@ pub(crate) async fn postgres(config: &Config) -> Result<PostgresStatus> {
             cluster: None,
             topic_notes: TopicNotes::read(client, config, name).await.unwrap_or_default(),
         };
-        if phase == Some(Phase::Returned) {
+        if phase == Some(OwnershipPhase::Returned) {
             return Ok(server); // a missing slot is expected after a handback
         }
         match snapshot.problems().into_iter().next() {

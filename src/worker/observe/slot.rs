@@ -8,7 +8,7 @@ use tokio_postgres::Client;
 use crate::core::Lsn;
 use crate::core::start_check::WORKER_NAME;
 use crate::error::Result;
-use crate::ownership::{Ownership, Phase};
+use crate::ownership::{Ownership, OwnershipPhase};
 use crate::postgres::sql_error;
 use crate::state::position::{self, Seen};
 
@@ -104,7 +104,7 @@ pub(crate) async fn read(client: &Client, name: &str) -> Result<Sample> {
 /// LSN. Returns `false` if the ownership cannot be read.
 async fn pollers_deliver(client: &Client, slot: &str) -> bool {
     let ownership = Ownership::read(client, slot).await.ok().flatten();
-    ownership.is_some_and(|ownership| ownership.phase == Phase::Returned || ownership.fence.is_none())
+    ownership.is_some_and(|ownership| ownership.phase == OwnershipPhase::Returned || ownership.cutover_lsn.is_none())
 }
 
 impl Sample {
