@@ -101,7 +101,7 @@ pub(crate) async fn keep_pruning(config: Config, retention: Duration) -> Result<
 
 /// Opens a connection with no statement timeout, for scans of large tables, and a short lock
 /// timeout.
-pub(crate) async fn connect(config: &Config) -> Result<postgres::Sql> {
+pub(crate) async fn connect(config: &Config) -> Result<postgres::SqlSession> {
     let sql = postgres::connect(&config.postgres).await?;
     let set = format!("SET statement_timeout = 0; SET lock_timeout = '{ROW_LOCK}'");
     sql.client.batch_execute(&set).await.map_err(|e| sql_error("could not set statement_timeout and lock_timeout", e))?;

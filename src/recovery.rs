@@ -33,7 +33,7 @@ use crate::kafka::witness::record_move;
 use crate::kafka::{self, ClusterMetadata};
 use crate::output::note;
 use crate::ownership;
-use crate::postgres::encoding::Encoding;
+use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::{self, replication, sql_error};
 use crate::recovery::report::Report;
 use crate::setup::first_position::make_row;
@@ -136,7 +136,7 @@ pub(crate) async fn bring_back(
     if now.publication.is_none() {
         init.make_publication().await?;
     }
-    let mut replication = replication::Session::connect(&config.postgres, &init.sql.endpoint).await?;
+    let mut replication = replication::ReplicationSession::connect(&config.postgres, &init.sql.endpoint).await?;
     let temporary = init.temporary_slot(&mut replication).await?;
     let transaction = in_one_snapshot(&mut reader.client).start().await.map_err(reading::unreadable)?;
     temporary.enter(&transaction, Duration::from_secs(args.wait)).await?;
@@ -194,7 +194,7 @@ struct Recovery<'a> {
     topics: BTreeSet<String>,
     publisher: Publisher,
     /// `None` if the database stores UTF-8.
-    encoding: Option<Encoding>,
+    encoding: Option<Utf8Converter>,
     /// The unpublishable events that `on_poison` does not quarantine, by the name that `--skip`
     /// takes.
     unpublishable: BTreeMap<String, Error>,

@@ -26,7 +26,7 @@ use crate::core::start_check::consistent_point::{self as point, ConsistencyCheck
 use crate::error::{Error, Result};
 use crate::output::print;
 use crate::ownership::{Ownership, OwnershipPhase};
-use crate::postgres::replication::Session;
+use crate::postgres::replication::ReplicationSession;
 use crate::postgres::{self, sql_error};
 use crate::setup::locks::lock_out_writers;
 use crate::state::acknowledged::Proof;
@@ -157,9 +157,9 @@ struct GapEvidence {
 }
 
 impl GapEvidence {
-    async fn read(config: &Config, sql: &postgres::Sql, wait: Duration) -> Result<Self> {
+    async fn read(config: &Config, sql: &postgres::SqlSession, wait: Duration) -> Result<Self> {
         let name = &config.postgres.slot;
-        let mut replication = Session::connect(&config.postgres, &sql.endpoint).await?;
+        let mut replication = ReplicationSession::connect(&config.postgres, &sql.endpoint).await?;
         let snapshot = Snapshot::of(&sql.client, config, Some(&mut replication)).await?;
         drop(replication);
         if let Some(pid) = snapshot.slot.as_ref().and_then(|slot| slot.active_pid) {

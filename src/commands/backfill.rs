@@ -32,8 +32,8 @@ use crate::core::topics::TopicPattern;
 use crate::error::{Error, Result};
 use crate::kafka;
 use crate::output::{ProgressMeter, Waiter, note, print};
-use crate::postgres::encoding::Encoding;
-use crate::postgres::{self, sql_error, write_as_streamed};
+use crate::postgres::encoding::Utf8Converter;
+use crate::postgres::{self, sql_error, use_walsender_search_path};
 use crate::signals::interruptible;
 use crate::state::backfill::{Place, Run};
 use crate::state::{not_streamed, position};
@@ -186,7 +186,7 @@ fn skip_published(run: &Run, selected: &mut Vec<TableSelection>) -> bool {
 /// Rejects selected rows that the server cannot convert to UTF-8. Rows that an operator has skipped
 /// are excluded instead, because the worker never published them either.
 async fn check_encoding(config: &Config, selected: &mut [TableSelection]) -> Result<()> {
-    let Some(encoding) = Encoding::of(&config.postgres).await? else { return Ok(()) };
+    let Some(encoding) = Utf8Converter::of(&config.postgres).await? else { return Ok(()) };
     for part in selected {
         for odd in part.stored.odd(config, &encoding, &part.condition()).await? {
             if !part.stored.is_skipped(odd.id.as_bytes()) {
@@ -388,9 +388,9 @@ impl Backfill<'_> {
                 let statement = transaction.prepare(&part.stored.select(&part.condition())).await;
                 let portal =
                     transaction.bind(&statement.map_err(unreadable)?, &[]).await.map_err(unreadable)?;
-                write_as_streamed(&transaction, true).await.map_err(unreadable)?;
+                use_walsender_search_path(&transaction, true).await.map_err(unreadable)?;
                 part.from = self.publish_snapshot(&transaction, &portal, part).await?;
-                write_as_streamed(&transaction, false).await.map_err(unreadable)?;
+                use_walsender_search_path(&transaction, false).await.map_err(unreadable)?;
                 if part.from.is_some() {
                     break;
                 }

@@ -273,7 +273,7 @@ async fn resume_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> 
     }
     let name = &config.postgres.slot;
     let row = position_row(&init.sql.client, name).await?;
-    let mut replication = replication::Session::connect(&config.postgres, &init.sql.endpoint).await?;
+    let mut replication = replication::ReplicationSession::connect(&config.postgres, &init.sql.endpoint).await?;
     let system = replication.identify_system().await?;
     let Some(seal) = &row.seal else {
         if row.system_identifier == system.identifier {

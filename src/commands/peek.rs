@@ -32,8 +32,8 @@ use crate::kafka::{self, ClusterMetadata, TopicDescription};
 use crate::output::{print, visible};
 use crate::ownership::Ownership;
 use crate::postgres;
-use crate::postgres::encoding::Encoding;
-use crate::postgres::replication::{self, Received, Stream};
+use crate::postgres::encoding::Utf8Converter;
+use crate::postgres::replication::{self, StreamMessage, ReplicationStream};
 use crate::state::consistent_point::{self, Search, print_warning};
 use crate::state::diagnosis;
 use crate::state::problem::Problem;
@@ -61,7 +61,7 @@ pub(crate) async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
     if let Some(ownership) = Ownership::read(&sql.client, &config.postgres.slot).await? {
         ownership.apply(&mut tables.tables);
     }
-    let encoding = Encoding::of(&config.postgres).await?;
+    let encoding = Utf8Converter::of(&config.postgres).await?;
     let skips = audit::skips(&sql.client, &config.postgres.slot).await?;
     let options = RouterOptions { skips, check_text: encoding.is_some(), apply_on_poison: true };
     let mut relay = Relay::with_options(tables, options, true);
@@ -156,9 +156,9 @@ async fn bind(
 
 /// Starts streaming a temporary copy of the slot from the persisted position. Also returns the
 /// current end of WAL.
-async fn stream_slot_copy(sql: &postgres::Sql, config: &Config, as_stored: bool) -> Result<(Stream, Lsn)> {
+async fn stream_slot_copy(sql: &postgres::SqlSession, config: &Config, as_stored: bool) -> Result<(ReplicationStream, Lsn)> {
     let name = &config.postgres.slot;
-    let mut replication = replication::Session::connect(&config.postgres, &sql.endpoint).await?;
+    let mut replication = replication::ReplicationSession::connect(&config.postgres, &sql.endpoint).await?;
     let copy = format!("outbox_tailer_peek_{:016x}", fastrand::u64(..));
     let command = format!(
         "SELECT pg_copy_logical_replication_slot({}, {}, true)",
@@ -178,7 +178,7 @@ async fn stream_slot_copy(sql: &postgres::Sql, config: &Config, as_stored: bool)
         .max(row.confirmed);
     let system = replication.identify_system().await?;
     if as_stored {
-        Encoding::as_stored(&mut replication).await?;
+        Utf8Converter::disable_conversion(&mut replication).await?;
     }
     let mut stream = replication.start(&copy, &config.postgres.publication, from).await?;
     let check = ConsistencyCheck::new(from, row.timeline, system.timeline);
@@ -193,7 +193,7 @@ async fn stream_slot_copy(sql: &postgres::Sql, config: &Config, as_stored: bool)
 struct Preview<'a> {
     relay: Relay,
     /// Converts text to UTF-8 if the server sends it in the database's own encoding.
-    encoding: Option<Encoding>,
+    encoding: Option<Utf8Converter>,
     /// The Kafka settings, or `None` if the brokers are unreachable.
     brokers: Option<&'a KafkaConfig>,
     args: &'a PeekArgs,
@@ -202,7 +202,7 @@ struct Preview<'a> {
 
 impl Preview<'_> {
     /// Prints the records committed before `end`. Returns `true` if it stopped early at `--limit`.
-    async fn read(&mut self, stream: &mut Stream, end: Lsn, silence_max: Duration) -> Result<bool> {
+    async fn read(&mut self, stream: &mut ReplicationStream, end: Lsn, silence_max: Duration) -> Result<bool> {
         // Always report LSN 0, so that the copy does not advance and this connection cannot count
         // as a synchronous standby.
         let nothing = Lsn::from(0);
@@ -210,8 +210,8 @@ impl Preview<'_> {
         loop {
             while let Some(received) = stream.take()? {
                 match received {
-                    Received::Wal { lsn, .. } if lsn > end => return Ok(false),
-                    Received::Wal { data, .. } => {
+                    StreamMessage::Wal { lsn, .. } if lsn > end => return Ok(false),
+                    StreamMessage::Wal { data, .. } => {
                         let data = match &self.encoding {
                             Some(encoding) => encoding.utf8(data).await?,
                             None => data,
@@ -220,12 +220,12 @@ impl Preview<'_> {
                             return Ok(true);
                         }
                     }
-                    Received::Keepalive { wal_end, .. } if wal_end >= end => return Ok(false),
-                    Received::Keepalive { reply_requested: true, .. } => {
+                    StreamMessage::Keepalive { wal_end, .. } if wal_end >= end => return Ok(false),
+                    StreamMessage::Keepalive { reply_requested: true, .. } => {
                         stream.status(nothing, nothing, false).await?;
                     }
-                    Received::Keepalive { .. } => {}
-                    Received::Notice { text, .. } => {
+                    StreamMessage::Keepalive { .. } => {}
+                    StreamMessage::Notice { text, .. } => {
                         note(&format!("notice from PostgreSQL: {}", quote::text(&text)))
                     }
                 }

@@ -13,14 +13,14 @@ use super::server::login;
 use super::tables::{CapturableTable, ConnectorTables};
 use crate::config::{self, Overrides, PostgresConfig};
 use crate::error::{Error, Result};
-use crate::postgres::{self, Sql, sql_error};
+use crate::postgres::{self, SqlSession, sql_error};
 
 /// The connection timeout. It is short because the host might be reachable only from where the
 /// connector runs.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct ConnectorDatabase {
-    sql: Sql,
+    sql: SqlSession,
     pub tables: Vec<CapturableTable>,
 }
 

@@ -7,13 +7,13 @@ use crate::core::quote;
 use crate::error::{Error, ErrorKind};
 use crate::inspect::server::start_time;
 use crate::inspect::{Finding, Severity};
-use crate::postgres::{self, Endpoint, Sql, tls};
+use crate::postgres::{self, Endpoint, SqlSession, tls};
 
 pub(crate) const UNREACHABLE: &str = "postgres_unreachable";
 
 /// Connects to all hosts concurrently. Returns the connection to the primary and those to the
 /// standby servers.
-pub(crate) async fn connect(settings: &PostgresConfig, findings: &mut Vec<Finding>) -> Option<(Sql, Vec<Sql>)> {
+pub(crate) async fn connect(settings: &PostgresConfig, findings: &mut Vec<Finding>) -> Option<(SqlSession, Vec<SqlSession>)> {
     if tls::accepts_any_public_certificate(&settings.tls) {
         // A warning would change the exit code for a deployment that has not changed.
         findings.push(Finding::new(
@@ -29,7 +29,7 @@ pub(crate) async fn connect(settings: &PostgresConfig, findings: &mut Vec<Findin
         (endpoint, tokio::spawn(async move { postgres::connect_to(&settings, &asked).await }))
     };
     let asked: Vec<_> = postgres::endpoints(settings).into_iter().map(ask).collect();
-    let mut primaries: Vec<Sql> = Vec::new();
+    let mut primaries: Vec<SqlSession> = Vec::new();
     let (mut others, mut standbys) = (Vec::new(), Vec::new());
     for (endpoint, answer) in asked {
         let answer =

@@ -15,7 +15,7 @@ use crate::inspect::{
     Finding, Severity, grants, not_streamed, publication, rows, quarantine, setup, slot, standbys,
 };
 use crate::ownership::{self, OwnershipPhase};
-use crate::postgres::{Sql, replication};
+use crate::postgres::{SqlSession, replication};
 use crate::setup::fence::Flag;
 use crate::setup::fresh::open_transactions;
 use crate::state::position::{self, PositionRow};
@@ -56,8 +56,8 @@ pub(crate) async fn check(config: &Config, scope: &CheckScope, findings: &mut Ve
 
 async fn check_primary(
     config: &Config,
-    sql: Sql,
-    standbys: &[Sql],
+    sql: SqlSession,
+    standbys: &[SqlSession],
     scope: &CheckScope,
     findings: &mut Vec<Finding>,
 ) -> Result<Option<PositionRow>> {
@@ -152,7 +152,7 @@ pub(crate) async fn require_replication(config: &Config) -> Result<()> {
     let senders = server.free_senders(None).await?.filter(|_| server.number("max_wal_senders") == Some(0));
     let slots = server.free_slots(slot.is_some()).await?;
     require([server.wal_level(), slots, senders, server.failover_slots()].into_iter().flatten())?;
-    replication::Session::connect(&config.postgres, &server.sql.endpoint).await.map(drop)
+    replication::ReplicationSession::connect(&config.postgres, &server.sql.endpoint).await.map(drop)
 }
 
 /// Fails if the role lacks a privilege for the command, so that the command does not fail halfway

@@ -20,7 +20,7 @@ impl InspectedServer<'_> {
         slot: Option<&Slot>,
         purpose: Purpose,
         findings: &mut Vec<Finding>,
-    ) -> Result<Option<replication::Session>> {
+    ) -> Result<Option<replication::ReplicationSession>> {
         if let Some(no_sender) = self.free_senders(slot).await? {
             findings.push(no_sender);
             return Ok(None);
@@ -37,12 +37,12 @@ impl InspectedServer<'_> {
 
     /// Opens and verifies a replication connection, which is the only reliable test of whether the
     /// role may have one.
-    async fn replicate(&self) -> Result<replication::Session, Finding> {
+    async fn replicate(&self) -> Result<replication::ReplicationSession, Finding> {
         let unusable = |e: Error| {
             let fix = "allow the role in the server's pg_hba.conf, and connect without a connection pooler";
             Finding::fault("replication_connection", error_text(&e), "a replication connection", fix)
         };
-        let connected = replication::Session::connect(&self.config.postgres, &self.sql.endpoint).await;
+        let connected = replication::ReplicationSession::connect(&self.config.postgres, &self.sql.endpoint).await;
         let mut session = match connected {
             Ok(session) => session,
             Err(e) if is_pooler(&e) => return Err(pooler(e.line())),

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use crate::config::Config;
 use crate::core::quote;
 use crate::error::Result;
-use crate::postgres::{Sql, sql_error};
+use crate::postgres::{SqlSession, sql_error};
 
 /// A connection to the primary, together with its role, database and settings.
 pub(crate) struct InspectedServer<'a> {
     pub config: &'a Config,
-    pub sql: Sql,
+    pub sql: SqlSession,
     /// The current role, quoted for use in an SQL statement.
     pub role: String,
     pub database: String,
@@ -21,7 +21,7 @@ pub(crate) struct InspectedServer<'a> {
 }
 
 impl<'a> InspectedServer<'a> {
-    pub(crate) async fn new(config: &'a Config, sql: Sql) -> Result<Self> {
+    pub(crate) async fn new(config: &'a Config, sql: SqlSession) -> Result<Self> {
         let who = sql.client.query_one("SELECT current_user::text, current_database()::text", &[]).await;
         let who = who.map_err(|e| sql_error("could not read the current role and database", e))?;
         let settings = sql.client.query("SELECT name, coalesce(setting, '') FROM pg_settings", &[]).await;
@@ -61,7 +61,7 @@ impl<'a> InspectedServer<'a> {
 }
 
 /// Returns the server's start time, which is precise enough to tell two servers apart.
-pub(crate) async fn start_time(sql: &Sql) -> Result<String> {
+pub(crate) async fn start_time(sql: &SqlSession) -> Result<String> {
     let row = sql.client.query_one("SELECT pg_postmaster_start_time()::text", &[]).await;
     Ok(row.map_err(|e| sql_error("could not read the server's start time", e))?.get(0))
 }

@@ -15,7 +15,7 @@ use crate::config::PostgresConfig;
 use crate::error::Result;
 use crate::inspect::finding::{Finding, Severity};
 use crate::inspect::server::InspectedServer;
-use crate::postgres::{self, APPLICATION_NAME, Endpoint, Sql, sql_error};
+use crate::postgres::{self, APPLICATION_NAME, Endpoint, SqlSession, sql_error};
 
 /// The first PostgreSQL version that synchronizes slots to standby servers.
 const SLOT_SYNC_VERSION: i32 = 170_000;
@@ -48,7 +48,7 @@ FROM (VALUES ($1::text)) wanted(name) LEFT JOIN pg_replication_slots s ON s.slot
 
 /// Returns the risk on one standby, or `None` if it has a synchronized slot or its version cannot
 /// synchronize slots.
-pub(crate) async fn check_standby(standby: &Sql, slot: &str) -> Result<Option<FailoverRisk>> {
+pub(crate) async fn check_standby(standby: &SqlSession, slot: &str) -> Result<Option<FailoverRisk>> {
     if standby.version < SLOT_SYNC_VERSION {
         return Ok(None);
     }
@@ -124,7 +124,7 @@ pub(crate) async fn failover_risks(settings: &PostgresConfig, limit: Duration) -
 
 /// Returns the findings for the connected standby servers, and a note if the primary has further
 /// standbys.
-pub(crate) async fn check(server: &InspectedServer<'_>, standbys: &[Sql]) -> Result<Vec<Finding>> {
+pub(crate) async fn check(server: &InspectedServer<'_>, standbys: &[SqlSession]) -> Result<Vec<Finding>> {
     let (settings, client) = (&server.config.postgres, &server.sql.client);
     let slot = &settings.slot;
     let kept = "SELECT EXISTS (SELECT FROM pg_replication_slots s WHERE slot_name = $1 AND to_jsonb(s)->>'failover' = 'true')";

@@ -32,7 +32,7 @@ async fn system_identifier(config: &Config) -> Option<String> {
     if let Ok(server) = identify_by_sql(&sql.client).await {
         return Some(server.system.identifier);
     }
-    let mut replication = replication::Session::connect(&config.postgres, &sql.endpoint).await.ok()?;
+    let mut replication = replication::ReplicationSession::connect(&config.postgres, &sql.endpoint).await.ok()?;
     Some(replication.identify_system().await.ok()?.identifier)
 }
 

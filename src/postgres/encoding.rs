@@ -12,8 +12,8 @@ use bytes::Bytes;
 use crate::config::PostgresConfig;
 use crate::core::pgoutput::texts::{Text, marked, replace, texts};
 use crate::error::{Error, Result};
-use crate::postgres::replication::Session;
-use crate::postgres::{self, Sql, sql_error};
+use crate::postgres::replication::ReplicationSession;
+use crate::postgres::{self, SqlSession, sql_error};
 
 /// The SQLSTATEs `character_not_in_repertoire` and `untranslatable_character`.
 const NO_SUCH_CHARACTER: [&str; 2] = ["22021", "22P05"];
@@ -29,19 +29,19 @@ pub(crate) fn is_untranslatable(error: &Error) -> bool {
 }
 
 /// Converts values from the database encoding to UTF-8.
-pub(crate) struct Encoding {
+pub(crate) struct Utf8Converter {
     name: String,
     /// The session that converts each value that is not plain ASCII.
-    sql: Sql,
+    sql: SqlSession,
 }
 
-impl Encoding {
+impl Utf8Converter {
     /// Connects and returns a converter, or `None` if the database uses UTF-8.
     pub(crate) async fn of(settings: &PostgresConfig) -> Result<Option<Self>> {
         let sql = postgres::connect(settings).await?;
         let row = sql.client.query_one("SELECT current_setting('server_encoding')", &[]).await;
         let name: String = row.map_err(|e| sql_error("could not read the database encoding", e))?.get(0);
-        Ok((name != "UTF8").then_some(Encoding { name, sql }))
+        Ok((name != "UTF8").then_some(Utf8Converter { name, sql }))
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -49,7 +49,7 @@ impl Encoding {
     }
 
     /// Turns off encoding conversion for a replication session, from its next command on.
-    pub(crate) async fn as_stored(session: &mut Session) -> Result<()> {
+    pub(crate) async fn disable_conversion(session: &mut ReplicationSession) -> Result<()> {
         session
             .query("could not set client_encoding to SQL_ASCII", "SET client_encoding = 'SQL_ASCII'")
             .await
@@ -64,7 +64,7 @@ impl Encoding {
         if found.is_empty() {
             return Ok(message);
         }
-        let mut turned = Vec::with_capacity(found.len());
+        let mut converted = Vec::with_capacity(found.len());
         for text in found {
             let stored = &message[text.range()];
             let new = match self.text(stored).await? {
@@ -75,9 +75,9 @@ impl Encoding {
                 }
                 None => marked(stored),
             };
-            turned.push((text, new));
+            converted.push((text, new));
         }
-        Ok(replace(&message, &turned).into())
+        Ok(replace(&message, &converted).into())
     }
 
     /// Converts one value to UTF-8, or returns `None` if it has no UTF-8 equivalent.

@@ -102,6 +102,6 @@ pub(crate) fn endpoints(settings: &PostgresConfig) -> Vec<Endpoint> {
 
 /// Returns whether to retry a rejected login without TLS. `pg_hba.conf` might allow only
 /// unencrypted connections, and libpq retries likewise with `sslmode=prefer`.
-pub(crate) fn plain_is_left(mode: TlsMode, e: &Error) -> bool {
+pub(crate) fn should_retry_without_tls(mode: TlsMode, e: &Error) -> bool {
     mode == TlsMode::Prefer && e.sqlstate() == Some(SqlState::INVALID_AUTHORIZATION_SPECIFICATION.code())
 }

@@ -13,13 +13,13 @@ pub(crate) fn login_kind(code: &str, message: &str) -> ErrorKind {
         "0A000" | "22023" => ErrorKind::Usage,
         // protocol_violation. PgBouncer uses this code for every rejection, including transient
         // ones (`disconnect_client` in its source).
-        "08P01" if POOLER_WAITS.iter().any(|text| message.contains(text)) => ErrorKind::Transient,
+        "08P01" if TRANSIENT_POOLER_ERRORS.iter().any(|text| message.contains(text)) => ErrorKind::Transient,
         "08P01" => ErrorKind::Usage,
         code => sqlstate_kind(code),
     }
 }
 
-const POOLER_WAITS: [&str; 9] = [
+const TRANSIENT_POOLER_ERRORS: [&str; 9] = [
     "server login",
     "cannot connect",
     "connect failed",

@@ -61,7 +61,7 @@ pub(super) async fn attempt<T>(
         }
         last.retry_at = retry_at(); // no other task tries during this attempt
     }
-    let result = login.await.map_err(|e| name_empty_file(settings, e));
+    let result = login.await.map_err(|e| mention_empty_password_file(settings, e));
     if let Some(all) = rejections().as_mut() {
         match &result {
             Err(e) if is_rejection(e) => {
@@ -82,7 +82,7 @@ fn is_rejection(e: &Error) -> bool {
 }
 
 /// Adds to an authentication failure that the password file is empty, if it is.
-fn name_empty_file(settings: &PostgresConfig, e: Error) -> Error {
+fn mention_empty_password_file(settings: &PostgresConfig, e: Error) -> Error {
     // Class 28 is "Invalid Authorization Specification". PgBouncer reports every rejection as a protocol violation.
     let is_authentication =
         |code: &str| code.starts_with("28") || code == SqlState::PROTOCOL_VIOLATION.code();

@@ -23,7 +23,7 @@ use postgres_protocol::escape::escape_identifier;
 use postgres_protocol::message::frontend;
 use tokio::time::timeout;
 
-use messages::{Row, data_row, server_error, take_message};
+use messages::{TextRow, data_row, server_error, take_message};
 
 use crate::config::{PostgresConfig, TlsMode};
 use crate::core::Lsn;
@@ -31,13 +31,13 @@ use crate::core::start_check::System;
 use crate::error::{Error, Result};
 use crate::postgres::login::{self, SessionKind};
 use crate::postgres::socket::Socket;
-use crate::postgres::{AFTER_LOGIN, APPLICATION_NAME, Endpoint, login_kind, options, plain_is_left};
+use crate::postgres::{AFTER_LOGIN, APPLICATION_NAME, Endpoint, login_kind, options, should_retry_without_tls};
 
-pub(crate) use stream::{Preamble, Stream};
-pub use stream::{Received, take};
+pub(crate) use stream::{Preamble, ReplicationStream};
+pub use stream::{StreamMessage, take};
 
 /// The progress of authentication.
-enum Login {
+enum AuthState {
     /// The server has not begun a SCRAM exchange.
     Started,
     Scram(Box<ScramSha256>),
@@ -47,7 +47,7 @@ enum Login {
 }
 
 /// A walsender session that is not streaming yet.
-pub(crate) struct Session {
+pub(crate) struct ReplicationSession {
     socket: Socket,
     buffer: BytesMut,
     endpoint: Endpoint,
@@ -56,7 +56,7 @@ pub(crate) struct Session {
     pub backend_pid: i32,
 }
 
-impl Session {
+impl ReplicationSession {
     /// Opens a walsender session to the configured database. `endpoint` is the host that the SQL
     /// session found to be the primary.
     pub(crate) async fn connect(settings: &PostgresConfig, endpoint: &Endpoint) -> Result<Self> {
@@ -72,7 +72,7 @@ impl Session {
     async fn log_in(settings: &PostgresConfig, endpoint: &Endpoint) -> Result<Self> {
         let mode = endpoint.tls_mode(settings);
         match Self::connect_with(settings, endpoint, mode).await {
-            Err(e) if plain_is_left(mode, &e) => {
+            Err(e) if should_retry_without_tls(mode, &e) => {
                 Self::connect_with(settings, endpoint, TlsMode::Disable).await
             }
             connected => connected,
@@ -83,7 +83,7 @@ impl Session {
         let limit = settings.connect_timeout;
         let opening = async {
             let socket = Socket::open(settings, endpoint, mode).await?;
-            let mut session = Session {
+            let mut session = ReplicationSession {
                 socket,
                 buffer: BytesMut::new(),
                 endpoint: endpoint.clone(),
@@ -116,7 +116,7 @@ impl Session {
         ];
         self.write(|out| frontend::startup_message(parameters, out)).await?;
         let password = settings.password()?;
-        let mut login = Login::Started;
+        let mut login = AuthState::Started;
         loop {
             let (tag, body) = self.message().await?;
             match tag {
@@ -124,13 +124,13 @@ impl Session {
                 b'E' => {
                     let fields = ErrorFields::parse(&body);
                     let code = fields.code.as_deref().unwrap_or_default();
-                    let mut error = self.refused("rejected the replication connection", &body);
+                    let mut error = self.error_response("rejected the replication connection", &body);
                     error.kind = login_kind(code, fields.message.as_deref().unwrap_or_default());
                     return Err(error);
                 }
                 b'K' => self.backend_pid = (&body[..]).try_get_i32().unwrap_or_default(),
-                b'Z' if matches!(login, Login::Accepted) => return Ok(()),
-                b'Z' => return Err(self.broken("it reported ready before authentication had finished")),
+                b'Z' if matches!(login, AuthState::Accepted) => return Ok(()),
+                b'Z' => return Err(self.protocol_error("it reported ready before authentication had finished")),
                 _ => {} // parameters, notices
             }
         }
@@ -142,9 +142,9 @@ impl Session {
         body: &[u8],
         user: &str,
         password: Option<&[u8]>,
-        login: &mut Login,
+        login: &mut AuthState,
     ) -> Result<()> {
-        let (kind, data) = parse_auth_request(body).map_err(|e| self.broken(&e.to_string()))?;
+        let (kind, data) = parse_auth_request(body).map_err(|e| self.protocol_error(&e.to_string()))?;
         let endpoint = self.endpoint.to_string();
         let needed =
             || Error::usage(format!("PostgreSQL at {endpoint} requires a password, but none is configured"));
@@ -156,21 +156,21 @@ impl Session {
         let unbound = |what: &str| {
             Error::usage(format!("channel_binding=require, but PostgreSQL at {endpoint} {what}"))
         };
-        let in_turn = match login {
-            Login::Started => true,
-            Login::Scram(_) => matches!(kind, auth::SASL_CONTINUE | auth::SASL_FINAL),
-            Login::ServerVerified => kind == auth::OK,
-            Login::Accepted => false,
+        let in_order = match login {
+            AuthState::Started => true,
+            AuthState::Scram(_) => matches!(kind, auth::SASL_CONTINUE | auth::SASL_FINAL),
+            AuthState::ServerVerified => kind == auth::OK,
+            AuthState::Accepted => false,
         };
-        if !in_turn {
-            return Err(self.broken("an authentication message arrived out of order"));
+        if !in_order {
+            return Err(self.protocol_error("an authentication message arrived out of order"));
         }
         match kind {
-            auth::OK if bound && matches!(login, Login::Started) => {
+            auth::OK if bound && matches!(login, AuthState::Started) => {
                 Err(unbound("accepted the replication connection without SCRAM authentication"))
             }
             auth::OK => {
-                *login = Login::Accepted;
+                *login = AuthState::Accepted;
                 Ok(())
             }
             auth::CLEARTEXT_PASSWORD if bound => {
@@ -185,7 +185,7 @@ impl Session {
             }
             auth::MD5_PASSWORD => {
                 let salt: [u8; 4] =
-                    data.try_into().map_err(|_| self.broken("the MD5 salt is not four bytes long"))?;
+                    data.try_into().map_err(|_| self.protocol_error("the MD5 salt is not four bytes long"))?;
                 let hash = md5_hash(user.as_bytes(), password.ok_or_else(needed)?, salt);
                 self.write(|out| frontend::password_message(hash.as_bytes(), out)).await
             }
@@ -207,20 +207,20 @@ impl Session {
                 }
                 let state = ScramSha256::new(password.ok_or_else(needed)?, binding);
                 let first = state.message().to_vec();
-                *login = Login::Scram(Box::new(state));
+                *login = AuthState::Scram(Box::new(state));
                 self.write(|out| frontend::sasl_initial_response(mechanism, &first, out)).await
             }
             auth::SASL_CONTINUE => {
-                let Login::Scram(state) = login else { return Err(self.broken("a SASL message arrived out of order")) };
+                let AuthState::Scram(state) = login else { return Err(self.protocol_error("a SASL message arrived out of order")) };
                 state.update(data).map_err(authentication)?;
                 let next = state.message().to_vec();
                 self.write(|out| frontend::sasl_response(&next, out)).await
             }
             // This message proves that the server knows the password too.
             auth::SASL_FINAL => {
-                let Login::Scram(state) = login else { return Err(self.broken("a SASL message arrived out of order")) };
+                let AuthState::Scram(state) = login else { return Err(self.protocol_error("a SASL message arrived out of order")) };
                 state.finish(data).map_err(broken)?;
-                *login = Login::ServerVerified;
+                *login = AuthState::ServerVerified;
                 Ok(())
             }
             other => Err(Error::usage(format!(
@@ -232,7 +232,7 @@ impl Session {
     /// Runs one replication command or simple query and returns its rows. If the server reports an
     /// error, the message is "PostgreSQL at HOST {what}", so `what` should be a phrase such as
     /// "could not drop the slot".
-    pub(crate) async fn query(&mut self, what: &str, command: &str) -> Result<Vec<Row>> {
+    pub(crate) async fn query(&mut self, what: &str, command: &str) -> Result<Vec<TextRow>> {
         self.write(|out| frontend::query(command, out)).await?;
         let mut rows = Vec::new();
         let mut error = None;
@@ -242,8 +242,8 @@ impl Session {
                 Err(lost) => return Err(error.unwrap_or(lost)), // the server closes the connection after a FATAL error
             };
             match tag {
-                b'D' => rows.push(data_row(&body).ok_or_else(|| self.broken("it sent a malformed data row"))?),
-                b'E' => error = Some(self.refused(what, &body)),
+                b'D' => rows.push(data_row(&body).ok_or_else(|| self.protocol_error("it sent a malformed data row"))?),
+                b'E' => error = Some(self.error_response(what, &body)),
                 b'Z' => return error.map_or(Ok(rows), Err),
                 _ => {}
             }
@@ -252,7 +252,7 @@ impl Session {
 
     /// Runs `IDENTIFY_SYSTEM` (PostgreSQL manual, "Streaming Replication Protocol").
     pub(crate) async fn identify_system(&mut self) -> Result<System> {
-        let rows = self.bounded("IDENTIFY_SYSTEM", "IDENTIFY_SYSTEM").await?;
+        let rows = self.query_with_timeout("IDENTIFY_SYSTEM", "IDENTIFY_SYSTEM").await?;
         let field = |i: usize| rows.first().and_then(|row| row.get(i)).cloned().flatten();
         let system = || {
             Some(System {
@@ -261,7 +261,7 @@ impl Session {
                 wal_end: field(2)?.parse().ok()?,
             })
         };
-        system().ok_or_else(|| self.broken("it sent an unexpected response to IDENTIFY_SYSTEM"))
+        system().ok_or_else(|| self.protocol_error("it sent an unexpected response to IDENTIFY_SYSTEM"))
     }
 
     /// Reads a timeline's history file as (ancestor timeline, LSN at which it ended), oldest first.
@@ -270,7 +270,7 @@ impl Session {
         if timeline == 1 {
             return Ok(Vec::new()); // timeline 1 has no history file
         }
-        let rows = self.bounded("TIMELINE_HISTORY", &format!("TIMELINE_HISTORY {timeline}")).await?;
+        let rows = self.query_with_timeout("TIMELINE_HISTORY", &format!("TIMELINE_HISTORY {timeline}")).await?;
         let content = rows.into_iter().next().and_then(|mut row| row.pop().flatten()).unwrap_or_default();
         let line = |line: &str| {
             let mut fields = line.split_whitespace();
@@ -282,12 +282,12 @@ impl Session {
     /// Returns this session's `wal_sender_timeout`, or `None` if it is disabled.
     pub(crate) async fn wal_sender_timeout(&mut self) -> Result<Option<Duration>> {
         let sql = "SELECT setting FROM pg_settings WHERE name = 'wal_sender_timeout'"; // milliseconds
-        let rows = self.bounded("the query for wal_sender_timeout", sql).await?;
+        let rows = self.query_with_timeout("the query for wal_sender_timeout", sql).await?;
         let ms = rows.first().and_then(|row| row.first()?.as_ref()?.parse().ok()).unwrap_or(60_000);
         Ok((ms > 0).then(|| Duration::from_millis(ms)))
     }
 
-    async fn bounded(&mut self, what: &str, command: &str) -> Result<Vec<Row>> {
+    async fn query_with_timeout(&mut self, what: &str, command: &str) -> Result<Vec<TextRow>> {
         let limit = self.connect_timeout;
         timeout(limit, self.query(&format!("could not run {what}"), command))
             .await
@@ -298,7 +298,7 @@ impl Session {
     /// committed transactions, one at a time.
     ///
     /// SQLSTATE 55006 (another worker is using the slot) is a transient error.
-    pub(crate) async fn start(mut self, slot: &str, publication: &str, from: Lsn) -> Result<Stream> {
+    pub(crate) async fn start(mut self, slot: &str, publication: &str, from: Lsn) -> Result<ReplicationStream> {
         let command = format!(
             "START_REPLICATION SLOT {} LOGICAL {from} (proto_version '1', publication_names {})",
             escape_identifier(slot),
@@ -313,7 +313,7 @@ impl Session {
                 match tag {
                     b'W' => return Ok(restart),
                     b'N' => restart = restart.or_else(|| notices::restart_lsn(&body)),
-                    b'E' => return Err(self.refused(&format!("could not start streaming from replication slot {slot}"), &body)),
+                    b'E' => return Err(self.error_response(&format!("could not start streaming from replication slot {slot}"), &body)),
                     _ => {}
                 }
             }
@@ -321,14 +321,14 @@ impl Session {
         let restart = timeout(limit, starting)
             .await
             .map_err(|_| Error::transient(format!("could not start streaming from replication slot {slot}: PostgreSQL did not respond in time")))??;
-        Ok(Stream::new(self.socket, self.buffer, self.backend_pid, restart))
+        Ok(ReplicationStream::new(self.socket, self.buffer, self.backend_pid, restart))
     }
 
     async fn write(&mut self, message: impl FnOnce(&mut BytesMut) -> std::io::Result<()>) -> Result<()> {
         let mut out = BytesMut::new();
         message(&mut out)
             .map_err(|e| Error::usage("could not encode a name or password for PostgreSQL").with_source(e))?;
-        self.socket.write_all(&out).await.map_err(|e| lost(&self.endpoint, e))
+        self.socket.write_all(&out).await.map_err(|e| connection_lost(&self.endpoint, e))
     }
 
     async fn message(&mut self) -> Result<(u8, Bytes)> {
@@ -336,16 +336,16 @@ impl Session {
             if let Some(message) = take_message(&mut self.buffer)? {
                 return Ok(message);
             }
-            self.socket.fill(&mut self.buffer).await.map_err(|e| lost(&self.endpoint, e))?;
+            self.socket.fill(&mut self.buffer).await.map_err(|e| connection_lost(&self.endpoint, e))?;
         }
     }
 
     /// Converts an ErrorResponse message to an [`Error`].
-    fn refused(&self, what: &str, body: &[u8]) -> Error {
+    fn error_response(&self, what: &str, body: &[u8]) -> Error {
         server_error(&format!("PostgreSQL at {} {what}", self.endpoint), body)
     }
 
-    fn broken(&self, what: &str) -> Error {
+    fn protocol_error(&self, what: &str) -> Error {
         Error::transient(format!("PostgreSQL at {} violated the protocol: {what}", self.endpoint))
     }
 }
@@ -356,7 +356,7 @@ fn option_value(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }
 
-fn lost(endpoint: &Endpoint, e: std::io::Error) -> Error {
+fn connection_lost(endpoint: &Endpoint, e: std::io::Error) -> Error {
     let hint = match e.kind() {
         std::io::ErrorKind::UnexpectedEof => " (it might be a connection pooler that does not support the replication protocol)",
         _ => "",

@@ -34,55 +34,55 @@ use crate::postgres::{Endpoint, tls};
 const READ_BYTES: usize = 32 << 10;
 /// If the receive queue stops growing below this size, the TCP window is not closed: the server is
 /// the bottleneck.
-const SHUT_MIN_BYTES: usize = 16 << 10;
+const WINDOW_CLOSED_MIN_BYTES: usize = 16 << 10;
 /// A receive queue of this size is read without further delay, even if the kernel would accept
 /// more.
-const SHUT_MAX_BYTES: usize = 512 << 10;
-const NAP: Duration = Duration::from_millis(1);
-const UNIX_NAP: Duration = Duration::from_micros(400);
+const WINDOW_CLOSED_MAX_BYTES: usize = 512 << 10;
+const COALESCE_DELAY: Duration = Duration::from_millis(1);
+const UNIX_COALESCE_DELAY: Duration = Duration::from_micros(400);
 const RECEIVE_BUFFER_BYTES: usize = 128 << 10;
 /// From this round-trip time on, a small receive buffer would limit throughput, so the system
 /// default is used.
 const LONG_ROUND_TRIP: Duration = Duration::from_millis(3);
 /// The time to wait for the rest of a non-PostgreSQL server's greeting. `PROBE_TIMEOUT` limits the
 /// whole probe.
-const GREETING_WITHIN: Duration = Duration::from_millis(200);
-const ASKING_WITHIN: Duration = Duration::from_secs(2);
+const GREETING_TIMEOUT: Duration = Duration::from_millis(200);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct Socket {
     transport: Transport,
     /// The bytes read since the size of the kernel's receive queue was last checked.
-    unlooked_bytes: usize,
+    bytes_since_queue_check: usize,
     /// The receive queue size at which the TCP window is assumed to be closed.
-    shut_bytes: usize,
-    nap: Option<Nap>,
-    pub reads: Reads,
+    window_closed_bytes: usize,
+    delay: Option<CoalesceDelay>,
+    pub reads: ReadCounts,
 }
 
 /// A short pause before a read, during which bytes accumulate in the kernel.
-struct Nap {
+struct CoalesceDelay {
     until: Instant,
     /// The size of the receive queue when the pause began.
     queued_bytes: usize,
 }
 
-impl Nap {
+impl CoalesceDelay {
     fn new(queued_bytes: usize) -> Self {
-        Nap { until: Instant::now() + NAP, queued_bytes }
+        CoalesceDelay { until: Instant::now() + COALESCE_DELAY, queued_bytes }
     }
 }
 
 /// Counts all socket reads, and those that followed a coalescing delay.
 #[derive(Debug, Default, Clone, Copy)]
-pub(crate) struct Reads {
+pub(crate) struct ReadCounts {
     pub all: u64,
-    pub gathered: u64,
+    pub coalesced: u64,
 }
 
 enum Transport {
     Tcp(TcpStream),
     Unix(UnixStream),
-    Tls(Box<tls::Stream<TcpStream>>),
+    Tls(Box<tls::BufferedTlsStream<TcpStream>>),
 }
 
 impl Socket {
@@ -102,10 +102,10 @@ impl Socket {
         };
         Ok(Socket {
             transport,
-            unlooked_bytes: READ_BYTES,
-            shut_bytes: SHUT_MAX_BYTES,
-            nap: None,
-            reads: Reads::default(),
+            bytes_since_queue_check: READ_BYTES,
+            window_closed_bytes: WINDOW_CLOSED_MAX_BYTES,
+            delay: None,
+            reads: ReadCounts::default(),
         })
     }
 
@@ -122,7 +122,7 @@ impl Socket {
 
     /// Reads the available bytes of a Unix socket without waiting, so that the server does not
     /// block. The next [`Self::fill`] reports any connection error.
-    pub(crate) fn sip(&mut self, buffer: &mut BytesMut) {
+    pub(crate) fn try_read(&mut self, buffer: &mut BytesMut) {
         let Transport::Unix(unix) = &self.transport else { return };
         let held = buffer.len();
         buffer.resize(held + READ_BYTES, 0);
@@ -136,40 +136,40 @@ impl Socket {
     pub(crate) async fn fill(&mut self, buffer: &mut BytesMut) -> io::Result<()> {
         buffer.reserve(READ_BYTES);
         let read = self.transport.read_buf(&mut buffer.limit(READ_BYTES)).await?;
-        self.unlooked_bytes += read;
+        self.bytes_since_queue_check += read;
         self.reads.all += 1;
         if read == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
     }
 
     /// Works like [`Self::fill`], but first lets the TCP window close, which speeds up a lagging
     /// reader. It is cancel-safe: an interrupted delay resumes.
-    pub(crate) async fn fill_behind(&mut self, buffer: &mut BytesMut) -> io::Result<()> {
+    pub(crate) async fn fill_coalesced(&mut self, buffer: &mut BytesMut) -> io::Result<()> {
         if self.is_unix() {
-            if self.transport.queued_bytes()? < SHUT_MIN_BYTES {
-                std::thread::sleep(UNIX_NAP); // tokio's timer has millisecond resolution
-                self.reads.gathered += 1;
+            if self.transport.queued_bytes()? < WINDOW_CLOSED_MIN_BYTES {
+                std::thread::sleep(UNIX_COALESCE_DELAY); // tokio's timer has millisecond resolution
+                self.reads.coalesced += 1;
             }
             return self.fill(buffer).await;
         }
         // Check the queue by bytes read and not at every read, because a TLS read returns half as
         // much as a plain one.
-        if self.nap.is_none() && self.unlooked_bytes >= READ_BYTES {
-            self.unlooked_bytes = 0;
+        if self.delay.is_none() && self.bytes_since_queue_check >= READ_BYTES {
+            self.bytes_since_queue_check = 0;
             let queued = self.transport.queued_bytes()?;
-            self.nap = (queued < self.shut_bytes).then(|| Nap::new(queued));
-            self.reads.gathered += u64::from(self.nap.is_some());
+            self.delay = (queued < self.window_closed_bytes).then(|| CoalesceDelay::new(queued));
+            self.reads.coalesced += u64::from(self.delay.is_some());
         }
-        while let Some(nap) = &self.nap {
+        while let Some(nap) = &self.delay {
             tokio::time::sleep_until(nap.until).await;
             let queued = self.transport.queued_bytes()?;
-            if queued > nap.queued_bytes && queued < SHUT_MAX_BYTES {
-                self.nap = Some(Nap::new(queued));
+            if queued > nap.queued_bytes && queued < WINDOW_CLOSED_MAX_BYTES {
+                self.delay = Some(CoalesceDelay::new(queued));
                 continue;
             }
-            if queued >= SHUT_MIN_BYTES {
-                self.shut_bytes = queued - queued / 8;
+            if queued >= WINDOW_CLOSED_MIN_BYTES {
+                self.window_closed_bytes = queued - queued / 8;
             }
-            self.nap = None;
+            self.delay = None;
         }
         self.fill(buffer).await
     }
@@ -234,7 +234,7 @@ async fn connect_with(
 
 /// Sends an SSLRequest and returns the server's one-byte response (PostgreSQL manual, "SSL Session
 /// Encryption").
-async fn ask_for_tls(endpoint: &Endpoint, tcp: &mut TcpStream) -> Result<u8> {
+async fn request_tls(endpoint: &Endpoint, tcp: &mut TcpStream) -> Result<u8> {
     let lost = |e| Error::transient(format!("could not negotiate TLS with {endpoint}")).with_source(e);
     let mut request = BytesMut::new();
     postgres_protocol::message::frontend::ssl_request(&mut request);
@@ -251,13 +251,13 @@ fn no_tls(endpoint: &Endpoint) -> Error {
 
 /// Probes the port after a failed connection. Returns a configuration error if the peer is not
 /// PostgreSQL or lacks required TLS, and `None` if the failure might be transient.
-pub(crate) async fn no_postgres(settings: &PostgresConfig, endpoint: &Endpoint) -> Option<Error> {
+pub(crate) async fn probe_for_misconfiguration(settings: &PostgresConfig, endpoint: &Endpoint) -> Option<Error> {
     let Host::Tcp(name) = &endpoint.host else { return None };
     let asking = async {
         let mut tcp = connect_tcp(settings, name, endpoint.port).await.ok()?;
-        let mut answer = vec![ask_for_tls(endpoint, &mut tcp).await.ok()?];
+        let mut answer = vec![request_tls(endpoint, &mut tcp).await.ok()?];
         // PostgreSQL responds with one byte and waits, or sends an error.
-        let _ = timeout(GREETING_WITHIN, tcp.read_buf(&mut answer)).await;
+        let _ = timeout(GREETING_TIMEOUT, tcp.read_buf(&mut answer)).await;
         let needs_tls = !matches!(endpoint.tls_mode(settings), TlsMode::Disable | TlsMode::Prefer);
         match answer[..] {
             [b'E', ..] | [b'S'] => None,
@@ -273,7 +273,7 @@ pub(crate) async fn no_postgres(settings: &PostgresConfig, endpoint: &Endpoint) 
             }
         }
     };
-    timeout(ASKING_WITHIN, asking).await.ok()?
+    timeout(PROBE_TIMEOUT, asking).await.ok()?
 }
 
 async fn negotiate(
@@ -286,7 +286,7 @@ async fn negotiate(
     if mode == TlsMode::Disable {
         return Ok(Transport::Tcp(tcp));
     }
-    match ask_for_tls(endpoint, &mut tcp).await? {
+    match request_tls(endpoint, &mut tcp).await? {
         b'S' => {}
         b'N' if mode == TlsMode::Prefer => return Ok(Transport::Tcp(tcp)),
         b'N' => return Err(no_tls(endpoint)),
@@ -296,7 +296,7 @@ async fn negotiate(
     }
     let stream = tls::connector(&settings.tls, mode)?.handshake(name, tcp).await.map_err(|e| {
         let what = format!("could not connect to PostgreSQL at {endpoint}");
-        tls::mistake(&what, &e)
+        tls::configuration_error(&what, &e)
             .unwrap_or_else(|| Error::transient(format!("{what}: the TLS handshake was interrupted")).with_source(e))
     })?;
     Ok(Transport::Tls(Box::new(stream)))

@@ -9,7 +9,7 @@ use tokio_postgres::{Client, NoTls, RowStream, Transaction};
 
 use crate::config::{PostgresConfig, TlsMode};
 use crate::error::{Error, ErrorKind, Result};
-use crate::postgres::endpoint::{AFTER_LOGIN, Endpoint, endpoints, options, plain_is_left};
+use crate::postgres::endpoint::{AFTER_LOGIN, Endpoint, endpoints, options, should_retry_without_tls};
 use crate::postgres::errors::login_kind;
 use crate::postgres::login::{self, SessionKind};
 use crate::postgres::{socket, sql_error, tls};
@@ -21,7 +21,7 @@ pub(crate) use crate::core::start_check::WORKER_NAME as APPLICATION_NAME;
 
 /// An SQL session on the primary. `closed` resolves when the server ends it, which in a fast
 /// shutdown happens before the walsender waits for the worker.
-pub(crate) struct Sql {
+pub(crate) struct SqlSession {
     pub client: Client,
     pub endpoint: Endpoint,
     /// The server's `server_version_num`.
@@ -29,7 +29,7 @@ pub(crate) struct Sql {
     driver: tokio::task::JoinHandle<Result<(), tokio_postgres::Error>>,
 }
 
-impl Sql {
+impl SqlSession {
     /// Waits until the session has ended and returns the reason. It is cancel-safe.
     pub(crate) async fn closed(&mut self) -> Error {
         match (&mut self.driver).await {
@@ -39,7 +39,7 @@ impl Sql {
     }
 }
 
-impl Drop for Sql {
+impl Drop for SqlSession {
     fn drop(&mut self) {
         self.driver.abort();
     }
@@ -49,43 +49,43 @@ impl Drop for Sql {
 ///
 /// The error lists the failure of each host. It is a configuration error if any of them is (a wrong
 /// password, an unknown database), and transient otherwise.
-pub(crate) async fn connect(settings: &PostgresConfig) -> Result<Sql> {
-    let mut said = Vec::new();
+pub(crate) async fn connect(settings: &PostgresConfig) -> Result<SqlSession> {
+    let mut errors = Vec::new();
     for endpoint in endpoints(settings) {
         match connect_to(settings, &endpoint).await {
             Ok((sql, false)) => return Ok(sql),
-            Ok((_, true)) => said.push(Error::transient(format!("PostgreSQL at {endpoint} is a standby server (in recovery)"))),
-            Err(e) => said.push(e),
+            Ok((_, true)) => errors.push(Error::transient(format!("PostgreSQL at {endpoint} is a standby server (in recovery)"))),
+            Err(e) => errors.push(e),
         }
     }
-    let kind = if said.iter().any(|e| e.kind == ErrorKind::Usage) { ErrorKind::Usage } else { ErrorKind::Transient };
-    let lines: Vec<String> = said.iter().map(Error::line).collect();
+    let kind = if errors.iter().any(|e| e.kind == ErrorKind::Usage) { ErrorKind::Usage } else { ErrorKind::Transient };
+    let lines: Vec<String> = errors.iter().map(Error::line).collect();
     let error = Error::new(kind, lines.join("; "));
-    Err(match said.iter().find_map(Error::sqlstate) {
+    Err(match errors.iter().find_map(Error::sqlstate) {
         Some(code) => error.with_sqlstate(code),
         None => error,
     })
 }
 
 /// Connects to one host, and also returns whether it is in recovery.
-pub(crate) async fn connect_to(settings: &PostgresConfig, endpoint: &Endpoint) -> Result<(Sql, bool)> {
+pub(crate) async fn connect_to(settings: &PostgresConfig, endpoint: &Endpoint) -> Result<(SqlSession, bool)> {
     login::attempt(settings, endpoint, SessionKind::Sql, Box::pin(log_in(settings, endpoint))).await
 }
 
-async fn log_in(settings: &PostgresConfig, endpoint: &Endpoint) -> Result<(Sql, bool)> {
+async fn log_in(settings: &PostgresConfig, endpoint: &Endpoint) -> Result<(SqlSession, bool)> {
     let mode = endpoint.tls_mode(settings);
     match connect_with(settings, endpoint, mode).await {
-        Err(e) if plain_is_left(mode, &e) => connect_with(settings, endpoint, TlsMode::Disable).await,
+        Err(e) if should_retry_without_tls(mode, &e) => connect_with(settings, endpoint, TlsMode::Disable).await,
         // The connection failed before any PostgreSQL response, so check for a permanent cause such
         // as a wrong port.
         Err(e) if e.sqlstate().is_none() && std::error::Error::source(&e).is_some() => {
-            Err(socket::no_postgres(settings, endpoint).await.unwrap_or(e))
+            Err(socket::probe_for_misconfiguration(settings, endpoint).await.unwrap_or(e))
         }
         connected => connected,
     }
 }
 
-async fn connect_with(settings: &PostgresConfig, endpoint: &Endpoint, mode: TlsMode) -> Result<(Sql, bool)> {
+async fn connect_with(settings: &PostgresConfig, endpoint: &Endpoint, mode: TlsMode) -> Result<(SqlSession, bool)> {
     let given = &settings.url;
     let mut config = tokio_postgres::Config::new();
     match &endpoint.host {
@@ -112,7 +112,7 @@ async fn connect_with(settings: &PostgresConfig, endpoint: &Endpoint, mode: TlsM
         TlsMode::Prefer => SslMode::Prefer,
         TlsMode::Require | TlsMode::VerifyCa | TlsMode::VerifyFull => SslMode::Require,
     });
-    let failed = |e| refused(settings, endpoint, e);
+    let failed = |e| connect_error(settings, endpoint, e);
     let connecting = async {
         if mode == TlsMode::Disable {
             let (client, connection) = config.connect(NoTls).await.map_err(failed)?;
@@ -127,7 +127,7 @@ async fn connect_with(settings: &PostgresConfig, endpoint: &Endpoint, mode: TlsM
     // connect_timeout covers the TCP handshake only.
     let (client, driver) =
         tokio::time::timeout(settings.connect_timeout, connecting).await.map_err(timed_out)??;
-    let mut sql = Sql { client, endpoint: endpoint.clone(), version: 0, driver };
+    let mut sql = SqlSession { client, endpoint: endpoint.clone(), version: 0, driver };
     let asking = async {
         sql.client.batch_execute(AFTER_LOGIN).await?;
         let facts = "SELECT current_setting('server_version_num')::int, pg_is_in_recovery()";
@@ -147,7 +147,7 @@ async fn connect_with(settings: &PostgresConfig, endpoint: &Endpoint, mode: TlsM
 
 /// Converts a failed connection attempt to an [`Error`], classified by whether a retry might
 /// succeed.
-fn refused(settings: &PostgresConfig, endpoint: &Endpoint, e: tokio_postgres::Error) -> Error {
+fn connect_error(settings: &PostgresConfig, endpoint: &Endpoint, e: tokio_postgres::Error) -> Error {
     let mut what = format!("could not connect to PostgreSQL at {endpoint}");
     if let Some(db) = e.as_db_error() {
         let kind = login_kind(db.code().code(), db.message());
@@ -159,7 +159,7 @@ fn refused(settings: &PostgresConfig, endpoint: &Endpoint, e: tokio_postgres::Er
         return error;
     }
     let cause = std::error::Error::source(&e).and_then(|cause| cause.downcast_ref());
-    cause.and_then(|cause| tls::mistake(&what, cause)).unwrap_or_else(|| sql_error(&what, e))
+    cause.and_then(|cause| tls::configuration_error(&what, cause)).unwrap_or_else(|| sql_error(&what, e))
 }
 
 /// Runs a query whose values are formatted with the walsender's `search_path`, so that they match
@@ -171,16 +171,16 @@ pub(crate) async fn rows_as_streamed(
 ) -> Result<RowStream, tokio_postgres::Error> {
     let statement = transaction.prepare(sql).await?;
     let portal = transaction.bind(&statement, &[]).await?;
-    write_as_streamed(transaction, true).await?;
+    use_walsender_search_path(transaction, true).await?;
     let rows = transaction.query_portal_raw(&portal, 0).await?;
     // This statement is sent now, and runs after the last row.
-    let _ = write_as_streamed(transaction, false).now_or_never();
+    let _ = use_walsender_search_path(transaction, false).now_or_never();
     Ok(rows)
 }
 
 /// Switches `search_path` to the walsender's or back to `pg_catalog`. Turn it on only after binding
 /// portals, and off before preparing the next statement.
-pub(crate) async fn write_as_streamed(
+pub(crate) async fn use_walsender_search_path(
     transaction: &Transaction<'_>,
     streamed: bool,
 ) -> Result<(), tokio_postgres::Error> {

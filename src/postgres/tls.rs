@@ -15,7 +15,7 @@ use crate::config::{TlsConfig, TlsMode, check_size, read_limited};
 use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 
-pub(crate) use stream::{Connector, Stream, mistake};
+pub(crate) use stream::{TlsConnector, BufferedTlsStream, configuration_error};
 
 /// The `sslrootcert` value that selects the system's trusted CAs instead of a file (PostgreSQL
 /// manual).
@@ -33,7 +33,7 @@ pub(crate) fn accepts_any_public_certificate(tls: &TlsConfig) -> bool {
 
 /// Builds a TLS connector. It reads the certificates at each call, so that the next connection uses
 /// rotated ones. An unreadable file, or one without a certificate, is a configuration error.
-pub(crate) fn connector(tls: &TlsConfig, mode: TlsMode) -> Result<Connector> {
+pub(crate) fn connector(tls: &TlsConfig, mode: TlsMode) -> Result<TlsConnector> {
     let file = tls.ca_file.as_deref().filter(|path| *path != Path::new(SYSTEM));
     if tls.ca_file.is_some() && file.is_none() && mode != TlsMode::VerifyFull {
         // Anyone can get a certificate from a public CA for a host name that they control.
@@ -43,22 +43,22 @@ pub(crate) fn connector(tls: &TlsConfig, mode: TlsMode) -> Result<Connector> {
                 .with_hint("set postgres.tls_mode to verify-full, or leave it unset"),
         ));
     }
-    let authorities = match (mode, file) {
+    let trusted_cas = match (mode, file) {
         (TlsMode::VerifyFull | TlsMode::VerifyCa, _) | (TlsMode::Require, Some(_)) => {
-            Some(authorities(file)?)
+            Some(load_cas(file)?)
         }
         (TlsMode::Disable | TlsMode::Prefer | TlsMode::Require, _) => None,
     };
-    let mut context = context(authorities).map_err(|e| Error::usage("could not initialize OpenSSL").with_source(e))?;
+    let mut context = context(trusted_cas).map_err(|e| Error::usage("could not initialize OpenSSL").with_source(e))?;
     if let (Some(certificate), Some(key)) = (&tls.certificate_file, &tls.key_file) {
         set_identity(&mut context, certificate, key)?;
     }
-    Ok(Connector::new(context.build(), mode == TlsMode::VerifyFull))
+    Ok(TlsConnector::new(context.build(), mode == TlsMode::VerifyFull))
 }
 
 /// Builds the OpenSSL context. It avoids `SslConnector`, which would parse the system's CA bundle
 /// for every connection.
-fn context(authorities: Option<Vec<X509>>) -> Result<SslContextBuilder, ErrorStack> {
+fn context(trusted_cas: Option<Vec<X509>>) -> Result<SslContextBuilder, ErrorStack> {
     let mut context = SslContext::builder(SslMethod::tls_client())?;
     // These three settings override the distribution's openssl.cnf. Level 1 is OpenSSL's own
     // default up to 3.1.
@@ -68,10 +68,10 @@ fn context(authorities: Option<Vec<X509>>) -> Result<SslContextBuilder, ErrorSta
     // A write that would block is repeated from a buffer that may have moved (SSL_CTX_set_mode(3)).
     let writes = SslMode::ACCEPT_MOVING_WRITE_BUFFER | SslMode::ENABLE_PARTIAL_WRITE;
     context.set_mode(writes | SslMode::AUTO_RETRY | SslMode::NO_AUTO_CHAIN);
-    context.set_verify(if authorities.is_some() { SslVerifyMode::PEER } else { SslVerifyMode::NONE });
+    context.set_verify(if trusted_cas.is_some() { SslVerifyMode::PEER } else { SslVerifyMode::NONE });
     // An intermediate CA may be trusted without its root.
     context.verify_param_mut().set_flags(X509VerifyFlags::PARTIAL_CHAIN)?;
-    for authority in authorities.into_iter().flatten() {
+    for authority in trusted_cas.into_iter().flatten() {
         context.cert_store_mut().add_cert(authority)?;
     }
     Ok(context)
@@ -94,7 +94,7 @@ fn set_identity(context: &mut SslContextBuilder, certificate: &Path, key: &Path)
 }
 
 /// Loads the CA certificates from `file`, or from the system's store if it is `None`.
-fn authorities(file: Option<&Path>) -> Result<Vec<X509>> {
+fn load_cas(file: Option<&Path>) -> Result<Vec<X509>> {
     if let Some(path) = file {
         return certificates(path);
     }

@@ -14,7 +14,7 @@ use crate::core::{Diagnostic, Lsn};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::output::note;
 use crate::postgres;
-use crate::postgres::encoding::Encoding;
+use crate::postgres::encoding::Utf8Converter;
 use crate::recovery::Recovery;
 use crate::recovery::ground::Ground;
 use crate::state::consistent_point;
@@ -98,7 +98,7 @@ impl Recovery<'_> {
     /// Finds the events with text that the server cannot convert to UTF-8, and excludes them from
     /// all reads but the one that publishes.
     pub(super) async fn check_texts(&mut self) -> Result<()> {
-        let Some(encoding) = Encoding::of(&self.config.postgres).await? else { return Ok(()) };
+        let Some(encoding) = Utf8Converter::of(&self.config.postgres).await? else { return Ok(()) };
         for at in 0..self.tables.len() {
             let table = &self.tables[at];
             for odd in table.odd(self.config, &encoding, &self.condition(table)).await? {

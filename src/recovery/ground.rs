@@ -8,7 +8,7 @@ use crate::core::quote::Command;
 use crate::core::{Diagnostic, Lsn};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::witness;
-use crate::postgres::replication::Session;
+use crate::postgres::replication::ReplicationSession;
 use crate::postgres::sql_error;
 use crate::recovery::options::RecoverOptions;
 use crate::setup::init::Init;
@@ -43,7 +43,7 @@ impl Ground {
     pub(crate) async fn look(init: &Init<'_>, args: &RecoverOptions) -> Result<Self> {
         let config = init.config;
         let name = &config.postgres.slot;
-        let mut replication = Session::connect(&config.postgres, &init.sql.endpoint).await?;
+        let mut replication = ReplicationSession::connect(&config.postgres, &init.sql.endpoint).await?;
         let mut snapshot = Snapshot::of(&init.sql.client, config, Some(&mut replication)).await?;
         drop(replication);
         if let Some(what) =

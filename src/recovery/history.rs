@@ -11,7 +11,7 @@ use crate::core::Diagnostic;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::witness::{self, WitnessRecord};
 use crate::output::note;
-use crate::postgres::Sql;
+use crate::postgres::SqlSession;
 use crate::recovery::Recovery;
 use crate::recovery::ground::Ground;
 use crate::state::facts;
@@ -22,7 +22,7 @@ use crate::stored::topic_events::Events;
 
 impl Recovery<'_> {
     /// Fences earlier producers of this slot, and determines where the database might have lost published events.
-    pub(super) async fn find_forks(&mut self, sql: &Sql, ground: &Ground) -> Result<()> {
+    pub(super) async fn find_forks(&mut self, sql: &SqlSession, ground: &Ground) -> Result<()> {
         if !self.args.dry_run {
             // This aborts any transaction that a killed worker or `recover` left open, so none can
             // commit after the topics are read.

@@ -26,7 +26,7 @@ impl Init<'_> {
             .confirmed
             .ok_or_else(|| Error::usage(format!("replication slot {name} has no confirmed_flush_lsn yet")))?;
         let mut replication =
-            replication::Session::connect(&self.config.postgres, &self.sql.endpoint).await?;
+            replication::ReplicationSession::connect(&self.config.postgres, &self.sql.endpoint).await?;
         let system = replication.identify_system().await?;
         let history = replication.timeline_history(system.timeline).await?;
         if self.args.dry_run {

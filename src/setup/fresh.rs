@@ -107,7 +107,7 @@ impl Init<'_> {
 
     async fn make_slot_and_position(&mut self) -> Result<()> {
         let mut replication =
-            replication::Session::connect(&self.config.postgres, &self.sql.endpoint).await?;
+            replication::ReplicationSession::connect(&self.config.postgres, &self.sql.endpoint).await?;
         let system = replication.identify_system().await?;
         let history = replication.timeline_history(system.timeline).await?;
         let temporary = self.temporary_slot(&mut replication).await?;

@@ -24,7 +24,7 @@ use crate::config::{Config, TableConfig};
 use crate::core::start_check::Slot;
 use crate::error::{Error, Result};
 use crate::output::{outln, out_sql};
-use crate::postgres::{Sql, replication, sql_error};
+use crate::postgres::{SqlSession, replication, sql_error};
 use crate::setup::migrations;
 use crate::signals::interruptible;
 use crate::state::audit::{self, Action};
@@ -53,7 +53,7 @@ pub(crate) use crate::setup::publication::publication_may_be_younger;
 pub(crate) struct Init<'a> {
     pub config: &'a Config,
     pub args: &'a InitOptions,
-    pub sql: Sql,
+    pub sql: SqlSession,
     /// The epoch for a new position row. It is greater than the epoch of any existing witness
     /// record.
     pub epoch: i64,
@@ -225,7 +225,7 @@ impl Init<'_> {
             // failover on it.
             if self.wants_failover() {
                 let mut replication =
-                    replication::Session::connect(&self.config.postgres, &self.sql.endpoint).await?;
+                    replication::ReplicationSession::connect(&self.config.postgres, &self.sql.endpoint).await?;
                 replication.query("could not enable failover for the replication slot", &self.failover_command()).await?;
             }
             Action::InitDone.record(&self.sql.client, self.slot_name(), &json!({})).await?;

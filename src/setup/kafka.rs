@@ -72,7 +72,7 @@ impl Init<'_> {
             outln!("{made}");
         }
         let mut replication =
-            replication::Session::connect(&self.config.postgres, &self.sql.endpoint).await?;
+            replication::ReplicationSession::connect(&self.config.postgres, &self.sql.endpoint).await?;
         let system = replication.identify_system().await?;
         let deadline = self.deadline();
         let earlier = loop {

@@ -115,7 +115,7 @@ impl Init<'_> {
 
     /// Creates a temporary slot. Transactions committed before its consistent point are in its
     /// snapshot, and all later ones are streamed.
-    pub(crate) async fn temporary_slot(&self, replication: &mut replication::Session) -> Result<Temporary> {
+    pub(crate) async fn temporary_slot(&self, replication: &mut replication::ReplicationSession) -> Result<Temporary> {
         // Slot names are cluster-wide, so a random name keeps concurrent `init` runs in different
         // databases apart.
         let name = format!("outbox_tailer_init_{:016x}", fastrand::u64(..));
@@ -129,7 +129,7 @@ impl Init<'_> {
     /// timeout or an interrupt.
     async fn create_slot(
         &self,
-        replication: &mut replication::Session,
+        replication: &mut replication::ReplicationSession,
         name: &str,
     ) -> Result<Vec<Option<String>>> {
         let command = self.create_slot_command(name);
@@ -160,7 +160,7 @@ impl Init<'_> {
     /// Copies the temporary slot to the configured permanent slot, and drops the temporary one.
     pub(crate) async fn name_slot(
         &self,
-        replication: &mut replication::Session,
+        replication: &mut replication::ReplicationSession,
         temporary: &Temporary,
     ) -> Result<()> {
         let slot = self.slot_name();

@@ -12,8 +12,8 @@ use crate::core::{Diagnostic, Lsn};
 use crate::core::start_check::consistent_point::{ConsistencyCheck, ConsistencyGap, Signal, Verdict};
 use crate::error::{Error, Refusal, Result};
 use crate::output::{Waiter, note};
-use crate::postgres::replication::{Preamble, Session, Stream};
-use crate::postgres::{self, Sql, sql_error};
+use crate::postgres::replication::{Preamble, ReplicationSession, ReplicationStream};
+use crate::postgres::{self, SqlSession, sql_error};
 use crate::state::position;
 
 /// A walsender that sends nothing for this long is asked for a keepalive.
@@ -27,7 +27,7 @@ const BLOCKED_SQL: &str =
 /// Searches a newly started stream for the slot's consistent point, using an SQL session on the
 /// same server.
 pub(crate) struct Search<'a> {
-    pub stream: &'a mut Stream,
+    pub stream: &'a mut ReplicationStream,
     pub client: &'a Client,
     pub config: &'a Config,
 }
@@ -116,7 +116,7 @@ impl Search<'_> {
 /// Ends a stream and waits until its slot is free. A walsender that waits for a transaction does not notice that its
 /// client is gone, so it is terminated; a role may do that to its own sessions (PostgreSQL manual, "Server Signaling
 /// Functions").
-pub(crate) async fn release(stream: Stream, client: &Client, config: &Config, slot: &str) -> Result<()> {
+pub(crate) async fn release(stream: ReplicationStream, client: &Client, config: &Config, slot: &str) -> Result<()> {
     let walsender = stream.walsender();
     stream.finish().await;
     let waiting = Waiter::new(config.postgres.connect_timeout);
@@ -143,9 +143,9 @@ pub(crate) fn print_warning(text: &str) {
 }
 
 /// Starts the configured slot, which must not be in use. Also returns the server's timeline.
-async fn start(config: &Config, sql: &Sql) -> Result<(Stream, u32)> {
+async fn start(config: &Config, sql: &SqlSession) -> Result<(ReplicationStream, u32)> {
     let settings = &config.postgres;
-    let mut session = Session::connect(settings, &sql.endpoint).await?;
+    let mut session = ReplicationSession::connect(settings, &sql.endpoint).await?;
     let timeline = session.identify_system().await?.timeline;
     Ok((session.start(&settings.slot, &settings.publication, Lsn::from(0)).await?, timeline))
 }
@@ -171,7 +171,7 @@ pub(crate) async fn find_gap(config: &Config, from: Lsn) -> Result<Option<Error>
 /// search.
 ///
 /// The slot must not be in use, and is not advanced.
-pub(crate) async fn locate(config: &Config, sql: &Sql, limit: Duration) -> Result<Signal> {
+pub(crate) async fn locate(config: &Config, sql: &SqlSession, limit: Duration) -> Result<Signal> {
     let (mut stream, _) = start(config, sql).await?;
     let outcome = Search { stream: &mut stream, client: &sql.client, config }.outcome(limit).await;
     release(stream, &sql.client, config, &config.postgres.slot).await?;

@@ -5,17 +5,17 @@ use tokio_postgres::Client;
 use crate::config::PostgresConfig;
 use crate::core::start_check::{Server, System};
 use crate::error::{Error, Result};
-use crate::postgres::replication::Session;
-use crate::postgres::{Sql, sql_error};
+use crate::postgres::replication::ReplicationSession;
+use crate::postgres::{SqlSession, sql_error};
 
 /// Opens a replication session to the same server as `sql`, and identifies that server.
-pub(crate) async fn connect(settings: &PostgresConfig, sql: &Sql, database: String) -> Result<(Session, Server)> {
-    let mut replication = Session::connect(settings, &sql.endpoint).await?;
+pub(crate) async fn connect(settings: &PostgresConfig, sql: &SqlSession, database: String) -> Result<(ReplicationSession, Server)> {
+    let mut replication = ReplicationSession::connect(settings, &sql.endpoint).await?;
     let server = identify(&mut replication, database).await?;
     Ok((replication, server))
 }
 
-pub(crate) async fn identify(replication: &mut Session, database: String) -> Result<Server> {
+pub(crate) async fn identify(replication: &mut ReplicationSession, database: String) -> Result<Server> {
     let system = replication.identify_system().await?;
     let history = replication.timeline_history(system.timeline).await?;
     Ok(Server { database, system, history })

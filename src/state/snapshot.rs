@@ -9,7 +9,7 @@ use crate::core::start_check::{Server, Slot};
 use crate::error::{Error, Result};
 use crate::kafka::witness::{self, WitnessRecord};
 use crate::ownership::{Ownership, OwnershipPhase};
-use crate::postgres::replication::Session;
+use crate::postgres::replication::ReplicationSession;
 use crate::state::facts::{identify, identify_by_sql};
 use crate::state::position::{self, PositionRow};
 use crate::state::{audit, refusal, schema};
@@ -21,7 +21,7 @@ pub(crate) struct Scope<'a, 's> {
     pub config: Option<&'a Config>,
     /// If set, the witness record is read too. Comparing it needs the timeline history, which only
     /// a replication session provides.
-    pub witness: Option<&'s mut Session>,
+    pub witness: Option<&'s mut ReplicationSession>,
     /// Treats a database without the worker's tables as one without a position row.
     pub before_init: bool,
 }
@@ -56,7 +56,7 @@ impl<'a> Snapshot<'a> {
     pub(crate) async fn of(
         client: &Client,
         config: &'a Config,
-        witness: Option<&mut Session>,
+        witness: Option<&mut ReplicationSession>,
     ) -> Result<Self> {
         Self::read(client, &config.postgres.slot, Scope { config: Some(config), witness, before_init: false })
             .await

@@ -13,7 +13,7 @@ use crate::core::pgoutput::texts::{display, marked};
 use crate::core::quote;
 use crate::error::{Error, Refusal, Result};
 use crate::postgres;
-use crate::postgres::encoding::{AS_STORED_SQL, Encoding};
+use crate::postgres::encoding::{AS_STORED_SQL, Utf8Converter};
 use crate::stored::reading::{next, text, unreadable, without_limits};
 use crate::stored::rows::Stored;
 
@@ -45,7 +45,7 @@ impl Stored {
     pub(crate) async fn odd(
         &self,
         config: &Config,
-        encoding: &Encoding,
+        encoding: &Utf8Converter,
         condition: &str,
     ) -> Result<Vec<Odd>> {
         let mut sql = postgres::connect(&config.postgres).await?;
@@ -54,7 +54,7 @@ impl Stored {
         // The statement is UTF-8, so it has to be parsed while the server still converts what it receives.
         let portal = transaction.bind(self.select(condition).as_str(), &[]).await.map_err(unreadable)?;
         transaction.batch_execute(AS_STORED_SQL).await.map_err(unreadable)?;
-        postgres::write_as_streamed(&transaction, true).await.map_err(unreadable)?;
+        postgres::use_walsender_search_path(&transaction, true).await.map_err(unreadable)?;
         let mut rows = pin!(transaction.query_portal_raw(&portal, 0).await.map_err(unreadable)?);
         let mut odd = Vec::new();
         while let Some(row) = next(&mut rows).await? {
@@ -100,6 +100,6 @@ impl Stored {
 }
 
 /// Returns a stored key or id as the worker shows it, so that `skip` and `parked` name the same event.
-pub(crate) async fn name(encoding: &Encoding, stored: &[u8]) -> Result<String> {
+pub(crate) async fn name(encoding: &Utf8Converter, stored: &[u8]) -> Result<String> {
     Ok(encoding.text(stored).await?.unwrap_or_else(|| display(&marked(stored)).into_owned()))
 }

@@ -17,7 +17,7 @@ use crate::core::quarantine::{QuarantinedEvent, Quarantine};
 use crate::core::session_state::Advance;
 use crate::core::{Lsn, EventPosition};
 use crate::error::{Error, Result};
-use crate::postgres::{STATEMENT_TIMEOUT, Sql, sql_error};
+use crate::postgres::{STATEMENT_TIMEOUT, SqlSession, sql_error};
 use crate::state::aside::{self, ADOPT_SQL, DISCARD_STAGED_SQL};
 use crate::state::position::{FROM_SQL, MOVE_SQL};
 
@@ -79,7 +79,7 @@ impl Keeper {
     /// Set `shared` if the outbox is shared with pollers, so that the task promptly notices when
     /// `handback` takes the row.
     pub(crate) async fn start(
-        sql: Sql,
+        sql: SqlSession,
         config: &Config,
         epoch: i64,
         confirmed: Lsn,
@@ -169,7 +169,7 @@ fn every(period: Duration) -> Interval {
 
 /// The position writer's SQL session, prepared statements and state.
 struct Store {
-    sql: Sql,
+    sql: SqlSession,
     slot: String,
     publication: String,
     schemas: Vec<String>,
@@ -212,7 +212,7 @@ struct Store {
 
 impl Store {
     async fn new(
-        sql: Sql,
+        sql: SqlSession,
         config: &Config,
         epoch: i64,
         confirmed: Lsn,

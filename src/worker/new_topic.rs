@@ -18,7 +18,7 @@ use crate::core::router::TopicMetadata;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::{self, MetadataClient, ClusterMetadata, TopicDescription, WatchedTopics};
 use crate::output::{Throttle, bytes, seconds};
-use crate::postgres::{self, Sql};
+use crate::postgres::{self, SqlSession};
 use crate::state::position;
 use crate::stored::topics::topics_of_rows;
 use crate::worker::task::AbortOnDrop;
@@ -63,7 +63,7 @@ pub(crate) struct Meeting {
 #[derive(Default)]
 struct Connections {
     kafka: Option<MetadataClient>,
-    sql: Option<Sql>,
+    sql: Option<SqlSession>,
 }
 
 /// The settings that the resolver's task needs.
@@ -187,7 +187,7 @@ impl Connections {
 
 impl Ask {
     /// Commits the partition count that the partitioner uses for the topic.
-    async fn place(&self, sql: &mut Sql, name: &str, facts: &TopicDescription) -> Result<NewTopic> {
+    async fn place(&self, sql: &mut SqlSession, name: &str, facts: &TopicDescription) -> Result<NewTopic> {
         let (config, there) = (&self.config, facts.partitions);
         let slot = &config.postgres.slot;
         let partitions = position::place(&mut sql.client, slot, self.epoch, name, there).await?;
@@ -201,7 +201,7 @@ impl Ask {
     /// need not pause for each.
     ///
     /// On any failure it returns nothing, and each topic is resolved at its first event.
-    async fn others(&self, sql: &Sql, known: &str, most: usize) -> BTreeMap<String, TopicDescription> {
+    async fn others(&self, sql: &SqlSession, known: &str, most: usize) -> BTreeMap<String, TopicDescription> {
         let found = async {
             let mut topics = topics_of_rows(&sql.client, &self.config).await.ok()?;
             topics.remove(known);
@@ -268,7 +268,7 @@ async fn wait_for(
 }
 
 /// Returns the amount of WAL that the slot has not confirmed, or `None` if it cannot be read.
-async fn waiting_bytes(config: &Config, sql: &mut Option<Sql>) -> Option<u64> {
+async fn waiting_bytes(config: &Config, sql: &mut Option<SqlSession>) -> Option<u64> {
     if sql.as_ref().is_none_or(|sql| sql.client.is_closed()) {
         *sql = postgres::connect(&config.postgres).await.ok();
     }

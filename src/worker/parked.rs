@@ -12,7 +12,7 @@ use crate::config::Config;
 use crate::core::pgoutput::texts;
 use crate::core::{Lsn, Sources};
 use crate::error::{Error, ErrorKind, Refusal, Result};
-use crate::postgres::replication::Stream;
+use crate::postgres::replication::ReplicationStream;
 use crate::state::aside::{self, batch_len};
 use crate::state::parked::{self, Key, Parked, Store};
 use crate::stored::publisher::{Publisher, producer};
@@ -37,7 +37,7 @@ pub(crate) async fn deliver(
     store: Store<'_>,
     config: &Config,
     sources: Sources,
-    stream: &mut Stream,
+    stream: &mut ReplicationStream,
     board: &Board,
 ) -> Result<()> {
     let progress = watch::Sender::new(Instant::now());
@@ -55,7 +55,7 @@ pub(crate) async fn deliver(
         }
         // This confirms nothing, because the witness record does not have the position yet.
         stream.status(Lsn::from(0), Lsn::from(0), false).await?;
-        stream.breathe().await?;
+        stream.read_while_paused().await?;
         if progress.borrow().elapsed() >= STUCK_AFTER {
             board.enter(WorkerState::Blocked, STUCK);
         }

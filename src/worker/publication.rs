@@ -3,7 +3,7 @@
 use crate::catalog::descriptor::{Descriptor, DescriptorDiff};
 use crate::config::Config;
 use crate::error::{Error, Result};
-use crate::postgres::{Sql, sql_error};
+use crate::postgres::{SqlSession, sql_error};
 use crate::state::problem::Problem;
 use crate::state::{diagnosis, position};
 use crate::worker::settle;
@@ -13,7 +13,7 @@ use crate::worker::settle;
 ///
 /// `changed` is the error of the last session, if a publication change ended it.
 pub(crate) async fn check(
-    sql: &Sql,
+    sql: &SqlSession,
     config: &Config,
     row: &position::PositionRow,
     changed: &mut Option<Error>,

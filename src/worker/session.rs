@@ -29,8 +29,8 @@ use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::witness::WitnessWriter;
 use crate::kafka::{KafkaHealth, Producer};
 use crate::output::Throttle;
-use crate::postgres::encoding::Encoding;
-use crate::postgres::replication::Stream;
+use crate::postgres::encoding::Utf8Converter;
+use crate::postgres::replication::ReplicationStream;
 use crate::state::blocked::BlockedEvent;
 use crate::worker::keeper::{Keeper, Moved, Request, SessionNotes};
 use crate::worker::new_topic::Meeting;
@@ -61,9 +61,9 @@ pub(crate) struct Session {
     /// `None` if there is no witness, or if Kafka transactions write its record.
     pub notary: Option<WitnessWriter>,
     pub transactions: Option<Transactions>,
-    pub stream: Stream,
+    pub stream: ReplicationStream,
     /// Converts text to UTF-8 if the server sends it in the database's own encoding.
-    pub encoding: Option<Encoding>,
+    pub encoding: Option<Utf8Converter>,
     /// The server's WAL end when it was last queried.
     pub server_end: Lsn,
     pub tick_interval: Duration,
@@ -239,7 +239,7 @@ impl Session {
         );
         tracing::debug!(
             reads = reads.all,
-            reads_of_what_had_gathered = reads.gathered,
+            reads_of_what_had_gathered = reads.coalesced,
             "replication socket read statistics"
         );
         Outcome {

@@ -10,8 +10,8 @@ use crate::catalog::row_filters;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
 use crate::kafka::{self, ClusterMetadata};
-use crate::postgres::Sql;
-use crate::postgres::replication::Session;
+use crate::postgres::SqlSession;
+use crate::postgres::replication::ReplicationSession;
 use crate::state::problem::Problem;
 use crate::state::snapshot::Snapshot;
 
@@ -52,8 +52,8 @@ impl Standby {
 /// Runs the read-only startup checks, and fails with the error that a real start would get.
 pub(crate) async fn look(
     config: &Config,
-    sql: &Sql,
-    replication: &mut Session,
+    sql: &SqlSession,
+    replication: &mut ReplicationSession,
     kafka: impl Future<Output = Result<ClusterMetadata>>,
 ) -> Result<()> {
     let client = &sql.client;

@@ -24,9 +24,9 @@ use crate::kafka::transactions::{TRANSACTION_MAX, transactional_id};
 use crate::kafka::witness::{self, WitnessWriter, WitnessRecord, WitnessSink};
 use crate::kafka::{self, Producer};
 use crate::ownership::{HELD_BACK, Ownership, OwnershipPhase};
-use crate::postgres::encoding::Encoding;
-use crate::postgres::replication::{self, Stream};
-use crate::postgres::{self, Sql};
+use crate::postgres::encoding::Utf8Converter;
+use crate::postgres::replication::{self, ReplicationStream};
+use crate::postgres::{self, SqlSession};
 use crate::state::diagnosis;
 use crate::state::lost_topics::TopicNotes;
 use crate::state::position::PositionRow;
@@ -96,7 +96,7 @@ struct Start<'a> {
     config: &'a Config,
     board: &'a Board,
     memory: &'a mut Memory,
-    sql: Sql,
+    sql: SqlSession,
     connecting: Option<Connecting>,
     found: Found,
 }
@@ -107,14 +107,14 @@ struct Found {
     slot: Option<Slot>,
     row: Option<PositionRow>,
     ownership: Option<Ownership>,
-    replication: Option<replication::Session>,
+    replication: Option<replication::ReplicationSession>,
     accepted: Option<Descriptor>,
     skips: BTreeSet<(EventPosition, String)>,
     destination: Option<Destination>,
-    encoding: Option<Encoding>,
+    encoding: Option<Utf8Converter>,
     relay: Option<Relay>,
     sender_timeout: Option<Duration>,
-    stream: Option<Stream>,
+    stream: Option<ReplicationStream>,
     taken: Option<Claim>,
 }
 
@@ -238,7 +238,7 @@ impl Start<'_> {
         let row = brought(found.row.as_ref())?;
         let destination = Destination::new(connecting, &self.sql.client, config, row).await?;
         if self.memory.as_stored {
-            found.encoding = Encoding::of(&config.postgres).await?;
+            found.encoding = Utf8Converter::of(&config.postgres).await?;
         }
         let (accepted, skips) = (brought(found.accepted.as_ref())?, std::mem::take(&mut found.skips));
         let texts = found.encoding.is_some();
@@ -280,7 +280,7 @@ impl Start<'_> {
                 encoding = encoding.name(),
                 "reading text in the database's encoding, to find the value that cannot be converted to UTF-8"
             );
-            Encoding::as_stored(&mut replication).await?;
+            Utf8Converter::disable_conversion(&mut replication).await?;
         }
         let settings = &self.config.postgres;
         let stream = replication.start(&settings.slot, &settings.publication, start.from).await?;

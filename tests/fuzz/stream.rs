@@ -6,7 +6,7 @@
 use bytes::BytesMut;
 use outbox_tailer::core::Lsn;
 use outbox_tailer::internal::ErrorKind;
-use outbox_tailer::internal::{Received, take};
+use outbox_tailer::internal::{StreamMessage, take};
 
 pub fn check(input: &[u8]) {
     let Some((&pieces, rest)) = input.split_first() else { return };
@@ -33,7 +33,7 @@ pub fn check(input: &[u8]) {
 
 /// Parses all complete messages in `buffer`, and returns the text of the error that ends the
 /// stream, if any.
-fn take_all(buffer: &mut BytesMut, received: &mut Vec<Received>) -> Option<String> {
+fn take_all(buffer: &mut BytesMut, received: &mut Vec<StreamMessage>) -> Option<String> {
     loop {
         let before = buffer.len();
         match take(buffer) {
@@ -52,7 +52,7 @@ fn take_all(buffer: &mut BytesMut, received: &mut Vec<Received>) -> Option<Strin
 
 /// Checks the messages against a reference parser (PostgreSQL manual, "Message Formats" and
 /// "Streaming Replication Protocol").
-fn check_against_reference(stream: &[u8], received: &[Received], ended: Option<&str>) {
+fn check_against_reference(stream: &[u8], received: &[StreamMessage], ended: Option<&str>) {
     let (mut rest, mut received) = (stream, received.iter());
     let u64_at = |body: &[u8], at: usize| u64::from_be_bytes(body[at..at + 8].try_into().expect("eight"));
     while rest.len() >= 5 {
@@ -67,17 +67,17 @@ fn check_against_reference(stream: &[u8], received: &[Received], ended: Option<&
         match (tag, body.first()) {
             (b'S', _) => {}
             (b'd', Some(b'w')) if body.len() >= 25 => {
-                let Some(Received::Wal { lsn, data }) = received.next() else { panic!("no WAL") };
+                let Some(StreamMessage::Wal { lsn, data }) = received.next() else { panic!("no WAL") };
                 assert_eq!((*lsn, &data[..]), (Lsn::from(u64_at(body, 1)), &body[25..]));
             }
             (b'd', Some(b'k')) if body.len() >= 18 => {
-                let Some(Received::Keepalive { wal_end, reply_requested }) = received.next() else {
+                let Some(StreamMessage::Keepalive { wal_end, reply_requested }) = received.next() else {
                     panic!("no keepalive")
                 };
                 assert_eq!((*wal_end, *reply_requested), (Lsn::from(u64_at(body, 1)), body[17] != 0));
             }
             (b'N', _) => {
-                let Some(Received::Notice { .. }) = received.next() else { panic!("no notice") };
+                let Some(StreamMessage::Notice { .. }) = received.next() else { panic!("no notice") };
             }
             _ => {
                 assert!(ended.is_some(), "message type {:?} was ignored", char::from(tag));

@@ -10,7 +10,7 @@ use crate::catalog::tables::{tables, topic};
 use crate::config::{TableConfig, WitnessConfig};
 use crate::error::{Error, Result};
 use crate::kafka::{self, Producer, witness};
-use crate::postgres::encoding::Encoding;
+use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::{self, replication, sql_error};
 use crate::setup::init::Init;
 use crate::stored::reading::{unreadable, without_limits};
@@ -61,7 +61,7 @@ pub(crate) async fn witness(init: &Init<'_>) -> Result<()> {
         WitnessConfig::File(_) => drop(witness::prepare(config).await?),
         WitnessConfig::Kafka { .. } | WitnessConfig::None => {}
     }
-    let mut session = replication::Session::connect(&config.postgres, &init.sql.endpoint).await?;
+    let mut session = replication::ReplicationSession::connect(&config.postgres, &init.sql.endpoint).await?;
     witness::read(config, &session.identify_system().await?.identifier).await.map(drop)
 }
 
@@ -89,7 +89,7 @@ pub(crate) async fn stored_events(init: &Init<'_>, table: &TableConfig, conditio
     facts.topics.extend(found.topics);
     // In another server encoding, a row that cannot be converted to UTF-8 would fail the whole
     // query without being identified.
-    if Encoding::of(&config.postgres).await?.is_none() {
+    if Utf8Converter::of(&config.postgres).await?.is_none() {
         let limit = producer.max_message_bytes;
         let sources = tables(&init.sql.client, config, &now, &facts, &BTreeMap::new(), limit).await?;
         // The brokers decide the partitions and the size limit of a topic that is yet to be created.

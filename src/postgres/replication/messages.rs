@@ -10,7 +10,7 @@ use crate::postgres::sqlstate_kind;
 /// The longest message that is accepted. PostgreSQL's own limit for one value is 1 GiB.
 const MAX_MESSAGE_BYTES: usize = 1 << 30;
 
-pub(crate) type Row = Vec<Option<String>>;
+pub(crate) type TextRow = Vec<Option<String>>;
 
 /// Removes one complete message from the buffer and returns its tag and body. On the wire, a 4-byte
 /// length that includes itself follows the tag.
@@ -29,7 +29,7 @@ pub(crate) fn take_message(buffer: &mut BytesMut) -> Result<Option<(u8, Bytes)>>
     Ok(Some((tag, message)))
 }
 
-pub(crate) fn data_row(body: &[u8]) -> Option<Row> {
+pub(crate) fn data_row(body: &[u8]) -> Option<TextRow> {
     let mut rest = body;
     let count = rest.try_get_u16().ok()?;
     (0..count)

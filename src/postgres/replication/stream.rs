@@ -13,32 +13,32 @@ use super::notices;
 use crate::core::Lsn;
 use crate::core::start_check::consistent_point::Signal;
 use crate::error::{Error, Refusal, Result};
-use crate::postgres::socket::{Reads, Socket};
+use crate::postgres::socket::{ReadCounts, Socket};
 
 /// An empty buffer with more capacity than this, left over from a large row, is freed.
 const KEEP_BUFFER_BYTES: usize = 1 << 20;
 /// A lagging reader accumulates up to this many bytes, or for up to `COALESCE_TIME`, before it
 /// yields messages. That gives the producer larger batches and causes fewer thread switches.
-const GATHER_BYTES: usize = 1 << 20;
-const GATHER_TIME: Duration = Duration::from_millis(20);
+const COALESCE_BYTES: usize = 1 << 20;
+const COALESCE_TIME: Duration = Duration::from_millis(20);
 /// The accumulation limit for a Unix socket. It is lower because the server soon blocks while the
 /// worker processes a batch (see [`Socket::try_read`]).
-const GATHER_UNIX_BYTES: usize = 256 << 10;
-const SIP_MESSAGES: usize = 50;
+const COALESCE_UNIX_BYTES: usize = 256 << 10;
+const MESSAGES_PER_TRY_READ: usize = 50;
 /// While publishing is paused, the stream reads this much at a time, and buffers at most
 /// `PAUSED_BUFFER_BYTES_MAX`.
-const BREATH_BYTES: usize = 64 << 10;
-const HELD_BYTES_MAX: usize = 8 << 20;
+const PAUSED_READ_BYTES: usize = 64 << 10;
+const PAUSED_BUFFER_BYTES_MAX: usize = 8 << 20;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A walsender session that is streaming. Call `fill` to read bytes, then `take` until it returns
 /// `None`.
-pub(crate) struct Stream {
+pub(crate) struct ReplicationStream {
     socket: Socket,
     buffer: BytesMut,
     /// The deadline for accumulating bytes. It is set while a `fill` is in progress or was
     /// cancelled.
-    gathering: Option<Instant>,
+    coalesce_until: Option<Instant>,
     taken_messages: usize,
     walsender: i32,
     /// The slot's `restart_lsn`; `None` if the server did not report it.
@@ -54,7 +54,7 @@ pub(crate) enum Preamble {
 
 /// A message received from the server while streaming.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Received {
+pub enum StreamMessage {
     /// One pgoutput message with its LSN, which is 0 if the server reports none.
     Wal {
         lsn: Lsn,
@@ -73,11 +73,11 @@ pub enum Received {
     },
 }
 
-impl Stream {
+impl ReplicationStream {
     /// Creates the stream. `buffer` holds the bytes already received after the response to
     /// `START_REPLICATION`.
     pub(crate) fn new(socket: Socket, buffer: BytesMut, walsender: i32, restart: Option<Lsn>) -> Self {
-        Stream { socket, buffer, gathering: None, taken_messages: 0, walsender, restart }
+        ReplicationStream { socket, buffer, coalesce_until: None, taken_messages: 0, walsender, restart }
     }
 
     /// Returns the process id of the walsender.
@@ -104,11 +104,11 @@ impl Stream {
             }
             return Ok(Some(match parse(tag, body)? {
                 None => continue,
-                Some(Received::Keepalive { wal_end, reply_requested }) => {
+                Some(StreamMessage::Keepalive { wal_end, reply_requested }) => {
                     Preamble::Signal { signal: Signal::ReadUpTo(wal_end), reply_requested }
                 }
-                Some(Received::Notice { text, .. }) => Preamble::Warning(text),
-                Some(Received::Wal { .. }) => return Err(Error::bug("received a pgoutput message while waiting for the slot's consistent point")),
+                Some(StreamMessage::Notice { text, .. }) => Preamble::Warning(text),
+                Some(StreamMessage::Wal { .. }) => return Err(Error::bug("received a pgoutput message while waiting for the slot's consistent point")),
             }));
         }
     }
@@ -122,9 +122,9 @@ impl Stream {
         if self.buffer.is_empty() && self.buffer.capacity() > KEEP_BUFFER_BYTES {
             self.buffer = BytesMut::new();
         }
-        let filled = if behind { self.gather().await } else { self.read().await };
-        self.gathering = None;
-        filled.map_err(gone)
+        let filled = if behind { self.read_coalesced().await } else { self.read().await };
+        self.coalesce_until = None;
+        filled.map_err(connection_lost)
     }
 
     /// Reads a little from the socket, without waiting, while publishing is paused.
@@ -132,11 +132,11 @@ impl Stream {
     /// From Linux 6.17 on, a full receive buffer can drop TCP acknowledgements that follow data for
     /// which it has no space (`TcpExtBeyondWindow`). The worker's status updates would then stall,
     /// and the server would time out the connection.
-    pub(crate) async fn breathe(&mut self) -> Result<()> {
-        let enough = HELD_BYTES_MAX.min(self.buffer.len() + BREATH_BYTES);
+    pub(crate) async fn read_while_paused(&mut self) -> Result<()> {
+        let enough = PAUSED_BUFFER_BYTES_MAX.min(self.buffer.len() + PAUSED_READ_BYTES);
         while self.buffer.len() < enough {
             match timeout(Duration::ZERO, self.socket.fill(&mut self.buffer)).await {
-                Ok(filled) => filled.map_err(gone)?,
+                Ok(filled) => filled.map_err(connection_lost)?,
                 Err(_) => break,
             }
         }
@@ -144,41 +144,41 @@ impl Stream {
     }
 
     async fn read(&mut self) -> std::io::Result<()> {
-        match self.gathering {
+        match self.coalesce_until {
             Some(_) => Ok(()), // a cancelled call has already read bytes
             None => self.socket.fill(&mut self.buffer).await,
         }
     }
 
-    async fn gather(&mut self) -> std::io::Result<()> {
-        if self.gathering.is_none() {
-            self.socket.fill_behind(&mut self.buffer).await?;
+    async fn read_coalesced(&mut self) -> std::io::Result<()> {
+        if self.coalesce_until.is_none() {
+            self.socket.fill_coalesced(&mut self.buffer).await?;
         }
-        let until = *self.gathering.get_or_insert_with(|| Instant::now() + GATHER_TIME);
-        let enough = if self.socket.is_unix() { GATHER_UNIX_BYTES } else { GATHER_BYTES };
+        let until = *self.coalesce_until.get_or_insert_with(|| Instant::now() + COALESCE_TIME);
+        let enough = if self.socket.is_unix() { COALESCE_UNIX_BYTES } else { COALESCE_BYTES };
         while self.buffer.len() < enough {
             // Ignore a read error here, so that the server's final messages are processed first.
             // The next `fill` reports the error.
-            if !matches!(timeout_at(until, self.socket.fill_behind(&mut self.buffer)).await, Ok(Ok(()))) {
+            if !matches!(timeout_at(until, self.socket.fill_coalesced(&mut self.buffer)).await, Ok(Ok(()))) {
                 break;
             }
         }
         Ok(())
     }
 
-    pub(crate) fn reads(&self) -> Reads {
+    pub(crate) fn reads(&self) -> ReadCounts {
         self.socket.reads
     }
 
     /// Takes the next complete message from the buffer, without waiting. Fails if the server ends
     /// the stream or violates the protocol.
-    pub(crate) fn take(&mut self) -> Result<Option<Received>> {
-        if self.gathering.is_some() {
+    pub(crate) fn take(&mut self) -> Result<Option<StreamMessage>> {
+        if self.coalesce_until.is_some() {
             return Ok(None);
         }
         self.taken_messages += 1;
-        if self.taken_messages.is_multiple_of(SIP_MESSAGES) && self.buffer.len() < GATHER_UNIX_BYTES {
-            self.socket.sip(&mut self.buffer);
+        if self.taken_messages.is_multiple_of(MESSAGES_PER_TRY_READ) && self.buffer.len() < COALESCE_UNIX_BYTES {
+            self.socket.try_read(&mut self.buffer);
         }
         take(&mut self.buffer)
     }
@@ -218,7 +218,7 @@ impl Stream {
     async fn send(&mut self, bytes: &[u8]) -> Result<()> {
         match timeout(WRITE_TIMEOUT, self.socket.write_all(bytes)).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(e)) => Err(gone(e)),
+            Ok(Err(e)) => Err(connection_lost(e)),
             Err(_) => Err(Error::transient("timed out sending a status update on the replication connection")),
         }
     }
@@ -226,7 +226,7 @@ impl Stream {
 
 /// Takes the next complete stream message from a buffer of received bytes. Fails if the server ends
 /// the stream or violates the protocol.
-pub fn take(buffer: &mut BytesMut) -> Result<Option<Received>> {
+pub fn take(buffer: &mut BytesMut) -> Result<Option<StreamMessage>> {
     loop {
         let Some((tag, body)) = take_message(buffer)? else { return Ok(None) };
         if let Some(received) = parse(tag, body)? {
@@ -237,14 +237,14 @@ pub fn take(buffer: &mut BytesMut) -> Result<Option<Received>> {
 
 /// Parses one message of a stream. Returns `None` for one that is to be ignored.
 #[inline]
-fn parse(tag: u8, body: Bytes) -> Result<Option<Received>> {
+fn parse(tag: u8, body: Bytes) -> Result<Option<StreamMessage>> {
     match tag {
         b'd' => match parse_copy_data(body) {
             Ok(ReplicationCopyData::XLogData { wal_start, data, .. }) => {
-                Ok(Some(Received::Wal { lsn: Lsn::from(wal_start.0), data }))
+                Ok(Some(StreamMessage::Wal { lsn: Lsn::from(wal_start.0), data }))
             }
             Ok(ReplicationCopyData::KeepAlive { wal_end, reply_requested, .. }) => {
-                Ok(Some(Received::Keepalive { wal_end: Lsn::from(wal_end.0), reply_requested }))
+                Ok(Some(StreamMessage::Keepalive { wal_end: Lsn::from(wal_end.0), reply_requested }))
             }
             Err(e) => Err(Error::transient("the replication stream is malformed").with_source(e)),
         },
@@ -256,7 +256,7 @@ fn parse(tag: u8, body: Bytes) -> Result<Option<Received>> {
             // `synchronized_standby_slots`.
             let rows_skipped = fields.code.as_deref() == Some("55000")
                 && fields.routine.as_deref() == Some("LoadPublications");
-            Ok(Some(Received::Notice { rows_skipped, text: fields.to_error_string() }))
+            Ok(Some(StreamMessage::Notice { rows_skipped, text: fields.to_error_string() }))
         }
         b'E' => {
             let error = server_error("PostgreSQL ended the replication stream", &body);
@@ -280,7 +280,7 @@ fn unix_micros() -> i64 {
     i64::try_from(since.as_micros()).unwrap_or(i64::MAX)
 }
 
-fn gone(e: std::io::Error) -> Error {
+fn connection_lost(e: std::io::Error) -> Error {
     Error::transient("lost the replication connection").with_source(e)
 }
 
@@ -315,7 +315,7 @@ mod tests {
         drop(connection);
         std::fs::remove_dir_all(directory).unwrap();
 
-        let mut stream = Stream::new(socket, BytesMut::new(), 0, None);
+        let mut stream = ReplicationStream::new(socket, BytesMut::new(), 0, None);
         stream.fill(true).await.unwrap();
         let error = stream.take().unwrap_err().line();
         assert!(error.contains("the server is shutting down"), "{error}");

@@ -7,15 +7,15 @@ use openssl::x509::X509;
 
 /// The host names and IP addresses that a certificate was issued for.
 #[derive(Debug, Default)]
-pub(super) struct Names {
+pub(super) struct CertificateNames {
     dns: Vec<String>,
     addresses: Vec<IpAddr>,
     common: Option<String>,
 }
 
-impl Names {
+impl CertificateNames {
     pub(super) fn of(certificate: &X509) -> Self {
-        let mut names = Names::default();
+        let mut names = CertificateNames::default();
         for name in certificate.subject_alt_names().iter().flatten() {
             names.dns.extend(name.dnsname().map(str::to_owned));
             names.addresses.extend(name.ipaddress().and_then(address));
@@ -28,7 +28,7 @@ impl Names {
     /// Returns whether the certificate is valid for `host` by libpq's rules
     /// (`pgtls_verify_peer_name_matches_certificate_guts`). The common name counts only if there is
     /// no alternative name of the host's type (DNS name or IP address).
-    pub(super) fn hold(&self, host: &str) -> bool {
+    pub(super) fn match_host(&self, host: &str) -> bool {
         let is_host = |name: &String| matches(name, host);
         let (named, of_its_kind) = match host.parse::<IpAddr>() {
             Ok(ip) => (self.addresses.contains(&ip), !self.addresses.is_empty()),
@@ -67,7 +67,7 @@ mod tests {
 
     #[test]
     fn names_are_compared_as_libpq_does() {
-        let names = |dns: &[&str], addresses: &[&str], common: Option<&str>| Names {
+        let names = |dns: &[&str], addresses: &[&str], common: Option<&str>| CertificateNames {
             dns: dns.iter().map(|name| (*name).to_owned()).collect(),
             addresses: addresses.iter().map(|ip| ip.parse().unwrap()).collect(),
             common: common.map(str::to_owned),
@@ -89,7 +89,7 @@ mod tests {
             (names(&[], &[], None), "db", false),
         ];
         for (names, host, expected) in cases {
-            assert_eq!(names.hold(host), expected, "{names:?} {host:?}");
+            assert_eq!(names.match_host(host), expected, "{names:?} {host:?}");
         }
     }
 }

@@ -16,7 +16,7 @@ use tokio_openssl::SslStream;
 use tokio_postgres::Socket;
 use tokio_postgres::tls::{ChannelBinding, MakeTlsConnect, TlsConnect, TlsStream};
 
-use super::names::Names;
+use super::names::CertificateNames;
 use crate::error::Error;
 
 /// `SSL_R_UNEXPECTED_EOF_WHILE_READING` (openssl/sslerr.h): OpenSSL 3 reports a closed socket as a protocol error.
@@ -25,13 +25,13 @@ const UNEXPECTED_EOF: i32 = 294;
 /// The reason why the server's certificate was rejected.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Refused(String);
+struct CertificateRejected(String);
 
 /// Returns a configuration error if `error` concerns the certificate or the TLS protocol, and
 /// `None` if the connection was merely lost.
-pub(crate) fn mistake(what: &str, error: &io::Error) -> Option<Error> {
+pub(crate) fn configuration_error(what: &str, error: &io::Error) -> Option<Error> {
     let cause = error.get_ref()?;
-    if let Some(refused) = cause.downcast_ref::<Refused>() {
+    if let Some(refused) = cause.downcast_ref::<CertificateRejected>() {
         return Some(Error::usage(format!("{what} over TLS: {refused}")));
     }
     let errors =
@@ -44,19 +44,19 @@ pub(crate) fn mistake(what: &str, error: &io::Error) -> Option<Error> {
 }
 
 #[derive(Clone)]
-pub(crate) struct Connector {
+pub(crate) struct TlsConnector {
     context: SslContext,
     checks_name: bool,
 }
 
-impl Connector {
+impl TlsConnector {
     pub(super) fn new(context: SslContext, checks_name: bool) -> Self {
-        Connector { context, checks_name }
+        TlsConnector { context, checks_name }
     }
 
     /// Performs the TLS handshake, during which OpenSSL verifies the chain. As in libpq, the host
     /// name is checked afterwards, before anything is sent.
-    pub(crate) async fn handshake<S>(self, host: &str, socket: S) -> io::Result<Stream<S>>
+    pub(crate) async fn handshake<S>(self, host: &str, socket: S) -> io::Result<BufferedTlsStream<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -75,27 +75,27 @@ impl Connector {
             };
             let why =
                 format!("the server's certificate is not trusted: {}; {remedy}", verdict.error_string());
-            return Err(io::Error::other(Refused(why)));
+            return Err(io::Error::other(CertificateRejected(why)));
         }
         connected.map_err(|e| e.into_io_error().unwrap_or_else(io::Error::other))?;
-        let names = stream.ssl().peer_certificate().as_ref().map(Names::of).unwrap_or_default();
-        if self.checks_name && !names.hold(host) {
-            return Err(io::Error::other(Refused(format!(
+        let names = stream.ssl().peer_certificate().as_ref().map(CertificateNames::of).unwrap_or_default();
+        if self.checks_name && !names.match_host(host) {
+            return Err(io::Error::other(CertificateRejected(format!(
                 "the server's certificate is for {}, not for {host}; use one of the certificate's names in postgres.url, or issue a certificate for this host",
                 names.list()
             ))));
         }
-        Ok(Stream(stream))
+        Ok(BufferedTlsStream(stream))
     }
 }
 
 pub(crate) struct Handshake {
-    connector: Connector,
+    connector: TlsConnector,
     host: String,
 }
 
-impl MakeTlsConnect<Socket> for Connector {
-    type Stream = Stream<Socket>;
+impl MakeTlsConnect<Socket> for TlsConnector {
+    type Stream = BufferedTlsStream<Socket>;
     type TlsConnect = Handshake;
     type Error = Infallible;
 
@@ -105,7 +105,7 @@ impl MakeTlsConnect<Socket> for Connector {
 }
 
 impl TlsConnect<Socket> for Handshake {
-    type Stream = Stream<Socket>;
+    type Stream = BufferedTlsStream<Socket>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Stream>> + Send>>;
 
@@ -116,9 +116,9 @@ impl TlsConnect<Socket> for Handshake {
 
 /// A TLS stream over a buffered socket. The buffer saves two system calls per TLS record, and the
 /// walsender sends one record per message.
-pub(crate) struct Stream<S>(SslStream<BufReader<S>>);
+pub(crate) struct BufferedTlsStream<S>(SslStream<BufReader<S>>);
 
-impl<S: AsyncRead + Unpin> Stream<S> {
+impl<S: AsyncRead + Unpin> BufferedTlsStream<S> {
     /// Returns the stream for an I/O call after clearing the thread's OpenSSL error queue, as
     /// SSL_get_error(3) requires. Entries left by librdkafka would turn a read that would block
     /// into a failure.
@@ -144,13 +144,13 @@ impl<S: AsyncRead + Unpin> Stream<S> {
     }
 }
 
-impl TlsStream for Stream<Socket> {
+impl TlsStream for BufferedTlsStream<Socket> {
     fn channel_binding(&self) -> ChannelBinding {
         self.server_end_point().map_or_else(ChannelBinding::none, ChannelBinding::tls_server_end_point)
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Stream<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for BufferedTlsStream<S> {
     /// Reads all TLS records that are already buffered, because `SSL_read` returns at most one. If
     /// a later record fails, the bytes before it are returned and the next call reports the error.
     fn poll_read(
@@ -169,7 +169,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Stream<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Stream<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for BufferedTlsStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.for_io().poll_write(cx, bytes)
     }

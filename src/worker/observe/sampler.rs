@@ -11,7 +11,7 @@ use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::inspect::worker::document::{HistoryPoint, SlotMetrics};
 use crate::inspect::{self, Finding};
-use crate::postgres::{self, Sql};
+use crate::postgres::{self, SqlSession};
 use crate::state::not_streamed::{self, Count};
 use crate::worker::observe::latency::Latency;
 use crate::worker::observe::slot::{self, IDLE_BYTES, Sample, Track, until_lost};
@@ -247,7 +247,7 @@ impl Sampler {
     }
 }
 
-async fn look(config: &Config, session: &mut Option<Sql>, failures: u64) -> Result<Sample> {
+async fn look(config: &Config, session: &mut Option<SqlSession>, failures: u64) -> Result<Sample> {
     let asked = async {
         let sql = match session.take() {
             Some(sql) => sql,

@@ -85,7 +85,7 @@ impl Session {
         if let Some(status) = status {
             self.status(status).await?;
             if !self.line.is_ending() && (self.is_paused() || !self.line.has_room(course.now())) {
-                self.stream.breathe().await?;
+                self.stream.read_while_paused().await?;
             }
         }
         course.shown = 0;

@@ -13,7 +13,7 @@ use crate::core::{Lsn, RelayError};
 use crate::error::{Error, ErrorKind, Result, from_relay_error};
 use crate::kafka::Producer;
 use crate::postgres::encoding::is_untranslatable;
-use crate::postgres::replication::Received;
+use crate::postgres::replication::StreamMessage;
 use crate::postgres::time::postgres_micros;
 use crate::state::refusal::publication_refusal;
 use crate::worker::new_topic::Resolved;
@@ -124,16 +124,16 @@ impl Session {
     }
 
     /// Returns the LSN and payload of an XLogData message, and handles any other message itself.
-    fn wal_data(&mut self, course: &mut Course, received: Received) -> Result<Option<(Lsn, Bytes)>> {
+    fn wal_data(&mut self, course: &mut Course, received: StreamMessage) -> Result<Option<(Lsn, Bytes)>> {
         match received {
-            Received::Wal { lsn, data } => return Ok(Some((lsn, data))),
-            Received::Keepalive { wal_end, reply_requested } => {
+            StreamMessage::Wal { lsn, data } => return Ok(Some((lsn, data))),
+            StreamMessage::Keepalive { wal_end, reply_requested } => {
                 self.line.keepalive(wal_end, reply_requested).map_err(from_relay_error)?;
             }
-            Received::Notice { rows_skipped: true, text } => {
+            StreamMessage::Notice { rows_skipped: true, text } => {
                 return Err(publication_refusal(&format!("PostgreSQL is omitting rows from the replication stream: {text}")));
             }
-            Received::Notice { text, .. } => course.noticed(&text),
+            StreamMessage::Notice { text, .. } => course.noticed(&text),
         }
         Ok(None)
     }

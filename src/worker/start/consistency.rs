@@ -7,7 +7,7 @@ use crate::core::Lsn;
 use crate::core::start_check::consistent_point::ConsistencyCheck;
 use crate::error::Result;
 use crate::output::Throttle;
-use crate::postgres::replication::Stream;
+use crate::postgres::replication::ReplicationStream;
 use crate::state::consistent_point::{Search, refusal, release};
 use crate::worker::observe::{Board, WorkerState};
 
@@ -19,13 +19,13 @@ use crate::worker::observe::{Board, WorkerState};
 /// Fails with a refusal if the slot skips commits. The slot is released first, so that the refusal
 /// can be recorded.
 pub(crate) async fn verify(
-    mut stream: Stream,
+    mut stream: ReplicationStream,
     client: &Client,
     config: &Config,
     board: &Board,
     check: ConsistencyCheck,
     from: Lsn,
-) -> Result<Stream> {
+) -> Result<ReplicationStream> {
     // The server can repeat a warning thousands of times.
     let mut log = Throttle::default();
     let warn = |text: &str| {
