@@ -4,7 +4,7 @@
 //! in small transactions, in page order, so that locks are short and each page is read once. An
 //! expired partition is dropped as a whole if all its rows are proven.
 
-pub(crate) mod bounds;
+pub(crate) mod limits;
 mod references;
 mod rows;
 
@@ -20,7 +20,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::output::Throttle;
 use crate::output::note;
 use crate::postgres::{self, sql_error};
-use crate::prune::bounds::{Bounds, LOCKED, Report, is, lock};
+use crate::prune::limits::{PruneLimits, LOCKED, PruneReport, has_sqlstate, lock};
 use crate::prune::references::References;
 use crate::prune::rows::delete_rows;
 use crate::state::acknowledged::Proof;
@@ -33,24 +33,24 @@ use crate::state::position;
 /// The retention period if neither `--retention` nor `prune.retention` is set.
 pub(crate) const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The lock timeout for deletes. Rows that another session has locked are left for the next pass.
-const ROW_LOCK: &str = "2s";
+const ROW_LOCK_TIMEOUT: &str = "2s";
 /// The lock timeout for dropping a partition. It is short because writers queue behind the lock
 /// request on the parent table.
-const PARTITION_LOCK: &str = "300ms";
+const PARTITION_LOCK_TIMEOUT: &str = "300ms";
 const PARTITION_TRIES: u32 = 5;
 /// The timeout for scanning a locked partition, which blocks its writers. After a timeout, its rows
 /// are deleted in batches instead.
-const PARTITION_LOOK: &str = "10s";
+const PARTITION_SCAN_TIMEOUT: &str = "10s";
 /// The timeout for DETACH PARTITION, which blocks all partitions while the server checks foreign
 /// keys that reference this one.
-const DETACH_LOOK: &str = "1s";
+const DETACH_TIMEOUT: &str = "1s";
 
 /// The timeout for verifying with Kafka that the topics still have their events.
 const KAFKA_LIMIT: Duration = Duration::from_secs(20);
 
 /// Errors after which a partition is kept instead of dropped: a timeout, another owner, or
 /// dependent objects or rows.
-const NOT_FOR_US: &[SqlState] = &[
+const UNDROPPABLE: &[SqlState] = &[
     SqlState::QUERY_CANCELED,
     SqlState::INSUFFICIENT_PRIVILEGE,
     SqlState::DEPENDENT_OBJECTS_STILL_EXIST,
@@ -60,7 +60,7 @@ const NOT_FOR_US: &[SqlState] = &[
 /// Prunes in the background of the worker, each time a newer watermark passes the retention period.
 /// Errors are logged and retried, so it never returns.
 pub(crate) async fn keep_pruning(config: Config, retention: Duration) -> Result<()> {
-    let bounds = Bounds {
+    let bounds = PruneLimits {
         retention,
         rows_max: u64::MAX,
         batch_rows: 1_000,
@@ -103,7 +103,7 @@ pub(crate) async fn keep_pruning(config: Config, retention: Duration) -> Result<
 /// timeout.
 pub(crate) async fn connect(config: &Config) -> Result<postgres::SqlSession> {
     let sql = postgres::connect(&config.postgres).await?;
-    let set = format!("SET statement_timeout = 0; SET lock_timeout = '{ROW_LOCK}'");
+    let set = format!("SET statement_timeout = 0; SET lock_timeout = '{ROW_LOCK_TIMEOUT}'");
     sql.client.batch_execute(&set).await.map_err(|e| sql_error("could not set statement_timeout and lock_timeout", e))?;
     Ok(sql)
 }
@@ -113,10 +113,10 @@ pub(crate) async fn connect(config: &Config) -> Result<postgres::SqlSession> {
 pub(crate) async fn pass(
     config: &Config,
     client: &mut Client,
-    bounds: &Bounds,
+    bounds: &PruneLimits,
     done: Option<i64>,
-) -> Result<Report> {
-    let mut report = Report { dry_run: bounds.dry_run, ..Report::default() };
+) -> Result<PruneReport> {
+    let mut report = PruneReport { dry_run: bounds.dry_run, ..PruneReport::default() };
     if !bounds.dry_run {
         // Wait briefly for the lock, because a process that has just exited can still hold it.
         let lock = "SELECT pg_advisory_lock(hashtextextended('outbox-tailer prune', 0))";
@@ -164,18 +164,18 @@ pub(crate) async fn pass(
                 ));
                 continue;
             }
-            if heap.is_partition() && is_over(client, heap, bounds.retention).await? {
+            if heap.is_partition() && is_expired(client, heap, bounds.retention).await? {
                 match drop_partition(client, &proof, heap, bounds).await? {
-                    Whole::Dropped(rows) => {
+                    DropOutcome::Dropped(rows) => {
                         report.rows += rows;
                         report.partitions.push(heap.name.clone());
                         continue;
                     }
-                    Whole::Locked => {
+                    DropOutcome::Locked => {
                         report.left.push(format!("{}: the partition is locked by another session and could not be dropped", heap.name));
                         continue;
                     }
-                    Whole::Kept => {}
+                    DropOutcome::Kept => {}
                 }
             }
             delete_rows(client, &proof, heap, bounds, &mut report).await?;
@@ -207,7 +207,7 @@ async fn lost_topics(config: &Config, client: &Client, carriers: &[Carrier]) -> 
 }
 
 /// Returns whether the table publishes to a lost topic, and reports why it is kept.
-fn keeps_table(table: &TableConfig, lost: &BTreeSet<String>, report: &mut Report) -> bool {
+fn keeps_table(table: &TableConfig, lost: &BTreeSet<String>, report: &mut PruneReport) -> bool {
     let before = report.left.len();
     for topic in lost.iter().filter(|topic| publishes_to(table, topic)) {
         let text = format!("{}: {}", table.name(), lost_topics::describe(std::slice::from_ref(table), topic));
@@ -220,7 +220,7 @@ fn keeps_table(table: &TableConfig, lost: &BTreeSet<String>, report: &mut Report
 
 /// Returns whether a partition's time range ended before the retention period began, so that it
 /// receives no more rows. One extra day allows for writers in other time zones.
-async fn is_over(client: &Client, heap: &Heap, retention: Duration) -> Result<bool> {
+async fn is_expired(client: &Client, heap: &Heap, retention: Duration) -> Result<bool> {
     let sql = "SELECT coalesce(CASE WHEN a.atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype)
                  THEN (regexp_match(pg_get_expr(c.relpartbound, c.oid), 'TO \\(''([^'']+)'''))[1]::timestamptz
                         < now() - make_interval(days => 1, secs => $2) END, false)
@@ -233,24 +233,24 @@ async fn is_over(client: &Client, heap: &Heap, retention: Duration) -> Result<bo
 }
 
 /// The result of an attempt to drop a whole partition.
-enum Whole {
+enum DropOutcome {
     Dropped(u64),
     /// The partition has rows that must be kept, or this role cannot drop it.
     Kept,
     Locked,
 }
 
-async fn drop_partition(client: &mut Client, proof: &Proof, heap: &Heap, bounds: &Bounds) -> Result<Whole> {
+async fn drop_partition(client: &mut Client, proof: &Proof, heap: &Heap, bounds: &PruneLimits) -> Result<DropOutcome> {
     let references = References::to(client, heap).await?;
     for _ in 0..PARTITION_TRIES {
         match try_drop(client, proof, heap, &references, bounds).await {
             Ok(whole) => return Ok(whole),
-            Err(e) if is(&e, LOCKED) => sleep(bounds.pause).await,
-            Err(e) if is(&e, NOT_FOR_US) => return Ok(Whole::Kept),
+            Err(e) if has_sqlstate(&e, LOCKED) => sleep(bounds.pause).await,
+            Err(e) if has_sqlstate(&e, UNDROPPABLE) => return Ok(DropOutcome::Kept),
             Err(e) => return Err(sql_error(&format!("could not drop partition {}", heap.name), e)),
         }
     }
-    Ok(Whole::Locked)
+    Ok(DropOutcome::Locked)
 }
 
 async fn try_drop(
@@ -258,12 +258,12 @@ async fn try_drop(
     proof: &Proof,
     heap: &Heap,
     references: &References,
-    bounds: &Bounds,
-) -> Result<Whole, tokio_postgres::Error> {
-    let look = format!(
+    bounds: &PruneLimits,
+) -> Result<DropOutcome, tokio_postgres::Error> {
+    let scan = format!(
         "SELECT count(*), coalesce(bool_and({} AND ({}) IS NULL), true) FROM ONLY {} r",
         proof.proven(heap),
-        references.keeping(),
+        references.referencing_key_sql(),
         heap.name
     );
     let parameters = proof.parameters(heap);
@@ -273,34 +273,34 @@ async fn try_drop(
         let rows: u64 = row.get::<_, i64>(0).unsigned_abs();
         (row.get::<_, bool>(1) && rows <= bounds.rows_max).then_some(rows)
     };
-    let seen = proven(&client.query_one(&look, &parameters).await?);
+    let seen = proven(&client.query_one(&scan, &parameters).await?);
     if seen.is_none() || bounds.dry_run {
-        return Ok(seen.map_or(Whole::Kept, Whole::Dropped));
+        return Ok(seen.map_or(DropOutcome::Kept, DropOutcome::Dropped));
     }
     let transaction = client.transaction().await?;
     let limits = format!(
-        "SET LOCAL lock_timeout = '{PARTITION_LOCK}'; SET LOCAL statement_timeout = '{PARTITION_LOOK}'"
+        "SET LOCAL lock_timeout = '{PARTITION_LOCK_TIMEOUT}'; SET LOCAL statement_timeout = '{PARTITION_SCAN_TIMEOUT}'"
     );
     transaction.batch_execute(&limits).await?;
     // The SHARE lock blocks writers until the transaction ends.
     if !lock(&transaction, heap, "SHARE").await? {
-        return Ok(Whole::Kept);
+        return Ok(DropOutcome::Kept);
     }
-    let Some(rows) = proven(&transaction.query_one(&look, &parameters).await?) else {
-        return Ok(Whole::Kept);
+    let Some(rows) = proven(&transaction.query_one(&scan, &parameters).await?) else {
+        return Ok(DropOutcome::Kept);
     };
     // Foreign keys that reference the partition would block DROP TABLE. Detaching removes them,
     // provided that no row is referenced.
-    if references.are_there() {
+    if references.exist() {
         let parent = "SELECT inhparent::regclass::text FROM pg_inherits WHERE inhrelid = $1";
         let parent: String = transaction.query_one(parent, &[&heap.oid]).await?.get(0);
         let detach = format!(
-            "SET LOCAL statement_timeout = '{DETACH_LOOK}'; ALTER TABLE {parent} DETACH PARTITION {}",
+            "SET LOCAL statement_timeout = '{DETACH_TIMEOUT}'; ALTER TABLE {parent} DETACH PARTITION {}",
             heap.name
         );
         transaction.batch_execute(&detach).await?;
     }
     transaction.batch_execute(&format!("DROP TABLE {}", heap.name)).await?;
     transaction.commit().await?;
-    Ok(Whole::Dropped(rows))
+    Ok(DropOutcome::Dropped(rows))
 }

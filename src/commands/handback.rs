@@ -28,7 +28,7 @@ use crate::error::{Error, Result};
 use crate::output::{ProgressMeter, Waiter, note, outln, out_sql};
 use crate::ownership::{self, OwnerColumn, Ownership, OwnershipPhase};
 use crate::postgres::{self, sql_error};
-use crate::prune::bounds::{PAGES, on_pages};
+use crate::prune::limits::{PAGES, on_pages};
 use crate::setup::fence::{Fenced, Stamp, removal};
 use crate::setup::forget::{forget_statements, unneeded_publication};
 use crate::setup::init::{Init, InitOptions};

@@ -9,7 +9,7 @@ use crate::cli::PruneArgs;
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::output::print;
-use crate::prune::bounds::Bounds;
+use crate::prune::limits::PruneLimits;
 use crate::prune::{RETENTION, connect, pass};
 use crate::state::audit::Action;
 
@@ -18,7 +18,7 @@ use crate::state::audit::Action;
 /// Returns a refusal if it is uncertain which rows were published: the slot is missing, there is a
 /// gap, or the publication has changed.
 pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<()> {
-    let bounds = Bounds {
+    let bounds = PruneLimits {
         retention: args.retention.or(config.prune.retention).unwrap_or(RETENTION),
         rows_max: args.max_rows.unwrap_or(u64::MAX),
         batch_rows: args.batch_rows,

@@ -20,7 +20,7 @@ pub(crate) const LOCKED: &[SqlState] = &[SqlState::LOCK_NOT_AVAILABLE, SqlState:
 
 /// The limits on which rows a prune pass deletes, how many, and how fast.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Bounds {
+pub(crate) struct PruneLimits {
     pub retention: Duration,
     pub rows_max: u64,
     pub batch_rows: u32,
@@ -30,7 +30,7 @@ pub(crate) struct Bounds {
 
 /// The result of a prune pass, or the expected result in a dry run.
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct Report {
+pub(crate) struct PruneReport {
     pub dry_run: bool,
     /// The time before which all deleted rows were committed. `None` means that no watermark is old
     /// enough yet.
@@ -50,8 +50,8 @@ pub(crate) struct Report {
     pub has_lost_topics: bool,
 }
 
-impl Report {
-    pub(crate) fn text(&self, bounds: &Bounds) -> String {
+impl PruneReport {
+    pub(crate) fn text(&self, bounds: &PruneLimits) -> String {
         let age = seconds(bounds.retention.as_secs_f64());
         let Some(before) = &self.before else {
             return format!(
@@ -84,7 +84,7 @@ pub(crate) async fn lock(
     Ok(transaction.query_one(same, &[&heap.oid, &heap.name, &heap.is_partition()]).await?.get(0))
 }
 
-pub(crate) fn is(e: &tokio_postgres::Error, codes: &[SqlState]) -> bool {
+pub(crate) fn has_sqlstate(e: &tokio_postgres::Error, codes: &[SqlState]) -> bool {
     e.code().is_some_and(|code| codes.contains(code))
 }
 

@@ -24,9 +24,9 @@ struct Reference {
     /// The SQL condition that this key references row `r`. `None` if only a DELETE can reveal that.
     condition: Option<String>,
     /// Whether deleting a referenced row changes the referencing rows instead of failing.
-    acts: bool,
+    has_action: bool,
     /// Whether the key references the outbox table from the outbox table itself.
-    is_own: bool,
+    is_self_reference: bool,
     /// The OIDs of the referencing table and its partitions.
     tables: Vec<u32>,
 }
@@ -64,10 +64,10 @@ impl References {
             // together.
             let is_seen = if is_own { !effect.is_empty() } else { row.get(4) };
             Reference {
-                text: refers(&table) + effect,
+                text: referenced_by(&table) + effect,
                 condition: is_seen.then(|| row.get(3)),
-                acts: !effect.is_empty(),
-                is_own,
+                has_action: !effect.is_empty(),
+                is_self_reference: is_own,
                 tables: row.get(5),
             }
         };
@@ -77,19 +77,19 @@ impl References {
         })
     }
 
-    pub(crate) fn are_there(&self) -> bool {
+    pub(crate) fn exist(&self) -> bool {
         !self.all.is_empty()
     }
 
     /// Returns whether outbox rows reference each other. They usually reference older rows, so
     /// newer rows must be deleted first.
-    pub(crate) fn are_own(&self) -> bool {
-        self.all.iter().any(|reference| reference.is_own)
+    pub(crate) fn has_self_reference(&self) -> bool {
+        self.all.iter().any(|reference| reference.is_self_reference)
     }
 
     /// Returns an SQL expression for the index of the first foreign key that references row `r`. It
     /// is NULL if no readable key does.
-    pub(crate) fn keeping(&self) -> String {
+    pub(crate) fn referencing_key_sql(&self) -> String {
         let seen = self
             .all
             .iter()
@@ -105,17 +105,17 @@ impl References {
 
     /// Returns the descriptions of foreign keys from tables that this role cannot read.
     pub(crate) fn hidden(&self) -> impl Iterator<Item = &str> {
-        self.all.iter().filter(|one| one.condition.is_none() && !one.is_own).map(|one| &*one.text)
+        self.all.iter().filter(|one| one.condition.is_none() && !one.is_self_reference).map(|one| &*one.text)
     }
 
     /// Returns a foreign key whose action cannot be detected, because its table is unreadable and
     /// `track_counts` is off. If there is one, no row may be deleted.
-    pub(crate) fn unknowable(&self) -> Option<&str> {
-        self.acting().next().filter(|_| !self.counts).map(|reference| &*reference.text)
+    pub(crate) fn undetectable(&self) -> Option<&str> {
+        self.hidden_with_action().next().filter(|_| !self.counts).map(|reference| &*reference.text)
     }
 
-    fn acting(&self) -> impl Iterator<Item = &Reference> {
-        self.all.iter().filter(|reference| reference.condition.is_none() && reference.acts)
+    fn hidden_with_action(&self) -> impl Iterator<Item = &Reference> {
+        self.all.iter().filter(|reference| reference.condition.is_none() && reference.has_action)
     }
 
     /// Returns how many rows this session has changed in the tables of each unreadable foreign key
@@ -128,7 +128,7 @@ impl References {
         let sql = "SELECT coalesce(sum(pg_stat_get_xact_tuples_deleted(t) + pg_stat_get_xact_tuples_updated(t)), 0)::bigint
                    FROM unnest($1::oid[]) t";
         let mut changes = Vec::new();
-        for reference in self.acting() {
+        for reference in self.hidden_with_action() {
             changes.push(transaction.query_one(sql, &[&reference.tables]).await?.get(0));
         }
         Ok(changes)
@@ -136,13 +136,13 @@ impl References {
 
     /// Returns the foreign key whose action has changed rows between two calls of
     /// [`Self::changes`].
-    pub(crate) fn acted(&self, before: &[i64], after: &[i64]) -> Option<&str> {
-        let mut looks = self.acting().zip(before.iter().zip(after));
-        looks.find(|(_, (before, after))| before != after).map(|(reference, _)| &*reference.text)
+    pub(crate) fn triggered(&self, before: &[i64], after: &[i64]) -> Option<&str> {
+        let mut counts = self.hidden_with_action().zip(before.iter().zip(after));
+        counts.find(|(_, (before, after))| before != after).map(|(reference, _)| &*reference.text)
     }
 }
 
 /// Returns the reason to report for rows that `table` references.
-pub(crate) fn refers(table: &str) -> String {
+pub(crate) fn referenced_by(table: &str) -> String {
     format!("referenced by table {table}")
 }

@@ -17,24 +17,24 @@ use crate::core::plural::counted;
 use crate::error::Result;
 use crate::output::ProgressMeter;
 use crate::postgres::sql_error;
-use crate::prune::bounds::{Bounds, LOCKED, PAGES, Report, is, lock, on_pages};
-use crate::prune::references::{References, refers};
+use crate::prune::limits::{PruneLimits, LOCKED, PAGES, PruneReport, has_sqlstate, lock, on_pages};
+use crate::prune::references::{References, referenced_by};
 use crate::state::acknowledged::Proof;
 use crate::state::heap::Heap;
 
 /// After this many consecutive rejected deletes, the rest of the page range is left for the next
 /// pass.
-const REFUSALS: u32 = 100;
+const REJECTIONS_MAX: u32 = 100;
 
 pub(crate) async fn delete_rows(
     client: &mut Client,
     proof: &Proof,
     heap: &Heap,
-    bounds: &Bounds,
-    report: &mut Report,
+    bounds: &PruneLimits,
+    report: &mut PruneReport,
 ) -> Result<()> {
     let references = References::to(client, heap).await?;
-    if let Some(text) = references.unknowable() {
+    if let Some(text) = references.undetectable() {
         report.left.push(format!(
             "{}: events might be {text}, and this role cannot read that table; GRANT SELECT on it so that prune can find the unreferenced events",
             heap.name
@@ -44,16 +44,16 @@ pub(crate) async fn delete_rows(
     let mut progress =
         ProgressMeter::new(format!("pages of {} scanned", heap.name), Some(heap.pages.into()));
     let mut starts: Vec<u32> = (0..heap.pages).step_by(PAGES as usize).collect();
-    if references.are_own() {
+    if references.has_self_reference() {
         starts.reverse();
     }
-    let mut sweep = Sweep::new(proof, heap, &references, bounds);
+    let mut sweep = RowPruner::new(proof, heap, &references, bounds);
     for (done, start) in (0..).zip(starts) {
         if report.rows >= bounds.rows_max {
             break;
         }
         progress.update(done * u64::from(PAGES));
-        let rows = sweep.look(client, &(start..heap.pages.min(start.saturating_add(PAGES)))).await?;
+        let rows = sweep.scan(client, &(start..heap.pages.min(start.saturating_add(PAGES)))).await?;
         let limit = usize::try_from(bounds.rows_max - report.rows).unwrap_or(usize::MAX);
         if bounds.dry_run {
             report.rows += rows.len().min(limit) as u64;
@@ -70,25 +70,25 @@ pub(crate) async fn delete_rows(
             hidden.map(|text| format!("{}: any events {text}; this role cannot read that table, so the dry run counts them as deletable", heap.name)),
         );
     }
-    sweep.tell(report);
+    sweep.add_to(report);
     Ok(())
 }
 
 /// The result of an attempt to delete one batch of rows.
-enum Batch {
+enum DeleteOutcome {
     Deleted(u64),
     /// At least one row could not be deleted, so none was.
-    Refused(String),
+    Rejected(String),
     Locked,
     /// The table was renamed, replaced, attached or detached.
     Changed,
 }
 
-struct Sweep<'a> {
+struct RowPruner<'a> {
     proof: &'a Proof,
     heap: &'a Heap,
     references: &'a References,
-    bounds: &'a Bounds,
+    bounds: &'a PruneLimits,
     /// The current batch size, in rows.
     size: usize,
     /// The number of rows kept, by reason.
@@ -98,25 +98,25 @@ struct Sweep<'a> {
     is_over: bool,
 }
 
-impl<'a> Sweep<'a> {
-    fn new(proof: &'a Proof, heap: &'a Heap, references: &'a References, bounds: &'a Bounds) -> Self {
+impl<'a> RowPruner<'a> {
+    fn new(proof: &'a Proof, heap: &'a Heap, references: &'a References, bounds: &'a PruneLimits) -> Self {
         let (size, kept, left) = (bounds.batch_rows as usize, BTreeMap::new(), Vec::new());
-        Sweep { proof, heap, references, bounds, size, kept, left, is_over: false }
+        RowPruner { proof, heap, references, bounds, size, kept, left, is_over: false }
     }
 
     /// Returns the ctids of the rows in `pages` that are proven to be published and that no
     /// readable foreign key references.
-    async fn look(&mut self, client: &Client, pages: &Range<u32>) -> Result<Vec<String>> {
-        let order = if self.references.are_own() { "DESC" } else { "ASC" };
-        let look = format!(
+    async fn scan(&mut self, client: &Client, pages: &Range<u32>) -> Result<Vec<String>> {
+        let order = if self.references.has_self_reference() { "DESC" } else { "ASC" };
+        let query = format!(
             "SELECT keeping, count(*), array_agg(place::text ORDER BY place {order}) FILTER (WHERE keeping IS NULL)
              FROM (SELECT r.ctid AS place, {} AS keeping FROM ONLY {} r WHERE {} AND {}) rows GROUP BY keeping",
-            self.references.keeping(),
+            self.references.referencing_key_sql(),
             self.heap.name,
             on_pages(pages),
             self.proof.proven(self.heap)
         );
-        let found = client.query(&look, &self.proof.parameters(self.heap)).await;
+        let found = client.query(&query, &self.proof.parameters(self.heap)).await;
         let found = found.map_err(|e| sql_error(&format!("could not scan {}", self.heap.name), e))?;
         let mut rows = Vec::new();
         for group in found {
@@ -129,7 +129,7 @@ impl<'a> Sweep<'a> {
             }
         }
         // Start at a random row, so that the same undeletable rows do not block every pass.
-        if self.references.hidden().next().is_some() && !self.references.are_own() {
+        if self.references.hidden().next().is_some() && !self.references.has_self_reference() {
             let start = fastrand::usize(..=rows.len());
             rows.rotate_left(start);
         }
@@ -143,9 +143,9 @@ impl<'a> Sweep<'a> {
             let size = self.size.min(rest.len()).min(limit - all as usize).max(1);
             let (batch, next) = rest.split_at(size);
             match self.delete(client, batch).await? {
-                Batch::Deleted(deleted) => {
+                DeleteOutcome::Deleted(deleted) => {
                     if deleted < size as u64 {
-                        self.look_again(client, batch).await?;
+                        self.count_survivors(client, batch).await?;
                     }
                     (rest, refusals) = (next, 0);
                     all += deleted;
@@ -153,20 +153,20 @@ impl<'a> Sweep<'a> {
                     let share = deleted as f64 / f64::from(self.bounds.batch_rows.max(1));
                     sleep(self.bounds.pause.mul_f64(share)).await;
                 }
-                Batch::Refused(_) if size > 1 => self.size = size / 2,
-                Batch::Refused(why) => {
+                DeleteOutcome::Rejected(_) if size > 1 => self.size = size / 2,
+                DeleteOutcome::Rejected(why) => {
                     self.keep(why, 1);
                     (rest, refusals) = (next, refusals + 1);
-                    if refusals == REFUSALS && !rest.is_empty() {
+                    if refusals == REJECTIONS_MAX && !rest.is_empty() {
                         self.leave("some rows were not tried, because the server rejected too many consecutive deletes");
                         break;
                     }
                 }
-                Batch::Locked => {
+                DeleteOutcome::Locked => {
                     self.leave("some rows were locked by other sessions");
                     break;
                 }
-                Batch::Changed => {
+                DeleteOutcome::Changed => {
                     self.leave("the table was renamed, replaced, attached or detached while it was being pruned");
                     self.is_over = true;
                     break;
@@ -176,38 +176,38 @@ impl<'a> Sweep<'a> {
         Ok(all)
     }
 
-    async fn delete(&self, client: &mut Client, rows: &[String]) -> Result<Batch> {
+    async fn delete(&self, client: &mut Client, rows: &[String]) -> Result<DeleteOutcome> {
         match self.try_delete(client, rows).await {
             Ok(batch) => Ok(batch),
-            Err(e) if is(&e, LOCKED) => Ok(Batch::Locked),
-            Err(e) => match refusal(&e) {
-                Some(why) => Ok(Batch::Refused(why)),
+            Err(e) if has_sqlstate(&e, LOCKED) => Ok(DeleteOutcome::Locked),
+            Err(e) => match rejection_reason(&e) {
+                Some(why) => Ok(DeleteOutcome::Rejected(why)),
                 None => Err(sql_error(&format!("could not delete from {}", self.heap.name), e)),
             },
         }
     }
 
-    async fn try_delete(&self, client: &mut Client, rows: &[String]) -> Result<Batch, tokio_postgres::Error> {
+    async fn try_delete(&self, client: &mut Client, rows: &[String]) -> Result<DeleteOutcome, tokio_postgres::Error> {
         let transaction = client.transaction().await?;
         if !lock(&transaction, self.heap, "ROW EXCLUSIVE").await? {
-            return Ok(Batch::Changed);
+            return Ok(DeleteOutcome::Changed);
         }
         let before = self.references.changes(&transaction).await?;
-        let delete = format!("DELETE FROM ONLY {} r WHERE {}", self.heap.name, self.these());
+        let delete = format!("DELETE FROM ONLY {} r WHERE {}", self.heap.name, self.batch_condition());
         let deleted = transaction.execute(&delete, &self.parameters(&rows)).await?;
         let after = self.references.changes(&transaction).await?;
-        if let Some(text) = self.references.acted(&before, &after) {
+        if let Some(text) = self.references.triggered(&before, &after) {
             transaction.rollback().await?;
-            return Ok(Batch::Refused(text.to_owned()));
+            return Ok(DeleteOutcome::Rejected(text.to_owned()));
         }
         transaction.commit().await?;
-        Ok(Batch::Deleted(deleted))
+        Ok(DeleteOutcome::Deleted(deleted))
     }
 
     /// Returns the condition for a batch of ctids. It rechecks each row, because `VACUUM FULL` can
     /// move other rows to these ctids, and a row might have been referenced since the scan.
-    fn these(&self) -> String {
-        let (proven, keeping) = (self.proof.proven(self.heap), self.references.keeping());
+    fn batch_condition(&self) -> String {
+        let (proven, keeping) = (self.proof.proven(self.heap), self.references.referencing_key_sql());
         format!("r.ctid = ANY ($4::text[]::tid[]) AND {proven} AND {keeping} IS NULL")
     }
 
@@ -218,8 +218,8 @@ impl<'a> Sweep<'a> {
 
     /// Counts the rows that survived a successful DELETE, which a trigger or rule can suppress
     /// without an error.
-    async fn look_again(&mut self, client: &Client, rows: &[String]) -> Result<()> {
-        let count = format!("SELECT count(*) FROM ONLY {} r WHERE {}", self.heap.name, self.these());
+    async fn count_survivors(&mut self, client: &Client, rows: &[String]) -> Result<()> {
+        let count = format!("SELECT count(*) FROM ONLY {} r WHERE {}", self.heap.name, self.batch_condition());
         let kept = client.query_one(&count, &self.parameters(&rows)).await;
         let kept = kept.map_err(|e| sql_error(&format!("could not count the rows of {}", self.heap.name), e))?;
         self.keep("a trigger or rule suppresses the DELETE".to_owned(), kept.get::<_, i64>(0).unsigned_abs());
@@ -238,7 +238,7 @@ impl<'a> Sweep<'a> {
         }
     }
 
-    fn tell(self, report: &mut Report) {
+    fn add_to(self, report: &mut PruneReport) {
         let name = &self.heap.name;
         for (why, rows) in self.kept {
             report.left.push(format!("{name}: {}: {why}", counted(rows, "delivered event")));
@@ -250,13 +250,13 @@ impl<'a> Sweep<'a> {
 
 /// Returns why the server rejected the deletion of a row, or `None` if the error is not specific to
 /// a row.
-fn refusal(e: &tokio_postgres::Error) -> Option<String> {
+fn rejection_reason(e: &tokio_postgres::Error) -> Option<String> {
     let error = e.as_db_error()?;
     let code = error.code();
     // Since PostgreSQL 18, RESTRICT has its own SQLSTATE.
     if *code == SqlState::FOREIGN_KEY_VIOLATION || *code == SqlState::RESTRICT_VIOLATION {
         let table = [error.schema(), error.table()].into_iter().flatten().collect::<Vec<_>>().join(".");
-        return Some(refers(&table));
+        return Some(referenced_by(&table));
     }
     // Classes of the manual's appendix "PostgreSQL Error Codes": triggered action, data exception, integrity
     // constraint, triggered data change, external routine, PL/pgSQL.

@@ -11,7 +11,7 @@ use crate::cli::CutoverArgs;
 use crate::config::qualified;
 use crate::error::{Error, Result};
 use crate::output::ProgressMeter;
-use crate::prune::bounds::{PAGES, on_pages};
+use crate::prune::limits::{PAGES, on_pages};
 use crate::setup::fence::Fenced;
 use crate::setup::init::Init;
 use crate::setup::locks::{BESIDE_UPDATE, change};
