@@ -35,7 +35,7 @@ use crate::output::note;
 use crate::ownership;
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::{self, replication, sql_error};
-use crate::recovery::report::Report;
+use crate::recovery::report::RecoveryReport;
 use crate::setup::first_position::make_row;
 use crate::setup::init::Init;
 use crate::signals::interruptible;
@@ -51,7 +51,7 @@ use crate::stored::topic_events::Events;
 use crate::stored::unproven::Passed;
 
 mod checks;
-mod ground;
+mod context;
 mod history;
 mod missing;
 mod options;
@@ -59,13 +59,13 @@ mod publish;
 mod report;
 mod topics;
 
-pub(crate) use ground::Ground;
+pub(crate) use context::RecoveryContext;
 pub(crate) use options::RecoverOptions;
 
 /// The rows that a stopped poller has not published.
-pub(crate) struct Behind {
+pub(crate) struct PollerBacklog {
     /// An SQL condition that selects the rows.
-    pub rows: String,
+    pub condition: String,
     /// None of the rows was published before this time.
     pub since: SystemTime,
     /// The epoch for the new position row, greater than any in the witness record.
@@ -73,11 +73,11 @@ pub(crate) struct Behind {
 }
 
 /// Publishes the backlog of a stopped poller, then creates the first slot and position row.
-pub(crate) async fn begin_behind(init: &mut Init<'_>, args: &RecoverOptions, behind: Behind) -> Result<()> {
+pub(crate) async fn start_after_poller(init: &mut Init<'_>, args: &RecoverOptions, backlog: PollerBacklog) -> Result<()> {
     // This text is stored in the audit record and is not printed.
     let why = Error::transient("what the poller has not published yet comes first");
-    let ground = Ground { row: None, witness: None, why: Some(why), position: None, is_whole: false };
-    bring_back(init, args, &ground, Some(behind), false).await
+    let ground = RecoveryContext { row: None, witness: None, cause: Some(why), position: None, is_slot_intact: false };
+    run_recovery(init, args, &ground, Some(backlog), false).await
 }
 
 /// Publishes the missing events, then replaces the slot and the position row so that the worker can
@@ -85,12 +85,12 @@ pub(crate) async fn begin_behind(init: &mut Init<'_>, args: &RecoverOptions, beh
 ///
 /// It is safe to call again after any error. A usage error means that the operator must decide
 /// something first.
-pub(crate) async fn bring_back(
+pub(crate) async fn run_recovery(
     init: &mut Init<'_>,
     args: &RecoverOptions,
-    ground: &Ground,
-    behind: Option<Behind>,
-    astray: bool,
+    context: &RecoveryContext,
+    backlog: Option<PollerBacklog>,
+    includes_bypassed: bool,
 ) -> Result<()> {
     let config = init.config;
     let now = init.describe().await?;
@@ -100,32 +100,32 @@ pub(crate) async fn bring_back(
     {
         return Err(Error::usage(problem));
     }
-    ground.check_configured(&init.sql.client, &now).await?;
-    ground.check_publication(&init.sql.client, config).await?;
-    let mut recovery = Recovery::prepare(&init.sql.client, config, args, ground, &now).await?;
-    (recovery.behind, recovery.astray) = (behind, astray);
+    context.check_configured(&init.sql.client, &now).await?;
+    context.check_publication(&init.sql.client, config).await?;
+    let mut recovery = Recovery::prepare(&init.sql.client, config, args, context, &now).await?;
+    (recovery.backlog, recovery.includes_bypassed) = (backlog, includes_bypassed);
     let mut reader = postgres::connect(&config.postgres).await?;
-    if let Some(position) = ground.position.filter(|_| ground.is_whole) {
-        recovery.look_into_slot(&mut reader.client, &now, ground, position).await?;
+    if let Some(position) = context.position.filter(|_| context.is_slot_intact) {
+        recovery.check_deleted_events(&mut reader.client, &now, context, position).await?;
     }
 
-    interruptible(recovery.find_forks(&init.sql, ground)).await?;
-    let transaction = in_one_snapshot(&mut reader.client).start().await.map_err(reading::unreadable)?;
+    interruptible(recovery.find_forks(&init.sql, context)).await?;
+    let transaction = repeatable_read(&mut reader.client).start().await.map_err(reading::unreadable)?;
     without_limits(&transaction).await?;
     // This runs first, because a key or an id that is not UTF-8 would make the other reads fail.
-    interruptible(recovery.check_texts()).await?;
-    interruptible(recovery.look_for_missing(&transaction)).await?;
+    interruptible(recovery.check_encoding()).await?;
+    interruptible(recovery.find_missing(&transaction)).await?;
     interruptible(recovery.check_order(&transaction)).await?;
     let is_other_identity =
-        ground.why.as_ref().is_some_and(|why| why.kind == ErrorKind::Refusal(Refusal::Identity));
+        context.cause.as_ref().is_some_and(|why| why.kind == ErrorKind::Refusal(Refusal::Identity));
     interruptible(recovery.report_reused_ids(&init.sql.client, is_other_identity)).await?;
     if args.dry_run {
         recovery.check_publishable()?;
         return recovery.report.print(args);
     }
-    if recovery.behind.is_some() {
+    if recovery.backlog.is_some() {
         note("publishing the events that the poller has not published, before streaming starts");
-    } else if let Some(why) = &ground.why {
+    } else if let Some(why) = &context.cause {
         // The hint of this error would advise running `recover`.
         note(&format!("recovering: {}", why.cause()));
     }
@@ -138,7 +138,7 @@ pub(crate) async fn bring_back(
     }
     let mut replication = replication::ReplicationSession::connect(&config.postgres, &init.sql.endpoint).await?;
     let temporary = init.temporary_slot(&mut replication).await?;
-    let transaction = in_one_snapshot(&mut reader.client).start().await.map_err(reading::unreadable)?;
+    let transaction = repeatable_read(&mut reader.client).start().await.map_err(reading::unreadable)?;
     temporary.enter(&transaction, Duration::from_secs(args.wait)).await?;
     let descriptor = position::describe(&transaction, config).await?;
     if let Some(problem) = descriptor.problem_message(&config.postgres.publication) {
@@ -149,7 +149,7 @@ pub(crate) async fn bring_back(
     let history = replication.timeline_history(system.timeline).await?;
     interruptible(recovery.check_order(&transaction)).await?; // covers the rows that were committed since the first pass
     interruptible(recovery.publish(&transaction)).await?;
-    recovery.mark_astray(&transaction).await?;
+    recovery.mark_bypassed_rows(&transaction).await?;
     transaction.commit().await.map_err(reading::unreadable)?;
 
     let drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1";
@@ -157,17 +157,17 @@ pub(crate) async fn bring_back(
     dropped.map_err(|e| sql_error("could not drop the old replication slot", e))?;
     init.name_slot(&mut replication, &temporary).await?;
     recovery.report.position = Some(temporary.point.to_string());
-    let start = Start { system, history, descriptor, point: temporary.point };
-    recovery.go_on_from(&mut init.sql.client, ground, start).await?;
+    let start = ResumePoint { system, history, descriptor, point: temporary.point };
+    recovery.write_position(&mut init.sql.client, context, start).await?;
     recovery.report.print(args)
 }
 
-fn in_one_snapshot(client: &mut Client) -> TransactionBuilder<'_> {
+fn repeatable_read(client: &mut Client) -> TransactionBuilder<'_> {
     client.build_transaction().isolation_level(IsolationLevel::RepeatableRead)
 }
 
 /// The server and the LSN at which streaming resumes.
-struct Start {
+struct ResumePoint {
     system: System,
     history: Vec<(u32, Lsn)>,
     descriptor: Descriptor,
@@ -182,10 +182,10 @@ struct Recovery<'a> {
     labels: Vec<Labels>,
     passed: Option<Passed>,
     /// Set only for the first start after a poller.
-    behind: Option<Behind>,
+    backlog: Option<PollerBacklog>,
     /// Whether to publish pending poller-owned rows too. After a completed cutover, such rows have
     /// bypassed the cutover trigger and no poller will deliver them.
-    astray: bool,
+    includes_bypassed: bool,
     /// The handover seal. A complete seal proves that the rows stored at that time were published.
     seal: Option<Seal>,
     forks: Forks,
@@ -200,9 +200,9 @@ struct Recovery<'a> {
     unpublishable: BTreeMap<String, Error>,
     cluster: String,
     /// The partition count that the partitioner has used so far, by topic.
-    recorded: BTreeMap<String, i32>,
+    recorded_partitions: BTreeMap<String, i32>,
     placement: BTreeMap<String, i32>,
-    report: Report,
+    report: RecoveryReport,
 }
 
 impl<'a> Recovery<'a> {
@@ -210,12 +210,12 @@ impl<'a> Recovery<'a> {
         client: &Client,
         config: &'a Config,
         args: &'a RecoverOptions,
-        ground: &Ground,
+        context: &RecoveryContext,
         now: &Descriptor,
     ) -> Result<Self> {
         let slot = &config.postgres.slot;
         let (producer, facts) = producer(config, client, "").await?;
-        let recorded = ground.row.as_ref().map(|row| (row.kafka_cluster.as_deref(), row.partitions.clone()));
+        let recorded = context.row.as_ref().map(|row| (row.kafka_cluster.as_deref(), row.partitions.clone()));
         let (cluster, partitions) = recorded.unwrap_or_default();
         let placement = kafka::check_partition_counts(cluster, &partitions, &facts)?;
         let bound = tables(client, config, now, &facts, &placement, producer.max_message_bytes).await?;
@@ -224,8 +224,8 @@ impl<'a> Recovery<'a> {
         for (table, bound) in config.tables.iter().zip(&bound.tables) {
             stored.push(Stored::read(client, slot, table, bound.oid).await?.carried(&filters));
         }
-        let passed = match ground.position {
-            Some(position) => Passed::by(client, slot, position, ground.doubtful(now)).await?,
+        let passed = match context.position {
+            Some(position) => Passed::by(client, slot, position, context.unproven_relations(now)).await?,
             None => None,
         };
         let ClusterMetadata { cluster, .. } = facts;
@@ -238,9 +238,9 @@ impl<'a> Recovery<'a> {
             labels,
             tables: stored,
             passed,
-            behind: None,
-            astray: false,
-            seal: ground.row.as_ref().and_then(|row| row.seal.clone()),
+            backlog: None,
+            includes_bypassed: false,
+            seal: context.row.as_ref().and_then(|row| row.seal.clone()),
             forks: Forks::default(),
             events: Events::default(),
             topics: BTreeSet::new(),
@@ -248,9 +248,9 @@ impl<'a> Recovery<'a> {
             encoding: None,
             unpublishable: BTreeMap::new(),
             cluster,
-            recorded: partitions,
+            recorded_partitions: partitions,
             placement,
-            report: Report { dry_run: args.dry_run, slot: slot.clone(), ..Report::default() },
+            report: RecoveryReport { dry_run: args.dry_run, slot: slot.clone(), ..RecoveryReport::default() },
             config,
             args,
         })
@@ -260,8 +260,8 @@ impl<'a> Recovery<'a> {
     ///
     /// This must run in the transaction whose snapshot was published, so that it marks no later
     /// row. The worker halts at those.
-    async fn mark_astray(&self, transaction: &Transaction<'_>) -> Result<()> {
-        let columns = self.tables.iter().zip(&self.config.tables).filter(|_| self.astray);
+    async fn mark_bypassed_rows(&self, transaction: &Transaction<'_>) -> Result<()> {
+        let columns = self.tables.iter().zip(&self.config.tables).filter(|_| self.includes_bypassed);
         for (stored, table) in columns {
             let Some(column) = &stored.shared else { continue };
             let (table, name, pending) = (qualified(table), column.quoted(), column.is_pending());
@@ -280,23 +280,23 @@ impl<'a> Recovery<'a> {
 
     /// Writes the new position row and the audit records in one transaction. The worker resumes
     /// once that commits.
-    async fn go_on_from(&self, client: &mut Client, ground: &Ground, start: Start) -> Result<()> {
+    async fn write_position(&self, client: &mut Client, context: &RecoveryContext, start: ResumePoint) -> Result<()> {
         let slot = &self.config.postgres.slot;
         let failed = |e| sql_error("could not write the position row", e);
-        let Start { system, history, descriptor, point } = start;
+        let ResumePoint { system, history, descriptor, point } = start;
         let transaction = client.transaction().await.map_err(failed)?;
         // A worker might have tried to start, and raised the epoch, during the recovery.
         let row = position::read(&transaction, slot).await?;
-        let epochs = [row.as_ref(), ground.row.as_ref()].map(|row| row.map(|row| row.epoch));
-        let epochs = epochs.into_iter().chain([ground.witness.as_ref().map(|witness| witness.epoch)]);
-        let first = self.behind.as_ref().map_or(0, |behind| behind.epoch);
+        let epochs = [row.as_ref(), context.row.as_ref()].map(|row| row.map(|row| row.epoch));
+        let epochs = epochs.into_iter().chain([context.witness.as_ref().map(|witness| witness.epoch)]);
+        let first = self.backlog.as_ref().map_or(0, |behind| behind.epoch);
         let epoch = epochs.flatten().max().map_or(first, |epoch| epoch + 1);
-        if self.behind.is_some() {
+        if self.backlog.is_some() {
             ownership::delete_returned(&transaction, slot).await?;
         }
         position::forget(&transaction, slot).await.map_err(failed)?;
         if self.args.accept_identity {
-            if let Some(row) = ground.row.as_ref().filter(|row| row.seal.is_some()) {
+            if let Some(row) = context.row.as_ref().filter(|row| row.seal.is_some()) {
                 record_move(self.config, &row.system_identifier, &system.identifier, epoch).await;
             }
             // The witness record might be ahead of this server's history, so it is overwritten too.
@@ -306,8 +306,8 @@ impl<'a> Recovery<'a> {
             // slot.
             position::insert(&transaction, self.config, &system, &descriptor, point, epoch).await?;
         }
-        position::record_kafka(&transaction, slot, &self.cluster, &self.placed()).await?;
-        let descriptor = self.traced(ground, descriptor);
+        position::record_kafka(&transaction, slot, &self.cluster, &self.partition_counts()).await?;
+        let descriptor = self.traced(context, descriptor);
         position::accept(&transaction, slot, &descriptor).await.map_err(failed)?;
         aside::keep(&transaction, slot, self.publisher.set_aside()).await?;
         for (table, id) in &self.report.left_out {
@@ -317,8 +317,8 @@ impl<'a> Recovery<'a> {
         }
         let detail = json!({
             "position": point.to_string(),
-            "position_before": ground.row.as_ref().map(|row| row.confirmed.to_string()),
-            "why": ground.why.as_ref().map(Error::line),
+            "position_before": context.row.as_ref().map(|row| row.confirmed.to_string()),
+            "why": context.cause.as_ref().map(Error::line),
             "published": self.report.published,
             "missing": self.report.missing.iter().take(1000).collect::<Vec<_>>(),
         });
@@ -328,8 +328,8 @@ impl<'a> Recovery<'a> {
 
     /// Returns the partition count of each topic, including the topics that this run discovered, so
     /// that no key changes partition.
-    fn placed(&self) -> BTreeMap<String, i32> {
-        let all = [&self.recorded, &self.placement, self.publisher.placed()];
+    fn partition_counts(&self) -> BTreeMap<String, i32> {
+        let all = [&self.recorded_partitions, &self.placement, self.publisher.placed()];
         all.into_iter().flatten().map(|(topic, partitions)| (topic.clone(), *partitions)).collect()
     }
 
@@ -337,11 +337,11 @@ impl<'a> Recovery<'a> {
     /// so.
     ///
     /// A watermark proves nothing about rows that a partition held before it was attached.
-    fn traced(&self, ground: &Ground, descriptor: Descriptor) -> Descriptor {
+    fn traced(&self, context: &RecoveryContext, descriptor: Descriptor) -> Descriptor {
         let mut descriptor = descriptor.with_partitions_traced();
         if self.passed.is_some() {
             for (name, leaf) in &mut descriptor.leaves {
-                leaf.traced = ground.row.as_ref().is_some_and(|row| row.traces(name, leaf));
+                leaf.traced = context.row.as_ref().is_some_and(|row| row.traces(name, leaf));
             }
         }
         descriptor

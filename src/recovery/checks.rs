@@ -16,7 +16,7 @@ use crate::output::note;
 use crate::postgres;
 use crate::postgres::encoding::Utf8Converter;
 use crate::recovery::Recovery;
-use crate::recovery::ground::Ground;
+use crate::recovery::context::RecoveryContext;
 use crate::state::consistent_point;
 use crate::stored::reading;
 use crate::stored::rows::Stored;
@@ -26,18 +26,18 @@ use crate::stored::topic_events::Name;
 impl Recovery<'_> {
     /// Fails if the slot has events whose rows the application has deleted, because replacing the
     /// slot would lose them.
-    pub(super) async fn look_into_slot(
+    pub(super) async fn check_deleted_events(
         &self,
         client: &mut Client,
         now: &Descriptor,
-        ground: &Ground,
+        context: &RecoveryContext,
         position: Lsn,
     ) -> Result<()> {
         let slot = &self.config.postgres.slot;
-        let mut looker = postgres::connect(&self.config.postgres).await?;
+        let mut decoder = postgres::connect(&self.config.postgres).await?;
         // Without a consistent point, the read below would wait for older transactions without a limit.
-        consistent_point::locate(self.config, &looker, Duration::from_secs(self.args.wait)).await?;
-        let transaction = looker.client.transaction().await.map_err(reading::unreadable)?;
+        consistent_point::locate(self.config, &decoder, Duration::from_secs(self.args.wait)).await?;
+        let transaction = decoder.client.transaction().await.map_err(reading::unreadable)?;
         match slot_changes::keep(&transaction, client, self.config, now, position).await {
             // After a publication was recreated, PostgreSQL before version 18 cannot decode the
             // earlier WAL.
@@ -47,7 +47,7 @@ impl Recovery<'_> {
             }
             kept => kept?, // a transient error must not lead to dropping the slot
         }
-        let mut gone = 0;
+        let mut deleted = 0;
         for Stored { oid, id, from, .. } in &self.tables {
             let count = format!(
                 "SELECT count(*) FROM pg_temp.coming c
@@ -55,24 +55,24 @@ impl Recovery<'_> {
                    AND NOT EXISTS (SELECT FROM {from} WHERE format('%s', {id}) = c.event_id)"
             );
             let row = transaction.query_one(&count, &[]).await.map_err(reading::unreadable)?;
-            gone += row.get::<_, i64>(0);
+            deleted += row.get::<_, i64>(0);
         }
-        if gone == 0 {
+        if deleted == 0 {
             return Ok(());
         }
-        let is_gap = ground
-            .why
+        let is_gap = context
+            .cause
             .as_ref()
             .is_some_and(|why| matches!(why.kind, ErrorKind::Refusal(Refusal::Publication | Refusal::Gap)));
         // With a recreated publication, `accept-gap` would skip everything that was written before
         // it.
-        let is_anew = ground.row.as_ref().is_some_and(|row| is_recreated(&row.descriptor, now));
+        let is_recreated = context.row.as_ref().is_some_and(|row| is_recreated(&row.descriptor, now));
         let mut diagnostic = Diagnostic::new(format!(
             "{} in replication slot {slot} but no longer in the outbox table",
-            counted_as(gone, "event is", "events are")
+            counted_as(deleted, "event is", "events are")
         ))
         .with_detail("recovery publishes only from the table and replaces the slot");
-        if is_gap && !is_anew && !self.astray {
+        if is_gap && !is_recreated && !self.includes_bypassed {
             let accept = Command::tailer("accept-gap");
             let hint = format!("to keep the slot and resume streaming from it, run `{accept}`");
             diagnostic = diagnostic.with_hint(hint).suggesting(accept);
@@ -97,7 +97,7 @@ impl Recovery<'_> {
 
     /// Finds the events with text that the server cannot convert to UTF-8, and excludes them from
     /// all reads but the one that publishes.
-    pub(super) async fn check_texts(&mut self) -> Result<()> {
+    pub(super) async fn check_encoding(&mut self) -> Result<()> {
         let Some(encoding) = Utf8Converter::of(&self.config.postgres).await? else { return Ok(()) };
         for at in 0..self.tables.len() {
             let table = &self.tables[at];

@@ -20,27 +20,27 @@ use crate::state::refusal::LastRefusal;
 use crate::state::snapshot::Snapshot;
 
 /// The state of the slot, the position row and the witness record before a recovery.
-pub(crate) struct Ground {
+pub(crate) struct RecoveryContext {
     pub row: Option<PositionRow>,
     pub witness: Option<witness::WitnessRecord>,
     /// The error that keeps the worker from streaming, or `None` if there is nothing to recover.
-    pub why: Option<Error>,
+    pub cause: Option<Error>,
     /// The LSN up to which Kafka has certainly acknowledged all events, if one is known.
     pub position: Option<Lsn>,
     /// Whether the slot could still stream from the position.
-    pub is_whole: bool,
+    pub is_slot_intact: bool,
 }
 
-fn not_accepted(what: &str) -> Error {
+fn identity_error(what: &str) -> Error {
     let hint = "to publish from this server from now on, add --accept-identity";
     let diagnostic = Diagnostic::new(what).with_detail_after("; ", "nothing was published");
     Error::refusal(Refusal::Identity, diagnostic.with_hint(hint))
 }
 
-impl Ground {
+impl RecoveryContext {
     /// Reads the state and determines what has to be recovered. Fails if `recover` must not run
     /// with these options.
-    pub(crate) async fn look(init: &Init<'_>, args: &RecoverOptions) -> Result<Self> {
+    pub(crate) async fn read(init: &Init<'_>, args: &RecoverOptions) -> Result<Self> {
         let config = init.config;
         let name = &config.postgres.slot;
         let mut replication = ReplicationSession::connect(&config.postgres, &init.sql.endpoint).await?;
@@ -60,7 +60,7 @@ impl Ground {
         snapshot.witness_error.take_if(|e| args.accept_identity && matches!(e.kind, ErrorKind::Refusal(_)));
         let snapshot = snapshot.complete()?;
         let start = snapshot.holder().map_or_else(|| snapshot.start(), Err);
-        let by_hand = matches!(start, Err(Problem::ByHand(_)));
+        let is_modified_externally = matches!(start, Err(Problem::ByHand(_)));
         let is_whole = start.is_ok();
         let refusal = snapshot.row.as_ref().and_then(|row| row.refusal.as_ref());
         let unmet = refusal.filter(|refusal| refusal.is_unmet());
@@ -71,15 +71,15 @@ impl Ground {
             Err(problem @ (Problem::NotSetUp(_) | Problem::Pollers(_) | Problem::NotReady(_))) => {
                 return Err(problem.error());
             }
-            Err(Problem::Identity(what)) if !args.accept_identity => return Err(not_accepted(&what)),
+            Err(Problem::Identity(what)) if !args.accept_identity => return Err(identity_error(&what)),
             // A seal takes precedence over any problem with the slot.
             _ if seal.is_some() => Some(Error::transient("the stream was sealed")),
             Err(problem) => Some(problem.error()),
             Ok(_) if unmet.is_some() && !args.accept_identity => {
-                return Err(not_accepted("the replication stream does not contain the last published event"));
+                return Err(identity_error("the replication stream does not contain the last published event"));
             }
             Ok(_) if unmet.is_some() => unmet.map(LastRefusal::error),
-            Ok(start) => match Self::refused(&snapshot, refusal) {
+            Ok(start) => match Self::other_refusal(&snapshot, refusal) {
                 // If no worker has started since a failover, the gap has not been detected yet.
                 None => consistent_point::find_gap(config, start.from).await?,
                 refusal => refusal,
@@ -95,15 +95,15 @@ impl Ground {
             // files.
             let is_known = row.system_identifier == server.system.identifier
                 || row.seal.as_ref().is_some_and(|seal| seal.same_files);
-            !by_hand && !lasting && is_known
+            !is_modified_externally && !lasting && is_known
         });
         let position = usable.map(|row| witness.iter().fold(row.confirmed, |p, w| p.min(w.position)));
-        Ok(Ground { row, witness, why, position, is_whole })
+        Ok(RecoveryContext { row, witness, cause: why, position, is_slot_intact: is_whole })
     }
 
     /// Returns the OIDs of the tables and partitions that might have rows which were never
     /// streamed, although they precede the position.
-    pub(super) fn doubtful(&self, now: &Descriptor) -> Vec<u32> {
+    pub(super) fn unproven_relations(&self, now: &Descriptor) -> Vec<u32> {
         let Some(row) = &self.row else { return Vec::new() };
         let mut doubtful = Vec::new();
         for (name, table) in &now.tables {
@@ -163,7 +163,7 @@ impl Ground {
     }
 
     /// Returns the reason why the worker halts although the slot and the position are consistent.
-    fn refused(snapshot: &Snapshot<'_>, record: Option<&LastRefusal>) -> Option<Error> {
+    fn other_refusal(snapshot: &Snapshot<'_>, record: Option<&LastRefusal>) -> Option<Error> {
         match snapshot.problems().into_iter().find(|problem| !matches!(problem, Problem::Recorded(_))) {
             // The operator has chosen not to wait until the worker has checked the WAL.
             Some(Problem::PublicationAltered(what)) => {

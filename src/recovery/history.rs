@@ -13,7 +13,7 @@ use crate::kafka::witness::{self, WitnessRecord};
 use crate::output::note;
 use crate::postgres::SqlSession;
 use crate::recovery::Recovery;
-use crate::recovery::ground::Ground;
+use crate::recovery::context::RecoveryContext;
 use crate::state::facts;
 use crate::state::forks::Forks;
 use crate::stored::offsets::{high_watermarks, wait_until_stable};
@@ -22,18 +22,18 @@ use crate::stored::topic_events::Events;
 
 impl Recovery<'_> {
     /// Fences earlier producers of this slot, and determines where the database might have lost published events.
-    pub(super) async fn find_forks(&mut self, sql: &SqlSession, ground: &Ground) -> Result<()> {
+    pub(super) async fn find_forks(&mut self, sql: &SqlSession, context: &RecoveryContext) -> Result<()> {
         if !self.args.dry_run {
             // This aborts any transaction that a killed worker or `recover` left open, so none can
             // commit after the topics are read.
             self.publisher.fence().await?;
         }
-        if self.behind.is_some() {
+        if self.backlog.is_some() {
             return Ok(()); // this slot has published nothing yet
         }
         let (config, client) = (self.config, &sql.client);
         let (_, server) = facts::connect(&config.postgres, sql, database(client).await?).await?;
-        let mut witness = ground.witness.clone();
+        let mut witness = context.witness.clone();
         if let Some(record) = witness.take_if(|record| record.in_transaction) {
             // The witness record is exact only after fencing, and only if no open transaction hides
             // a newer one.
@@ -41,8 +41,8 @@ impl Recovery<'_> {
             witness = settled.or(Some(WitnessRecord { in_transaction: false, ..record }));
         }
         let is_older_copy =
-            ground.why.as_ref().is_some_and(|why| why.kind == ErrorKind::Refusal(Refusal::Identity));
-        let (slot, row) = (&config.postgres.slot, ground.row.as_ref());
+            context.cause.as_ref().is_some_and(|why| why.kind == ErrorKind::Refusal(Refusal::Identity));
+        let (slot, row) = (&config.postgres.slot, context.row.as_ref());
         self.forks = Forks::find(client, slot, &server, row, witness.as_ref(), is_older_copy).await?;
         self.events = Events::new(self.forks.all());
         Ok(())
@@ -69,7 +69,7 @@ impl Recovery<'_> {
 
     /// Returns the topics to which events of the outbox tables might have been routed.
     async fn event_topics(&self) -> Result<BTreeSet<String>> {
-        let all = self.recorded.keys().chain(&self.topics).cloned().chain(self.config.topics());
+        let all = self.recorded_partitions.keys().chain(&self.topics).cloned().chain(self.config.topics());
         let known = all.filter(|topic| self.tables.iter().any(|table| table.topic.may_route_to(topic)));
         Ok(routed_topics(self.config).await?.into_iter().chain(known).collect())
     }

@@ -11,7 +11,7 @@ use crate::core::fork::{RowOrigin, is_random_id};
 use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, Result};
 use crate::output::{ProgressMeter, note};
-use crate::recovery::{Behind, Recovery};
+use crate::recovery::{PollerBacklog, Recovery};
 use crate::state::forks::{CLOCK_SKEW, full_xid};
 use crate::stored::gaps::Gaps;
 use crate::stored::reading::{self, text};
@@ -21,7 +21,7 @@ use crate::stored::unproven::unproven;
 
 /// A summary of the stored rows that are not known to be in Kafka.
 #[derive(Default)]
-pub(super) struct Rows {
+pub(super) struct UnprovenRows {
     /// The topics to which the rows are routed.
     pub topics: BTreeSet<String>,
     /// For each table, the gaps in the sequence numbers of its keys.
@@ -29,33 +29,33 @@ pub(super) struct Rows {
     /// A time before which none of the events was published, if one is known.
     pub since: Option<SystemTime>,
     /// A message for each table whose events cannot be identified in a topic.
-    nameless: Vec<String>,
+    unidentifiable: Vec<String>,
 }
 
 impl Recovery<'_> {
     pub(super) fn condition(&self, table: &Stored) -> String {
-        let unproven = table.without_left_out(&unproven(table, self.passed.as_ref(), self.astray));
-        match &self.behind {
-            Some(Behind { rows, .. }) => format!("{unproven} AND {rows}"),
+        let unproven = table.without_left_out(&unproven(table, self.passed.as_ref(), self.includes_bypassed));
+        match &self.backlog {
+            Some(PollerBacklog { condition: rows, .. }) => format!("{unproven} AND {rows}"),
             None => unproven,
         }
     }
 
     /// Searches the topics for the rows that no watermark proves delivered, and counts the results
     /// in the report.
-    pub(super) async fn look_for_missing(&mut self, transaction: &Transaction<'_>) -> Result<()> {
-        let mut rows = Rows { since: self.first_published(), ..Rows::default() };
+    pub(super) async fn find_missing(&mut self, transaction: &Transaction<'_>) -> Result<()> {
+        let mut rows = UnprovenRows { since: self.first_published(), ..UnprovenRows::default() };
         let mut progress = ProgressMeter::new("tables read", Some(self.tables.len() as u64));
         for table in 0..self.tables.len() {
-            self.look_at_rows(transaction, table, &mut rows).await?;
+            self.collect_unproven(transaction, table, &mut rows).await?;
             progress.update(table as u64 + 1);
         }
         drop(progress);
-        self.look_for_twins(transaction).await?;
-        let is_whole = self.events.count(false) == 0 || self.look_into_topics(&mut rows).await?;
+        self.find_ambiguous(transaction).await?;
+        let has_all_records = self.events.count(false) == 0 || self.scan_topics(&mut rows).await?;
         self.events.all_found();
         for (table, gaps) in self.tables.iter().zip(rows.gaps) {
-            self.report.missing.extend(gaps.missing(&table.name, is_whole));
+            self.report.missing.extend(gaps.missing(&table.name, has_all_records));
         }
         self.report.unproven = self.events.unproven();
         self.report.delivered = self.events.count(true);
@@ -63,22 +63,22 @@ impl Recovery<'_> {
             self.report.published = self.events.count(false);
         }
         self.topics = rows.topics;
-        self.judge(&rows.nameless, is_whole || rows.since.is_some())
+        self.check_uncertain(&rows.unidentifiable, has_all_records || rows.since.is_some())
     }
 
     /// Returns a time before which none of the unproven events was published, if one is known.
     fn first_published(&self) -> Option<SystemTime> {
         let sealed = self.seal.as_ref().map(|seal| UNIX_EPOCH + Duration::from_secs_f64(seal.at) - CLOCK_SKEW);
-        self.behind.as_ref().map(|behind| behind.since).or(sealed)
+        self.backlog.as_ref().map(|behind| behind.since).or(sealed)
     }
 
     /// Collects the unproven rows of a table, each with the topic, key and id that identify its
     /// record.
-    async fn look_at_rows(
+    async fn collect_unproven(
         &mut self,
         transaction: &Transaction<'_>,
         table: usize,
-        found: &mut Rows,
+        found: &mut UnprovenRows,
     ) -> Result<()> {
         let (stored, condition) = (&self.tables[table], self.condition(&self.tables[table]));
         let held = self.seal.as_ref().and_then(|seal| seal.held.as_ref()?.get(&stored.name));
@@ -88,11 +88,11 @@ impl Recovery<'_> {
         };
         // Rows from before a first start or a seal were not this slot's to publish, so they are not
         // checked for gaps or ids.
-        let is_judged = self.behind.is_none() && sealed.is_none();
-        if is_judged {
+        let is_checked = self.backlog.is_none() && sealed.is_none();
+        if is_checked {
             found.since = None;
         }
-        let given_up = self.given_up(stored);
+        let skipped_ids = self.ids_to_skip(stored);
         let labels = &mut self.labels[table];
         let is_sealed = sealed.as_deref().unwrap_or("false");
         let columns = Vec::from_iter(labels.columns(stored).iter().map(|column| text(column))).join(", ");
@@ -107,7 +107,7 @@ impl Recovery<'_> {
                 continue;
             }
             // The topic of a skipped event need not exist.
-            let is_given_up = given_up.iter().any(|id| id.as_bytes() == event.id);
+            let is_given_up = skipped_ids.iter().any(|id| id.as_bytes() == event.id);
             let label = labels.read(&row, 2).filter(|_| !is_given_up);
             if let Some((topic, _)) = &label
                 && !found.topics.contains(&**topic)
@@ -120,21 +120,21 @@ impl Recovery<'_> {
             let origin = RowOrigin { xid: row.get(1), has_random_id: is_random_id(event.id) };
             self.events.add(event, label.filter(|_| labels.has_ids()), origin);
         }
-        if nameless > 0 && is_judged {
-            found.nameless.push(format!(
+        if nameless > 0 && is_checked {
+            found.unidentifiable.push(format!(
                 "{} of table {} cannot be looked up in Kafka, because the records contain only the length of the event id",
                 counted(nameless, "event"),
                 stored.name
             ));
         }
         let gaps =
-            if is_judged { Gaps::read(transaction, stored, &condition).await? } else { Gaps::default() };
+            if is_checked { Gaps::read(transaction, stored, &condition).await? } else { Gaps::default() };
         found.gaps.push(gaps);
         Ok(())
     }
 
     /// Returns the ids of the table's events that `--skip` names.
-    fn given_up(&self, table: &Stored) -> Vec<String> {
+    fn ids_to_skip(&self, table: &Stored) -> Vec<String> {
         let of_table = |name: &String| match &*self.tables {
             [_] => Some(name.clone()),
             _ => name.strip_prefix(&table.name)?.strip_prefix('/').map(str::to_owned),
@@ -144,7 +144,7 @@ impl Recovery<'_> {
 
     /// Finds rows of other tables with the same key and id as an unproven row, whose records could
     /// be mistaken for that row's. One join covers all tables.
-    async fn look_for_twins(&mut self, transaction: &Transaction<'_>) -> Result<()> {
+    async fn find_ambiguous(&mut self, transaction: &Transaction<'_>) -> Result<()> {
         let (mut all, mut unproven, mut width) = (Vec::new(), Vec::new(), 0);
         for (at, (table, labels)) in self.tables.iter().zip(&self.labels).enumerate() {
             if !self.tables.iter().any(|other| other.oid != table.oid && table.may_share(other)) {
@@ -191,7 +191,7 @@ impl Recovery<'_> {
     ///
     /// `is_known` is true if the topics still have every record that these events could have
     /// produced.
-    fn judge(&self, nameless: &[String], is_known: bool) -> Result<()> {
+    fn check_uncertain(&self, nameless: &[String], is_known: bool) -> Result<()> {
         if self.events.ambiguous() > 0 {
             note(&format!(
                 "republishing {} that might already be in Kafka: another outbox table writes the same key and id to the same topic",

@@ -30,7 +30,7 @@ impl Recovery<'_> {
             let mut rows = pin!(reading::rows(transaction, &sql).await?);
             // The key of the last event published here. It is out of order if a later event with
             // that key is already delivered.
-            let mut open: Option<Vec<u8>> = None;
+            let mut last_key: Option<Vec<u8>> = None;
             while let Some(row) = reading::next(&mut rows).await? {
                 let committed = self.publisher.commit_in_time().await;
                 self.note_failure(committed).await?;
@@ -56,15 +56,15 @@ impl Recovery<'_> {
                 }
                 let event = Name { table: table.oid, key: key.unwrap_or_default(), id };
                 if self.events.is_delivered(event) {
-                    if open.is_some() && open.as_deref() == key {
+                    if last_key.is_some() && last_key.as_deref() == key {
                         self.report.keys_out_of_order += 1;
-                        open = None;
+                        last_key = None;
                     }
                     continue;
                 }
                 self.events.published(event);
-                if open.as_deref() != key {
-                    open = key.map(<[u8]>::to_vec);
+                if last_key.as_deref() != key {
+                    last_key = key.map(<[u8]>::to_vec);
                 }
                 let mut insert = Vec::new();
                 table.insert(&row, &mut insert);

@@ -17,7 +17,7 @@ const SHOWN_GAPS: usize = 20;
 
 /// What a recovery did, or would do in a dry run.
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct Report {
+pub(crate) struct RecoveryReport {
     pub dry_run: bool,
     pub slot: String,
     /// The LSN at which streaming resumes, or `None` before the new slot exists.
@@ -43,7 +43,7 @@ pub(crate) struct Report {
     pub reused_ids: Vec<ReusedIds>,
 }
 
-impl Report {
+impl RecoveryReport {
     pub(super) fn print(&self, args: &RecoverOptions) -> Result<()> {
         let text = if args.json {
             serde_json::to_string(self).map_err(|e| Error::bug("could not serialize the recovery report as JSON").with_source(e))? + "\n"
@@ -54,7 +54,7 @@ impl Report {
     }
 
     fn text(&self) -> String {
-        let Report {
+        let RecoveryReport {
             slot,
             delivered,
             published,

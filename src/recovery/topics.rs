@@ -12,41 +12,41 @@ use crate::error::{Error, Result};
 use crate::kafka::{self, TopicDescription};
 use crate::output::note;
 use crate::recovery::Recovery;
-use crate::recovery::missing::Rows;
+use crate::recovery::missing::UnprovenRows;
 use crate::stored::gaps::Gaps;
 use crate::stored::reused_ids::has_column_timestamps;
 use crate::stored::topic::{Since, TopicReader, header, origin};
 use crate::stored::topic_events::{Events, label};
 
 /// How to scan one topic.
-struct Wanted {
+struct TopicScan {
     start: Since,
     /// Whether the slot has published to the topic before.
-    is_met: bool,
-    keeps_middle: bool,
+    was_used: bool,
+    is_uncompacted: bool,
     has_column_timestamps: bool,
     /// The names of the headers that contain event ids.
-    ids: BTreeSet<String>,
+    id_headers: BTreeSet<String>,
     /// The tables with gaps that can route to the topic: the index of each, its sequence number
     /// header and its record format.
-    numbers: Vec<(usize, (String, Outbox))>,
+    sequence_headers: Vec<(usize, (String, Outbox))>,
 }
 
 impl Recovery<'_> {
     /// Scans the topics, and returns whether they still have every record that was published to
     /// them.
-    pub(super) async fn look_into_topics(&mut self, rows: &mut Rows) -> Result<bool> {
+    pub(super) async fn scan_topics(&mut self, rows: &mut UnprovenRows) -> Result<bool> {
         let mut topics = rows.topics.clone();
         // A deleted row can be in any topic to which its table has routed events.
         let with_gaps = || self.tables.iter().zip(&rows.gaps).filter(|(_, gaps)| !gaps.is_empty());
-        let met = self.recorded.keys().cloned().chain(self.config.topics());
+        let met = self.recorded_partitions.keys().cloned().chain(self.config.topics());
         topics.extend(met.filter(|topic| with_gaps().any(|(table, _)| table.topic.may_route_to(topic))));
         self.wait_for_transactions(&topics).await?;
         let known = self.passed.as_ref().map_or(rows.since, |passed| passed.since);
         let facts = kafka::existing_topics(&self.config.kafka, topics.iter().cloned().collect()).await?.topics;
         let wanted = topics
             .iter()
-            .map(|topic| (topic.clone(), self.wanted(topic, known, &facts, &rows.gaps)))
+            .map(|topic| (topic.clone(), self.plan_scan(topic, known, &facts, &rows.gaps)))
             .collect();
         let kafka = self.config.kafka.clone();
         let (mut events, mut gaps) = (std::mem::take(&mut self.events), std::mem::take(&mut rows.gaps));
@@ -59,13 +59,13 @@ impl Recovery<'_> {
     }
 
     /// Plans the scan of a topic. None of the unproven events was published before `known`.
-    fn wanted(
+    fn plan_scan(
         &self,
         topic: &str,
         known: Option<SystemTime>,
         facts: &BTreeMap<String, TopicDescription>,
         gaps: &[Gaps],
-    ) -> Wanted {
+    ) -> TopicScan {
         let tables = || self.config.tables.iter().filter(|table| table.topic.may_route_to(topic));
         // Timestamps from a column can have any value, so they cannot limit the scan.
         let has_times = has_column_timestamps(self.config, topic);
@@ -75,31 +75,31 @@ impl Recovery<'_> {
         let numbers = numbers.filter_map(|(at, (stored, table))| {
             Some((at, (stored.number_header.clone()?, table.outbox.clone())))
         });
-        Wanted {
+        TopicScan {
             start: start.map_or(Since::Beginning, Since::Time),
-            keeps_middle: facts.get(topic).is_some_and(|facts| facts.is_uncompacted),
+            is_uncompacted: facts.get(topic).is_some_and(|facts| facts.is_uncompacted),
             has_column_timestamps: has_times,
-            is_met: self.recorded.contains_key(topic),
-            ids: tables().map(|table| table.id_header.clone()).collect(),
-            numbers: numbers.collect(),
+            was_used: self.recorded_partitions.contains_key(topic),
+            id_headers: tables().map(|table| table.id_header.clone()).collect(),
+            sequence_headers: numbers.collect(),
         }
     }
 }
 
 fn read(
     kafka: &KafkaConfig,
-    wanted: &BTreeMap<String, Wanted>,
+    wanted: &BTreeMap<String, TopicScan>,
     events: &mut Events,
     gaps: &mut [Gaps],
 ) -> Result<bool> {
     let take = |message: &BorrowedMessage<'_>| {
         let wanted = &wanted[message.topic()];
-        for id in wanted.ids.iter().filter_map(|name| header(message, name)) {
+        for id in wanted.id_headers.iter().filter_map(|name| header(message, name)) {
             let record = origin(message, wanted.has_column_timestamps);
             events.found(label(message.topic(), message.key(), Some(id)), record);
         }
-        for (table, numbered) in &wanted.numbers {
-            if let Some((key, number)) = number(message, numbered) {
+        for (table, numbered) in &wanted.sequence_headers {
+            if let Some((key, number)) = key_and_sequence(message, numbered) {
                 gaps[*table].published(&key, number);
             }
         }
@@ -109,17 +109,17 @@ fn read(
     let mut is_whole = true;
     for (topic, wanted) in wanted {
         is_whole &= if let Some(coverage) = read.get(topic) {
-            coverage.is_whole(wanted.keeps_middle && matches!(wanted.start, Since::Beginning))
+            coverage.is_whole(wanted.is_uncompacted && matches!(wanted.start, Since::Beginning))
         } else {
             note(&format!("topic {topic} does not exist"));
-            !wanted.is_met
+            !wanted.was_used
         };
     }
     Ok(is_whole)
 }
 
 /// Returns the key and the sequence number of a record, in the format that the table stores.
-fn number(message: &BorrowedMessage<'_>, (name, outbox): &(String, Outbox)) -> Option<(Vec<u8>, i64)> {
+fn key_and_sequence(message: &BorrowedMessage<'_>, (name, outbox): &(String, Outbox)) -> Option<(Vec<u8>, i64)> {
     let number = outbox.plain_header(header(message, name)?);
     let number = std::str::from_utf8(&number).ok()?.parse().ok()?;
     Some((outbox.plain_key(message.key()?).into_owned(), number))

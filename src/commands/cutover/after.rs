@@ -16,7 +16,7 @@ use crate::config::qualified;
 use crate::error::{Error, Result};
 use crate::output::{note, outln};
 use crate::postgres::sql_error;
-use crate::recovery::{Behind, RecoverOptions, begin_behind};
+use crate::recovery::{PollerBacklog, RecoverOptions, start_after_poller};
 use crate::setup::init::Init;
 use crate::state::audit::{self, Action};
 use crate::state::schema;
@@ -103,6 +103,6 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
     let since = begun.unwrap_or_else(SystemTime::now) - CLOCK_SKEW;
     // Recovery publishes each selected row that has not appeared in the topic since `since`.
     let plan = RecoverOptions { wait: args.wait, ..RecoverOptions::default() };
-    let behind = Behind { rows, since, epoch: init.epoch };
-    begin_behind(init, &plan, behind).await
+    let behind = PollerBacklog { condition: rows, since, epoch: init.epoch };
+    start_after_poller(init, &plan, behind).await
 }
