@@ -10,7 +10,7 @@ use crate::config::{Overrides, duration};
 use crate::inspect::Purpose;
 use crate::inspect::postgres::OLD_TRANSACTION_SECONDS;
 use crate::recovery::RecoverOptions;
-use crate::setup::fence::Flag;
+use crate::setup::trigger::FlagColumn;
 use crate::setup::init::InitOptions;
 
 /// Publishes the rows of a PostgreSQL outbox table to Apache Kafka, from the WAL.
@@ -360,8 +360,8 @@ pub struct FlagArgs {
 }
 
 impl FlagArgs {
-    pub(crate) fn to_flag(&self) -> Option<Flag> {
-        Some(Flag {
+    pub(crate) fn to_flag(&self) -> Option<FlagColumn> {
+        Some(FlagColumn {
             column: self.flag.clone()?,
             pending: self.pending.clone(),
             delivered: self.delivered.clone(),

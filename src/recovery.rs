@@ -36,7 +36,7 @@ use crate::ownership;
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::{self, replication, sql_error};
 use crate::recovery::report::RecoveryReport;
-use crate::setup::first_position::make_row;
+use crate::setup::first_position::create_position_row;
 use crate::setup::init::Init;
 use crate::signals::interruptible;
 use crate::state::aside;
@@ -134,12 +134,12 @@ pub(crate) async fn run_recovery(
     transaction.rollback().await.map_err(reading::unreadable)?;
 
     if now.publication.is_none() {
-        init.make_publication().await?;
+        init.create_publication().await?;
     }
     let mut replication = replication::ReplicationSession::connect(&config.postgres, &init.sql.endpoint).await?;
     let temporary = init.temporary_slot(&mut replication).await?;
     let transaction = repeatable_read(&mut reader.client).start().await.map_err(reading::unreadable)?;
-    temporary.enter(&transaction, Duration::from_secs(args.wait)).await?;
+    temporary.import_snapshot(&transaction, Duration::from_secs(args.wait)).await?;
     let descriptor = position::describe(&transaction, config).await?;
     if let Some(problem) = descriptor.problem_message(&config.postgres.publication) {
         return Err(Error::usage(problem));
@@ -155,7 +155,7 @@ pub(crate) async fn run_recovery(
     let drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1";
     let dropped = init.sql.client.execute(drop, &[&config.postgres.slot]).await;
     dropped.map_err(|e| sql_error("could not drop the old replication slot", e))?;
-    init.name_slot(&mut replication, &temporary).await?;
+    init.persist_slot(&mut replication, &temporary).await?;
     recovery.report.position = Some(temporary.point.to_string());
     let start = ResumePoint { system, history, descriptor, point: temporary.point };
     recovery.write_position(&mut init.sql.client, context, start).await?;
@@ -300,7 +300,7 @@ impl<'a> Recovery<'a> {
                 record_move(self.config, &row.system_identifier, &system.identifier, epoch).await;
             }
             // The witness record might be ahead of this server's history, so it is overwritten too.
-            make_row(self.config, &transaction, &system, history, &descriptor, point, epoch).await?;
+            create_position_row(self.config, &transaction, &system, history, &descriptor, point, epoch).await?;
         } else {
             // The witness record is older. The worker updates it before it confirms anything to the
             // slot.

@@ -2,11 +2,11 @@
 //! cutover trigger.
 
 pub(crate) mod errors;
-mod exclusion;
+mod command_lock;
 mod existing;
-pub(crate) mod fence;
+pub(crate) mod trigger;
 pub(crate) mod first_position;
-pub(crate) mod forget;
+pub(crate) mod teardown;
 pub(crate) mod fresh;
 pub(crate) mod init;
 mod kafka;

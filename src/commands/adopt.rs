@@ -138,9 +138,9 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
     }
     let settings = InitOptions { wait: args.wait, dry_run: args.dry_run, ..InitOptions::default() };
     let sql = postgres::connect(&config.postgres).await?;
-    let mut adoption = Adoption { plan, init: Init { config, args: &settings, sql, epoch: 0, shared: None } };
+    let mut adoption = Adoption { plan, init: Init { config, args: &settings, sql, epoch: 0, ownership_column: None } };
     if !args.dry_run {
-        adoption.init.wait_for_others().await?;
+        adoption.init.acquire_command_lock().await?;
     }
     let slot = adoption.slot().await?;
     if adoption.init.row().await?.is_some() {
@@ -163,7 +163,7 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
     settings_verdict?;
     adoption.init.prepare_witness().await?;
     adoption.init.migrate().await?;
-    adoption.init.make_publication().await?;
+    adoption.init.create_publication().await?;
     if args.dry_run {
         outln!("-- wait until Debezium has confirmed all WAL written up to this point, then until it is stopped");
         adoption.init.adopt(&slot).await?;
@@ -349,7 +349,7 @@ impl Adoption<'_> {
                 return Ok(row.get(1));
             }
             let open = open_transactions(client, began.elapsed()).await?;
-            let open: Vec<String> = open.into_iter().map(|open| open.what).collect();
+            let open: Vec<String> = open.into_iter().map(|open| open.description).collect();
             waiting
                 .sleep_or_time_out(&format!(
                     "waiting for transactions that are older than publication {}: {}",

@@ -40,9 +40,9 @@ use crate::inspect::postgres::require_replication;
 use crate::output::{ProgressMeter, Waiter, note, outln, out_sql, visible};
 use crate::ownership::{self, Ownership, POLLERS_COLUMN, OwnershipPhase};
 use crate::postgres::{self, sql_error};
-use crate::setup::fence::{Fenced, Flag, function, is_stamped, removal};
+use crate::setup::trigger::{CutoverTable, FlagColumn, function_name, has_cutover_trigger, drop_trigger_sql};
 use crate::setup::init::{Init, InitOptions};
-use crate::setup::locks::{BESIDE_ALTER, change, lock_out_writers};
+use crate::setup::locks::{COMPATIBLE_WITH_ALTER, execute_with_retry, lock_out_writers};
 use crate::signals::interruptible;
 use crate::state::audit::{Action, Cutover};
 use crate::state::carrier::Carrier;
@@ -66,9 +66,9 @@ pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
         Some(column) => column.clone(),
         None => recorded_column(&sql.client, &config.postgres.slot).await?,
     };
-    let mut init = Init { config, args: &plan, sql, epoch: 0, shared: Some(&column) };
+    let mut init = Init { config, args: &plan, sql, epoch: 0, ownership_column: Some(&column) };
     if !args.dry_run {
-        init.wait_for_others().await?;
+        init.acquire_command_lock().await?;
     }
     require_replication(config).await?;
     let unlimited = init.sql.client.batch_execute("SET statement_timeout = 0").await;
@@ -136,13 +136,13 @@ pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
 async fn validate(
     init: &Init<'_>,
     args: &CutoverArgs,
-    tables: &[Fenced],
+    tables: &[CutoverTable],
     needs_slot: bool,
     needs_trigger: bool,
 ) -> Result<()> {
     preflight::privileges(init, needs_trigger).await?;
     if needs_slot {
-        init.look().await?;
+        init.validate().await?;
     }
     for table in init.config.tables.iter().filter(|_| args.drain) {
         if let Some(target) = tables.iter().find(|target| target.table == qualified(table)) {
@@ -154,7 +154,7 @@ async fn validate(
     } else if needs_slot && init.is_fresh().await? {
         // Slot creation must wait for these transactions anyway. Waiting here does not block the
         // application, unlike the table lock of the trial.
-        interruptible(init.outlast_open_transactions()).await?;
+        interruptible(init.wait_for_open_transactions()).await?;
     }
     if needs_trigger {
         trial::rehearse(init, args, tables).await?;
@@ -162,13 +162,13 @@ async fn validate(
     Ok(())
 }
 
-async fn cutover_tables(init: &Init<'_>, args: &CutoverArgs, column: &str) -> Result<Vec<Fenced>> {
+async fn cutover_tables(init: &Init<'_>, args: &CutoverArgs, column: &str) -> Result<Vec<CutoverTable>> {
     let now = init.describe().await?;
     check_table_kinds(&now)?;
-    Fenced::all(&init.sql.client, &init.config.tables, &now, column, args.flag.to_flag().as_ref()).await
+    CutoverTable::all(&init.sql.client, &init.config.tables, &now, column, args.flag.to_flag().as_ref()).await
 }
 
-async fn create_slot(init: &mut Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
+async fn create_slot(init: &mut Init<'_>, args: &CutoverArgs, tables: &[CutoverTable]) -> Result<()> {
     if !args.dry_run && tables.iter().any(|table| table.flag.is_some()) {
         // Update the rows before the slot exists, so that it does not have to decode these updates.
         init.prepare().await?;
@@ -191,7 +191,7 @@ async fn recorded_column(client: &Client, slot: &str) -> Result<String> {
 
 /// Returns the state that an earlier run of this cutover recorded, or an error if the current state
 /// rules out a cutover.
-async fn earlier_cutover(init: &Init<'_>, tables: &[Fenced]) -> Result<Option<Ownership>> {
+async fn earlier_cutover(init: &Init<'_>, tables: &[CutoverTable]) -> Result<Option<Ownership>> {
     let (client, name) = (&init.sql.client, &init.config.postgres.slot);
     let row = init.row().await?;
     let slot = read_slot(client, name).await?;
@@ -208,7 +208,7 @@ async fn earlier_cutover(init: &Init<'_>, tables: &[Fenced]) -> Result<Option<Ow
     match ownership {
         Some(ownership) if matches!(ownership.phase, OwnershipPhase::Draining | OwnershipPhase::Streaming) => {
             let differs =
-                |table: &&Fenced| ownership.columns.get(&table.oid).is_some_and(|c| *c != table.column);
+                |table: &&CutoverTable| ownership.columns.get(&table.oid).is_some_and(|c| *c != table.column);
             if let Some(table) = tables.iter().find(differs) {
                 let column = ownership.columns[&table.oid].name();
                 return Err(Error::usage(
@@ -246,7 +246,7 @@ async fn read_ownership(init: &Init<'_>) -> Result<Ownership> {
 
 /// Returns whether the cutover trigger is enabled on every table and no row is known to have
 /// bypassed it.
-async fn is_trigger_intact(init: &Init<'_>, ownership: &Ownership, tables: &[Fenced]) -> Result<bool> {
+async fn is_trigger_intact(init: &Init<'_>, ownership: &Ownership, tables: &[CutoverTable]) -> Result<bool> {
     let client = &init.sql.client;
     let refusal = init.row().await?.and_then(|row| row.refusal);
     // Even if a poller has since delivered the row that bypassed the trigger, the worker needs a
@@ -256,7 +256,7 @@ async fn is_trigger_intact(init: &Init<'_>, ownership: &Ownership, tables: &[Fen
         return Ok(false);
     }
     for table in tables {
-        if !is_stamped(client, table.oid).await? {
+        if !has_cutover_trigger(client, table.oid).await? {
             return Ok(false);
         }
     }
@@ -313,7 +313,7 @@ async fn require_stream_caught_up(init: &Init<'_>) -> Result<()> {
 /// Fails if a stream-owned event that is still in the slot precedes a pending row with the same
 /// key. This happens if the trigger was disabled twice, and then neither group can be published
 /// first.
-async fn check_order(init: &Init<'_>, tables: &[Fenced]) -> Result<()> {
+async fn check_order(init: &Init<'_>, tables: &[CutoverTable]) -> Result<()> {
     let (client, config) = (&init.sql.client, init.config);
     let Some(row) = position::read(client, &config.postgres.slot).await? else { return Ok(()) };
     let now = init.describe().await?;
@@ -352,7 +352,7 @@ async fn check_order(init: &Init<'_>, tables: &[Fenced]) -> Result<()> {
 }
 
 /// Creates or recreates the cutover trigger, and records the cutover LSN in the same transaction.
-async fn install_trigger(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced], keys_move: bool) -> Result<()> {
+async fn install_trigger(init: &Init<'_>, args: &CutoverArgs, tables: &[CutoverTable], keys_move: bool) -> Result<()> {
     let (client, slot) = (&init.sql.client, &init.config.postgres.slot);
     let failed = |e| sql_error("could not create the cutover trigger", e);
     lock_out_writers(client, &init.config.tables, Duration::from_secs(args.wait)).await?;
@@ -364,9 +364,9 @@ async fn install_trigger(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced],
     // the new LSN.
     position::clear_fence_refusal(client, slot).await.map_err(failed)?;
     let detail = Cutover {
-        column: init.shared.map(str::to_owned),
+        column: init.ownership_column.map(str::to_owned),
         fence: fence.to_string(),
-        flag: tables.iter().find_map(|table| table.flag.as_ref()).map(Flag::options),
+        flag: tables.iter().find_map(|table| table.flag.as_ref()).map(FlagColumn::options),
         keys_move,
     };
     Action::Cutover.record(client, slot, &json!(detail)).await?;
@@ -380,7 +380,7 @@ async fn finish_pollers(
     init: &mut Init<'_>,
     args: &CutoverArgs,
     ownership: &Ownership,
-    tables: &[Fenced],
+    tables: &[CutoverTable],
 ) -> Result<()> {
     let all = ownership.pending(&init.sql.client).await?;
     outln!("{} still to be delivered by the pollers", counted_as(all, "event is", "events are"));
@@ -428,7 +428,7 @@ async fn boundary(init: &Init<'_>, ownership: &Ownership) -> Result<String> {
     ))
 }
 
-async fn print_plan(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
+async fn print_plan(init: &Init<'_>, args: &CutoverArgs, tables: &[CutoverTable]) -> Result<()> {
     for timing in tables.iter().filter_map(delivery_timestamps::update_sql) {
         out_sql!("-- in batches of pages, once before the slot is created and once after the trigger:\n{timing};");
     }
@@ -474,7 +474,7 @@ async fn make_permanent(init: &Init<'_>, args: &CutoverArgs) -> Result<()> {
     for table in &init.config.tables {
         let oid = now.table(&table.name()).map(|found| found.oid);
         if let Some(oid) = oid.filter(|oid| ownership.columns.contains_key(oid)) {
-            statements.push(removal(&qualified(table), &function(client, oid).await?));
+            statements.push(drop_trigger_sql(&qualified(table), &function_name(client, oid).await?));
         }
     }
     statements.push(ownership::delete_sql(name));
@@ -487,7 +487,7 @@ async fn make_permanent(init: &Init<'_>, args: &CutoverArgs) -> Result<()> {
         return Ok(());
     }
     let wait = Duration::from_secs(args.wait);
-    change(client, &init.config.tables, wait, BESIDE_ALTER, &statements).await?;
+    execute_with_retry(client, &init.config.tables, wait, COMPATIBLE_WITH_ALTER, &statements).await?;
     outln!("removed the cutover trigger; every new event is now streamed, and the pollers' column can be dropped");
     Ok(())
 }

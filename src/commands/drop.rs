@@ -24,9 +24,9 @@ use crate::error::{Error, Refusal, Result};
 use crate::output::{outln, out_sql};
 use crate::ownership::{Ownership, OwnershipPhase};
 use crate::postgres::{self, sql_error};
-use crate::setup::forget::{forget_statements, unneeded_publication};
+use crate::setup::teardown::{teardown_sql, unneeded_publication};
 use crate::setup::locks::lock_out_writers;
-use crate::setup::publication::check_way_back;
+use crate::setup::publication::check_slot_return;
 use crate::state::aside;
 use crate::state::audit::{self, Action};
 use crate::state::carrier::Carrier;
@@ -66,7 +66,7 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     if !given_up {
         refuse_undelivered(name, &left)?;
     }
-    let forget = forget_statements(&sql.client, name, publication.as_deref()).await?;
+    let forget = teardown_sql(&sql.client, name, publication.as_deref()).await?;
     if args.dry_run {
         if slot.is_some() {
             out_sql!("SELECT pg_drop_replication_slot({});", escape_literal(name));
@@ -164,8 +164,8 @@ async fn keep_slot(
     publication: Option<&str>,
 ) -> Result<()> {
     let slot = slot.ok_or_else(|| Error::usage(format!("cannot apply --keep-slot: replication slot {name} does not exist")))?;
-    let to_debezium = check_way_back(client, name, now).await?;
-    let forget = forget_statements(client, name, publication).await?;
+    let to_debezium = check_slot_return(client, name, now).await?;
+    let forget = teardown_sql(client, name, publication).await?;
     if args.dry_run {
         out_sql!("BEGIN;\n{forget};\nCOMMIT;");
         return Ok(());

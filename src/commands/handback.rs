@@ -29,10 +29,10 @@ use crate::output::{ProgressMeter, Waiter, note, outln, out_sql};
 use crate::ownership::{self, OwnerColumn, Ownership, OwnershipPhase};
 use crate::postgres::{self, sql_error};
 use crate::prune::limits::{PAGES, on_pages};
-use crate::setup::fence::{Fenced, Stamp, removal};
-use crate::setup::forget::{forget_statements, unneeded_publication};
+use crate::setup::trigger::{CutoverTable, TriggerMode, drop_trigger_sql};
+use crate::setup::teardown::{teardown_sql, unneeded_publication};
 use crate::setup::init::{Init, InitOptions};
-use crate::setup::locks::{BESIDE_ALTER, BESIDE_UPDATE, change, lock_command};
+use crate::setup::locks::{COMPATIBLE_WITH_ALTER, COMPATIBLE_WITH_UPDATE, execute_with_retry, lock_command};
 use crate::signals::interruptible;
 use crate::state::aside;
 use crate::state::audit::{self, Action};
@@ -56,9 +56,9 @@ const PAUSE: Duration = Duration::from_millis(20);
 pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()> {
     let plan = InitOptions { dry_run: args.dry_run, wait: args.wait, ..InitOptions::default() };
     let sql = postgres::connect(&config.postgres).await?;
-    let init = Init { config, args: &plan, sql, epoch: 0, shared: None };
+    let init = Init { config, args: &plan, sql, epoch: 0, ownership_column: None };
     if !args.dry_run {
-        init.wait_for_others().await?;
+        init.acquire_command_lock().await?;
     }
     let unlimited = init.sql.client.batch_execute("SET statement_timeout = 0").await;
     unlimited.map_err(|e| sql_error("could not disable statement_timeout", e))?;
@@ -87,7 +87,7 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
                 .with_hint("give the table its own slot, publication and configuration first"),
         ));
     }
-    let tables = Fenced::all(&init.sql.client, &config.tables, &now, column.name(), None).await?;
+    let tables = CutoverTable::all(&init.sql.client, &config.tables, &now, column.name(), None).await?;
     if ownership.phase == OwnershipPhase::Streaming
         && audit::last_cutover(&init.sql.client, init.slot_name()).await?.keys_move
     {
@@ -118,7 +118,7 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
 struct Handback<'a> {
     init: Init<'a>,
     args: &'a HandbackArgs,
-    tables: Vec<Fenced>,
+    tables: Vec<CutoverTable>,
     /// Whether new events are currently held back, which an error must mention.
     holds: Cell<bool>,
 }
@@ -170,14 +170,14 @@ impl Handback<'_> {
     async fn execute_locked(&self, wait: Duration, statements: &[String]) -> Result<()> {
         let tables = &self.init.config.tables;
         let all = format!("{};\n{}", lock_command(tables), statements.join(";\n"));
-        change(&self.init.sql.client, tables, wait, BESIDE_UPDATE, &all).await.map(drop)
+        execute_with_retry(&self.init.sql.client, tables, wait, COMPATIBLE_WITH_UPDATE, &all).await.map(drop)
     }
 
     fn wait(&self) -> Duration {
         Duration::from_secs(self.args.wait)
     }
 
-    fn each(&self, statement: impl Fn(&Fenced) -> String) -> Vec<String> {
+    fn each(&self, statement: impl Fn(&CutoverTable) -> String) -> Vec<String> {
         self.tables.iter().map(statement).collect()
     }
 
@@ -261,7 +261,7 @@ impl Handback<'_> {
     }
 
     async fn hold(&self) -> Result<()> {
-        let mut statements = self.each(|table| table.stamping(Stamp::Held));
+        let mut statements = self.each(|table| table.create_trigger_sql(TriggerMode::Held));
         statements.push(ownership::change_phase_sql(self.slot(), OwnershipPhase::Streaming, OwnershipPhase::Returning));
         self.execute_locked(self.wait(), &statements).await?;
         outln!("new events are now held back until the pollers take over");
@@ -330,10 +330,10 @@ impl Handback<'_> {
     /// because held rows are not delivered until it succeeds.
     async fn release(&self, ownership: &Ownership) -> Result<()> {
         let (stamp, undelivered): (_, fn(&OwnerColumn) -> String) = match ownership.cutover_lsn {
-            Some(_) => (Stamp::Delivered, OwnerColumn::is_held),
-            None => (Stamp::Nothing, OwnerColumn::is_stream_owned),
+            Some(_) => (TriggerMode::KeepDelivered, OwnerColumn::is_held),
+            None => (TriggerMode::PassThrough, OwnerColumn::is_stream_owned),
         };
-        let mut statements = self.each(|table| table.stamping(stamp));
+        let mut statements = self.each(|table| table.create_trigger_sql(stamp));
         statements.extend(self.each(|table| reset_to_pending_sql(table, undelivered)));
         self.execute_locked(Duration::MAX, &statements).await?;
         outln!("the pollers deliver the outbox from now on");
@@ -369,7 +369,7 @@ impl Handback<'_> {
                         on_pages(&pages),
                         target.column.is_stream_owned()
                     );
-                    let rows = change(client, &config.tables, self.wait(), BESIDE_UPDATE, &mark).await?;
+                    let rows = execute_with_retry(client, &config.tables, self.wait(), COMPATIBLE_WITH_UPDATE, &mark).await?;
                     marked += rows;
                     progress.update(page.into());
                     if rows > 0 {
@@ -384,12 +384,12 @@ impl Handback<'_> {
 
     async fn remove_setup(&self) -> Result<()> {
         let (client, config) = (&self.init.sql.client, self.init.config);
-        let removal = self.each(|table| removal(&table.table, &table.function)).join(";\n");
-        change(client, &config.tables, self.wait(), BESIDE_ALTER, &removal).await?;
+        let removal = self.each(|table| drop_trigger_sql(&table.table, &table.function)).join(";\n");
+        execute_with_retry(client, &config.tables, self.wait(), COMPATIBLE_WITH_ALTER, &removal).await?;
         let now = self.init.describe().await?;
         let publication = unneeded_publication(client, config, &now).await?;
         Action::Handback.record(client, self.slot(), &json!({})).await?;
-        let forget = forget_statements(&self.init.sql.client, self.slot(), publication.as_deref()).await?;
+        let forget = teardown_sql(&self.init.sql.client, self.slot(), publication.as_deref()).await?;
         let forget = format!("BEGIN; {forget}; COMMIT");
         client.batch_execute(&forget).await.map_err(|e| sql_error("could not delete the position row", e))?;
         outln!(
@@ -404,16 +404,16 @@ async fn has_worker(client: &Client, slot: &str) -> Result<bool> {
     Ok(read_slot(client, slot).await?.is_some_and(|slot| slot.active_pid.is_some()))
 }
 
-fn reset_to_pending_sql(table: &Fenced, which: fn(&OwnerColumn) -> String) -> String {
+fn reset_to_pending_sql(table: &CutoverTable, which: fn(&OwnerColumn) -> String) -> String {
     format!("UPDATE {} r SET {} = NULL WHERE {}", table.table, table.column.quoted(), which(&table.column))
 }
 
-async fn print_plan(init: &Init<'_>, ownership: &Ownership, tables: &[Fenced]) -> Result<()> {
+async fn print_plan(init: &Init<'_>, ownership: &Ownership, tables: &[CutoverTable]) -> Result<()> {
     if ownership.phase == OwnershipPhase::Streaming && !has_worker(&init.sql.client, &ownership.slot).await? {
         outln!("-- no worker is streaming from replication slot {}; start one first", ownership.slot);
     }
     out_sql!("-- 1. hold back new events\nBEGIN;\n{};", lock_command(&init.config.tables));
-    tables.iter().for_each(|table| out_sql!("{};", table.stamping(Stamp::Held)));
+    tables.iter().for_each(|table| out_sql!("{};", table.create_trigger_sql(TriggerMode::Held)));
     out_sql!("COMMIT;\n-- 2. wait for the worker to publish the remaining events and release replication slot {}", ownership.slot);
     out_sql!("-- 3. release the held events to the pollers\nBEGIN;\n{};", lock_command(&init.config.tables));
     tables.iter().for_each(|table| out_sql!("{};", reset_to_pending_sql(table, OwnerColumn::is_held)));

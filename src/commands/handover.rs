@@ -40,7 +40,7 @@ use crate::output::{Waiter, print};
 use crate::ownership::{Ownership, OwnershipPhase};
 use crate::postgres::{self, replication, sql_error};
 use crate::recovery::RecoverOptions;
-use crate::setup::first_position::make_row;
+use crate::setup::first_position::create_position_row;
 use crate::setup::init::{Init, InitOptions};
 use crate::setup::locks::lock_out_writers;
 use crate::signals::interruptible;
@@ -67,9 +67,9 @@ async fn seal(config: &Config, args: &HandoverArgs) -> Result<()> {
     let (slot, wait) = (&config.postgres.slot, Duration::from_secs(args.wait));
     let settings = InitOptions { wait: args.wait, ..InitOptions::default() };
     let sql = postgres::connect(&config.postgres).await?;
-    let mut init = Init { config, args: &settings, sql, epoch: 0, shared: None };
+    let mut init = Init { config, args: &settings, sql, epoch: 0, ownership_column: None };
     if !args.dry_run {
-        init.wait_for_others().await?;
+        init.acquire_command_lock().await?;
     }
     let sql = &mut init.sql;
     let mut reader = postgres::connect(&config.postgres).await?;
@@ -267,9 +267,9 @@ async fn accept(config: &Config, args: &HandoverArgs) -> Result<()> {
 async fn resume_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> {
     let settings = InitOptions { wait: args.wait, ..InitOptions::default() };
     let sql = postgres::connect(&config.postgres).await?;
-    let mut init = Init { config, args: &settings, sql, epoch: 0, shared: None };
+    let mut init = Init { config, args: &settings, sql, epoch: 0, ownership_column: None };
     if !args.dry_run {
-        init.wait_for_others().await?;
+        init.acquire_command_lock().await?;
     }
     let name = &config.postgres.slot;
     let row = position_row(&init.sql.client, name).await?;
@@ -323,7 +323,7 @@ async fn resume_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> 
     }
     position::forget(&transaction, name).await.map_err(failed)?;
     record_move(config, &row.system_identifier, &system.identifier, epoch).await;
-    make_row(config, &transaction, &system, history, &now, confirmed, epoch).await?;
+    create_position_row(config, &transaction, &system, history, &now, confirmed, epoch).await?;
     if let Some(cluster) = &row.kafka_cluster {
         position::record_kafka(&transaction, name, cluster, &row.partitions).await?;
     }

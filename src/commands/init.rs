@@ -14,15 +14,15 @@ use crate::{kafka, postgres};
 pub(crate) async fn init(config: &Config, args: &InitOptions) -> Result<()> {
     kafka::check_properties(&config.kafka)?;
     let sql = postgres::connect(&config.postgres).await?;
-    let mut init = Init { config, args, sql, epoch: 0, shared: None };
+    let mut init = Init { config, args, sql, epoch: 0, ownership_column: None };
     if !args.dry_run {
-        init.wait_for_others().await?;
+        init.acquire_command_lock().await?;
     }
     if let Some(topic) = &args.accept_lost_topic {
         return init.accept_lost_topic(topic).await;
     }
     inspect::postgres::require_replication(config).await?;
-    init.refuse_beside_pollers().await?;
+    init.refuse_after_handback().await?;
     if args.sample {
         init.migrate_sample().await?;
     }
@@ -33,5 +33,5 @@ pub(crate) async fn init(config: &Config, args: &InitOptions) -> Result<()> {
     if args.accept_kafka {
         init.accept_kafka().await?;
     }
-    init.ask_for_topics().await
+    init.report_missing_topics().await
 }

@@ -18,12 +18,12 @@ use crate::setup::init::{Init, InitOptions};
 pub(crate) async fn recover(config: &Config, args: &RecoverOptions) -> Result<()> {
     let plan = InitOptions { wait: args.wait, dry_run: args.dry_run, ..InitOptions::default() };
     let sql = postgres::connect(&config.postgres).await?;
-    let mut init = Init { config, args: &plan, sql, epoch: 0, shared: None };
+    let mut init = Init { config, args: &plan, sql, epoch: 0, ownership_column: None };
     if !args.dry_run {
-        init.wait_for_others().await?;
+        init.acquire_command_lock().await?;
     }
     require_replication(config).await?;
-    init.refuse_beside_pollers().await?;
+    init.refuse_after_handback().await?;
     check_columns(&init.sql.client, &config.tables).await?;
     let ground = RecoveryContext::read(&init, args).await?;
     let ownership = Ownership::read(&init.sql.client, &config.postgres.slot).await?;

@@ -16,7 +16,7 @@ use crate::inspect::{
 };
 use crate::ownership::{self, OwnershipPhase};
 use crate::postgres::{SqlSession, replication};
-use crate::setup::fence::Flag;
+use crate::setup::trigger::FlagColumn;
 use crate::setup::fresh::open_transactions;
 use crate::state::position::{self, PositionRow};
 use crate::state::snapshot::{self, Snapshot};
@@ -37,7 +37,7 @@ pub(crate) struct CheckScope {
     /// The column in which the pollers mark delivered rows, for a cutover. `None` selects the
     /// default.
     pub column: Option<String>,
-    pub flag: Option<Flag>,
+    pub flag: Option<FlagColumn>,
     /// Transactions that have been open for at least this long are reported.
     pub open_for: Duration,
     /// Whether the witness is available to be read.
@@ -199,7 +199,7 @@ impl InspectedServer<'_> {
         let finding = |open: crate::setup::fresh::OpenTransaction| {
             let name = if open.prepared { "prepared_transaction" } else { "old_transaction" };
             let found =
-                format!("{}: until it ends, PostgreSQL retains all WAL since it began and cannot create a logical replication slot", open.what);
+                format!("{}: until it ends, PostgreSQL retains all WAL since it began and cannot create a logical replication slot", open.description);
             let or =
                 if open.prepared { " -- or COMMIT PREPARED, depending on its transaction manager's decision" } else { "" };
             Finding::warning(name, found, "no long-running transactions", open.end + or)
@@ -207,7 +207,7 @@ impl InspectedServer<'_> {
         let mut findings: Vec<Finding> = open.into_iter().map(finding).collect();
         let creates_slot = matches!(purpose, Purpose::Init | Purpose::Recover | Purpose::Cutover);
         if creates_slot && !hidden.is_empty() {
-            let hidden: Vec<String> = hidden.into_iter().map(|open| open.what).collect();
+            let hidden: Vec<String> = hidden.into_iter().map(|open| open.description).collect();
             findings.push(Finding::new(
                 Severity::Note,
                 "transactions_hidden",

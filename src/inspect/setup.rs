@@ -15,8 +15,8 @@ use crate::inspect::purpose::Purpose;
 use crate::inspect::server::InspectedServer;
 use crate::ownership::{HELD_BACK, OwnerColumn, Ownership, POLLERS_COLUMN, OwnershipPhase};
 use crate::postgres::sql_error;
-use crate::setup::fence::{Flag, is_stamped, look};
-use crate::setup::init::publication_may_be_younger;
+use crate::setup::trigger::{FlagColumn, has_cutover_trigger, check_ownership_column};
+use crate::setup::init::publication_may_be_newer;
 use crate::state::position;
 
 /// Reports columns that are missing, have an unpublishable type, or may contain a NULL that halts
@@ -68,7 +68,7 @@ pub(crate) async fn cutover_trigger(
     has_slot: bool,
     purpose: Purpose,
     column: Option<&str>,
-    flag: Option<&Flag>,
+    flag: Option<&FlagColumn>,
 ) -> Result<Vec<Finding>> {
     let client = &server.sql.client;
     let failed = |e| sql_error("could not read the system catalogs", e);
@@ -93,7 +93,7 @@ pub(crate) async fn cutover_trigger(
         if shared.is_none() && (has_slot || (!has_column && purpose != Purpose::Cutover)) {
             continue; // there is no sign of pollers
         }
-        if let Err(obstacle) = look(client, oid, column, flag).await? {
+        if let Err(obstacle) = check_ownership_column(client, oid, column, flag).await? {
             let fix = if shared.is_some() && !has_column {
                 "stop the pollers permanently, stop the worker, run `outbox-tailer cutover --for-good`, then restart the worker"
             } else {
@@ -110,7 +110,7 @@ pub(crate) async fn cutover_trigger(
                 "an ownership column in which the trigger of `outbox-tailer cutover` can mark new rows as stream-owned",
                 fix,
             ));
-        } else if expects_trigger && !is_stamped(client, oid).await? {
+        } else if expects_trigger && !has_cutover_trigger(client, oid).await? {
             findings.push(Finding::fault(
                 "fence_missing",
                 format!("the cutover trigger on table {} is missing or disabled", table.name()),
@@ -224,7 +224,7 @@ pub(crate) async fn before_init(
 ) -> Result<Vec<Finding>> {
     let (client, settings) = (&server.sql.client, &server.config.postgres);
     let mut findings = Vec::new();
-    if slot.is_some() && publication_may_be_younger(client, &settings.publication, &settings.slot).await? {
+    if slot.is_some() && publication_may_be_newer(client, &settings.publication, &settings.slot).await? {
         findings.push(Finding::warning(
             "publication_younger_than_slot",
             format!("publication {} may have been created or altered after replication slot {}: rows inserted before that are not streamed", settings.publication, settings.slot),

@@ -13,7 +13,7 @@ use crate::setup::init::Init;
 impl Init<'_> {
     /// Acquires the session-level lock that serializes setup commands. Without it, one command
     /// would treat another's unfinished work as the remains of an interrupted run.
-    pub(crate) async fn wait_for_others(&self) -> Result<()> {
+    pub(crate) async fn acquire_command_lock(&self) -> Result<()> {
         let mut waiting = Waiter::new(Duration::from_secs(self.args.wait));
         loop {
             let sql = "SELECT pg_try_advisory_lock(hashtextextended('outbox-tailer init', 0))";

@@ -9,9 +9,9 @@ use crate::error::{Error, Result};
 use crate::output::outln;
 use crate::ownership;
 use crate::postgres::{self, replication, sql_error};
-use crate::setup::first_position::make_row;
+use crate::setup::first_position::create_position_row;
 use crate::setup::init::Init;
-use crate::setup::publication::publication_may_be_younger;
+use crate::setup::publication::publication_may_be_newer;
 use crate::state::audit::Action;
 use crate::state::not_streamed;
 use crate::state::position::{self, PositionRow};
@@ -39,7 +39,7 @@ impl Init<'_> {
         if let Some(problem) = descriptor.problem_message(&self.config.postgres.publication) {
             return Err(Error::usage(problem));
         }
-        make_row(self.config, &transaction, &system, history, &descriptor, confirmed, self.epoch).await?;
+        create_position_row(self.config, &transaction, &system, history, &descriptor, confirmed, self.epoch).await?;
         ownership::delete_returned(&transaction, &name).await?;
         let mut reader = postgres::connect(&self.config.postgres).await?;
         let from = Some(confirmed);
@@ -59,9 +59,9 @@ impl Init<'_> {
         Ok(())
     }
 
-    pub(crate) async fn tell_of_young_publication(&self) -> Result<()> {
+    pub(crate) async fn warn_of_newer_publication(&self) -> Result<()> {
         let (publication, slot) = (self.publication(), self.slot_name());
-        if !self.args.dry_run && publication_may_be_younger(&self.sql.client, publication, slot).await? {
+        if !self.args.dry_run && publication_may_be_newer(&self.sql.client, publication, slot).await? {
             outln!(
                 "note: publication {publication} might have been created or altered after the position of replication slot {slot}; rows committed in between will not be streamed"
             );
@@ -70,7 +70,7 @@ impl Init<'_> {
     }
 
     /// Deletes the state left by an `init` that was interrupted before it created the slot.
-    pub(crate) async fn forget_unfinished(&self) -> Result<()> {
+    pub(crate) async fn delete_unfinished(&self) -> Result<()> {
         outln!("an earlier init did not finish; starting again");
         let delete = format!(
             "{};\n{}",

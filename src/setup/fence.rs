@@ -25,27 +25,27 @@ const TRIGGER: &str = "~outbox_tailer";
 
 /// The value that the cutover trigger writes into the ownership column of new rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Stamp {
-    Ours,
+pub(crate) enum TriggerMode {
+    StreamOwned,
     Held,
     /// New rows keep the value that the application supplies.
-    Nothing,
+    PassThrough,
     /// New rows keep the application's value, and an UPDATE cannot make a streamed row pending
     /// again.
-    Delivered,
+    KeepDelivered,
 }
 
 /// A flag or status column by which pollers distinguish pending from delivered rows. The cutover
 /// trigger keeps it consistent with the ownership column. It is stored as JSON in the comment on
 /// the trigger function.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Flag {
+pub(crate) struct FlagColumn {
     pub column: String,
     pub pending: String,
     pub delivered: String,
 }
 
-impl Flag {
+impl FlagColumn {
     /// Returns the `--flag`, `--pending` and `--delivered` options that specify this flag.
     pub(crate) fn options(&self) -> String {
         let options =
@@ -64,10 +64,10 @@ impl Flag {
     /// Returns why the trigger cannot maintain this flag column, for example because the existing
     /// trigger uses another one.
     async fn obstacle(&self, client: &impl GenericClient, table: u32) -> Result<Option<String>> {
-        match Flag::of(client, table).await? {
+        match FlagColumn::of(client, table).await? {
             Some(known) if known == *self => return Ok(None),
             Some(other) => return Ok(Some(format!("this cutover was started with {}", other.options()))),
-            None if is_stamped(client, table).await? => return Ok(Some(
+            None if has_cutover_trigger(client, table).await? => return Ok(Some(
                 "this cutover was started without that option, so pollers that select rows by the flag also publish every event; run `outbox-tailer handback`, then repeat the cutover".to_owned(),
             )),
             None => {}
@@ -100,7 +100,7 @@ impl Flag {
 
 /// An outbox table that has passed the checks for the cutover trigger.
 #[derive(Debug, Clone)]
-pub(crate) struct Fenced {
+pub(crate) struct CutoverTable {
     pub oid: u32,
     /// The table's qualified name, quoted for SQL.
     pub table: String,
@@ -108,10 +108,10 @@ pub(crate) struct Fenced {
     type_name: String,
     /// The name of the trigger function, quoted for SQL.
     pub function: String,
-    pub flag: Option<Flag>,
+    pub flag: Option<FlagColumn>,
 }
 
-impl Fenced {
+impl CutoverTable {
     /// Checks and describes all outbox tables. `given` is the flag column from the command line, if
     /// any. Returns a usage error if a table cannot have the cutover trigger.
     pub(crate) async fn all(
@@ -119,20 +119,20 @@ impl Fenced {
         tables: &[TableConfig],
         now: &Descriptor,
         column: &str,
-        given: Option<&Flag>,
+        given: Option<&FlagColumn>,
     ) -> Result<Vec<Self>> {
         let mut all = Vec::new();
         for table in tables {
             let name = table.name();
             let missing = || Error::usage(format!("table {name} does not exist"));
             let oid = now.table(&name).ok_or_else(missing)?.oid;
-            let type_name = look(client, oid, column, given).await?.map_err(|obstacle| {
+            let type_name = check_ownership_column(client, oid, column, given).await?.map_err(|obstacle| {
                 Error::usage(Diagnostic::new(format!("cannot use the cutover trigger on table {name}")).with_detail(obstacle))
             })?;
-            let function = function(client, oid).await?;
-            let flag = Flag::of(client, oid).await?.or_else(|| given.cloned());
+            let function = function_name(client, oid).await?;
+            let flag = FlagColumn::of(client, oid).await?.or_else(|| given.cloned());
             let (table, column) = (qualified(table), OwnerColumn::new(column));
-            all.push(Fenced { oid, table, column, type_name, function, flag });
+            all.push(CutoverTable { oid, table, column, type_name, function, flag });
         }
         Ok(all)
     }
@@ -140,7 +140,7 @@ impl Fenced {
     /// Returns the SQL condition for rows that are flagged as delivered but have no delivery
     /// timestamp yet, or `None` without a flag column.
     pub(crate) fn only_flagged(&self) -> Option<String> {
-        let Flag { column, delivered, .. } = self.flag.as_ref()?;
+        let FlagColumn { column, delivered, .. } = self.flag.as_ref()?;
         let (column, delivered) = (escape_identifier(column), escape_literal(delivered));
         Some(format!("({} AND r.{column} = {delivered})", self.column.is_pending()))
     }
@@ -166,13 +166,13 @@ impl Fenced {
     ///
     /// An UPDATE can change the ownership column only from NULL to a poller's delivery time,
     /// because ORMs write back whole rows as they read them.
-    pub(crate) fn stamping(&self, stamp: Stamp) -> String {
+    pub(crate) fn create_trigger_sql(&self, mode: TriggerMode) -> String {
         let column = self.column.quoted();
         let day = |day| format!("{}::{}", escape_literal(&midnight(day)), self.type_name);
         let (ours, held) = (day(STREAM_OWNED), day(HELD_FOR_POLLERS));
         // The first fragment converts a delivered flag into a timestamp, even one set before the
         // trigger existed. The second runs last and makes the flag match the ownership column.
-        let (marked, told) = self.flag.as_ref().map_or_else(Default::default, |flag| {
+        let (marked, sync_flag) = self.flag.as_ref().map_or_else(Default::default, |flag| {
             let [pending, delivered] = [&flag.pending, &flag.delivered].map(|value| escape_literal(value));
             let flag = escape_identifier(&flag.column);
             (
@@ -192,37 +192,37 @@ impl Fenced {
                 ),
             )
         });
-        let body = match stamp {
+        let body = match mode {
             // An ORM can write back an ownership marker that it read earlier.
-            Stamp::Nothing => format!(
+            TriggerMode::PassThrough => format!(
                 "
 BEGIN{marked}
   IF TG_OP = 'UPDATE' AND NEW.{column} IN ({ours}, {held}) THEN
     NEW.{column} := OLD.{column};
-  END IF;{told}
+  END IF;{sync_flag}
   RETURN NEW;
 END"
             ),
-            Stamp::Delivered => format!(
+            TriggerMode::KeepDelivered => format!(
                 "
 BEGIN{marked}
   IF TG_OP = 'UPDATE' THEN
     NEW.{column} := coalesce(nullif(nullif(NEW.{column}, {ours}), {held}), nullif(OLD.{column}, {held}));
-  END IF;{told}
+  END IF;{sync_flag}
   RETURN NEW;
 END"
             ),
-            Stamp::Ours | Stamp::Held => format!(
+            TriggerMode::StreamOwned | TriggerMode::Held => format!(
                 "
 BEGIN{marked}
   IF TG_OP = 'INSERT' THEN
-    NEW.{column} := {stamp};
+    NEW.{column} := {mode};
   ELSIF OLD.{column} IS NOT NULL OR NEW.{column} IN ({ours}, {held}) THEN
     NEW.{column} := OLD.{column};
-  END IF;{told}
+  END IF;{sync_flag}
   RETURN NEW;
 END",
-                stamp = if stamp == Stamp::Ours { &ours } else { &held }
+                stamp = if mode == TriggerMode::StreamOwned { &ours } else { &held }
             ),
         };
         let (function, body) = (&self.function, escape_literal(&body));
@@ -247,14 +247,14 @@ ALTER TABLE {table} ENABLE ALWAYS TRIGGER {trigger}{comment}"
 
 /// Returns the SQL that drops the cutover trigger and its function. It works even if the ownership
 /// column was dropped.
-pub(crate) fn removal(table: &str, function: &str) -> String {
+pub(crate) fn drop_trigger_sql(table: &str, function: &str) -> String {
     let trigger = escape_identifier(TRIGGER);
     format!("DROP TRIGGER IF EXISTS {trigger} ON {table}; DROP FUNCTION IF EXISTS {function}()")
 }
 
 /// Returns the name of a table's cutover trigger function, or a new random name if it has none. The
 /// name is not derived from an OID, because a dump and restore keeps names but changes OIDs.
-pub(crate) async fn function(client: &impl GenericClient, table: u32) -> Result<String> {
+pub(crate) async fn function_name(client: &impl GenericClient, table: u32) -> Result<String> {
     let sql = "SELECT tgfoid::regproc::text FROM pg_trigger WHERE tgrelid = $1 AND tgname = $2::text::name";
     let found = client.query_opt(sql, &[&table, &TRIGGER]).await;
     let found = found.map_err(|e| sql_error("could not read the triggers of the outbox table", e))?;
@@ -263,7 +263,7 @@ pub(crate) async fn function(client: &impl GenericClient, table: u32) -> Result<
 
 /// Returns whether the cutover trigger exists and is enabled ALWAYS on a table and all its
 /// partitions.
-pub(crate) async fn is_stamped(client: &impl GenericClient, table: u32) -> Result<bool> {
+pub(crate) async fn has_cutover_trigger(client: &impl GenericClient, table: u32) -> Result<bool> {
     let sql = "SELECT bool_and(EXISTS (SELECT FROM pg_trigger g WHERE g.tgrelid = tree.relid
                                        AND g.tgname = $2::text::name AND g.tgenabled = 'A'))
                FROM (SELECT $1::oid AS relid UNION SELECT relid::oid FROM pg_partition_tree($1::oid)) tree";
@@ -273,11 +273,11 @@ pub(crate) async fn is_stamped(client: &impl GenericClient, table: u32) -> Resul
 
 /// Returns the type of the ownership column, or the reason why the cutover trigger could not mark
 /// every row of the table.
-pub(crate) async fn look(
+pub(crate) async fn check_ownership_column(
     client: &impl GenericClient,
     table: u32,
     column: &str,
-    given: Option<&Flag>,
+    given: Option<&FlagColumn>,
 ) -> Result<Result<String, String>> {
     let sql = "WITH tree AS (SELECT $1::oid AS relid UNION SELECT relid::oid FROM pg_partition_tree($1::oid))
                SELECT format_type(a.atttypid, a.atttypmod), a.attnotnull, a.attgenerated <> '',
@@ -314,9 +314,9 @@ pub(crate) async fn look(
         && let Some(obstacle) = flag.obstacle(client, table).await?
     {
         format!("--flag: {obstacle}")
-    } else if let Some(obstacle) = dependent_against(client, table, column, given).await? {
+    } else if let Some(obstacle) = conflicting_dependent(client, table, column, given).await? {
         obstacle
-    } else if let Some(obstacle) = constraint_against(client, table, column, given).await? {
+    } else if let Some(obstacle) = conflicting_constraint(client, table, column, given).await? {
         obstacle
     } else {
         return Ok(Ok(type_name));
@@ -325,15 +325,15 @@ pub(crate) async fn look(
 }
 
 /// Returns why an object that depends on the trigger's columns rules out the trigger.
-async fn dependent_against(
+async fn conflicting_dependent(
     client: &impl GenericClient,
     table: u32,
     column: &str,
-    given: Option<&Flag>,
+    given: Option<&FlagColumn>,
 ) -> Result<Option<String>> {
     let columns: Vec<&str> = [column].into_iter().chain(given.map(|flag| &*flag.column)).collect();
     let mut found = dependents(client, table, &columns).await?;
-    if is_stamped(client, table).await? {
+    if has_cutover_trigger(client, table).await? {
         // The application's INSERTs already test the other kinds, which must not prevent a handback.
         found.retain(|found| {
             found.column == column
@@ -348,13 +348,13 @@ const SAMPLE: u32 = 1000;
 
 /// Returns why a CHECK constraint might reject a row that the cutover trigger has marked. A
 /// constraint that also involves other columns is tested with existing rows that could be pending.
-async fn constraint_against(
+async fn conflicting_constraint(
     client: &impl GenericClient,
     table: u32,
     column: &str,
-    given: Option<&Flag>,
+    given: Option<&FlagColumn>,
 ) -> Result<Option<String>> {
-    let known = Flag::of(client, table).await?;
+    let known = FlagColumn::of(client, table).await?;
     let flag = known.as_ref().or(given);
     let failed = |e| sql_error("could not read the constraints of the outbox table", e);
     let sql = "SELECT c.conname::text, pg_get_expr(c.conbin, c.conrelid), c.conrelid::regclass::text, $1::oid::regclass::text,
@@ -382,7 +382,7 @@ async fn constraint_against(
         if holds.is_none() {
             // Skip the test if this role cannot read the table, or if the trigger exists and new
             // rows already satisfy the constraint.
-            if !row.get::<_, bool>(4) || is_stamped(client, table).await? {
+            if !row.get::<_, bool>(4) || has_cutover_trigger(client, table).await? {
                 continue;
             }
             let quoted = escape_identifier(column);
@@ -398,7 +398,7 @@ async fn constraint_against(
             holds = client.query_one(&stored, &[]).await.map_err(failed)?.get(0);
         }
         let stamp = match flag {
-            Some(Flag { column, delivered, .. }) => format!("{} with {column} = {delivered}", midnight(STREAM_OWNED)),
+            Some(FlagColumn { column, delivered, .. }) => format!("{} with {column} = {delivered}", midnight(STREAM_OWNED)),
             None if row.get(5) => {
                 format!("{} on its own (use --flag to name a status column that must change with it)", midnight(STREAM_OWNED))
             }

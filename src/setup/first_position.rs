@@ -14,7 +14,7 @@ use crate::postgres::sql_error;
 use crate::state::{not_streamed, position};
 
 /// Inserts the position row, and writes the witness record before the caller commits.
-pub(crate) async fn make_row(
+pub(crate) async fn create_position_row(
     config: &Config,
     transaction: &impl GenericClient,
     system: &System,

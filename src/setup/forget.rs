@@ -10,7 +10,7 @@ use crate::output::outln;
 use crate::postgres::sql_error;
 use crate::state::{aside, not_streamed, notes, position, watermark};
 
-pub(crate) async fn forget_statements(
+pub(crate) async fn teardown_sql(
     client: &Client,
     slot: &str,
     publication: Option<&str>,

@@ -15,9 +15,9 @@ use crate::error::{Error, Result};
 use crate::output::{outln, out_sql};
 use crate::ownership::{self, POLLERS_COLUMN};
 use crate::postgres::{replication, sql_error};
-use crate::setup::first_position::{make_row, record_not_streamed};
+use crate::setup::first_position::{create_position_row, record_not_streamed};
 use crate::setup::init::Init;
-use crate::setup::locks::{BESIDE_LOCK, Patience, lock_command, lock_tables};
+use crate::setup::locks::{COMPATIBLE_WITH_LOCK, LockRetry, lock_command, lock_tables};
 use crate::state::audit::Action;
 use crate::state::{not_streamed, position};
 use crate::stored::order::{Order, order_of};
@@ -26,19 +26,19 @@ pub(crate) use crate::setup::open_transactions::{OpenTransaction, open_transacti
 
 impl Init<'_> {
     /// Creates the publication, the replication slot and the position row.
-    pub(crate) async fn fresh(&mut self) -> Result<()> {
-        let made_publication = self.make_publication().await?;
+    pub(crate) async fn create_all(&mut self) -> Result<()> {
+        let made_publication = self.create_publication().await?;
         if self.args.dry_run {
             let open = open_transactions(&self.sql.client, Duration::ZERO).await?;
             if !open.is_empty() {
-                let open: Vec<String> = open.into_iter().map(|open| open.what).collect();
+                let open: Vec<String> = open.into_iter().map(|open| open.description).collect();
                 outln!("-- wait for these transactions to end: {}", open.join(", "));
             }
             outln!("-- on a replication connection:");
             out_sql!("{};", self.create_slot_command("<temporary>"));
             outln!(
                 "-- in the temporary slot's snapshot: record {}, and create the position row",
-                match self.shared {
+                match self.ownership_column {
                     Some(_) => "that the pollers deliver until streaming starts",
                     None => "the ids of the existing rows, which will not be streamed",
                 }
@@ -52,7 +52,7 @@ impl Init<'_> {
             }
             return Ok(());
         }
-        let made = self.make_slot_and_position().await;
+        let made = self.create_slot_and_position().await;
         let slot_is_there = || async { Ok(read_slot(&self.sql.client, self.slot_name()).await?.is_some()) };
         if made.is_err() && made_publication && !slot_is_there().await? {
             // Do not leave a publication without a slot behind.
@@ -63,7 +63,7 @@ impl Init<'_> {
     }
 
     /// Creates the publication unless a suitable one exists. Returns whether it was created.
-    pub(crate) async fn make_publication(&mut self) -> Result<bool> {
+    pub(crate) async fn create_publication(&mut self) -> Result<bool> {
         let now = self.describe().await?;
         if now.publication.is_some() || now.filtered {
             if let Some(problem) = now.problem_message(self.publication()) {
@@ -85,7 +85,7 @@ impl Init<'_> {
             out_sql!("BEGIN;\n{};\n{create};\nCOMMIT;", lock_command(&self.config.tables));
             return Ok(false);
         }
-        let mut patience = Patience::new(Duration::from_secs(self.args.wait));
+        let mut patience = LockRetry::new(Duration::from_secs(self.args.wait));
         loop {
             let transaction =
                 self.sql.client.transaction().await.map_err(|e| sql_error("could not start a transaction", e))?;
@@ -99,13 +99,13 @@ impl Init<'_> {
                 }
                 Err(e) => {
                     transaction.rollback().await.map_err(|e| sql_error("could not roll back the transaction", e))?;
-                    patience.blocked(&self.sql.client, &self.config.tables, BESIDE_LOCK, e).await?;
+                    patience.blocked(&self.sql.client, &self.config.tables, COMPATIBLE_WITH_LOCK, e).await?;
                 }
             }
         }
     }
 
-    async fn make_slot_and_position(&mut self) -> Result<()> {
+    async fn create_slot_and_position(&mut self) -> Result<()> {
         let mut replication =
             replication::ReplicationSession::connect(&self.config.postgres, &self.sql.endpoint).await?;
         let system = replication.identify_system().await?;
@@ -118,13 +118,13 @@ impl Init<'_> {
         let failed = |e| sql_error("could not write the position row", e);
         let transaction = self.sql.client.build_transaction().isolation_level(IsolationLevel::RepeatableRead);
         let transaction = transaction.start().await.map_err(failed)?;
-        temporary.enter(&transaction, wait).await?;
+        temporary.import_snapshot(&transaction, wait).await?;
         let descriptor = position::describe(&transaction, self.config).await?;
         if let Some(problem) = descriptor.problem_message(&self.config.postgres.publication) {
             return Err(Error::usage(problem));
         }
         let mut existing = 0;
-        if let Some(column) = self.shared {
+        if let Some(column) = self.ownership_column {
             let tables: Vec<u32> = descriptor.tables.values().flatten().map(|table| table.oid).collect();
             ownership::begin(&transaction, &slot, &tables, column).await?;
         } else {
@@ -139,18 +139,18 @@ impl Init<'_> {
                     .with_hint("add --from-now to leave existing rows unpublished and record their ids"),
             ));
         }
-        make_row(self.config, &transaction, &system, history, &descriptor, point, self.epoch).await?;
+        create_position_row(self.config, &transaction, &system, history, &descriptor, point, self.epoch).await?;
         let detail = json!({ "lsn": point.to_string(), "rows_not_streamed": existing });
         Action::Init.record(&transaction, &slot, &detail).await?;
         transaction.commit().await.map_err(failed)?;
 
-        self.name_slot(&mut replication, &temporary).await?;
+        self.persist_slot(&mut replication, &temporary).await?;
         Action::InitDone.record(&self.sql.client, &slot, &json!({ "lsn": point.to_string() })).await?;
         outln!("created replication slot {slot}, position {point}");
-        if self.shared.is_none() {
-            self.tell_of_pollers(&descriptor).await?;
+        if self.ownership_column.is_none() {
+            self.warn_of_pollers(&descriptor).await?;
         }
-        self.tell_of_order(&descriptor).await?;
+        self.warn_of_unknown_order(&descriptor).await?;
         if existing > 0 {
             outln!("{}", not_streamed::announcement(existing));
         }
@@ -159,7 +159,7 @@ impl Init<'_> {
 
     /// Warns about tables whose per-key event order is uncertain. `recover` needs that order, and
     /// once the slot is lost it is too late to fix.
-    async fn tell_of_order(&self, now: &Descriptor) -> Result<()> {
+    async fn warn_of_unknown_order(&self, now: &Descriptor) -> Result<()> {
         for table in &self.config.tables {
             let Some(oid) = now.table(&table.name()).map(|found| found.oid) else { continue };
             let order = order_of(&self.sql.client, table, oid).await?;
@@ -172,7 +172,7 @@ impl Init<'_> {
 
     /// Warns about tables that appear to have pollers, which would publish every event a second
     /// time.
-    async fn tell_of_pollers(&self, now: &Descriptor) -> Result<()> {
+    async fn warn_of_pollers(&self, now: &Descriptor) -> Result<()> {
         let sql = "SELECT attrelid::regclass::text FROM pg_attribute
                    WHERE attrelid = ANY ($1) AND attname::text = $2 AND NOT attisdropped ORDER BY 1";
         let tables: Vec<u32> = now.tables.values().flatten().map(|table| table.oid).collect();

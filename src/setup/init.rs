@@ -46,7 +46,7 @@ pub(crate) struct InitOptions {
     pub sample: bool,
 }
 
-pub(crate) use crate::setup::publication::publication_may_be_younger;
+pub(crate) use crate::setup::publication::publication_may_be_newer;
 
 /// The configuration, options and connection shared by the commands that set up a slot, such as
 /// `init`, `recover` and `cutover`.
@@ -58,28 +58,28 @@ pub(crate) struct Init<'a> {
     /// record.
     pub epoch: i64,
     /// The ownership column, if the slot is being created for a cutover (see [`crate::ownership`]).
-    pub shared: Option<&'a str>,
+    pub ownership_column: Option<&'a str>,
 }
 
 /// The position row and slot that exist before a setup, and how the configured tables differ from
 /// the recorded ones.
-pub(crate) struct Found {
+pub(crate) struct ExistingSetup {
     row: Option<PositionRow>,
     slot: Option<Slot>,
-    changes: Changes,
+    changes: TableChanges,
 }
 
 /// The outbox tables that were added to or removed from the configuration since the position row
 /// recorded them.
 #[derive(Default)]
-struct Changes {
+struct TableChanges {
     added: Vec<TableConfig>,
     removed: Vec<String>,
 }
 
 impl Init<'_> {
     /// Reads the existing setup and fails if a later step would fail. It changes nothing.
-    pub(crate) async fn look(&self) -> Result<Found> {
+    pub(crate) async fn validate(&self) -> Result<ExistingSetup> {
         check_columns(&self.sql.client, &self.config.tables).await?;
         row_filters::check_keys(&self.sql.client, self.config).await?;
         check_table_kinds(&self.describe().await?)?;
@@ -87,21 +87,21 @@ impl Init<'_> {
         let slot = read_slot(&self.sql.client, self.slot_name()).await?;
         let complete = slot.is_some()
             || (row.is_some() && audit::was_completed(&self.sql.client, self.slot_name()).await?);
-        self.refuse_before_changes(row.as_ref(), slot.as_ref(), complete).await?;
+        self.check_preconditions(row.as_ref(), slot.as_ref(), complete).await?;
         let changes = match (&row, &slot) {
             (Some(row), Some(_)) if !self.args.start_over => self.changed_tables(row).await?,
-            _ => Changes::default(),
+            _ => TableChanges::default(),
         };
-        self.refuse_new_topics().await?;
-        Ok(Found { row, slot, changes })
+        self.validate_new_topics().await?;
+        Ok(ExistingSetup { row, slot, changes })
     }
 
     /// Validates the setup, waits for open transactions, and then creates the Kafka topics and the
     /// worker's schema.
-    pub(crate) async fn prepare(&mut self) -> Result<Found> {
-        let found = self.look().await?;
+    pub(crate) async fn prepare(&mut self) -> Result<ExistingSetup> {
+        let found = self.validate().await?;
         if !self.args.dry_run && (found.slot.is_none() || self.args.start_over) {
-            interruptible(self.outlast_open_transactions()).await?;
+            interruptible(self.wait_for_open_transactions()).await?;
         }
         self.prepare_witness().await?;
         self.prepare_dead_letters().await?;
@@ -113,11 +113,11 @@ impl Init<'_> {
     /// Creates whichever of the publication, the slot and the position row are missing, and keeps
     /// suitable existing ones.
     pub(crate) async fn set_up(&mut self) -> Result<()> {
-        let Found { row, slot, changes } = self.prepare().await?;
+        let ExistingSetup { row, slot, changes } = self.prepare().await?;
         if self.args.start_over {
             self.start_over(row.as_ref(), slot.as_ref()).await?;
             let again = if self.args.from_now { "init --from-now" } else { "init" };
-            return self.fresh().await.map_err(|e| {
+            return self.create_all().await.map_err(|e| {
                 let gone = format!("the old replication slot and its position row are already dropped, so continue with `outbox-tailer {again}`, without --start-over");
                 Error::new(e.kind, e.diagnostic().with_hint(gone))
             });
@@ -126,13 +126,13 @@ impl Init<'_> {
             (Some(row), Some(_)) => self.keep(&row, changes).await,
             (None, Some(slot)) => {
                 self.adopt(&slot).await?;
-                self.tell_of_young_publication().await
+                self.warn_of_newer_publication().await
             }
             (row, None) => {
                 if row.is_some() {
-                    self.forget_unfinished().await?;
+                    self.delete_unfinished().await?;
                 }
-                self.fresh().await
+                self.create_all().await
             }
         }
     }
@@ -184,7 +184,7 @@ impl Init<'_> {
 
     /// Returns the added and removed outbox tables. Fails if the publication has changed in any
     /// other way.
-    async fn changed_tables(&self, row: &PositionRow) -> Result<Changes> {
+    async fn changed_tables(&self, row: &PositionRow) -> Result<TableChanges> {
         let problems = diagnosis::publication(self.config, row, &self.describe().await?);
         if let Some(problem) =
             problems.into_iter().find(|problem| !matches!(problem, Problem::OtherTables { .. }))
@@ -199,11 +199,11 @@ impl Init<'_> {
         if !added.is_empty() && !self.args.from_now {
             self.refuse_existing_rows(&added).await?;
         }
-        Ok(Changes { added, removed })
+        Ok(TableChanges { added, removed })
     }
 
     /// Keeps a complete existing setup, and applies changes to the list of outbox tables.
-    async fn keep(&mut self, row: &PositionRow, Changes { added, removed }: Changes) -> Result<()> {
+    async fn keep(&mut self, row: &PositionRow, TableChanges { added, removed }: TableChanges) -> Result<()> {
         // Remove tables first: that step can fail until a worker has caught up, and nothing has
         // been changed by then.
         for name in &removed {

@@ -22,16 +22,16 @@ use crate::stored::topics::{too_many, topics_of_rows};
 
 impl Init<'_> {
     /// Checks that Kafka would accept every missing topic, before any of them is created.
-    pub(crate) async fn refuse_new_topics(&self) -> Result<()> {
+    pub(crate) async fn validate_new_topics(&self) -> Result<()> {
         let (config, kafka) = (self.config, &self.config.kafka);
         let witness = match &config.witness {
             config::WitnessConfig::Kafka { topic } => Some(topic.as_str()),
             config::WitnessConfig::File(_) | config::WitnessConfig::None => None,
         };
-        let letters: BTreeSet<&str> = config.dead_letter_topics().collect();
+        let dead_letter_topics: BTreeSet<&str> = config.dead_letter_topics().collect();
         let named = if kafka.new_topics.is_some() { config.topics() } else { Vec::new() };
-        let makes_more = kafka.new_topics.is_some() && kafka.has_dynamic_topics;
-        if !self.args.dry_run && letters.is_empty() && named.is_empty() && !makes_more {
+        let creates_on_demand = kafka.new_topics.is_some() && kafka.has_dynamic_topics;
+        if !self.args.dry_run && dead_letter_topics.is_empty() && named.is_empty() && !creates_on_demand {
             return Ok(()); // only the witness topic is needed, and it is created first
         }
         if self.args.dry_run
@@ -40,19 +40,19 @@ impl Init<'_> {
             note(&format!("could not check whether Kafka would create the missing topics: {}", e.line()));
             return Ok(());
         }
-        let wanted = letters.iter().copied().chain(witness).map(str::to_owned).chain(named.iter().cloned());
+        let wanted = dead_letter_topics.iter().copied().chain(witness).map(str::to_owned).chain(named.iter().cloned());
         let there = kafka::existing_topics(kafka, wanted.collect()).await?.topics;
         let is_missing = |topic: &str| !there.contains_key(topic);
         if let Some(topic) = witness.filter(|topic| is_missing(topic)) {
             witness::validate_creation(config, topic).await?;
         }
-        for topic in letters.iter().filter(|topic| is_missing(topic)) {
+        for topic in dead_letter_topics.iter().filter(|topic| is_missing(topic)) {
             kafka::validate_dead_letter_topic(kafka, topic).await?;
         }
-        for topic in named.iter().filter(|topic| is_missing(topic) && !letters.contains(topic.as_str())) {
+        for topic in named.iter().filter(|topic| is_missing(topic) && !dead_letter_topics.contains(topic.as_str())) {
             kafka::validate_topic(kafka, topic).await?;
         }
-        if makes_more {
+        if creates_on_demand {
             kafka::validate_new_topics(kafka).await?;
         }
         Ok(())
@@ -126,7 +126,7 @@ impl Init<'_> {
 
     /// Prints the missing topics that existing outbox rows are routed to, because future events
     /// will probably need them too.
-    pub(crate) async fn ask_for_topics(&self) -> Result<()> {
+    pub(crate) async fn report_missing_topics(&self) -> Result<()> {
         let config = self.config;
         if self.args.dry_run || !config.kafka.has_dynamic_topics {
             return Ok(());

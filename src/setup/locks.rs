@@ -20,9 +20,9 @@ pub(crate) fn lock_command(tables: &[TableConfig]) -> String {
 pub(crate) async fn lock_tables(
     client: &impl GenericClient,
     tables: &[TableConfig],
-    patience: &Patience,
+    retry: &LockRetry,
 ) -> Result<(), tokio_postgres::Error> {
-    client.batch_execute(&format!("{}; {}", patience.limit(), lock_command(tables))).await
+    client.batch_execute(&format!("{}; {}", retry.limit(), lock_command(tables))).await
 }
 
 /// Begins a transaction that locks the tables against writers, after open writers have finished.
@@ -30,36 +30,36 @@ pub(crate) async fn lock_tables(
 /// if `wait` expires.
 pub(crate) async fn lock_out_writers(client: &Client, tables: &[TableConfig], wait: Duration) -> Result<()> {
     let failed = |e| sql_error("could not lock the outbox table", e);
-    let mut patience = Patience::new(wait);
+    let mut retry = LockRetry::new(wait);
     loop {
         let begin = "BEGIN; SET LOCAL idle_in_transaction_session_timeout = 0";
         client.batch_execute(begin).await.map_err(failed)?;
-        let Err(e) = lock_tables(client, tables, &patience).await else { return Ok(()) };
+        let Err(e) = lock_tables(client, tables, &retry).await else { return Ok(()) };
         client.batch_execute("ROLLBACK").await.map_err(failed)?;
-        patience.blocked(client, tables, BESIDE_LOCK, e).await?;
+        retry.blocked(client, tables, COMPATIBLE_WITH_LOCK, e).await?;
     }
 }
 
 /// Runs statements in one transaction and returns the number of changed rows. It retries with a
 /// short lock timeout, so that other sessions queue behind it only briefly. Returns a transient
 /// error if `wait` expires.
-pub(crate) async fn change(
+pub(crate) async fn execute_with_retry(
     client: &Client,
     tables: &[TableConfig],
     wait: Duration,
-    harmless: Harmless,
+    compatible: CompatibleLocks,
     statements: &str,
 ) -> Result<u64> {
-    let mut patience = Patience::new(wait);
+    let mut retry = LockRetry::new(wait);
     loop {
-        let all = format!("BEGIN; {}; {statements}; COMMIT", patience.limit());
+        let all = format!("BEGIN; {}; {statements}; COMMIT", retry.limit());
         let e = match client.simple_query(&all).await {
             Ok(answers) => return Ok(answers.iter().map(rows_changed).sum()),
             Err(e) => e,
         };
         let rolled_back = client.batch_execute("ROLLBACK").await;
         rolled_back.map_err(|e| sql_error("could not roll back the transaction", e))?;
-        patience.blocked(client, tables, harmless, e).await?;
+        retry.blocked(client, tables, compatible, e).await?;
     }
 }
 
@@ -69,17 +69,17 @@ fn rows_changed(answer: &SimpleQueryMessage) -> u64 {
 
 /// Table lock modes that other sessions can hold without blocking an operation, as named in
 /// `pg_locks`.
-type Harmless = &'static [&'static str];
+type CompatibleLocks = &'static [&'static str];
 /// The lock modes that do not block locking a table against writers.
-pub(crate) const BESIDE_LOCK: Harmless = &["AccessShareLock", "RowShareLock"];
+pub(crate) const COMPATIBLE_WITH_LOCK: CompatibleLocks = &["AccessShareLock", "RowShareLock"];
 /// The lock modes whose holders cannot block an UPDATE, because they hold no row locks.
-pub(crate) const BESIDE_UPDATE: Harmless = &["AccessShareLock"];
+pub(crate) const COMPATIBLE_WITH_UPDATE: CompatibleLocks = &["AccessShareLock"];
 /// The lock modes that do not block a schema change of the table: none.
-pub(crate) const BESIDE_ALTER: Harmless = &[];
+pub(crate) const COMPATIBLE_WITH_ALTER: CompatibleLocks = &[];
 
 /// The state of a retry loop for a table lock: its deadline, the next lock timeout, and the
 /// blocking sessions already reported.
-pub(crate) struct Patience {
+pub(crate) struct LockRetry {
     waiting: Waiter,
     lock_timeout_ms: i32,
 }
@@ -88,9 +88,9 @@ pub(crate) struct Patience {
 /// default `deadlock_timeout` of 1 s.
 const LOCK_TIMEOUT_MS: i32 = 800;
 
-impl Patience {
+impl LockRetry {
     pub(crate) fn new(wait: Duration) -> Self {
-        Patience { waiting: Waiter::new(wait), lock_timeout_ms: LOCK_TIMEOUT_MS }
+        LockRetry { waiting: Waiter::new(wait), lock_timeout_ms: LOCK_TIMEOUT_MS }
     }
 
     fn limit(&self) -> String {
@@ -103,7 +103,7 @@ impl Patience {
         &mut self,
         client: &Client,
         tables: &[TableConfig],
-        harmless: Harmless,
+        compatible: CompatibleLocks,
         e: tokio_postgres::Error,
     ) -> Result<()> {
         if e.code() != Some(&SqlState::LOCK_NOT_AVAILABLE) {
@@ -126,7 +126,7 @@ impl Patience {
                    LEFT JOIN pg_stat_activity a ON a.pid = l.pid
                    WHERE l.pid IS DISTINCT FROM pg_backend_pid() AND coalesce(now() - a.xact_start > '800ms', true)
                      AND l.mode <> ALL ($3::text[]) ORDER BY 1";
-        let rows = client.query(sql, &[&schemas, &names, &harmless]).await;
+        let rows = client.query(sql, &[&schemas, &names, &compatible]).await;
         let rows = rows.map_err(|e| sql_error("could not read pg_locks", e))?;
         let holders: Vec<String> = rows.iter().map(|row| row.get(1)).collect();
         let holders = if holders.is_empty() { "another session".to_owned() } else { holders.join(", ") };
@@ -137,9 +137,9 @@ impl Patience {
         }
         // The server cancels an autovacuum only for a session that has waited for
         // `deadlock_timeout`.
-        let cleans_up = !rows.is_empty() && rows.iter().all(|row| row.get(2));
+        let is_autovacuum = !rows.is_empty() && rows.iter().all(|row| row.get(2));
         self.lock_timeout_ms =
-            if cleans_up { deadlock_timeout_ms(client).await? + 1000 } else { LOCK_TIMEOUT_MS };
+            if is_autovacuum { deadlock_timeout_ms(client).await? + 1000 } else { LOCK_TIMEOUT_MS };
         let pids: Vec<Option<i32>> = rows.iter().map(|row| row.get(0)).collect();
         self.waiting.note_once(&format!("{pids:?}"), || format!("waiting for a lock on the outbox table, held by {holders}"));
         self.waiting.pause(Duration::from_millis(500), given_up).await

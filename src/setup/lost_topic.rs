@@ -17,7 +17,7 @@ const KAFKA_LIMIT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Loss {
+enum TopicLossState {
     /// The topic is missing or ends before its recorded offsets. A worker deletes those offsets
     /// when it records the loss.
     Unrecorded,
@@ -66,7 +66,7 @@ impl Init<'_> {
 
     /// Compares the topic with its recorded offsets, even if a loss is already recorded, because it
     /// might have been recreated again.
-    async fn find_loss(&self, topic: &str) -> Result<Loss> {
+    async fn find_loss(&self, topic: &str) -> Result<TopicLossState> {
         let config = self.config;
         let mut notes = TopicNotes::read(&self.sql.client, config, &config.postgres.slot).await?;
         notes.marks.retain(|name, _| name == topic);
@@ -74,12 +74,12 @@ impl Init<'_> {
         let has_mark = !notes.marks.is_empty();
         let compared = notes.compare(config, KAFKA_LIMIT).await;
         if compared.lost.contains(topic) {
-            return Ok(Loss::Unrecorded);
+            return Ok(TopicLossState::Unrecorded);
         }
         if is_recorded {
             // Without recorded offsets there is nothing to delete, and the worker might be storing
             // new ones.
-            return Ok(Loss::Recorded { keep_mark: !has_mark || compared.unknown.is_empty() });
+            return Ok(TopicLossState::Recorded { keep_mark: !has_mark || compared.unknown.is_empty() });
         }
         if compared.unknown.contains(topic) {
             return Err(Error::transient(format!(
@@ -96,15 +96,15 @@ impl Init<'_> {
 
     /// Returns `false`, and changes nothing, if a running worker has yet to notice the loss. That worker has the old offsets in
     /// memory, and would record the loss after it was accepted.
-    async fn try_accept(&mut self, topic: &str, loss: Loss) -> Result<bool> {
+    async fn try_accept(&mut self, topic: &str, loss: TopicLossState) -> Result<bool> {
         let slot = &self.config.postgres.slot;
         let failed = |e| sql_error("could not accept the lost topic", e);
         let transaction = self.sql.client.transaction().await.map_err(failed)?;
-        if loss == Loss::Unrecorded && lost_topics::has_worker(&transaction, slot).await.map_err(failed)? {
+        if loss == TopicLossState::Unrecorded && lost_topics::has_worker(&transaction, slot).await.map_err(failed)? {
             transaction.rollback().await.map_err(failed)?;
             return Ok(false);
         }
-        let keep_mark = loss == Loss::Recorded { keep_mark: true };
+        let keep_mark = loss == TopicLossState::Recorded { keep_mark: true };
         lost_topics::accept(&transaction, slot, topic, keep_mark).await.map_err(failed)?;
         Action::AcceptLostTopic.record(&transaction, slot, &json!({ "topic": topic })).await?;
         transaction.commit().await.map_err(failed)?;

@@ -16,10 +16,10 @@ use crate::state::schema::SETS_ASIDE;
 pub(crate) struct Migrations {
     /// The table that records the applied migrations.
     table: &'static str,
-    files: &'static [File],
+    files: &'static [MigrationFile],
 }
 
-struct File {
+struct MigrationFile {
     version: i32,
     name: &'static str,
     /// SipHash-1-3 of name, version and text.
@@ -31,19 +31,19 @@ struct File {
 pub(crate) const WORKER: Migrations = Migrations {
     table: "outbox_tailer.migration",
     files: &[
-        File {
+        MigrationFile {
             version: 1,
             name: "position",
             checksum: 7_078_271_873_877_255_490,
             sql: include_str!("../../migrations/worker/V1__position.sql"),
         },
-        File {
+        MigrationFile {
             version: 2,
             name: "ownership",
             checksum: 2_641_287_899_542_375_474,
             sql: include_str!("../../migrations/worker/V2__ownership.sql"),
         },
-        File {
+        MigrationFile {
             version: SETS_ASIDE,
             name: "set_aside",
             checksum: 2_917_060_376_158_684_187,
@@ -55,7 +55,7 @@ pub(crate) const WORKER: Migrations = Migrations {
 /// The migration that creates the sample tables.
 pub(crate) const SAMPLE: Migrations = Migrations {
     table: "sample_migration",
-    files: &[File {
+    files: &[MigrationFile {
         version: 1,
         name: "orders",
         checksum: 8_390_490_853_052_462_738,
@@ -69,7 +69,7 @@ impl Migrations {
         self.files_to(to).for_each(|file| print_lines(file.sql));
     }
 
-    fn files_to(&self, to: i32) -> impl Iterator<Item = &'static File> {
+    fn files_to(&self, to: i32) -> impl Iterator<Item = &'static MigrationFile> {
         self.files.iter().filter(move |file| file.version <= to)
     }
 
@@ -90,7 +90,7 @@ impl Migrations {
 
     /// Returns whether the migration was applied, and takes a lock that keeps other sessions from
     /// applying it concurrently.
-    async fn is_applied(&self, transaction: &Transaction<'_>, file: &File, what: &str) -> Result<bool> {
+    async fn is_applied(&self, transaction: &Transaction<'_>, file: &MigrationFile, what: &str) -> Result<bool> {
         let failed = |e| sql_error(what, e);
         let table = self.table;
         let prepare = format!(
@@ -109,7 +109,7 @@ impl Migrations {
         Err(Error::usage(format!("{what}: {table} records a different checksum for migration {}", file.version)))
     }
 
-    async fn record(&self, transaction: &Transaction<'_>, file: &File) -> Result<u64, tokio_postgres::Error> {
+    async fn record(&self, transaction: &Transaction<'_>, file: &MigrationFile) -> Result<u64, tokio_postgres::Error> {
         // refinery panics on a timestamp in any other format.
         let sql = format!(
             "INSERT INTO {} (version, name, applied_on, checksum)

@@ -18,7 +18,7 @@ use crate::signals::interrupted;
 use crate::stored::reading::without_limits;
 
 /// A temporary replication slot, which the server drops when its session ends.
-pub(crate) struct Temporary {
+pub(crate) struct TemporarySlot {
     pub name: String,
     /// The slot's consistent point, where streaming starts.
     pub point: PgLsn,
@@ -27,14 +27,14 @@ pub(crate) struct Temporary {
     pub snapshot: String,
 }
 
-impl Temporary {
+impl TemporarySlot {
     /// Imports the slot's snapshot, so that `transaction` sees exactly the rows that the slot will
     /// not stream. This must be the transaction's first statement.
     ///
     /// The snapshot is built from the WAL, where a commit appears shortly before other backends see
     /// it. Reading in that interval would set hint bits that permanently mark the transaction's
     /// rows as aborted, so this waits for such transactions.
-    pub(crate) async fn enter(&self, transaction: &Transaction<'_>, wait: Duration) -> Result<()> {
+    pub(crate) async fn import_snapshot(&self, transaction: &Transaction<'_>, wait: Duration) -> Result<()> {
         let failed = |e| sql_error("could not import the replication slot's snapshot", e);
         let enter = format!("SET TRANSACTION SNAPSHOT {}", escape_literal(&self.snapshot));
         transaction.batch_execute(&enter).await.map_err(failed)?;
@@ -62,7 +62,7 @@ impl Temporary {
 impl Init<'_> {
     /// Waits for the transactions that are open now, because slot creation blocks until they end.
     /// Nothing has been created at this point, so a timeout leaves nothing to clean up.
-    pub(crate) async fn outlast_open_transactions(&self) -> Result<()> {
+    pub(crate) async fn wait_for_open_transactions(&self) -> Result<()> {
         let failed = |e| sql_error("could not read the open transactions", e);
         let client = &self.sql.client;
         // Allocate a transaction id as the bound, because a snapshot's xmax is not above the newest
@@ -73,7 +73,7 @@ impl Init<'_> {
         let mut waiting = self.waiting();
         while !client.query_one(have_ended, &[&next]).await.map_err(failed)?.get::<_, bool>(0) {
             if waiting.has_timed_out() || waiting.needs_note(Duration::from_secs(1)) {
-                self.tell_who_is_open(&mut waiting).await?;
+                self.report_open_transactions(&mut waiting).await?;
             }
             sleep(Duration::from_millis(50)).await;
         }
@@ -85,10 +85,10 @@ impl Init<'_> {
     }
 
     /// Prints the open transactions that block slot creation, or fails if the wait has timed out.
-    async fn tell_who_is_open(&self, waiting: &mut Waiter) -> Result<()> {
+    async fn report_open_transactions(&self, waiting: &mut Waiter) -> Result<()> {
         let open = open_transactions(&self.sql.client, Duration::ZERO).await?;
         let list = |of: fn(&OpenTransaction) -> &str| open.iter().map(of).collect::<Vec<_>>().join(", ");
-        let (ends, what) = (list(|open| &open.end), list(|open| &open.what));
+        let (ends, what) = (list(|open| &open.end), list(|open| &open.description));
         if waiting.has_timed_out() {
             let (slot, wait) = (self.slot_name(), self.args.wait);
             let what = if open.is_empty() { "a transaction" } else { &what };
@@ -115,13 +115,13 @@ impl Init<'_> {
 
     /// Creates a temporary slot. Transactions committed before its consistent point are in its
     /// snapshot, and all later ones are streamed.
-    pub(crate) async fn temporary_slot(&self, replication: &mut replication::ReplicationSession) -> Result<Temporary> {
+    pub(crate) async fn temporary_slot(&self, replication: &mut replication::ReplicationSession) -> Result<TemporarySlot> {
         // Slot names are cluster-wide, so a random name keeps concurrent `init` runs in different
         // databases apart.
         let name = format!("outbox_tailer_init_{:016x}", fastrand::u64(..));
         let created = self.create_slot(replication, &name).await?;
         let field = |i: usize| created.get(i).cloned().flatten();
-        let made = || Some(Temporary { name, point: field(1)?.parse().ok()?, snapshot: field(2)? });
+        let made = || Some(TemporarySlot { name, point: field(1)?.parse().ok()?, snapshot: field(2)? });
         made().ok_or_else(|| Error::bug("unexpected response to CREATE_REPLICATION_SLOT"))
     }
 
@@ -139,14 +139,14 @@ impl Init<'_> {
         let mut creating = std::pin::pin!(replication.query(&what, &command));
         let mut interrupted = std::pin::pin!(interrupted()); // also catches signals during queries
         loop {
-            let goes_on = tokio::select! {
+            let keep_waiting = tokio::select! {
                 rows = &mut creating => {
                     return rows?.into_iter().next().ok_or_else(|| Error::bug("CREATE_REPLICATION_SLOT returned no row"));
                 }
                 () = &mut interrupted => Err(Error::transient(format!("could not create replication slot {}: interrupted", self.slot_name()))),
-                () = sleep(Duration::from_secs(1)) => self.tell_who_is_open(&mut waiting).await,
+                () = sleep(Duration::from_secs(1)) => self.report_open_transactions(&mut waiting).await,
             };
-            if let Err(given_up) = goes_on {
+            if let Err(given_up) = keep_waiting {
                 // A walsender that waits for a transaction does not notice a disconnect.
                 // Terminating it also drops its temporary slot.
                 let end = "SELECT pg_terminate_backend($1, 5000)";
@@ -158,10 +158,10 @@ impl Init<'_> {
     }
 
     /// Copies the temporary slot to the configured permanent slot, and drops the temporary one.
-    pub(crate) async fn name_slot(
+    pub(crate) async fn persist_slot(
         &self,
         replication: &mut replication::ReplicationSession,
-        temporary: &Temporary,
+        temporary: &TemporarySlot,
     ) -> Result<()> {
         let slot = self.slot_name();
         let copy = "SELECT pg_copy_logical_replication_slot($1::text::name, $2::text::name, false)";

@@ -10,7 +10,7 @@ use crate::postgres::sql_error;
 
 /// An open or prepared transaction that has a transaction id.
 pub(crate) struct OpenTransaction {
-    pub what: String,
+    pub description: String,
     pub prepared: bool,
     /// The SQL statement that terminates or rolls back the transaction.
     pub end: String,
@@ -37,7 +37,7 @@ pub(crate) async fn open_transactions(client: &Client, open_for: Duration) -> Re
     let rows = client.query(sql, &[&open_for.as_secs_f64()]).await;
     let rows = rows.map_err(|e| sql_error("could not read pg_stat_activity", e))?;
     let open = |row: &Row| OpenTransaction {
-        what: quote::text(row.get(0)).into_owned(),
+        description: quote::text(row.get(0)).into_owned(),
         prepared: row.get(1),
         end: quote::sql(row.get(2)),
         hidden: row.get(3),

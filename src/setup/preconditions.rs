@@ -18,7 +18,7 @@ use crate::state::problem::Problem;
 impl Init<'_> {
     /// Fails if the outbox was handed back to pollers, because streaming as well would publish
     /// every event twice. If their column was dropped, the pollers are assumed to be gone.
-    pub(crate) async fn refuse_beside_pollers(&self) -> Result<()> {
+    pub(crate) async fn refuse_after_handback(&self) -> Result<()> {
         let (client, name) = (&self.sql.client, self.slot_name());
         if !ownership::table_exists(client).await? {
             return Ok(());
@@ -41,7 +41,7 @@ impl Init<'_> {
 
     /// Checks the options against the existing slot, position row, publication and rows. `complete`
     /// is whether an earlier setup finished.
-    pub(crate) async fn refuse_before_changes(
+    pub(crate) async fn check_preconditions(
         &self,
         row: Option<&PositionRow>,
         slot: Option<&Slot>,

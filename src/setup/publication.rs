@@ -28,7 +28,7 @@ pub(crate) async fn missing(
                  WHERE t.pubname::text = $1 AND (c.oid = root OR root IN (SELECT relid FROM pg_partition_ancestors(c.oid))))
                LIMIT 1";
     let tables: Vec<u32> = now.tables.values().flatten().map(|table| table.oid).collect();
-    let missing = client.query_opt(sql, &[&name, &tables]).await.map_err(unreadable)?;
+    let missing = client.query_opt(sql, &[&name, &tables]).await.map_err(read_error)?;
     Ok(missing.map(|row| (row.get(0), row.get(1))))
 }
 
@@ -42,7 +42,7 @@ pub(crate) async fn record(client: &Client, name: &str) -> Result<serde_json::Va
 ///
 /// Fails if the slot was not adopted, or the connector would lose events. The error is transient if
 /// running the worker a little longer resolves it.
-pub(crate) async fn check_way_back(client: &Client, slot: &str, now: &Descriptor) -> Result<bool> {
+pub(crate) async fn check_slot_return(client: &Client, slot: &str, now: &Descriptor) -> Result<bool> {
     let adopted = match Origin::of(client, slot).await? {
         Origin::Init => {
             return Err(Error::usage(
@@ -65,7 +65,7 @@ pub(crate) async fn check_way_back(client: &Client, slot: &str, now: &Descriptor
         ));
     }
     if version(client, name).await?.as_deref() != publication["version"].as_str()
-        && publication_may_be_younger(client, name, slot).await?
+        && publication_may_be_newer(client, name, slot).await?
     {
         return Err(Error::transient(
             Diagnostic::new("the Debezium connector would lose events")
@@ -82,17 +82,17 @@ async fn version(client: &Client, name: &str) -> Result<Option<String>> {
     let sql = "SELECT concat_ws(' ', p.oid, p.xmin,
                         (SELECT string_agg(r.oid || '/' || r.xmin, ' ' ORDER BY r.oid) FROM pg_publication_rel r WHERE r.prpubid = p.oid))
                FROM pg_publication p WHERE p.pubname::text = $1";
-    let row = client.query_opt(sql, &[&name]).await.map_err(unreadable)?;
+    let row = client.query_opt(sql, &[&name]).await.map_err(read_error)?;
     Ok(row.map(|row| row.get(0)))
 }
 
-fn unreadable(e: tokio_postgres::Error) -> Error {
+fn read_error(e: tokio_postgres::Error) -> Error {
     sql_error("could not read the Debezium connector's publication", e)
 }
 
 /// Returns whether the publication might have been created or altered after the slot's position.
 /// Rows written before such a change are not streamed.
-pub(crate) async fn publication_may_be_younger(
+pub(crate) async fn publication_may_be_newer(
     client: &Client,
     publication: &str,
     slot: &str,

@@ -16,7 +16,7 @@ use crate::output::{outln, out_sql};
 use crate::postgres::sql_error;
 use crate::setup::first_position::record_not_streamed;
 use crate::setup::init::Init;
-use crate::setup::locks::{BESIDE_LOCK, Patience, lock_command, lock_tables};
+use crate::setup::locks::{COMPATIBLE_WITH_LOCK, LockRetry, lock_command, lock_tables};
 use crate::state::audit::Action;
 use crate::state::consistent_point;
 use crate::state::{not_streamed, position};
@@ -46,13 +46,13 @@ impl Init<'_> {
         let row = position::read(&self.sql.client, &slot)
             .await?
             .ok_or_else(|| Error::bug("the position row was deleted while tables were being added"))?;
-        let mut patience = Patience::new(Duration::from_secs(self.args.wait));
+        let mut retry = LockRetry::new(Duration::from_secs(self.args.wait));
         loop {
             let failed = |e| sql_error("could not add the table to the publication", e);
             let transaction = self.sql.client.transaction().await.map_err(failed)?;
-            if let Err(e) = lock_tables(&transaction, added, &patience).await {
+            if let Err(e) = lock_tables(&transaction, added, &retry).await {
                 transaction.rollback().await.map_err(failed)?;
-                patience.blocked(&self.sql.client, added, BESIDE_LOCK, e).await?;
+                retry.blocked(&self.sql.client, added, COMPATIBLE_WITH_LOCK, e).await?;
                 continue;
             }
             transaction.batch_execute("SET LOCAL statement_timeout = 0").await.map_err(failed)?;

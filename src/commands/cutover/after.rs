@@ -78,7 +78,7 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
     preflight::privileges(init, false).await?;
     // A run that resumes skips the events that it finds in the topic, so their order no longer matters.
     if begun.is_none() {
-        init.look().await?;
+        init.validate().await?;
         preflight::stored_events(init, table, &rows).await?;
     }
     if args.dry_run {

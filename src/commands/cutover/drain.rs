@@ -19,8 +19,8 @@ use crate::kafka;
 use crate::output::ProgressMeter;
 use crate::ownership::Ownership;
 use crate::postgres::sql_error;
-use crate::setup::fence::Fenced;
-use crate::setup::locks::{BESIDE_UPDATE, Patience};
+use crate::setup::trigger::CutoverTable;
+use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, LockRetry};
 use crate::state::position;
 use crate::stored::publisher::{Publisher, producer};
 use crate::stored::reading::{self, unreadable, without_limits};
@@ -38,7 +38,7 @@ const POLLER_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn deliver(
     config: &Config,
     client: &mut Client,
-    targets: &[Fenced],
+    targets: &[CutoverTable],
     ownership: &Ownership,
     total: u64,
 ) -> Result<u64> {
@@ -70,7 +70,7 @@ pub(crate) async fn deliver(
     for (stored, target) in tables {
         // A leftover poller or the application can hold a row lock for a long time, so wait without
         // a limit.
-        let mut retry = Patience::new(Duration::MAX);
+        let mut retry = LockRetry::new(Duration::MAX);
         loop {
             match deliver_batch(client, &mut publisher, &stored, target).await? {
                 DrainOutcome::Delivered(marked) => {
@@ -78,7 +78,7 @@ pub(crate) async fn deliver(
                     others.pending = others.pending.saturating_sub(marked);
                     others.check(client, ownership).await?;
                 }
-                DrainOutcome::Blocked(e) => retry.blocked(client, &config.tables, BESIDE_UPDATE, e).await?,
+                DrainOutcome::Blocked(e) => retry.blocked(client, &config.tables, COMPATIBLE_WITH_UPDATE, e).await?,
                 DrainOutcome::Empty => break,
             }
         }
@@ -129,7 +129,7 @@ async fn deliver_batch(
     client: &mut Client,
     publisher: &mut Publisher,
     table: &Stored,
-    target: &Fenced,
+    target: &CutoverTable,
 ) -> Result<DrainOutcome> {
     let (pending, first) = (target.column.is_pending(), format!("LIMIT {BATCH} FOR UPDATE OF r"));
     let select = format!("{} {first}", table.select(&pending));

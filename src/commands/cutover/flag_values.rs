@@ -15,13 +15,13 @@ use crate::error::{Error, Result};
 use crate::output::{Waiter, note, visible};
 use crate::ownership;
 use crate::postgres::sql_error;
-use crate::setup::fence::{Fenced, Flag};
+use crate::setup::trigger::{CutoverTable, FlagColumn};
 use crate::setup::init::Init;
 use crate::state::audit;
 
 /// Validates the flag options without changing anything. An error lists the values that the rows
 /// contain.
-pub(crate) async fn check(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
+pub(crate) async fn check(init: &Init<'_>, args: &CutoverArgs, tables: &[CutoverTable]) -> Result<()> {
     if args.flag.to_flag().is_none() && !args.no_flag {
         refuse_forgotten_flag(init).await?;
         warn_of_a_likely_flag(&init.sql.client, tables).await?;
@@ -49,7 +49,7 @@ async fn refuse_forgotten_flag(init: &Init<'_>) -> Result<()> {
 
 /// Warns about a column whose name suggests a status flag. The pollers' queries are unknown, so
 /// this is only a guess.
-async fn warn_of_a_likely_flag(client: &Client, tables: &[Fenced]) -> Result<()> {
+async fn warn_of_a_likely_flag(client: &Client, tables: &[CutoverTable]) -> Result<()> {
     let sql = "SELECT quote_ident(attname) FROM pg_attribute WHERE attrelid = $1 AND attname::text <> $2
                AND attname ~* '(^|_|^is)(status|state|processed|published|sent|delivered|dispatched)$' ORDER BY attnum LIMIT 1";
     for table in tables {
@@ -68,7 +68,7 @@ async fn warn_of_a_likely_flag(client: &Client, tables: &[Fenced]) -> Result<()>
 /// `r`.
 pub(crate) struct FlagValues<'a> {
     client: &'a Client,
-    target: &'a Fenced,
+    target: &'a CutoverTable,
     name: &'a str,
     flag: String,
     time: String,
@@ -77,9 +77,9 @@ pub(crate) struct FlagValues<'a> {
 }
 
 impl<'a> FlagValues<'a> {
-    pub(crate) fn of(client: &'a Client, tables: &'a [Fenced]) -> impl Iterator<Item = Self> {
+    pub(crate) fn of(client: &'a Client, tables: &'a [CutoverTable]) -> impl Iterator<Item = Self> {
         tables.iter().filter_map(move |target| {
-            let Flag { column, pending, delivered } = target.flag.as_ref()?;
+            let FlagColumn { column, pending, delivered } = target.flag.as_ref()?;
             Some(FlagValues {
                 client,
                 target,

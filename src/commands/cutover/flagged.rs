@@ -12,9 +12,9 @@ use crate::config::qualified;
 use crate::error::{Error, Result};
 use crate::output::ProgressMeter;
 use crate::prune::limits::{PAGES, on_pages};
-use crate::setup::fence::Fenced;
+use crate::setup::trigger::CutoverTable;
 use crate::setup::init::Init;
-use crate::setup::locks::{BESIDE_UPDATE, change};
+use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, execute_with_retry};
 use crate::state::heap::Heap;
 
 /// The pause between two update transactions.
@@ -25,17 +25,17 @@ const PASSES: usize = 3;
 
 /// Returns the UPDATE that sets the delivery timestamps of a whole table, or `None` if its pollers
 /// use no flag.
-pub(crate) fn update_sql(table: &Fenced) -> Option<String> {
+pub(crate) fn update_sql(table: &CutoverTable) -> Option<String> {
     Some(statement(&table.table, table, &table.only_flagged()?))
 }
 
-fn statement(name: &str, table: &Fenced, which: &str) -> String {
+fn statement(name: &str, table: &CutoverTable, which: &str) -> String {
     format!("UPDATE {name} r SET {} = now() WHERE {which}", table.column.quoted())
 }
 
 /// Sets the delivery timestamp of rows that the pollers delivered between [`set_timestamps`] and
 /// the creation of the cutover trigger. The trigger sets it for later rows.
-pub(crate) async fn set_remaining_timestamps(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
+pub(crate) async fn set_remaining_timestamps(init: &Init<'_>, args: &CutoverArgs, tables: &[CutoverTable]) -> Result<()> {
     for target in tables {
         let Some(which) = target.only_flagged() else { continue };
         let mut passes = 0;
@@ -55,7 +55,7 @@ pub(crate) async fn set_remaining_timestamps(init: &Init<'_>, args: &CutoverArgs
 
 /// Sets the delivery timestamp of rows that are flagged as delivered, a range of pages at a time,
 /// so that the application and the pollers can keep running.
-pub(crate) async fn set_timestamps(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
+pub(crate) async fn set_timestamps(init: &Init<'_>, args: &CutoverArgs, tables: &[CutoverTable]) -> Result<()> {
     let (client, config) = (&init.sql.client, init.config);
     let now = init.describe().await?;
     for table in &config.tables {
@@ -69,7 +69,7 @@ pub(crate) async fn set_timestamps(init: &Init<'_>, args: &CutoverArgs, tables: 
                 let only = format!("ONLY {}", heap.name);
                 let time = statement(&only, target, &format!("{pages} AND {which}"));
                 let wait = Duration::from_secs(args.wait);
-                let rows = change(client, &config.tables, wait, BESIDE_UPDATE, &time).await?;
+                let rows = execute_with_retry(client, &config.tables, wait, COMPATIBLE_WITH_UPDATE, &time).await?;
                 progress.update(page.into());
                 if rows > 0 {
                     sleep(PAUSE).await;

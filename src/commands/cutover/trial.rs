@@ -15,8 +15,8 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::output::{note, visible};
 use crate::postgres::errors::server_text;
 use crate::postgres::sql_error;
-use crate::setup::fence::dependents::dependents;
-use crate::setup::fence::{Fenced, Stamp, is_stamped};
+use crate::setup::trigger::dependents::dependents;
+use crate::setup::trigger::{CutoverTable, TriggerMode, has_cutover_trigger};
 use crate::setup::init::Init;
 use crate::setup::locks::lock_out_writers;
 
@@ -30,12 +30,12 @@ const LOCK_TIMEOUT_MS: u32 = 100;
 const SEARCH_TIMEOUT_MS: u32 = 200;
 
 /// Returns the statements that create the triggers.
-pub(crate) fn statements(tables: &[Fenced]) -> String {
-    tables.iter().map(|table| table.stamping(Stamp::Ours)).collect::<Vec<_>>().join(";\n")
+pub(crate) fn statements(tables: &[CutoverTable]) -> String {
+    tables.iter().map(|table| table.create_trigger_sql(TriggerMode::StreamOwned)).collect::<Vec<_>>().join(";\n")
 }
 
 /// Creates and tests the triggers in a transaction that is rolled back. A dry run asks for the table lock only once.
-pub(crate) async fn rehearse(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenced]) -> Result<()> {
+pub(crate) async fn rehearse(init: &Init<'_>, args: &CutoverArgs, tables: &[CutoverTable]) -> Result<()> {
     let client = &init.sql.client;
     for table in tables {
         try_update(client, table).await?;
@@ -64,10 +64,10 @@ pub(crate) async fn rehearse(init: &Init<'_>, args: &CutoverArgs, tables: &[Fenc
 
 /// Creates the triggers and tests an INSERT into each table. The caller's transaction must have locked writers out, and
 /// must not commit after an error. Returns the tables that could not be tested.
-pub(crate) async fn create_triggers<'a>(client: &Client, tables: &'a [Fenced]) -> Result<Vec<&'a Fenced>> {
+pub(crate) async fn create_triggers<'a>(client: &Client, tables: &'a [CutoverTable]) -> Result<Vec<&'a CutoverTable>> {
     let mut trials = Vec::new();
     for table in tables {
-        if !is_stamped(client, table.oid).await? {
+        if !has_cutover_trigger(client, table.oid).await? {
             trials.push((table, working_insert(client, table).await?));
         }
     }
@@ -94,7 +94,7 @@ pub(crate) async fn create_triggers<'a>(client: &Client, tables: &'a [Fenced]) -
 }
 
 /// Tests the UPDATE that sets the delivery timestamp of rows that are flagged as delivered.
-async fn try_update(client: &Client, target: &Fenced) -> Result<()> {
+async fn try_update(client: &Client, target: &CutoverTable) -> Result<()> {
     let Some(delivered) = target.only_flagged() else { return Ok(()) };
     let (table, time) = (&target.table, target.column.quoted());
     let update = format!(
@@ -115,7 +115,7 @@ async fn try_update(client: &Client, target: &Fenced) -> Result<()> {
 
 /// Returns statements that successfully insert a pending copy of an existing row, or `None` if no
 /// row can be copied.
-async fn working_insert(client: &Client, target: &Fenced) -> Result<Option<String>> {
+async fn working_insert(client: &Client, target: &CutoverTable) -> Result<Option<String>> {
     let table = &target.table;
     let (columns, values) = pending_columns(client, target).await?;
     let (pending, any) =
@@ -156,7 +156,7 @@ async fn working_insert(client: &Client, target: &Fenced) -> Result<Option<Strin
 }
 
 /// Returns the column list of an INSERT, and the values that turn row `r` into a pending event.
-async fn pending_columns(client: &Client, target: &Fenced) -> Result<(String, String)> {
+async fn pending_columns(client: &Client, target: &CutoverTable) -> Result<(String, String)> {
     let sql = "SELECT attname::text FROM pg_attribute
                WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum";
     let rows =
@@ -210,7 +210,7 @@ fn rejected(what: &str, e: &tokio_postgres::Error) -> Error {
 
 /// Checks a table on which no INSERT could be tested. Fails if the catalogs show an object that
 /// depends on the columns that the trigger writes.
-async fn check_untested(client: &Client, target: &Fenced) -> Result<()> {
+async fn check_untested(client: &Client, target: &CutoverTable) -> Result<()> {
     let table = &target.table;
     let flag = target.flag.as_ref().map(|flag| &*flag.column);
     let columns: Vec<&str> = [target.column.name()].into_iter().chain(flag).collect();
