@@ -59,7 +59,7 @@ pub fn main() -> ExitCode {
 /// Runs the command and returns its exit code.
 async fn command(cli: Cli) -> Result<u8> {
     if changes_something(&cli.command) {
-        signals::end_when_interrupted()?;
+        signals::install_handlers()?;
     }
     if let Command::Demo(args) = &cli.command {
         return demo::demo(&cli.common, args, stop_on_signals()?).await.map(|()| 0);
@@ -157,7 +157,7 @@ fn stop_on_signals() -> Result<watch::Receiver<bool>> {
                 std::process::exit(FORCED);
             }
             let _ = stop.send(true);
-            signals::interrupt_who_waits(); // interrupts the `init` step of `demo`
+            signals::notify_waiters(); // interrupts the `init` step of `demo`
         }
     });
     Ok(stopped)

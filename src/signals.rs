@@ -15,7 +15,7 @@ static SENT: LazyLock<watch::Sender<()>> = LazyLock::new(|| watch::channel(()).0
 
 /// Installs the signal handlers. An unhandled signal exits with 128 plus its number, as shells
 /// expect.
-pub(crate) fn end_when_interrupted() -> Result<()> {
+pub(crate) fn install_handlers() -> Result<()> {
     let failed = |e| Error::bug("could not install signal handlers").with_source(e);
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
@@ -25,7 +25,7 @@ pub(crate) fn end_when_interrupted() -> Result<()> {
                 _ = interrupt.recv() => SignalKind::interrupt(),
                 _ = terminate.recv() => SignalKind::terminate(),
             };
-            if !interrupt_who_waits() {
+            if !notify_waiters() {
                 note(&format!("outbox-tailer: {RUN_AGAIN}"));
                 std::process::exit(128 + kind.as_raw_value());
             }
@@ -35,7 +35,7 @@ pub(crate) fn end_when_interrupted() -> Result<()> {
 }
 
 /// Wakes the tasks that await [`interrupted`]. Returns whether there were any.
-pub(crate) fn interrupt_who_waits() -> bool {
+pub(crate) fn notify_waiters() -> bool {
     SENT.send(()).is_ok()
 }
 
