@@ -23,8 +23,8 @@ use crate::postgres::{self, sql_error};
 use crate::prune::limits::{PruneLimits, LOCKED, PruneReport, has_sqlstate, lock};
 use crate::prune::references::References;
 use crate::prune::rows::delete_rows;
-use crate::state::acknowledged::Proof;
-use crate::state::carrier::Carrier;
+use crate::state::acknowledged::DeliveryProof;
+use crate::state::slot_state::SlotState;
 use crate::state::diagnosis;
 use crate::state::heap::Heap;
 use crate::state::lost_topics::{self, TopicNotes, publishes_to};
@@ -128,8 +128,8 @@ pub(crate) async fn pass(
             _ => sql_error("could not acquire the advisory lock for pruning", e),
         })?;
     }
-    let carriers = Carrier::all(client, &config.postgres.slot).await?;
-    let Some(proof) = Proof::new(client, &carriers, bounds.retention).await? else { return Ok(report) };
+    let carriers = SlotState::all(client, &config.postgres.slot).await?;
+    let Some(proof) = DeliveryProof::new(client, &carriers, bounds.retention).await? else { return Ok(report) };
     if done == Some(proof.watermark.xid) {
         return Ok(report);
     }
@@ -148,7 +148,7 @@ pub(crate) async fn pass(
         }
         let heaps = Heap::of(client, table, &now).await?;
         if let Some(heap) = heaps.first() {
-            heap.check_record(client, &proof).await?;
+            heap.check_recorded_ids(client, &proof).await?;
         }
         for heap in &heaps {
             if report.rows >= bounds.rows_max {
@@ -187,7 +187,7 @@ pub(crate) async fn pass(
 /// Returns the topics that have lost events of any slot that streams the tables.
 ///
 /// Kafka is asked because no worker may have run since the loss. If it does not answer, the recorded losses decide.
-async fn lost_topics(config: &Config, client: &Client, carriers: &[Carrier]) -> Result<BTreeSet<String>> {
+async fn lost_topics(config: &Config, client: &Client, carriers: &[SlotState]) -> Result<BTreeSet<String>> {
     let mut lost = BTreeSet::new();
     for carrier in carriers {
         let mut notes = TopicNotes::read(client, config, &carrier.slot).await?;
@@ -240,7 +240,7 @@ enum DropOutcome {
     Locked,
 }
 
-async fn drop_partition(client: &mut Client, proof: &Proof, heap: &Heap, bounds: &PruneLimits) -> Result<DropOutcome> {
+async fn drop_partition(client: &mut Client, proof: &DeliveryProof, heap: &Heap, bounds: &PruneLimits) -> Result<DropOutcome> {
     let references = References::to(client, heap).await?;
     for _ in 0..PARTITION_TRIES {
         match try_drop(client, proof, heap, &references, bounds).await {
@@ -255,7 +255,7 @@ async fn drop_partition(client: &mut Client, proof: &Proof, heap: &Heap, bounds:
 
 async fn try_drop(
     client: &mut Client,
-    proof: &Proof,
+    proof: &DeliveryProof,
     heap: &Heap,
     references: &References,
     bounds: &PruneLimits,

@@ -39,8 +39,8 @@ use crate::recovery::report::RecoveryReport;
 use crate::setup::first_position::create_position_row;
 use crate::setup::init::Init;
 use crate::signals::interruptible;
-use crate::state::aside;
-use crate::state::audit::Action;
+use crate::state::quarantine;
+use crate::state::audit::AuditAction;
 use crate::state::forks::Forks;
 use crate::state::position::{self, Seal};
 use crate::stored::labels::Labels;
@@ -231,7 +231,7 @@ impl<'a> Recovery<'a> {
         let ClusterMetadata { cluster, .. } = facts;
         let labels = bound.tables.iter().map(Labels::of).collect();
         let mut publisher = Publisher::new(config, bound, producer, args.rate);
-        if aside::is_there(client).await? {
+        if quarantine::table_exists(client).await? {
             publisher.apply_on_poison().await?;
         }
         Ok(Recovery {
@@ -294,7 +294,7 @@ impl<'a> Recovery<'a> {
         if self.backlog.is_some() {
             ownership::delete_returned(&transaction, slot).await?;
         }
-        position::forget(&transaction, slot).await.map_err(failed)?;
+        position::delete(&transaction, slot).await.map_err(failed)?;
         if self.args.accept_identity {
             if let Some(row) = context.row.as_ref().filter(|row| row.seal.is_some()) {
                 record_move(self.config, &row.system_identifier, &system.identifier, epoch).await;
@@ -309,11 +309,11 @@ impl<'a> Recovery<'a> {
         position::record_kafka(&transaction, slot, &self.cluster, &self.partition_counts()).await?;
         let descriptor = self.traced(context, descriptor);
         position::accept(&transaction, slot, &descriptor).await.map_err(failed)?;
-        aside::keep(&transaction, slot, self.publisher.set_aside()).await?;
+        quarantine::insert(&transaction, slot, self.publisher.set_aside()).await?;
         for (table, id) in &self.report.left_out {
             // The same record as `skip` writes, with an LSN that no streamed event can have.
             let detail = json!({ "table": table, "event_id": id, "commit_lsn": "0/0", "ordinal": 0, "reason": "recover --skip" });
-            Action::Skip.record(&transaction, slot, &detail).await?;
+            AuditAction::Skip.record(&transaction, slot, &detail).await?;
         }
         let detail = json!({
             "position": point.to_string(),
@@ -322,7 +322,7 @@ impl<'a> Recovery<'a> {
             "published": self.report.published,
             "missing": self.report.missing.iter().take(1000).collect::<Vec<_>>(),
         });
-        Action::Recover.record(&transaction, slot, &detail).await?;
+        AuditAction::Recover.record(&transaction, slot, &detail).await?;
         transaction.commit().await.map_err(failed)
     }
 

@@ -2,11 +2,11 @@
 //! contents.
 
 pub(crate) mod acknowledged;
-pub(crate) mod aside;
+pub(crate) mod quarantine;
 pub(crate) mod audit;
 pub(crate) mod backfill;
 pub(crate) mod blocked;
-pub(crate) mod carrier;
+pub(crate) mod slot_state;
 pub(crate) mod consistent_point;
 pub(crate) mod diagnosis;
 pub(crate) mod facts;

@@ -29,14 +29,14 @@ use crate::ownership::{Ownership, OwnershipPhase};
 use crate::postgres::replication::ReplicationSession;
 use crate::postgres::{self, sql_error};
 use crate::setup::locks::lock_out_writers;
-use crate::state::acknowledged::Proof;
-use crate::state::audit::Action;
-use crate::state::carrier::Carrier;
+use crate::state::acknowledged::DeliveryProof;
+use crate::state::audit::AuditAction;
+use crate::state::slot_state::SlotState;
 use crate::state::consistent_point;
 use crate::state::position::{self, PositionRow};
-use crate::state::problem::Problem;
+use crate::state::problem::StartProblem;
 use crate::state::refusal::LastRefusal;
-use crate::state::snapshot::Snapshot;
+use crate::state::snapshot::StateSnapshot;
 use crate::stored::slot_changes;
 
 /// A range of WAL whose events might not have been published, and the point where streaming
@@ -95,8 +95,8 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
     let resume = gap.resume.unwrap_or(here);
 
     let row = &known.row;
-    let delivered = Carrier { slot: name.clone(), row: row.clone(), confirmed: gap.delivered };
-    let proof = Proof::new(&reader.client, &[delivered], Duration::ZERO).await?;
+    let delivered = SlotState { slot: name.clone(), row: row.clone(), confirmed: gap.delivered };
+    let proof = DeliveryProof::new(&reader.client, &[delivered], Duration::ZERO).await?;
     let left_out =
         slot_changes::record_rest(&transaction, &mut reader.client, config, &now, gap.resume, proof.as_ref())
             .await?;
@@ -106,7 +106,7 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
     }
     // The epoch is incremented, so that workers do not compare the new position with the one that
     // they remember.
-    let moved = position::pass_gap(&transaction, name, row, resume, gap.timeline, &descriptor).await;
+    let moved = position::skip_gap(&transaction, name, row, resume, gap.timeline, &descriptor).await;
     if moved.as_ref().is_err_and(|e| e.code() == Some(&SqlState::T_R_SERIALIZATION_FAILURE)) {
         return Ok(false);
     }
@@ -120,7 +120,7 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
         "rows_not_streamed": left_out,
         "reason": args.reason,
     });
-    Action::AcceptGap.record(&transaction, name, &detail).await?;
+    AuditAction::AcceptGap.record(&transaction, name, &detail).await?;
     if args.dry_run {
         transaction.rollback().await.map_err(failed)?;
     } else {
@@ -160,21 +160,21 @@ impl GapEvidence {
     async fn read(config: &Config, sql: &postgres::SqlSession, wait: Duration) -> Result<Self> {
         let name = &config.postgres.slot;
         let mut replication = ReplicationSession::connect(&config.postgres, &sql.endpoint).await?;
-        let snapshot = Snapshot::of(&sql.client, config, Some(&mut replication)).await?;
+        let snapshot = StateSnapshot::of(&sql.client, config, Some(&mut replication)).await?;
         drop(replication);
         if let Some(pid) = snapshot.slot.as_ref().and_then(|slot| slot.active_pid) {
             return Err(Error::usage(format!(
                 "there is no gap to accept: replication slot {name} is in use (PID {pid})"
             )));
         }
-        let snapshot = snapshot.complete()?;
+        let snapshot = snapshot.require_witness()?;
         let problem = match snapshot.start() {
-            Err(problem) if !matches!(problem, Problem::Ahead(_) | Problem::ByHand(_)) => {
+            Err(problem) if !matches!(problem, StartProblem::SlotAhead(_) | StartProblem::ModifiedExternally(_)) => {
                 return Err(problem.error());
             }
             start => start.err(),
         };
-        let Snapshot { server, slot, row, witness, has_lasting_refusal, .. } = snapshot;
+        let StateSnapshot { server, slot, row, witness, has_persistent_refusal: has_lasting_refusal, .. } = snapshot;
         let (Some(row), Some(confirmed)) = (row, slot.and_then(|slot| slot.confirmed)) else {
             return Err(Error::bug("the start check passed although the replication slot or its position row is missing"));
         };
@@ -183,11 +183,11 @@ impl GapEvidence {
         let by_hand =
             row.refusal.as_ref().filter(|_| has_lasting_refusal).map(|record| record.error().cause());
         let torn = match (problem, by_hand) {
-            (Some(Problem::Ahead(what)), None) => Some((what, row.confirmed)),
+            (Some(StartProblem::SlotAhead(what)), None) => Some((what, row.confirmed)),
             // Neither the slot nor the position row can be trusted, so only the witness record
             // counts.
-            (Some(Problem::Ahead(what)), Some(_)) => Some((what, witnessed)),
-            (Some(Problem::ByHand(what)), _) | (_, Some(what)) => Some((what, witnessed.max(confirmed))),
+            (Some(StartProblem::SlotAhead(what)), Some(_)) => Some((what, witnessed)),
+            (Some(StartProblem::ModifiedExternally(what)), _) | (_, Some(what)) => Some((what, witnessed.max(confirmed))),
             _ => None,
         };
         let search = consistent_point::locate(config, sql, wait).await?;

@@ -38,8 +38,8 @@ use crate::setup::fresh::open_transactions;
 use crate::setup::init::{Init, InitOptions};
 use crate::setup::publication;
 use crate::signals::interruptible;
-use crate::state::audit::{self, Action};
-use crate::state::problem::Problem;
+use crate::state::audit::{self, AuditAction};
+use crate::state::problem::StartProblem;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -260,7 +260,7 @@ impl Adoption<'_> {
         if let Some(what) = slot.kind_mismatch(name, &database(client).await?) {
             return Err(Error::usage(format!("{what}, so it cannot be taken over")));
         }
-        slot.lost(name).map_or(Ok(slot), |lost| Err(Problem::from(lost).error()))
+        slot.lost(name).map_or(Ok(slot), |lost| Err(StartProblem::from(lost).error()))
     }
 
     async fn preconditions(&self) -> Result<()> {
@@ -317,7 +317,7 @@ impl Adoption<'_> {
     /// might be stopped by now.
     async fn barrier_lsn(&self) -> Result<Lsn> {
         let (client, init) = (&self.init.sql.client, &self.init);
-        let last = audit::newest(client, &self.plan.slot, Action::Adopt).await?;
+        let last = audit::newest(client, &self.plan.slot, AuditAction::Adopt).await?;
         let now = init.describe().await?;
         let theirs = publication::record(client, &self.plan.publication).await?;
         if let Some(last) = last
@@ -331,7 +331,7 @@ impl Adoption<'_> {
         let fence = self.wait_for_older_transactions().await?;
         // Committing the audit row also flushes the WAL up to the barrier.
         let detail = json!({ "fence": fence.to_string(), "accepted": now, "publication": theirs });
-        Action::Adopt.record(client, &self.plan.slot, &detail).await?;
+        AuditAction::Adopt.record(client, &self.plan.slot, &detail).await?;
         Ok(fence)
     }
 

@@ -35,7 +35,7 @@ use crate::output::{ProgressMeter, Waiter, note, print};
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::{self, sql_error, use_walsender_search_path};
 use crate::signals::interruptible;
-use crate::state::backfill::{Place, Run};
+use crate::state::backfill::{BackfillCursor, BackfillRun};
 use crate::state::{not_streamed, position};
 use crate::stored::catch_up::wait_until_published;
 use crate::stored::omitted::Counts;
@@ -99,7 +99,7 @@ pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()>
     if !args.not_streamed {
         lock_out_prune(client, args.wait).await?; // prune never deletes rows listed in not_streamed
     }
-    let run = Run::begin(client, slot, &selection(&config, args), args.again).await?;
+    let run = BackfillRun::begin(client, slot, &selection(&config, args), args.again).await?;
     let total =
         if skip_published(&run, &mut selected) { count(client, slot, &selected).await?.events } else { counts.events };
     selected.iter_mut().for_each(|part| part.stored.mark(run.id.to_string()));
@@ -163,19 +163,19 @@ async fn select(
 
 /// Removes from `selected` the rows that an interrupted run has already published. Returns whether
 /// there was a resume point.
-fn skip_published(run: &Run, selected: &mut Vec<TableSelection>) -> bool {
-    if run.goes_on {
-        let from = match &run.place {
+fn skip_published(run: &BackfillRun, selected: &mut Vec<TableSelection>) -> bool {
+    if run.is_resumed {
+        let from = match &run.cursor {
             None => "the beginning".to_owned(),
-            Some(Place { at: None, .. }) => "the events without a key".to_owned(),
-            Some(Place { at: Some(id), keyless: true, .. }) => {
+            Some(BackfillCursor { at: None, .. }) => "the events without a key".to_owned(),
+            Some(BackfillCursor { at: Some(id), keyless: true, .. }) => {
                 format!("event {} (among the events without a key)", quote::value(id))
             }
-            Some(Place { at: Some(key), .. }) => format!("key {}", quote::value(key)),
+            Some(BackfillCursor { at: Some(key), .. }) => format!("key {}", quote::value(key)),
         };
         note(&format!("backfill {} did not finish; resuming from {from} (use --again to start over)", run.id));
     }
-    let Some(place) = &run.place else { return false };
+    let Some(place) = &run.cursor else { return false };
     let is_there = |part: &TableSelection| part.stored.name == place.table && part.keyless == place.keyless;
     let Some(at) = selected.iter().position(is_there) else { return false };
     selected.drain(..at); // the interrupted run finished these
@@ -357,7 +357,7 @@ struct Backfill<'a> {
     /// With `--not-streamed`: the sequence number and id of each published event that is still
     /// listed in `outbox_tailer.not_streamed`.
     not_streamed_ids: VecDeque<(u64, String)>,
-    run: Run,
+    run: BackfillRun,
     saved: Instant,
     progress: ProgressMeter,
 }
@@ -472,7 +472,7 @@ impl Backfill<'_> {
             self.keys.pop_front();
         }
         self.saved = Instant::now();
-        let place = self.keys.front().map(|(_, key)| Place {
+        let place = self.keys.front().map(|(_, key)| BackfillCursor {
             table: part.stored.name.clone(),
             keyless: part.keyless,
             at: Some(key.clone()),
@@ -489,7 +489,7 @@ impl Backfill<'_> {
             return Ok(());
         }
         let ids: Vec<String> = self.not_streamed_ids.drain(..there).map(|(_, id)| id).collect();
-        let taken = not_streamed::take_off_ids(self.client, self.slot, table.oid, &ids).await;
+        let taken = not_streamed::delete_ids(self.client, self.slot, table.oid, &ids).await;
         taken.map(drop).map_err(|e| sql_error("could not remove the published events from outbox_tailer.not_streamed", e))
     }
 

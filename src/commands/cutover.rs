@@ -44,8 +44,8 @@ use crate::setup::trigger::{CutoverTable, FlagColumn, function_name, has_cutover
 use crate::setup::init::{Init, InitOptions};
 use crate::setup::locks::{COMPATIBLE_WITH_ALTER, execute_with_retry, lock_out_writers};
 use crate::signals::interruptible;
-use crate::state::audit::{Action, Cutover};
-use crate::state::carrier::Carrier;
+use crate::state::audit::{AuditAction, CutoverDetail};
+use crate::state::slot_state::SlotState;
 use crate::state::position;
 use crate::stored::reading::unreadable;
 use crate::stored::rows::Stored;
@@ -287,7 +287,7 @@ async fn is_done(init: &Init<'_>, ownership: &Ownership) -> Result<bool> {
 /// The worker must publish those first; it halts at the first row that bypassed the trigger.
 async fn require_stream_caught_up(init: &Init<'_>) -> Result<()> {
     let (client, config) = (&init.sql.client, init.config);
-    let carrier = Carrier::find(client, &config.postgres.slot).await?;
+    let carrier = SlotState::find(client, &config.postgres.slot).await?;
     if carrier.row.refusal.is_some_and(|refusal| refusal.is(Refusal::Fence)) {
         return Ok(());
     }
@@ -363,13 +363,13 @@ async fn install_trigger(init: &Init<'_>, args: &CutoverArgs, tables: &[CutoverT
     // A worker that uses an older cutover LSN must reread it. The row at which it halted precedes
     // the new LSN.
     position::clear_fence_refusal(client, slot).await.map_err(failed)?;
-    let detail = Cutover {
+    let detail = CutoverDetail {
         column: init.ownership_column.map(str::to_owned),
         fence: fence.to_string(),
         flag: tables.iter().find_map(|table| table.flag.as_ref()).map(FlagColumn::options),
         keys_move,
     };
-    Action::Cutover.record(client, slot, &json!(detail)).await?;
+    AuditAction::Cutover.record(client, slot, &json!(detail)).await?;
     client.batch_execute("COMMIT").await.map_err(failed)?;
     outln!("created the cutover trigger, which marks every new row as stream-owned; rows committed before {fence} remain poller-owned");
     Ok(())
@@ -478,8 +478,8 @@ async fn make_permanent(init: &Init<'_>, args: &CutoverArgs) -> Result<()> {
         }
     }
     statements.push(ownership::delete_sql(name));
-    statements.push(position::taking_away(name));
-    statements.push(Action::CutoverForGood.recording(name, None));
+    statements.push(position::increment_epoch_sql(name));
+    statements.push(AuditAction::CutoverForGood.insert_sql(name, None));
     let statements = statements.join(";\n");
     preflight::privileges(init, true).await?;
     if args.dry_run {

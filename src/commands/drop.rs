@@ -27,9 +27,9 @@ use crate::postgres::{self, sql_error};
 use crate::setup::teardown::{teardown_sql, unneeded_publication};
 use crate::setup::locks::lock_out_writers;
 use crate::setup::publication::check_slot_return;
-use crate::state::aside;
-use crate::state::audit::{self, Action};
-use crate::state::carrier::Carrier;
+use crate::state::quarantine;
+use crate::state::audit::{self, AuditAction};
+use crate::state::slot_state::SlotState;
 use crate::state::diagnosis;
 use crate::state::position;
 use crate::stored::slot_changes;
@@ -61,7 +61,7 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     }
     let mut reader = postgres::connect(&config.postgres).await?;
     // An earlier run may have dropped the slot and then been interrupted.
-    let begun = slot.is_none() && audit::newest(&sql.client, name, Action::Drop).await?.is_some();
+    let begun = slot.is_none() && audit::newest(&sql.client, name, AuditAction::Drop).await?.is_some();
     let left = if begun { Ok(0) } else { undelivered(config, &mut reader.client, &now).await };
     if !given_up {
         refuse_undelivered(name, &left)?;
@@ -86,7 +86,7 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
             "doubt": left.as_ref().err().map(Error::line),
             "reason": args.reason,
         });
-        Action::Drop.record(&reader.client, name, &detail).await?;
+        AuditAction::Drop.record(&reader.client, name, &detail).await?;
         let dropped = reader.client.execute("SELECT pg_drop_replication_slot($1::text::name)", &[name]).await;
         dropped.map_err(|e| sql_error(&format!("could not drop replication slot {name}"), e))?;
         outln!("dropped replication slot {name}");
@@ -114,7 +114,7 @@ fn is_given_up(args: &DropArgs, name: &str) -> Result<bool> {
 }
 
 async fn refuse_parked(client: &Client, name: &str) -> Result<()> {
-    match aside::waiting(client, name).await? {
+    match quarantine::count_parked(client, name).await? {
         0 => Ok(()),
         parked => Err(Error::refusal(
             Refusal::Poison,
@@ -172,7 +172,7 @@ async fn keep_slot(
     }
     let confirmed = slot.confirmed.map(|lsn| lsn.to_string()).unwrap_or_default();
     let detail = json!({ "slot_kept_at": confirmed, "reason": args.reason });
-    Action::Drop.record(client, name, &detail).await?;
+    AuditAction::Drop.record(client, name, &detail).await?;
     let forgotten = client.batch_execute(&format!("BEGIN; {forget}; COMMIT")).await;
     forgotten.map_err(|e| sql_error("could not delete the position row", e))?;
     outln!("deleted the position row; kept replication slot {name}, whose confirmed_flush_lsn is {confirmed}");
@@ -193,7 +193,7 @@ fn print_debezium_steps(confirmed: Lsn) {
 
 /// Counts the undelivered events in the slot. Fails if the count cannot be determined.
 async fn undelivered(config: &Config, client: &mut Client, now: &Descriptor) -> Result<u64> {
-    let carrier = Carrier::find(client, &config.postgres.slot).await?;
+    let carrier = SlotState::find(client, &config.postgres.slot).await?;
     if let Some(problem) = diagnosis::publication(config, &carrier.row, now).pop() {
         return Err(problem.error());
     }

@@ -34,10 +34,10 @@ use crate::setup::teardown::{teardown_sql, unneeded_publication};
 use crate::setup::init::{Init, InitOptions};
 use crate::setup::locks::{COMPATIBLE_WITH_ALTER, COMPATIBLE_WITH_UPDATE, execute_with_retry, lock_command};
 use crate::signals::interruptible;
-use crate::state::aside;
-use crate::state::audit::{self, Action};
+use crate::state::quarantine;
+use crate::state::audit::{self, AuditAction};
 use crate::state::heap::Heap;
-use crate::state::not_streamed::is_on_record;
+use crate::state::not_streamed::is_recorded;
 use crate::state::position;
 use crate::state::refusal::LastRefusal;
 use crate::stored::catch_up::nudge;
@@ -197,7 +197,7 @@ impl Handback<'_> {
     /// Fails if events are parked. The pollers would deliver later events of their keys, but never
     /// the parked ones.
     async fn check_parked(&self) -> Result<()> {
-        match aside::waiting(&self.init.sql.client, self.slot()).await? {
+        match quarantine::count_parked(&self.init.sql.client, self.slot()).await? {
             0 => Ok(()),
             waiting => Err(Error::usage(
                 Diagnostic::new(format!("{} parked and would never be delivered after a handback", counted_as(waiting, "event is", "events are")))
@@ -217,7 +217,7 @@ impl Handback<'_> {
                 let count = format!(
                     "SELECT count(*) FROM ONLY {name} r WHERE {} AND {} AND NOT {}",
                     target.column.is_stream_owned(),
-                    is_on_record("$1", "$2::oid", &format!("r.{id}")),
+                    is_recorded("$1", "$2::oid", &format!("r.{id}")),
                     audit::is_skipped("$1", &format!("r.{id}"))
                 );
                 let found = client.query_one(&count, &[&slot, &target.oid]).await;
@@ -303,7 +303,7 @@ impl Handback<'_> {
         let leave = format!(
             "BEGIN; {}; {}; COMMIT",
             ownership::change_phase_sql(self.slot(), OwnershipPhase::Returning, OwnershipPhase::Returned),
-            position::taking_away(self.slot())
+            position::increment_epoch_sql(self.slot())
         );
         client.batch_execute(&leave).await.map_err(|e| sql_error("could not signal the worker to release the replication slot", e))?;
         outln!("the worker has published every event committed before {end}");
@@ -388,7 +388,7 @@ impl Handback<'_> {
         execute_with_retry(client, &config.tables, self.wait(), COMPATIBLE_WITH_ALTER, &removal).await?;
         let now = self.init.describe().await?;
         let publication = unneeded_publication(client, config, &now).await?;
-        Action::Handback.record(client, self.slot(), &json!({})).await?;
+        AuditAction::Handback.record(client, self.slot(), &json!({})).await?;
         let forget = teardown_sql(&self.init.sql.client, self.slot(), publication.as_deref()).await?;
         let forget = format!("BEGIN; {forget}; COMMIT");
         client.batch_execute(&forget).await.map_err(|e| sql_error("could not delete the position row", e))?;

@@ -44,9 +44,9 @@ use crate::setup::first_position::create_position_row;
 use crate::setup::init::{Init, InitOptions};
 use crate::setup::locks::lock_out_writers;
 use crate::signals::interruptible;
-use crate::state::acknowledged::Proof;
-use crate::state::audit::{self, Action};
-use crate::state::carrier::Carrier;
+use crate::state::acknowledged::DeliveryProof;
+use crate::state::audit::{self, AuditAction};
+use crate::state::slot_state::SlotState;
 use crate::state::heap::Heap;
 use crate::state::position::{self, PositionRow, Seal};
 use crate::state::{not_streamed, watermark};
@@ -87,7 +87,7 @@ async fn seal(config: &Config, args: &HandoverArgs) -> Result<()> {
             .map(drop);
     }
     if row.seal.is_none() {
-        Carrier::find(&sql.client, slot).await?; // fails if the worker cannot publish the rest
+        SlotState::find(&sql.client, slot).await?; // fails if the worker cannot publish the rest
         let end = take_watermark(&sql.client, &reader.client, config, wait).await?;
         wait_until_published(&sql.client, slot, end, wait).await?;
         write_seal(&mut sql.client, config, None).await?;
@@ -180,7 +180,7 @@ async fn write_seal(client: &mut Client, config: &Config, delivered: Option<&Des
         }
         None => None,
     };
-    position::take_away(&transaction, slot).await.map_err(failed)?;
+    position::increment_epoch(&transaction, slot).await.map_err(failed)?;
     audit::record_seal(&transaction, slot, held.as_ref()).await?;
     transaction.commit().await.map_err(failed)
 }
@@ -243,8 +243,8 @@ async fn disconnect_worker(client: &Client, slot: &str, wait: Duration) -> Resul
 
 /// Removes the seal, so that the worker resumes streaming.
 async fn break_seal(client: &Client, slot: &str) -> Result<()> {
-    position::break_seal(client, slot).await.map_err(|e| sql_error("could not remove the seal from the position row", e))?;
-    Action::Unseal.record(client, slot, &json!({})).await
+    position::unseal(client, slot).await.map_err(|e| sql_error("could not remove the seal from the position row", e))?;
+    AuditAction::Unseal.record(client, slot, &json!({})).await
 }
 
 async fn accept(config: &Config, args: &HandoverArgs) -> Result<()> {
@@ -292,7 +292,7 @@ async fn resume_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> 
     if args.dry_run {
         return Ok(false);
     }
-    audit::count_on(&init.sql.client).await?;
+    audit::advance_sequence(&init.sql.client).await?;
     let Some(slot) = read_slot(&init.sql.client, name).await? else { return Ok(false) };
     if let Some(pid) = slot.active_pid {
         return Err(slot_in_use(name, pid));
@@ -309,8 +309,8 @@ async fn resume_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> 
     let epoch = init.epoch.max(row.epoch + 1);
     let history = replication.timeline_history(system.timeline).await?;
     let mut reader = postgres::connect(&config.postgres).await?;
-    let sealed = Carrier { slot: name.clone(), row: row.clone(), confirmed: row.confirmed };
-    let delivered = Proof::new(&reader.client, &[sealed], Duration::ZERO).await?;
+    let sealed = SlotState { slot: name.clone(), row: row.clone(), confirmed: row.confirmed };
+    let delivered = DeliveryProof::new(&reader.client, &[sealed], Duration::ZERO).await?;
 
     let failed = |e| sql_error("could not write the position row", e);
     let transaction = init.sql.client.transaction().await.map_err(failed)?;
@@ -321,13 +321,13 @@ async fn resume_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> 
     if missing > 0 {
         return Ok(false); // dropping the transaction rolls it back
     }
-    position::forget(&transaction, name).await.map_err(failed)?;
+    position::delete(&transaction, name).await.map_err(failed)?;
     record_move(config, &row.system_identifier, &system.identifier, epoch).await;
     create_position_row(config, &transaction, &system, history, &now, confirmed, epoch).await?;
     if let Some(cluster) = &row.kafka_cluster {
         position::record_kafka(&transaction, name, cluster, &row.partitions).await?;
     }
-    Action::Handover.record(&transaction, name, &json!({ "position": confirmed.to_string() })).await?;
+    AuditAction::Handover.record(&transaction, name, &json!({ "position": confirmed.to_string() })).await?;
     transaction.commit().await.map_err(failed)?;
     print(&format!("replication slot {name} holds every event written since the seal; the worker resumes at {confirmed}\n"))?;
     Ok(true)

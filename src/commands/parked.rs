@@ -16,9 +16,9 @@ use crate::core::quote;
 use crate::error::{Error, Refusal, Result};
 use crate::output::{Waiter, print, seconds, visible};
 use crate::postgres::{self, sql_error};
-use crate::state::audit::Action;
-use crate::state::parked::{self, Listed};
-use crate::state::{aside, position};
+use crate::state::audit::AuditAction;
+use crate::state::parked::{self, QuarantineEntry};
+use crate::state::{quarantine, position};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -31,7 +31,7 @@ pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
     if position::read(&sql.client, slot).await?.is_none() {
         return Err(no_position_row(slot));
     }
-    let has_table = aside::is_there(&sql.client).await?;
+    let has_table = quarantine::table_exists(&sql.client).await?;
     let (mut retry, mut to_give_up) = (args.retry.clone(), args.give_up.clone());
     for argument in retry.iter_mut().flatten().chain(&mut to_give_up).filter(|_| has_table) {
         unescape(&sql.client, slot, argument).await?;
@@ -59,7 +59,7 @@ async fn unescape(client: &Client, slot: &str, argument: &mut String) -> Result<
     if !argument.contains('\\') {
         return Ok(());
     }
-    let names = |event: Listed| {
+    let names = |event: QuarantineEntry| {
         [Some(format!("{}/{}", event.table, event.event_id)), Some(event.event_id), event.key]
     };
     let names = parked::list(client, slot).await?.into_iter().flat_map(names).flatten();
@@ -88,11 +88,11 @@ fn print_line(text: &str, json: bool) -> Result<()> {
 async fn give_up(client: &mut Client, slot: &str, event_id: &str, reason: &str) -> Result<()> {
     let failed = |e| sql_error("could not give up the parked event", e);
     let transaction = client.transaction().await.map_err(failed)?;
-    let Some(mut detail) = parked::give_up(&transaction, slot, event_id).await? else {
+    let Some(mut detail) = parked::request_skip(&transaction, slot, event_id).await? else {
         return Err(not_parked(event_id));
     };
     detail["reason"] = reason.into();
-    Action::Skip.record(&transaction, slot, &detail).await?;
+    AuditAction::Skip.record(&transaction, slot, &detail).await?;
     transaction.commit().await.map_err(failed)
 }
 
@@ -100,13 +100,13 @@ async fn give_up(client: &mut Client, slot: &str, event_id: &str, reason: &str) 
 /// event whose key or id is `key` (any event, for `None`) is still parked.
 async fn report_outcome(client: &Client, slot: &str, wait: u64, key: Option<&str>) -> Result<()> {
     let waiting = Waiter::new(Duration::from_secs(wait));
-    while parked::is_wanted(client, slot).await? {
+    while parked::has_request(client, slot).await? {
         let late = || "no worker has processed the request yet; it stays queued for the next worker that streams".to_owned();
         waiting.pause(POLL_INTERVAL, late).await?;
     }
     let events = parked::list(client, slot).await?;
     list(&events, false)?;
-    let is_meant = |event: &&Listed| {
+    let is_meant = |event: &&QuarantineEntry| {
         event.is_parked && key.is_none_or(|key| event.key.as_deref() == Some(key) || event.event_id == key)
     };
     match events.iter().filter(is_meant).count() {
@@ -119,7 +119,7 @@ async fn report_outcome(client: &Client, slot: &str, wait: u64, key: Option<&str
     }
 }
 
-fn list(events: &[Listed], json: bool) -> Result<()> {
+fn list(events: &[QuarantineEntry], json: bool) -> Result<()> {
     if json {
         return events.iter().try_for_each(|event| print(&format!("{}\n", as_json(event))).map(drop));
     }
@@ -138,13 +138,13 @@ fn list(events: &[Listed], json: bool) -> Result<()> {
         _ => quote::value(name),
     };
     let mut followers: HashMap<_, usize> = HashMap::new();
-    for event in events.iter().filter(|event| event.is_parked && event.why.is_none()) {
+    for event in events.iter().filter(|event| event.is_parked && event.reason.is_none()) {
         *followers.entry((&event.table, &event.key)).or_default() += 1;
     }
     for event in events {
         // The first parked event of a key is always listed.
         let followers = event.is_parked.then(|| followers.remove(&(&event.table, &event.key))).flatten();
-        let (why, behind) = match (&event.why, followers) {
+        let (why, behind) = match (&event.reason, followers) {
             (Some(why), followers) => (why.as_str(), followers.unwrap_or(0)),
             (None, Some(followers)) => ("waiting for a retry", followers - 1),
             (None, None) => continue,
@@ -153,7 +153,7 @@ fn list(events: &[Listed], json: bool) -> Result<()> {
             0 => String::new(),
             behind => format!("; {} parked behind it", counted_as(behind, "later event of its key is", "later events of its key are")),
         };
-        let way = match (event.is_parked, event.is_kept) {
+        let way = match (event.is_parked, event.is_stored) {
             (true, _) => "parked",
             (false, false) => "dead letter",
             (false, true) => "dead letter (value kept in the database)",
@@ -170,16 +170,16 @@ fn list(events: &[Listed], json: bool) -> Result<()> {
     print(&text).map(drop)
 }
 
-fn as_json(event: &Listed) -> serde_json::Value {
+fn as_json(event: &QuarantineEntry) -> serde_json::Value {
     json!({
         "event_id": event.event_id,
         "table": event.table,
         "key": event.key,
         "way": if event.is_parked { "parked" } else { "dead_letter" },
-        "why": event.why,
-        "kept": event.is_kept,
+        "why": event.reason,
+        "kept": event.is_stored,
         "committed_at": event.committed_at,
         "bytes": event.bytes,
-        "asked_for": event.is_asked_for,
+        "asked_for": event.has_request,
     })
 }

@@ -34,11 +34,11 @@ use crate::ownership::Ownership;
 use crate::postgres;
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::replication::{self, StreamMessage, ReplicationStream};
-use crate::state::consistent_point::{self, Search, print_warning};
+use crate::state::consistent_point::{self, ConsistentPointSearch, print_warning};
 use crate::state::diagnosis;
-use crate::state::problem::Problem;
-use crate::state::snapshot::Snapshot;
-use crate::state::{aside, audit, position};
+use crate::state::problem::StartProblem;
+use crate::state::snapshot::StateSnapshot;
+use crate::state::{quarantine, audit, position};
 
 /// After this long without a message, `peek` requests a keepalive from the server.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(1);
@@ -65,7 +65,7 @@ pub(crate) async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
     let skips = audit::skips(&sql.client, &config.postgres.slot).await?;
     let options = RouterOptions { skips, check_text: encoding.is_some(), apply_on_poison: true };
     let mut relay = Relay::with_options(tables, options, true);
-    relay.set_quarantine(aside::read(&sql.client, &config.postgres.slot, config.worker.quarantine_limit).await?);
+    relay.set_quarantine(quarantine::read(&sql.client, &config.postgres.slot, config.worker.quarantine_limit).await?);
     let (mut stream, end) = stream_slot_copy(&sql, config, encoding.is_some()).await?;
     let mut preview = Preview { relay, encoding, brokers, args, shown: 0 };
     let read = preview.read(&mut stream, end, config.postgres.silence_timeout.max(SILENCE_MIN)).await;
@@ -94,14 +94,14 @@ fn note(text: &str) {
 /// could not publish.
 async fn read_position(client: &Client, config: &Config) -> Result<position::PositionRow> {
     let name = &config.postgres.slot;
-    let snapshot = Snapshot::of(client, config, None).await?;
+    let snapshot = StateSnapshot::of(client, config, None).await?;
     let is_usable = |slot| diagnosis::unusable(name, slot, &snapshot.server.database).is_none();
     let is_readable = snapshot.row.is_some() && snapshot.slot.as_ref().is_some_and(is_usable);
     match snapshot.problems().into_iter().next() {
         Some(problem) if !is_readable => return Err(problem.error()),
         // The unpublishable event is the next one in the stream, so decoding it reports the
         // problem.
-        Some(Problem::Recorded(record)) if record.is(Refusal::Poison) => {}
+        Some(StartProblem::Recorded(record)) if record.is(Refusal::Poison) => {}
         None => {}
         Some(problem) => note(&format!("the worker cannot publish: {}", problem.error().line())),
     }
@@ -182,7 +182,7 @@ async fn stream_slot_copy(sql: &postgres::SqlSession, config: &Config, as_stored
     }
     let mut stream = replication.start(&copy, &config.postgres.publication, from).await?;
     let check = ConsistencyCheck::new(from, row.timeline, system.timeline);
-    let mut search = Search { stream: &mut stream, client: &sql.client, config };
+    let mut search = ConsistentPointSearch { stream: &mut stream, client: &sql.client, config };
     if let Some(gap) = search.verify(check, print_warning).await? {
         consistent_point::release(stream, &sql.client, config, &copy).await?;
         return Err(consistent_point::refusal(gap, name, from));

@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::output::print;
 use crate::prune::limits::PruneLimits;
 use crate::prune::{RETENTION, connect, pass};
-use crate::state::audit::Action;
+use crate::state::audit::AuditAction;
 
 /// Deletes the eligible rows and prints a report.
 ///
@@ -29,7 +29,7 @@ pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<()> {
     let report = pass(config, &mut client.client, &bounds, None).await?;
     if !args.dry_run && (report.rows > 0 || !report.partitions.is_empty()) {
         let detail = json!({ "before": report.before, "rows": report.rows, "partitions": report.partitions });
-        Action::Prune.record(&client.client, &config.postgres.slot, &detail).await?;
+        AuditAction::Prune.record(&client.client, &config.postgres.slot, &detail).await?;
     }
     let text = if args.json {
         let json = serde_json::to_string(&report).map_err(|e| Error::bug("could not serialize the prune report as JSON").with_source(e))?;

@@ -7,7 +7,7 @@ use crate::core::quote;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::output::outln;
 use crate::postgres;
-use crate::state::audit::Action;
+use crate::state::audit::AuditAction;
 use crate::state::blocked::BlockedEvent;
 use crate::state::position;
 
@@ -42,7 +42,7 @@ pub(crate) async fn skip(config: &Config, args: &SkipArgs) -> Result<()> {
             quote::value(&args.event_id)
         )));
     }
-    Action::Skip.record(&sql.client, slot, &refusal.skip_record(&args.reason)).await?;
+    AuditAction::Skip.record(&sql.client, slot, &refusal.skip_record(&args.reason)).await?;
     outln!(
         "event {id} of {} (key {}) will be skipped; recorded in outbox_tailer.audit",
         quote::text(event.table.as_deref().unwrap_or("?")),

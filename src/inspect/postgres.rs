@@ -19,7 +19,7 @@ use crate::postgres::{SqlSession, replication};
 use crate::setup::trigger::FlagColumn;
 use crate::setup::fresh::open_transactions;
 use crate::state::position::{self, PositionRow};
-use crate::state::snapshot::{self, Snapshot};
+use crate::state::snapshot::{self, StateSnapshot};
 
 /// The default age above which an open transaction is reported. It leaves room for batch jobs.
 pub(crate) const OLD_TRANSACTION_SECONDS: u64 = 300;
@@ -101,8 +101,8 @@ async fn check_primary(
         findings
             .push(unusable_witness(format!("the directory of witness file {} does not exist", path.display())));
     }
-    let facts = snapshot::Scope { config: Some(config), witness, before_init: true };
-    let snapshot = match Snapshot::read(client, &config.postgres.slot, facts).await {
+    let facts = snapshot::SnapshotScope { config: Some(config), witness, before_init: true };
+    let snapshot = match StateSnapshot::read(client, &config.postgres.slot, facts).await {
         Err(e) if matches!(e.kind, ErrorKind::Usage | ErrorKind::Refusal(_)) => {
             findings.extend(publication::publication(config, &now, slot.is_some(), None));
             // Missing privileges are among the findings already.

@@ -4,12 +4,12 @@ use crate::core::plural::counted_as;
 use crate::error::Result;
 use crate::inspect::finding::Finding;
 use crate::inspect::server::InspectedServer;
-use crate::state::aside;
+use crate::state::quarantine;
 
 pub(crate) async fn check(server: &InspectedServer<'_>) -> Result<Vec<Finding>> {
     let (client, config) = (&server.sql.client, server.config);
     let mut findings = Vec::new();
-    if let Err(missing) = aside::check(client, config).await {
+    if let Err(missing) = quarantine::check(client, config).await {
         let fix = "run `outbox-tailer init`";
         findings.push(Finding::fault(
             "set_aside_missing",
@@ -18,7 +18,7 @@ pub(crate) async fn check(server: &InspectedServer<'_>) -> Result<Vec<Finding>> 
             fix,
         ));
     }
-    let waiting = aside::waiting(client, &config.postgres.slot).await?;
+    let waiting = quarantine::count_parked(client, &config.postgres.slot).await?;
     if waiting > 0 {
         findings.push(Finding::warning(
             "parked",

@@ -8,7 +8,7 @@ use crate::inspect::purpose::Purpose;
 use crate::inspect::server::InspectedServer;
 use crate::postgres::sql_error;
 use crate::state::diagnosis;
-use crate::state::problem::{Explanation, NOT_SET_UP, Problem};
+use crate::state::problem::{ProblemDescription, NOT_SET_UP, StartProblem};
 
 /// Returns the risks to a slot that is currently usable.
 pub(crate) async fn slot(server: &InspectedServer<'_>, slot: Option<&Slot>) -> Result<Vec<Finding>> {
@@ -56,18 +56,18 @@ fn conninfo_value(value: &str) -> String {
 }
 
 /// Returns the finding for a problem, unless another part of `check` examines its subject.
-pub(crate) fn finding(problem: Problem, purpose: Purpose) -> Option<Finding> {
+pub(crate) fn finding(problem: StartProblem, purpose: Purpose) -> Option<Finding> {
     let severity = match &problem {
-        Problem::TableMissing(_) => return None,
-        Problem::PublicationAltered(_) => Severity::Warning,
+        StartProblem::TableMissing(_) => return None,
+        StartProblem::PublicationAltered(_) => Severity::Warning,
         // Recorded refusals of other kinds may stem from an earlier configuration.
-        Problem::Recorded(record) => {
+        StartProblem::Recorded(record) => {
             let is_current = matches!(record.kind(), Some(Refusal::Poison | Refusal::Fence | Refusal::Gap));
-            (is_current || record.is_unmet() || record.renamed_at().is_some()).then_some(Severity::Fault)?
+            (is_current || record.is_last_event_missing() || record.renamed_at().is_some()).then_some(Severity::Fault)?
         }
         _ => Severity::Fault,
     };
-    let Explanation { name, needed, error } = problem.explain();
+    let ProblemDescription { name, needed, error } = problem.explain();
     let mut finding = Finding::of(severity, name, &error.diagnostic(), needed);
     if name == NOT_SET_UP {
         finding.fix = match purpose {

@@ -55,7 +55,7 @@ async fn query(config: &Config, findings: &mut Vec<Finding>) -> Result<RoutedTop
         findings.extend(unreadable_columns(&sql.client, config).await);
     }
     let row = position::read(&sql.client, &config.postgres.slot).await.ok().flatten();
-    let before = row.map_or(BTreeSet::new(), |row| row.met(config).into_iter().collect());
+    let before = row.map_or(BTreeSet::new(), |row| row.discovered_topics(config).into_iter().collect());
     let mut stored = stored.unwrap_or_default();
     // A role that cannot read the ids gets the topics of all rows.
     if let Ok(Some(needed)) = topics_of_unskipped_rows(&sql.client, config).await {

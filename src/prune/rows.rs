@@ -19,7 +19,7 @@ use crate::output::ProgressMeter;
 use crate::postgres::sql_error;
 use crate::prune::limits::{PruneLimits, LOCKED, PAGES, PruneReport, has_sqlstate, lock, on_pages};
 use crate::prune::references::{References, referenced_by};
-use crate::state::acknowledged::Proof;
+use crate::state::acknowledged::DeliveryProof;
 use crate::state::heap::Heap;
 
 /// After this many consecutive rejected deletes, the rest of the page range is left for the next
@@ -28,7 +28,7 @@ const REJECTIONS_MAX: u32 = 100;
 
 pub(crate) async fn delete_rows(
     client: &mut Client,
-    proof: &Proof,
+    proof: &DeliveryProof,
     heap: &Heap,
     bounds: &PruneLimits,
     report: &mut PruneReport,
@@ -85,7 +85,7 @@ enum DeleteOutcome {
 }
 
 struct RowPruner<'a> {
-    proof: &'a Proof,
+    proof: &'a DeliveryProof,
     heap: &'a Heap,
     references: &'a References,
     bounds: &'a PruneLimits,
@@ -99,7 +99,7 @@ struct RowPruner<'a> {
 }
 
 impl<'a> RowPruner<'a> {
-    fn new(proof: &'a Proof, heap: &'a Heap, references: &'a References, bounds: &'a PruneLimits) -> Self {
+    fn new(proof: &'a DeliveryProof, heap: &'a Heap, references: &'a References, bounds: &'a PruneLimits) -> Self {
         let (size, kept, left) = (bounds.batch_rows as usize, BTreeMap::new(), Vec::new());
         RowPruner { proof, heap, references, bounds, size, kept, left, is_over: false }
     }

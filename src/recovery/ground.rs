@@ -15,9 +15,9 @@ use crate::setup::init::Init;
 use crate::state::consistent_point;
 use crate::state::diagnosis;
 use crate::state::position::PositionRow;
-use crate::state::problem::Problem;
+use crate::state::problem::StartProblem;
 use crate::state::refusal::LastRefusal;
-use crate::state::snapshot::Snapshot;
+use crate::state::snapshot::StateSnapshot;
 
 /// The state of the slot, the position row and the witness record before a recovery.
 pub(crate) struct RecoveryContext {
@@ -44,7 +44,7 @@ impl RecoveryContext {
         let config = init.config;
         let name = &config.postgres.slot;
         let mut replication = ReplicationSession::connect(&config.postgres, &init.sql.endpoint).await?;
-        let mut snapshot = Snapshot::of(&init.sql.client, config, Some(&mut replication)).await?;
+        let mut snapshot = StateSnapshot::of(&init.sql.client, config, Some(&mut replication)).await?;
         drop(replication);
         if let Some(what) =
             snapshot.slot.as_ref().and_then(|slot| slot.kind_mismatch(name, &snapshot.server.database))
@@ -58,20 +58,20 @@ impl RecoveryContext {
         }
         // With `--accept-identity`, a witness record that cannot be parsed is overwritten.
         snapshot.witness_error.take_if(|e| args.accept_identity && matches!(e.kind, ErrorKind::Refusal(_)));
-        let snapshot = snapshot.complete()?;
+        let snapshot = snapshot.require_witness()?;
         let start = snapshot.holder().map_or_else(|| snapshot.start(), Err);
-        let is_modified_externally = matches!(start, Err(Problem::ByHand(_)));
+        let is_modified_externally = matches!(start, Err(StartProblem::ModifiedExternally(_)));
         let is_whole = start.is_ok();
         let refusal = snapshot.row.as_ref().and_then(|row| row.refusal.as_ref());
-        let unmet = refusal.filter(|refusal| refusal.is_unmet());
+        let unmet = refusal.filter(|refusal| refusal.is_last_event_missing());
         let why = match start {
-            Err(Problem::InUse(what)) => {
+            Err(StartProblem::InUse(what)) => {
                 return Err(Error::usage(format!("{what}: a worker is streaming, so there is nothing to recover")));
             }
-            Err(problem @ (Problem::NotSetUp(_) | Problem::Pollers(_) | Problem::NotReady(_))) => {
+            Err(problem @ (StartProblem::NotSetUp(_) | StartProblem::Pollers(_) | StartProblem::NotReady(_))) => {
                 return Err(problem.error());
             }
-            Err(Problem::Identity(what)) if !args.accept_identity => return Err(identity_error(&what)),
+            Err(StartProblem::Identity(what)) if !args.accept_identity => return Err(identity_error(&what)),
             // A seal takes precedence over any problem with the slot.
             _ if seal.is_some() => Some(Error::transient("the stream was sealed")),
             Err(problem) => Some(problem.error()),
@@ -85,12 +85,12 @@ impl RecoveryContext {
                 refusal => refusal,
             },
         };
-        let Snapshot { row, witness, server, .. } = snapshot;
+        let StateSnapshot { row, witness, server, .. } = snapshot;
         let witness = witness.flatten();
         // An externally modified position row proves nothing, and its LSN is meaningless on another
         // server.
         let usable = row.as_ref().filter(|row| {
-            let lasting = row.refusal.as_ref().is_some_and(LastRefusal::is_lasting);
+            let lasting = row.refusal.as_ref().is_some_and(LastRefusal::is_persistent);
             // The watermarks of a sealed slot stay valid on any server that has the same data
             // files.
             let is_known = row.system_identifier == server.system.identifier
@@ -163,11 +163,11 @@ impl RecoveryContext {
     }
 
     /// Returns the reason why the worker halts although the slot and the position are consistent.
-    fn other_refusal(snapshot: &Snapshot<'_>, record: Option<&LastRefusal>) -> Option<Error> {
-        match snapshot.problems().into_iter().find(|problem| !matches!(problem, Problem::Recorded(_))) {
+    fn other_refusal(snapshot: &StateSnapshot<'_>, record: Option<&LastRefusal>) -> Option<Error> {
+        match snapshot.problems().into_iter().find(|problem| !matches!(problem, StartProblem::Recorded(_))) {
             // The operator has chosen not to wait until the worker has checked the WAL.
-            Some(Problem::PublicationAltered(what)) => {
-                return Some(Problem::PublicationChanged(what).error());
+            Some(StartProblem::PublicationAltered(what)) => {
+                return Some(StartProblem::PublicationChanged(what).error());
             }
             Some(problem) => return Some(problem.error()),
             None => {}

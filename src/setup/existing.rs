@@ -12,7 +12,7 @@ use crate::postgres::{self, replication, sql_error};
 use crate::setup::first_position::create_position_row;
 use crate::setup::init::Init;
 use crate::setup::publication::publication_may_be_newer;
-use crate::state::audit::Action;
+use crate::state::audit::AuditAction;
 use crate::state::not_streamed;
 use crate::state::position::{self, PositionRow};
 use crate::stored::slot_changes;
@@ -47,7 +47,7 @@ impl Init<'_> {
             slot_changes::record_rest(&transaction, &mut reader.client, self.config, &descriptor, from, None)
                 .await?;
         let detail = json!({ "confirmed_lsn": confirmed.to_string(), "rows_not_streamed": others });
-        Action::AdoptSlot.record(&transaction, &name, &detail).await?;
+        AuditAction::AdoptSlot.record(&transaction, &name, &detail).await?;
         transaction.commit().await.map_err(failed)?;
         outln!("adopted replication slot {name} at {confirmed}, publication {}", self.publication());
         if others > 0 {
@@ -74,8 +74,8 @@ impl Init<'_> {
         outln!("an earlier init did not finish; starting again");
         let delete = format!(
             "{};\n{}",
-            position::forgetting(self.slot_name()),
-            not_streamed::forgetting(self.slot_name())
+            position::delete_sql(self.slot_name()),
+            not_streamed::delete_sql(self.slot_name())
         );
         self.execute(&self.sql.client, "could not delete the position row of the unfinished init", &delete).await
     }
@@ -87,13 +87,13 @@ impl Init<'_> {
         let was = row.map(|row| row.confirmed.to_string());
         let confirmed = slot.and_then(|slot| slot.confirmed).map(|lsn| lsn.to_string());
         let detail = json!({ "position": was, "slot_confirmed": confirmed });
-        let record = Action::StartOver.recording(self.slot_name(), Some(&detail));
+        let record = AuditAction::StartOver.insert_sql(self.slot_name(), Some(&detail));
         self.execute(&self.sql.client, "could not write the audit record", &record).await?;
         if slot.is_some() {
             let drop = format!("SELECT pg_drop_replication_slot({name})");
             self.execute(&self.sql.client, "could not drop the replication slot", &drop).await?;
         }
-        let forget = position::forgetting(self.slot_name());
+        let forget = position::delete_sql(self.slot_name());
         self.execute(&self.sql.client, "could not delete the position row", &forget).await?;
         outln!(
             "starting over: events after {} that have not been streamed yet will never be streamed",

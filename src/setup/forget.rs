@@ -8,7 +8,7 @@ use crate::config::Config;
 use crate::error::Result;
 use crate::output::outln;
 use crate::postgres::sql_error;
-use crate::state::{aside, not_streamed, notes, position, watermark};
+use crate::state::{quarantine, not_streamed, notes, position, watermark};
 
 pub(crate) async fn teardown_sql(
     client: &Client,
@@ -16,12 +16,12 @@ pub(crate) async fn teardown_sql(
     publication: Option<&str>,
 ) -> Result<String> {
     let mut statements = vec![
-        not_streamed::forgetting(slot),
-        watermark::forgetting(slot),
-        notes::forgetting(slot),
-        position::forgetting(slot),
+        not_streamed::delete_sql(slot),
+        watermark::delete_sql(slot),
+        notes::delete_sql(slot),
+        position::delete_sql(slot),
     ];
-    statements.extend(aside::is_there(client).await?.then(|| aside::forgetting(slot)));
+    statements.extend(quarantine::table_exists(client).await?.then(|| quarantine::delete_sql(slot)));
     statements.extend(publication.map(|name| format!("DROP PUBLICATION {}", escape_identifier(name))));
     Ok(statements.join(";\n"))
 }

@@ -18,7 +18,7 @@ use crate::postgres::{replication, sql_error};
 use crate::setup::first_position::{create_position_row, record_not_streamed};
 use crate::setup::init::Init;
 use crate::setup::locks::{COMPATIBLE_WITH_LOCK, LockRetry, lock_command, lock_tables};
-use crate::state::audit::Action;
+use crate::state::audit::AuditAction;
 use crate::state::{not_streamed, position};
 use crate::stored::order::{Order, order_of};
 
@@ -141,11 +141,11 @@ impl Init<'_> {
         }
         create_position_row(self.config, &transaction, &system, history, &descriptor, point, self.epoch).await?;
         let detail = json!({ "lsn": point.to_string(), "rows_not_streamed": existing });
-        Action::Init.record(&transaction, &slot, &detail).await?;
+        AuditAction::Init.record(&transaction, &slot, &detail).await?;
         transaction.commit().await.map_err(failed)?;
 
         self.persist_slot(&mut replication, &temporary).await?;
-        Action::InitDone.record(&self.sql.client, &slot, &json!({ "lsn": point.to_string() })).await?;
+        AuditAction::InitDone.record(&self.sql.client, &slot, &json!({ "lsn": point.to_string() })).await?;
         outln!("created replication slot {slot}, position {point}");
         if self.ownership_column.is_none() {
             self.warn_of_pollers(&descriptor).await?;

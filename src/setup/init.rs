@@ -27,10 +27,10 @@ use crate::output::{outln, out_sql};
 use crate::postgres::{SqlSession, replication, sql_error};
 use crate::setup::migrations;
 use crate::signals::interruptible;
-use crate::state::audit::{self, Action};
+use crate::state::audit::{self, AuditAction};
 use crate::state::diagnosis;
 use crate::state::position::{self, PositionRow};
-use crate::state::problem::Problem;
+use crate::state::problem::StartProblem;
 use crate::state::schema;
 
 /// The options of `outbox-tailer init`, whose help text describes them.
@@ -146,7 +146,7 @@ impl Init<'_> {
 
     /// Reads the position row. Returns `None` if the row or the worker's schema does not exist.
     pub(crate) async fn row(&self) -> Result<Option<PositionRow>> {
-        if !schema::is_there(&self.sql.client).await? {
+        if !schema::exists(&self.sql.client).await? {
             return Ok(None);
         }
         position::read_to_migrate(&self.sql.client, self.slot_name()).await
@@ -187,7 +187,7 @@ impl Init<'_> {
     async fn changed_tables(&self, row: &PositionRow) -> Result<TableChanges> {
         let problems = diagnosis::publication(self.config, row, &self.describe().await?);
         if let Some(problem) =
-            problems.into_iter().find(|problem| !matches!(problem, Problem::OtherTables { .. }))
+            problems.into_iter().find(|problem| !matches!(problem, StartProblem::TableMismatch { .. }))
         {
             return Err(problem.error());
         }
@@ -228,13 +228,13 @@ impl Init<'_> {
                     replication::ReplicationSession::connect(&self.config.postgres, &self.sql.endpoint).await?;
                 replication.query("could not enable failover for the replication slot", &self.failover_command()).await?;
             }
-            Action::InitDone.record(&self.sql.client, self.slot_name(), &json!({})).await?;
+            AuditAction::InitDone.record(&self.sql.client, self.slot_name(), &json!({})).await?;
         }
         Ok(())
     }
 
     pub(crate) async fn migrate(&mut self) -> Result<()> {
-        let version = if self.config.uses_quarantine() { schema::SETS_ASIDE } else { schema::VERSION };
+        let version = if self.config.uses_quarantine() { schema::QUARANTINE_VERSION } else { schema::VERSION };
         if schema::is_current(&self.sql.client, version).await? {
             return Ok(());
         }

@@ -16,7 +16,7 @@ use crate::kafka::{self, witness};
 use crate::output::{note, outln};
 use crate::postgres::{replication, sql_error};
 use crate::setup::init::Init;
-use crate::state::audit::Action;
+use crate::state::audit::AuditAction;
 use crate::state::{lost_topics, position};
 use crate::stored::topics::{too_many, topics_of_rows};
 
@@ -158,7 +158,7 @@ impl Init<'_> {
     pub(crate) async fn accept_kafka(&self) -> Result<()> {
         let mut now = kafka::preflight(&self.config.kafka, self.config.topics()).await?;
         if let Some(row) = self.row().await? {
-            now.topics.extend(kafka::existing_topics(&self.config.kafka, row.met(self.config)).await?.topics);
+            now.topics.extend(kafka::existing_topics(&self.config.kafka, row.discovered_topics(self.config)).await?.topics);
         }
         let partitions = now.topics.iter().map(|(name, facts)| (name.clone(), facts.partitions)).collect();
         if self.args.dry_run {
@@ -175,14 +175,14 @@ impl Init<'_> {
         }
         let recorded = self.row().await?.and_then(|row| row.kafka_cluster);
         if recorded.is_some_and(|recorded| is_other_cluster(&recorded, &now.cluster)) {
-            lost_topics::forget_marks(&self.sql.client, self.slot_name()).await?;
+            lost_topics::delete_offsets(&self.sql.client, self.slot_name()).await?;
         }
         position::accept_kafka(&self.sql.client, self.slot_name(), &now.cluster, &partitions).await?;
         // A worker that has read the old counts and not started yet must read them again.
         let failed = |e| sql_error("could not increment the epoch in the position row", e);
-        position::take_away(&self.sql.client, self.slot_name()).await.map_err(failed)?;
+        position::increment_epoch(&self.sql.client, self.slot_name()).await.map_err(failed)?;
         let detail = json!({ "cluster": now.cluster, "partitions": partitions });
-        Action::AcceptKafka.record(&self.sql.client, self.slot_name(), &detail).await?;
+        AuditAction::AcceptKafka.record(&self.sql.client, self.slot_name(), &detail).await?;
         outln!("recorded Kafka cluster {} with partition counts {partitions:?}", now.cluster);
         Ok(())
     }

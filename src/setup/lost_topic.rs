@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 use crate::output::{Waiter, note, outln};
 use crate::postgres::sql_error;
 use crate::setup::init::Init;
-use crate::state::audit::Action;
+use crate::state::audit::AuditAction;
 use crate::state::lost_topics::{self, TopicNotes};
 
 const KAFKA_LIMIT: Duration = Duration::from_secs(10);
@@ -106,7 +106,7 @@ impl Init<'_> {
         }
         let keep_mark = loss == TopicLossState::Recorded { keep_mark: true };
         lost_topics::accept(&transaction, slot, topic, keep_mark).await.map_err(failed)?;
-        Action::AcceptLostTopic.record(&transaction, slot, &json!({ "topic": topic })).await?;
+        AuditAction::AcceptLostTopic.record(&transaction, slot, &json!({ "topic": topic })).await?;
         transaction.commit().await.map_err(failed)?;
         Ok(true)
     }

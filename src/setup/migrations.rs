@@ -10,7 +10,7 @@ use tokio_postgres::{Client, Transaction};
 use crate::error::{Error, Result};
 use crate::output::print_lines;
 use crate::postgres::sql_error;
-use crate::state::schema::SETS_ASIDE;
+use crate::state::schema::QUARANTINE_VERSION;
 
 /// An ordered set of migration files that share one history table.
 pub(crate) struct Migrations {
@@ -44,7 +44,7 @@ pub(crate) const WORKER: Migrations = Migrations {
             sql: include_str!("../../migrations/worker/V2__ownership.sql"),
         },
         MigrationFile {
-            version: SETS_ASIDE,
+            version: QUARANTINE_VERSION,
             name: "set_aside",
             checksum: 2_917_060_376_158_684_187,
             sql: include_str!("../../migrations/worker/V3__set_aside.sql"),

@@ -13,7 +13,7 @@ use crate::postgres::sql_error;
 use crate::setup::init::Init;
 use crate::state::diagnosis;
 use crate::state::position::PositionRow;
-use crate::state::problem::Problem;
+use crate::state::problem::StartProblem;
 
 impl Init<'_> {
     /// Fails if the outbox was handed back to pollers, because streaming as well would publish
@@ -117,7 +117,7 @@ impl Init<'_> {
         let name = self.slot_name();
         let database = database(&self.sql.client).await?;
         match diagnosis::unusable(name, slot, &database) {
-            Some(kind @ Problem::SlotKind { .. }) => return Err(Error::usage(kind.error().line())),
+            Some(kind @ StartProblem::SlotKind { .. }) => return Err(Error::usage(kind.error().line())),
             Some(lost) if !self.args.start_over => return Err(lost.error()),
             _ => {}
         }

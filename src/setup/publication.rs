@@ -9,7 +9,7 @@ use crate::catalog::descriptor::Descriptor;
 use crate::core::quote;
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
-use crate::state::audit::Origin;
+use crate::state::audit::SlotOrigin;
 
 /// Returns an outbox table that is missing from the publication, and the statement that adds it.
 pub(crate) async fn missing(
@@ -43,16 +43,16 @@ pub(crate) async fn record(client: &Client, name: &str) -> Result<serde_json::Va
 /// Fails if the slot was not adopted, or the connector would lose events. The error is transient if
 /// running the worker a little longer resolves it.
 pub(crate) async fn check_slot_return(client: &Client, slot: &str, now: &Descriptor) -> Result<bool> {
-    let adopted = match Origin::of(client, slot).await? {
-        Origin::Init => {
+    let adopted = match SlotOrigin::of(client, slot).await? {
+        SlotOrigin::Init => {
             return Err(Error::usage(
                 Diagnostic::new("--keep-slot applies only to an adopted replication slot")
                     .with_detail(format!("slot {slot} was created by outbox-tailer, so no other client would resume from it"))
                     .with_hint("run this command without --keep-slot"),
             ));
         }
-        Origin::Debezium(adopted) => adopted,
-        Origin::Other => return Ok(false),
+        SlotOrigin::Debezium(adopted) => adopted,
+        SlotOrigin::Other => return Ok(false),
     };
     let publication = &adopted["publication"];
     let Some(name) = publication["name"].as_str() else { return Ok(true) };

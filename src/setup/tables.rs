@@ -17,7 +17,7 @@ use crate::postgres::sql_error;
 use crate::setup::first_position::record_not_streamed;
 use crate::setup::init::Init;
 use crate::setup::locks::{COMPATIBLE_WITH_LOCK, LockRetry, lock_command, lock_tables};
-use crate::state::audit::Action;
+use crate::state::audit::AuditAction;
 use crate::state::consistent_point;
 use crate::state::{not_streamed, position};
 
@@ -101,7 +101,7 @@ impl Init<'_> {
                 descriptor.tables.entry(name.clone()).or_insert_with(|| table.clone());
             }
             let detail = json!({ "tables": names, "rows_not_streamed": existing });
-            store_descriptor(&transaction, &slot, &descriptor, Action::AddTable, &detail).await?;
+            store_descriptor(&transaction, &slot, &descriptor, AuditAction::AddTable, &detail).await?;
             transaction.commit().await.map_err(failed)?;
             outln!("added {} to publication {}", names.join(", "), self.publication());
             if existing > 0 {
@@ -182,7 +182,7 @@ impl Init<'_> {
         let mut descriptor = row.descriptor;
         descriptor.tables.remove(name);
         descriptor.leaves.retain(|leaf, _| !leaf.starts_with(&format!("{name}/")));
-        store_descriptor(&transaction, &slot, &descriptor, Action::RemoveTable, &json!({ "table": name }))
+        store_descriptor(&transaction, &slot, &descriptor, AuditAction::RemoveTable, &json!({ "table": name }))
             .await?;
         transaction.commit().await.map_err(failed)?;
         outln!("removed {} from publication {publication}", table.as_deref().unwrap_or(name));
@@ -194,7 +194,7 @@ async fn store_descriptor(
     client: &impl GenericClient,
     slot: &str,
     descriptor: &Descriptor,
-    action: Action,
+    action: AuditAction,
     detail: &serde_json::Value,
 ) -> Result<()> {
     let accepted = position::accept_tables(client, slot, descriptor).await;

@@ -22,16 +22,16 @@ use crate::catalog::row_filters::RowFilters;
 use crate::error::{Error, Refusal, Result};
 use crate::ownership::OwnerColumn;
 use crate::postgres::sql_error;
-use crate::state::carrier::Carrier;
+use crate::state::slot_state::SlotState;
 use crate::state::heap::Heap;
-use crate::state::not_streamed::is_on_record;
+use crate::state::not_streamed::is_recorded;
 use crate::state::position::PositionRow;
 use crate::state::watermark::Watermark;
-use crate::state::{aside, audit};
+use crate::state::{quarantine, audit};
 
 /// The data needed to decide whether a stored row is certainly in Kafka.
 #[derive(Debug, Clone)]
-pub(crate) struct Proof {
+pub(crate) struct DeliveryProof {
     pub watermark: Watermark,
     slots: Vec<String>,
     /// The ids of the skipped events and of the quarantined events whose content is kept only in
@@ -43,31 +43,31 @@ pub(crate) struct Proof {
     filters: RowFilters,
 }
 
-impl Proof {
+impl DeliveryProof {
     /// Returns `None` if no watermark is both older than `retention` and confirmed by all the
     /// slots.
     pub(crate) async fn new(
         client: &Client,
-        carriers: &[Carrier],
+        slots: &[SlotState],
         retention: Duration,
     ) -> Result<Option<Self>> {
-        let Some(first) = carriers.first() else { return Ok(None) };
-        let confirmed = carriers.iter().map(|carrier| carrier.confirmed.min(carrier.row.confirmed)).min();
+        let Some(first) = slots.first() else { return Ok(None) };
+        let confirmed = slots.iter().map(|carrier| carrier.confirmed.min(carrier.row.confirmed)).min();
         let confirmed = confirmed.unwrap_or(first.confirmed);
         let Some(watermark) = Watermark::find(client, &first.slot, confirmed, retention).await? else {
             return Ok(None);
         };
-        let publications: Vec<&str> = carriers.iter().map(|carrier| &*carrier.row.publication).collect();
+        let publications: Vec<&str> = slots.iter().map(|carrier| &*carrier.row.publication).collect();
         let mut skipped = Vec::new();
-        for carrier in carriers {
+        for carrier in slots {
             skipped.extend(audit::skips(client, &carrier.slot).await?.into_iter().map(|(_, id)| id));
-            skipped.extend(aside::ids(client, &carrier.slot, true).await?.into_iter().map(|(_, id)| id));
+            skipped.extend(quarantine::ids(client, &carrier.slot, true).await?.into_iter().map(|(_, id)| id));
         }
-        Ok(Some(Proof {
+        Ok(Some(DeliveryProof {
             watermark,
-            slots: carriers.iter().map(|carrier| carrier.slot.clone()).collect(),
+            slots: slots.iter().map(|carrier| carrier.slot.clone()).collect(),
             skipped,
-            accepted: carriers.iter().map(|carrier| carrier.row.clone()).collect(),
+            accepted: slots.iter().map(|carrier| carrier.row.clone()).collect(),
             filters: RowFilters::read(client, &publications).await?,
         }))
     }
@@ -89,14 +89,14 @@ impl Proof {
     /// if [`Self::covers`] is true.
     pub(crate) fn proven(&self, heap: &Heap) -> String {
         let id = &heap.id;
-        let settled = heap.shared.as_ref().map_or("true".to_owned(), OwnerColumn::is_settled);
+        let settled = heap.owner_column.as_ref().map_or("true".to_owned(), OwnerColumn::is_settled);
         // Skipped ids are in the type's output format, which for some types differs from a cast to
         // text.
         format!(
             "({} AND {} AND {settled} AND r.{id} IS NOT NULL AND format('%s', r.{id}) <> ALL ($3::text[]) AND NOT {})",
             self.watermark.covers("r"),
             self.filters.condition(heap.root),
-            is_on_record("ANY ($1::text[])", "$2::oid", &format!("r.{id}"))
+            is_recorded("ANY ($1::text[])", "$2::oid", &format!("r.{id}"))
         )
     }
 
@@ -112,7 +112,7 @@ impl Heap {
     ///
     /// After a change to uuid, for example, an id recorded in upper case would no longer match its
     /// row.
-    pub(crate) async fn check_record(&self, client: &impl GenericClient, proof: &Proof) -> Result<()> {
+    pub(crate) async fn check_recorded_ids(&self, client: &impl GenericClient, proof: &DeliveryProof) -> Result<()> {
         let sql = format!(
             "SELECT n.event_id FROM outbox_tailer.not_streamed n
              WHERE n.slot = ANY ($1::text[]) AND n.table_oid = $2::oid

@@ -27,7 +27,7 @@ fn name(way: Disposition) -> &'static str {
 }
 
 /// Returns a query for the id and `way` of each parked event and dead letter of slot `$1` in a table.
-pub(crate) fn ids_with_way(table_oid: u32) -> String {
+pub(crate) fn ids_with_disposition(table_oid: u32) -> String {
     format!(
         "SELECT event_id, way FROM outbox_tailer.set_aside
          WHERE slot = $1 AND table_oid = {table_oid}::oid AND way <> 'refused'"
@@ -39,7 +39,7 @@ fn unreadable(e: tokio_postgres::Error) -> Error {
 }
 
 /// Returns whether table `outbox_tailer.set_aside` exists.
-pub(crate) async fn is_there(client: &impl GenericClient) -> Result<bool> {
+pub(crate) async fn table_exists(client: &impl GenericClient) -> Result<bool> {
     let sql = "SELECT to_regclass('outbox_tailer.set_aside') IS NOT NULL";
     Ok(client.query_one(sql, &[]).await.map_err(unreadable)?.get(0))
 }
@@ -47,7 +47,7 @@ pub(crate) async fn is_there(client: &impl GenericClient) -> Result<bool> {
 /// Fails with a configuration error if `on_poison` needs table `outbox_tailer.set_aside` and that
 /// is missing.
 pub(crate) async fn check(client: &Client, config: &Config) -> Result<()> {
-    if config.uses_quarantine() && !is_there(client).await? {
+    if config.uses_quarantine() && !table_exists(client).await? {
         let missing = Diagnostic::new("on_poison requires table outbox_tailer.set_aside, which does not exist");
         return Err(Error::usage(missing.run(Command::tailer("init"))));
     }
@@ -58,7 +58,7 @@ pub(crate) async fn check(client: &Client, config: &Config) -> Result<()> {
 /// meanwhile.
 pub(crate) async fn read(client: &Client, slot: &str, limit: Limit) -> Result<Quarantine> {
     let mut asides = Quarantine::new(limit);
-    if !is_there(client).await? {
+    if !table_exists(client).await? {
         return Ok(asides);
     }
     let sql = "SELECT table_oid::oid, way, key, bytes, commit_lsn, ordinal, event_id, coalesce(why, ''), committed_at
@@ -82,8 +82,8 @@ pub(crate) async fn read(client: &Client, slot: &str, limit: Limit) -> Result<Qu
 /// quarantine table.
 ///
 /// Rows after `position` are from a history that the database has lost.
-pub(crate) async fn last_kept(client: &Client, slot: &str, position: Lsn) -> Result<Option<Lsn>> {
-    if !is_there(client).await? {
+pub(crate) async fn last_stored_lsn(client: &Client, slot: &str, position: Lsn) -> Result<Option<Lsn>> {
+    if !table_exists(client).await? {
         return Ok(None);
     }
     let sql = "SELECT max(commit_lsn) FROM outbox_tailer.set_aside WHERE slot = $1 AND message IS NOT NULL AND commit_lsn < $2";
@@ -95,20 +95,20 @@ pub(crate) async fn last_kept(client: &Client, slot: &str, position: Lsn) -> Res
 pub(crate) async fn ids(
     client: &impl GenericClient,
     slot: &str,
-    only_kept: bool,
+    only_stored: bool,
 ) -> Result<Vec<(u32, String)>> {
-    if !is_there(client).await? {
+    if !table_exists(client).await? {
         return Ok(Vec::new());
     }
     let sql = "SELECT table_oid::oid, event_id FROM outbox_tailer.set_aside
                WHERE slot = $1 AND way <> 'refused' AND (message IS NOT NULL OR NOT $2)";
-    let found = client.query(sql, &[&slot, &only_kept]).await.map_err(unreadable)?;
+    let found = client.query(sql, &[&slot, &only_stored]).await.map_err(unreadable)?;
     Ok(found.iter().map(|row| (row.get(0), row.get(1))).collect())
 }
 
 /// Returns the number of parked events.
-pub(crate) async fn waiting(client: &Client, slot: &str) -> Result<i64> {
-    if !is_there(client).await? {
+pub(crate) async fn count_parked(client: &Client, slot: &str) -> Result<i64> {
+    if !table_exists(client).await? {
         return Ok(0);
     }
     let sql = "SELECT count(*) FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked'";
@@ -116,7 +116,7 @@ pub(crate) async fn waiting(client: &Client, slot: &str) -> Result<i64> {
 }
 
 /// Returns the statement that deletes all quarantined events of a slot, including staged ones.
-pub(crate) fn forgetting(slot: &str) -> String {
+pub(crate) fn delete_sql(slot: &str) -> String {
     format!("DELETE FROM outbox_tailer.set_aside WHERE split_part(slot, '/', 1) = {}", escape_literal(slot))
 }
 
@@ -132,7 +132,7 @@ pub(crate) fn batch_len(sizes: impl Iterator<Item = u64>) -> usize {
 }
 
 /// Inserts events in their order, with several statements if they are large.
-pub(crate) async fn keep(client: &impl GenericClient, slot: &str, mut asides: &[Arc<QuarantinedEvent>]) -> Result<()> {
+pub(crate) async fn insert(client: &impl GenericClient, slot: &str, mut asides: &[Arc<QuarantinedEvent>]) -> Result<()> {
     while !asides.is_empty() {
         let inserted = insert_batch(client, slot, asides).await;
         asides = &asides[inserted.map_err(|e| sql_error("could not write to outbox_tailer.set_aside", e))?..];
@@ -199,7 +199,7 @@ forgotten AS (
     AND (a.way = 'refused' OR a.way = 'dead_letter' AND a.message IS NULL AND a.committed_at < now() - interval '30 days'))";
 
 /// Records that the broker rejected an event, so that the next session quarantines it.
-pub(crate) async fn refuse(client: &Client, slot: &str, poison: &UnpublishableEvent) -> Result<()> {
+pub(crate) async fn record_rejection(client: &Client, slot: &str, poison: &UnpublishableEvent) -> Result<()> {
     let sql = "INSERT INTO outbox_tailer.set_aside
                  (slot, table_oid, event_id, commit_lsn, ordinal, committed_at, way, why, bytes)
                SELECT $1, c.oid, $3, $4, $5, now(), 'refused', $6, 0

@@ -15,7 +15,7 @@ use crate::postgres::sql_error;
 
 /// The action of an audit record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Action {
+pub(crate) enum AuditAction {
     /// `init` has written the position row but has not created the slot yet.
     Init,
     /// `init` has created the slot.
@@ -47,53 +47,53 @@ pub(crate) enum Action {
 
 /// The actions that reset the position, after which it must not be compared with what was published
 /// before.
-const BEGINS_ANEW: &[Action] = &[
-    Action::StartOver,
-    Action::Recover,
-    Action::AcceptGap,
-    Action::Drop,
-    Action::Handback,
-    Action::Handover,
+const RESETS_POSITION: &[AuditAction] = &[
+    AuditAction::StartOver,
+    AuditAction::Recover,
+    AuditAction::AcceptGap,
+    AuditAction::Drop,
+    AuditAction::Handback,
+    AuditAction::Handover,
 ];
 /// The actions that show that the slot of a position row has existed.
-const MAKES_SLOT: &[Action] = &[Action::InitDone, Action::AdoptSlot, Action::Cutover];
-const SEAL_AND_WHAT_ENDS_IT: &[Action] = &[
-    Action::Seal,
-    Action::Unseal,
-    Action::Handover,
-    Action::Init,
-    Action::AdoptSlot,
-    Action::StartOver,
-    Action::Recover,
-    Action::AcceptGap,
-    Action::Drop,
+const CREATES_SLOT: &[AuditAction] = &[AuditAction::InitDone, AuditAction::AdoptSlot, AuditAction::Cutover];
+const SETS_OR_CLEARS_SEAL: &[AuditAction] = &[
+    AuditAction::Seal,
+    AuditAction::Unseal,
+    AuditAction::Handover,
+    AuditAction::Init,
+    AuditAction::AdoptSlot,
+    AuditAction::StartOver,
+    AuditAction::Recover,
+    AuditAction::AcceptGap,
+    AuditAction::Drop,
 ];
 
-impl Action {
+impl AuditAction {
     /// Returns the stored name, which must not change because other releases read it.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Action::Init => "init",
-            Action::InitDone => "init-done",
-            Action::StartOver => "start-over",
-            Action::AddTable => "add-table",
-            Action::RemoveTable => "remove-table",
-            Action::AcceptKafka => "accept-kafka",
-            Action::AcceptLostTopic => "accept-lost-topic",
-            Action::Adopt => "adopt",
-            Action::AdoptSlot => "adopt-slot",
-            Action::Cutover => "cutover",
-            Action::CutoverForGood => "cutover-for-good",
-            Action::Handback => "handback",
-            Action::Skip => "skip",
-            Action::AcceptGap => "accept-gap",
-            Action::Recover => "recover",
-            Action::Fork => "fork",
-            Action::Seal => "seal",
-            Action::Unseal => "unseal",
-            Action::Handover => "handover",
-            Action::Drop => "drop",
-            Action::Prune => "prune",
+            AuditAction::Init => "init",
+            AuditAction::InitDone => "init-done",
+            AuditAction::StartOver => "start-over",
+            AuditAction::AddTable => "add-table",
+            AuditAction::RemoveTable => "remove-table",
+            AuditAction::AcceptKafka => "accept-kafka",
+            AuditAction::AcceptLostTopic => "accept-lost-topic",
+            AuditAction::Adopt => "adopt",
+            AuditAction::AdoptSlot => "adopt-slot",
+            AuditAction::Cutover => "cutover",
+            AuditAction::CutoverForGood => "cutover-for-good",
+            AuditAction::Handback => "handback",
+            AuditAction::Skip => "skip",
+            AuditAction::AcceptGap => "accept-gap",
+            AuditAction::Recover => "recover",
+            AuditAction::Fork => "fork",
+            AuditAction::Seal => "seal",
+            AuditAction::Unseal => "unseal",
+            AuditAction::Handover => "handover",
+            AuditAction::Drop => "drop",
+            AuditAction::Prune => "prune",
         }
     }
 
@@ -105,7 +105,7 @@ impl Action {
     }
 
     /// Returns the statement that inserts an audit record for this action.
-    pub(crate) fn recording(self, slot: &str, detail: Option<&Value>) -> String {
+    pub(crate) fn insert_sql(self, slot: &str, detail: Option<&Value>) -> String {
         let (slot, action) = (escape_literal(slot), escape_literal(self.name()));
         let (column, detail) = match detail {
             Some(detail) => (", detail", format!(", {}", escape_literal(&detail.to_string()))),
@@ -120,7 +120,7 @@ pub(crate) const SKIPPED_WITH_REASON: &str = "SELECT detail->>'event_id', 'skipp
                                        WHERE slot = $1 AND action = 'skip' AND detail->>'table' = $2";
 
 /// Returns the SQL expression `ANY (...)` over the names of the actions.
-fn any_of(actions: &[Action]) -> String {
+fn any_of(actions: &[AuditAction]) -> String {
     let names: Vec<&str> = actions.iter().map(|action| action.name()).collect();
     format!("ANY ('{{{}}}'::text[])", names.join(","))
 }
@@ -143,7 +143,7 @@ pub(crate) async fn skips(client: &Client, slot: &str) -> Result<BTreeSet<(Event
 }
 
 /// Returns the ids of a table's skipped events.
-pub(crate) async fn skipped_of(
+pub(crate) async fn skipped_ids(
     client: &impl GenericClient,
     slot: &str,
     table: &str,
@@ -171,14 +171,14 @@ pub(crate) async fn last_decision(client: &Client, slot: &str, since: i64) -> Re
     let sql = format!(
         "SELECT coalesce(max(id), 0), coalesce(bool_or(action = {} AND id > $2), false)
          FROM outbox_tailer.audit WHERE slot = $1 AND action <> 'fork'",
-        any_of(BEGINS_ANEW)
+        any_of(RESETS_POSITION)
     );
     let row = client.query_one(&sql, &[&slot, &since]).await.map_err(unreadable)?;
     Ok((row.get(0), row.get(1)))
 }
 
 /// Returns the detail of the slot's newest audit record, if that record has this action.
-pub(crate) async fn newest(client: &Client, slot: &str, action: Action) -> Result<Option<Value>> {
+pub(crate) async fn newest(client: &Client, slot: &str, action: AuditAction) -> Result<Option<Value>> {
     let sql = "SELECT detail FROM (SELECT action, detail FROM outbox_tailer.audit
                                    WHERE slot = $1 ORDER BY id DESC LIMIT 1) newest WHERE action = $2";
     let found = client.query_opt(sql, &[&slot, &action.name()]).await.map_err(unreadable)?;
@@ -188,7 +188,7 @@ pub(crate) async fn newest(client: &Client, slot: &str, action: Action) -> Resul
 /// The audit detail of a cutover that created a cutover trigger.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Cutover {
+pub(crate) struct CutoverDetail {
     pub column: Option<String>,
     pub fence: String,
     /// The command-line options that identified the pollers' flag column.
@@ -198,10 +198,10 @@ pub(crate) struct Cutover {
 }
 
 /// Returns the detail of the slot's last cutover, or an empty one if there was none.
-pub(crate) async fn last_cutover(client: &Client, slot: &str) -> Result<Cutover> {
+pub(crate) async fn last_cutover(client: &Client, slot: &str) -> Result<CutoverDetail> {
     let sql =
         "SELECT detail FROM outbox_tailer.audit WHERE slot = $1 AND action = $2 ORDER BY id DESC LIMIT 1";
-    let found = client.query_opt(sql, &[&slot, &Action::Cutover.name()]).await.map_err(unreadable)?;
+    let found = client.query_opt(sql, &[&slot, &AuditAction::Cutover.name()]).await.map_err(unreadable)?;
     Ok(found.and_then(|row| serde_json::from_value(row.get(0)).ok()).unwrap_or_default())
 }
 
@@ -210,14 +210,14 @@ pub(crate) async fn was_completed(client: &Client, slot: &str) -> Result<bool> {
     let sql = format!(
         "SELECT EXISTS (SELECT FROM outbox_tailer.audit a WHERE a.slot = $1 AND a.action = {}
            AND a.id > coalesce((SELECT max(id) FROM outbox_tailer.audit WHERE slot = $1 AND action = 'init'), 0))",
-        any_of(MAKES_SLOT)
+        any_of(CREATES_SLOT)
     );
     Ok(client.query_one(&sql, &[&slot]).await.map_err(unreadable)?.get(0))
 }
 
 /// How a replication slot came to be used by this program.
 #[derive(Debug)]
-pub(crate) enum Origin {
+pub(crate) enum SlotOrigin {
     /// `init` created the slot.
     Init,
     /// `adopt` took the slot over from a Debezium connector, and recorded this audit detail.
@@ -225,20 +225,20 @@ pub(crate) enum Origin {
     Other,
 }
 
-impl Origin {
+impl SlotOrigin {
     pub(crate) async fn of(client: &Client, slot: &str) -> Result<Self> {
         // A takeover writes two records, and only the first one names the publication.
         let sql = format!(
             "SELECT action, detail FROM outbox_tailer.audit WHERE slot = $1 AND action = {} ORDER BY id DESC LIMIT 2",
-            any_of(&[Action::Init, Action::Adopt, Action::AdoptSlot, Action::Drop])
+            any_of(&[AuditAction::Init, AuditAction::Adopt, AuditAction::AdoptSlot, AuditAction::Drop])
         );
         let last = client.query(&sql, &[&slot]).await.map_err(unreadable)?;
         let actions: Vec<&str> = last.iter().map(|row| row.get(0)).collect();
         Ok(match actions[..] {
-            ["init", ..] => Origin::Init,
-            ["adopt", ..] => Origin::Debezium(last[0].get(1)),
-            ["adopt-slot", "adopt"] => Origin::Debezium(last[1].get(1)),
-            _ => Origin::Other,
+            ["init", ..] => SlotOrigin::Init,
+            ["adopt", ..] => SlotOrigin::Debezium(last[0].get(1)),
+            ["adopt-slot", "adopt"] => SlotOrigin::Debezium(last[1].get(1)),
+            _ => SlotOrigin::Other,
         })
     }
 }
@@ -250,7 +250,7 @@ pub(crate) async fn cutover_after(client: &Client, slot: &str, id: &str) -> Resu
            AND NOT EXISTS (SELECT FROM outbox_tailer.audit later
                            WHERE later.slot = $1 AND later.id > a.id AND later.action = {})
          ORDER BY id DESC LIMIT 1",
-        any_of(&[Action::Drop, Action::Init])
+        any_of(&[AuditAction::Drop, AuditAction::Init])
     );
     let found = client.query_opt(&sql, &[&slot, &id]).await.map_err(unreadable)?;
     Ok(found.map(|row| row.get(0)))
@@ -269,7 +269,7 @@ pub(crate) fn seal_sql() -> String {
           FROM outbox_tailer.audit a
           WHERE a.action = 'seal' AND a.id = (SELECT max(d.id) FROM outbox_tailer.audit d
                                               WHERE d.slot = $1 AND d.action = {}))",
-        any_of(SEAL_AND_WHAT_ENDS_IT)
+        any_of(SETS_OR_CLEARS_SEAL)
     )
 }
 
@@ -284,12 +284,12 @@ pub(crate) async fn record_seal(
         transaction.query_one(here, &[]).await.map_err(|e| sql_error("could not record the handover seal in outbox_tailer.audit", e))?;
     let (xid, table): (String, u32) = (here.get(0), here.get(1));
     let detail = json!({ "xid": xid, "table": table, "held": held });
-    Action::Seal.record(transaction, slot, &detail).await
+    AuditAction::Seal.record(transaction, slot, &detail).await
 }
 
 /// Advances the audit id sequence past the existing records, because a logical copy has the rows
 /// but not the sequence's value.
-pub(crate) async fn count_on(client: &Client) -> Result<()> {
+pub(crate) async fn advance_sequence(client: &Client) -> Result<()> {
     let sql = "SELECT setval('outbox_tailer.audit_id_seq', greatest(max(a.id), (SELECT last_value FROM outbox_tailer.audit_id_seq)))
                FROM outbox_tailer.audit a";
     let set = client.query_one(sql, &[]).await;

@@ -12,7 +12,7 @@ use crate::postgres::sql_error;
 /// A table's events are published key by key, followed by those without a key in the order of their
 /// ids.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct BackfillCursor {
     pub table: String,
     pub keyless: bool,
     /// The next key, or the next id if `keyless` is set. `None` means the first one.
@@ -21,22 +21,22 @@ pub(crate) struct Place {
 
 /// One backfill, which can span several processes if it is interrupted.
 #[derive(Debug, Default)]
-pub(crate) struct Run {
+pub(crate) struct BackfillRun {
     pub id: i64,
-    pub place: Option<Place>,
+    pub cursor: Option<BackfillCursor>,
     /// The number of events that earlier processes published.
     pub published: u64,
     /// The end of the WAL when the first snapshot was taken.
     pub boundary: Option<String>,
     /// Whether an earlier process started this backfill.
-    pub goes_on: bool,
+    pub is_resumed: bool,
 }
 
 fn failed(e: tokio_postgres::Error) -> Error {
     sql_error("could not read or save the backfill's progress in outbox_tailer.audit", e)
 }
 
-impl Run {
+impl BackfillRun {
     /// Resumes the last backfill of this selection, or starts a new one if that has finished or
     /// `again` is set.
     ///
@@ -52,29 +52,29 @@ impl Run {
         let last = client.query_opt(last, &[&slot, selection]).await.map_err(failed)?;
         let last = last.map(|row| (row.get::<_, i64>(0), row.get::<_, Value>(1)));
         if let Some((id, detail)) = last.filter(|(_, detail)| detail["done"] != true && !again) {
-            return Ok(Run::read(id, &detail));
+            return Ok(BackfillRun::read(id, &detail));
         }
         let insert =
             "INSERT INTO outbox_tailer.audit (slot, action, detail) VALUES ($1, 'backfill', $2) RETURNING id";
         let row =
             client.query_one(insert, &[&slot, &json!({ "selection": selection })]).await.map_err(failed)?;
-        Ok(Run { id: row.get(0), ..Run::default() })
+        Ok(BackfillRun { id: row.get(0), ..BackfillRun::default() })
     }
 
     fn read(id: i64, detail: &Value) -> Self {
         let text = |value: &Value| value.as_str().map(str::to_owned);
         let (at, keyless) = (text(&detail["key"]), detail["keyless"] == true);
         let is_known = at.is_some() || keyless;
-        Run {
+        BackfillRun {
             id,
-            place: text(&detail["table"]).filter(|_| is_known).map(|table| Place { table, keyless, at }),
+            cursor: text(&detail["table"]).filter(|_| is_known).map(|table| BackfillCursor { table, keyless, at }),
             published: detail["published"].as_u64().unwrap_or(0),
             boundary: text(&detail["boundary"]),
-            goes_on: true,
+            is_resumed: true,
         }
     }
 
-    pub(crate) async fn save(&self, client: &Client, place: Option<&Place>, published: u64) -> Result<()> {
+    pub(crate) async fn save(&self, client: &Client, place: Option<&BackfillCursor>, published: u64) -> Result<()> {
         let (table, at) = (place.map(|place| &place.table), place.and_then(|place| place.at.as_ref()));
         let keyless = place.is_some_and(|place| place.keyless);
         let detail = json!({
@@ -99,9 +99,9 @@ mod tests {
 
     #[test]
     fn resumes_at_a_key_or_at_the_keyless_events() {
-        let place = |detail: Value| Run::read(1, &detail).place;
+        let place = |detail: Value| BackfillRun::read(1, &detail).cursor;
         let there = |keyless, at: Option<&str>| {
-            Some(Place { table: "public.o".to_owned(), keyless, at: at.map(str::to_owned) })
+            Some(BackfillCursor { table: "public.o".to_owned(), keyless, at: at.map(str::to_owned) })
         };
         assert_eq!(place(json!({ "table": "public.o", "key": "k" })), there(false, Some("k")));
         assert_eq!(

@@ -6,25 +6,25 @@ use tokio_postgres::Client;
 use crate::core::Lsn;
 use crate::error::{Error, Refusal, Result};
 use crate::state::position::{self, PositionRow};
-use crate::state::problem::Problem;
-use crate::state::snapshot::{Scope, Snapshot};
+use crate::state::problem::StartProblem;
+use crate::state::snapshot::{SnapshotScope, StateSnapshot};
 
 /// A replication slot and its position row, which have passed the start check.
 #[derive(Debug, Clone)]
-pub(crate) struct Carrier {
+pub(crate) struct SlotState {
     pub slot: String,
     pub row: PositionRow,
     /// The slot's `confirmed_flush_lsn`, which never exceeds the position or the witness record.
     pub confirmed: Lsn,
 }
 
-impl Carrier {
+impl SlotState {
     /// Reads the configured slot and every other slot that streams one of its tables. Fails if
     /// [`Self::find`] fails for any.
     pub(crate) async fn all(client: &Client, slot: &str) -> Result<Vec<Self>> {
         let own = Self::find(client, slot).await?;
         let mut all = vec![own];
-        for name in position::others(client, slot).await? {
+        for name in position::other_slots(client, slot).await? {
             let row = position::read(client, &name).await?;
             if row.is_some_and(|row| row.descriptor.shares_table(&all[0].row.descriptor)) {
                 all.push(Self::find(client, &name).await?);
@@ -36,9 +36,9 @@ impl Carrier {
     /// Reads one slot. Fails if it is missing, is invalidated, has a gap, or its worker has halted
     /// because of possible data loss.
     pub(crate) async fn find(client: &Client, name: &str) -> Result<Self> {
-        let snapshot = Snapshot::read(client, name, Scope::default()).await?;
+        let snapshot = StateSnapshot::read(client, name, SnapshotScope::default()).await?;
         if let Some(problem) =
-            snapshot.problems().into_iter().find(|problem| !matches!(problem, Problem::Recorded(_)))
+            snapshot.problems().into_iter().find(|problem| !matches!(problem, StartProblem::Recorded(_)))
         {
             return Err(problem.error());
         }
@@ -49,7 +49,7 @@ impl Carrier {
         if let Some(refusal) = standing_refusal(name, &row) {
             return Err(refusal);
         }
-        Ok(Carrier { slot: name.to_owned(), row, confirmed })
+        Ok(SlotState { slot: name.to_owned(), row, confirmed })
     }
 }
 

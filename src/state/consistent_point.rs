@@ -26,13 +26,13 @@ const BLOCKED_SQL: &str =
 
 /// Searches a newly started stream for the slot's consistent point, using an SQL session on the
 /// same server.
-pub(crate) struct Search<'a> {
+pub(crate) struct ConsistentPointSearch<'a> {
     pub stream: &'a mut ReplicationStream,
     pub client: &'a Client,
     pub config: &'a Config,
 }
 
-impl Search<'_> {
+impl ConsistentPointSearch<'_> {
     /// Reads until the check has a verdict, and returns the gap if there is one.
     ///
     /// It confirms nothing and leaves every decoded transaction in the stream. `warn` receives the
@@ -53,7 +53,7 @@ impl Search<'_> {
 
     async fn next_signal(&mut self, warn: &mut impl FnMut(&str)) -> Result<Signal> {
         let nothing = Lsn::from(0);
-        let mut heard = Instant::now();
+        let mut last_received = Instant::now();
         loop {
             match self.stream.take_preamble()? {
                 Some(Preamble::Signal { signal, reply_requested }) => {
@@ -66,11 +66,11 @@ impl Search<'_> {
                 None => {
                     if let Ok(filled) = timeout(PING_INTERVAL, self.stream.fill(false)).await {
                         filled?;
-                        heard = Instant::now();
+                        last_received = Instant::now();
                     } else if self.is_blocked().await? {
                         return Ok(Signal::Blocked);
-                    } else if heard.elapsed() >= self.config.postgres.silence_timeout.max(PING_INTERVAL * 2) {
-                        let silent = heard.elapsed().as_secs();
+                    } else if last_received.elapsed() >= self.config.postgres.silence_timeout.max(PING_INTERVAL * 2) {
+                        let silent = last_received.elapsed().as_secs();
                         return Err(Error::transient(format!(
                             "PostgreSQL has not answered keepalive requests on the replication connection for {silent} s"
                         )));
@@ -162,7 +162,7 @@ pub(crate) async fn find_gap(config: &Config, from: Lsn) -> Result<Option<Error>
     let from = read_slot(&sql.client, slot).await?.and_then(|slot| slot.confirmed).unwrap_or(from).max(from);
     let (mut stream, timeline) = start(config, &sql).await?;
     let check = ConsistencyCheck::new(from, row.map_or(timeline, |row| row.timeline), timeline);
-    let gap = Search { stream: &mut stream, client: &sql.client, config }.verify(check, print_warning).await;
+    let gap = ConsistentPointSearch { stream: &mut stream, client: &sql.client, config }.verify(check, print_warning).await;
     release(stream, &sql.client, config, slot).await?;
     Ok(gap?.map(|gap| refusal(gap, slot, from)))
 }
@@ -173,7 +173,7 @@ pub(crate) async fn find_gap(config: &Config, from: Lsn) -> Result<Option<Error>
 /// The slot must not be in use, and is not advanced.
 pub(crate) async fn locate(config: &Config, sql: &SqlSession, limit: Duration) -> Result<Signal> {
     let (mut stream, _) = start(config, sql).await?;
-    let outcome = Search { stream: &mut stream, client: &sql.client, config }.outcome(limit).await;
+    let outcome = ConsistentPointSearch { stream: &mut stream, client: &sql.client, config }.outcome(limit).await;
     release(stream, &sql.client, config, &config.postgres.slot).await?;
     outcome
 }

@@ -7,13 +7,13 @@ use crate::config::{Config, WitnessConfig};
 use crate::core::start_check::{Facts, Checkpoint, StartError, Server, Slot, Start, check_start, check_history};
 use crate::error::Refusal;
 use crate::state::position::PositionRow;
-use crate::state::problem::Problem;
-use crate::state::snapshot::Snapshot;
+use crate::state::problem::StartProblem;
+use crate::state::snapshot::StateSnapshot;
 
-impl Snapshot<'_> {
+impl StateSnapshot<'_> {
     /// Returns the problems that would stop a worker once it has the slot, in the order in which it
     /// would detect them.
-    pub(crate) fn problems(&self) -> Vec<Problem> {
+    pub(crate) fn problems(&self) -> Vec<StartProblem> {
         let sealed = self.row.as_ref().and_then(|row| seal(self.slot_name, row));
         let history = self.start().err().filter(|problem| !self.witness_might_explain(problem));
         let mut problems = Vec::from_iter(sealed.or(history));
@@ -21,35 +21,35 @@ impl Snapshot<'_> {
         // If the slot is active, its worker has already cleared the recorded refusal or is about
         // to.
         let is_free = self.slot.as_ref().is_none_or(|slot| slot.active_pid.is_none());
-        let stands = self.has_lasting_refusal || self.has_open_refusal;
-        let record = row.refusal.as_ref().filter(|_| is_free && stands && problems.is_empty());
+        let is_unresolved = self.has_persistent_refusal || self.has_open_refusal;
+        let record = row.refusal.as_ref().filter(|_| is_free && is_unresolved && problems.is_empty());
         if let Some((config, now)) = &self.catalog {
             let has_checked_wal = record.is_some_and(|record| record.is(Refusal::Publication));
             problems.extend(publication(config, row, now).into_iter().map(|problem| match problem {
-                Problem::PublicationAltered(what) if has_checked_wal => Problem::PublicationChanged(what),
+                StartProblem::PublicationAltered(what) if has_checked_wal => StartProblem::PublicationChanged(what),
                 problem => problem,
             }));
         }
         // The publication's current problem is more accurate than the recorded one.
         if let Some(record) = record.filter(|record| problems.is_empty() || !record.is(Refusal::Publication))
         {
-            problems.insert(0, Problem::Recorded(record.clone().into()));
+            problems.insert(0, StartProblem::Recorded(record.clone().into()));
         }
         problems
     }
 
     /// Compares the slot, the position row, the witness record and the server, even if the slot is
     /// in use.
-    pub(crate) fn start(&self) -> Result<Start, Problem> {
+    pub(crate) fn start(&self) -> Result<Start, StartProblem> {
         self.with_facts(check_history).map_err(|why| match (why, &self.pollers) {
-            (StartError::NotSetUp(_), Some(pollers)) => Problem::Pollers(pollers.clone()),
+            (StartError::NotSetUp(_), Some(pollers)) => StartProblem::Pollers(pollers.clone()),
             (why, _) => classify(why, self.slot_name, &self.server, self.slot.as_ref(), self.row.is_some()),
         })
     }
 
     /// Returns the problem that the slot is in use or not ready, if that is what would stop a
     /// starting worker.
-    pub(crate) fn holder(&self) -> Option<Problem> {
+    pub(crate) fn holder(&self) -> Option<StartProblem> {
         let why = self.with_facts(check_start).err()?;
         matches!(why, StartError::InUse(_) | StartError::NotYet(_)).then(|| why.into())
     }
@@ -64,8 +64,8 @@ impl Snapshot<'_> {
 
     /// Returns whether the unread witness record could justify a slot that is ahead of the position
     /// row, as after a failover or a Kafka transaction.
-    fn witness_might_explain(&self, problem: &Problem) -> bool {
-        let (Problem::Ahead(_), None, Some((config, _)), Some(row)) =
+    fn witness_might_explain(&self, problem: &StartProblem) -> bool {
+        let (StartProblem::SlotAhead(_), None, Some((config, _)), Some(row)) =
             (problem, &self.witness, &self.catalog, &self.row)
         else {
             return false;
@@ -82,14 +82,14 @@ pub(crate) fn classify(
     server: &Server,
     slot: Option<&Slot>,
     has_row: bool,
-) -> Problem {
+) -> StartProblem {
     match (why.into(), slot) {
-        (Problem::Gap(what), None) => Problem::SlotMissing(what),
-        (Problem::Gap(what), Some(slot)) => unusable(name, slot, &server.database).unwrap_or_else(|| {
+        (StartProblem::Gap(what), None) => StartProblem::SlotMissing(what),
+        (StartProblem::Gap(what), Some(slot)) => unusable(name, slot, &server.database).unwrap_or_else(|| {
             if has_row {
-                Problem::Gap(what)
+                StartProblem::Gap(what)
             } else {
-                Problem::PositionMissing { what, slot: name.to_owned() }
+                StartProblem::PositionMissing { what, slot: name.to_owned() }
             }
         }),
         (problem, _) => problem,
@@ -97,27 +97,27 @@ pub(crate) fn classify(
 }
 
 /// Returns why no worker can stream from this slot.
-pub(crate) fn unusable(name: &str, slot: &Slot, database: &str) -> Option<Problem> {
+pub(crate) fn unusable(name: &str, slot: &Slot, database: &str) -> Option<StartProblem> {
     match slot.kind_mismatch(name, database) {
-        Some(what) => Some(Problem::SlotKind { what, hint: slot.kind_mismatch_hint(database) }),
+        Some(what) => Some(StartProblem::SlotKind { what, hint: slot.kind_mismatch_hint(database) }),
         None => slot.lost(name).map(|lost| match lost.into() {
-            Problem::Gap(what) => Problem::SlotLost(what),
+            StartProblem::Gap(what) => StartProblem::SlotLost(what),
             other => other,
         }),
     }
 }
 
-pub(crate) fn seal(slot: &str, row: &PositionRow) -> Option<Problem> {
-    row.seal.as_ref().map(|seal| Problem::Sealed { slot: slot.to_owned(), is_complete: seal.held.is_some() })
+pub(crate) fn seal(slot: &str, row: &PositionRow) -> Option<StartProblem> {
+    row.seal.as_ref().map(|seal| StartProblem::Sealed { slot: slot.to_owned(), is_complete: seal.held.is_some() })
 }
 
 /// Compares the current publication and tables (`now`) with those that the position row records.
-pub(crate) fn publication(config: &Config, row: &PositionRow, now: &Descriptor) -> Vec<Problem> {
+pub(crate) fn publication(config: &Config, row: &PositionRow, now: &Descriptor) -> Vec<StartProblem> {
     let configured = &config.postgres.publication;
     let accepted = &row.descriptor;
     if row.publication != *configured {
         let slot = config.postgres.slot.clone();
-        return vec![Problem::PublicationName {
+        return vec![StartProblem::PublicationName {
             slot,
             configured: configured.clone(),
             recorded: row.publication.clone(),
@@ -125,13 +125,13 @@ pub(crate) fn publication(config: &Config, row: &PositionRow, now: &Descriptor) 
     }
     let added = || now.tables.iter().filter(|(name, _)| !accepted.tables.contains_key(*name));
     let missing = added().find(|(_, table)| table.is_none());
-    let mut problems = Vec::from_iter(missing.map(|(name, _)| Problem::TableMissing(name.clone())));
+    let mut problems = Vec::from_iter(missing.map(|(name, _)| StartProblem::TableMissing(name.clone())));
     if let Some(what) = accepted.renamed(now) {
-        problems.push(Problem::PublicationChanged(Box::new(what.into())));
+        problems.push(StartProblem::PublicationChanged(Box::new(what.into())));
     } else if let Some(name) = accepted.tables.keys().find(|name| !now.tables.contains_key(*name)) {
-        problems.push(Problem::OtherTables { table: name.clone(), is_configured: false });
+        problems.push(StartProblem::TableMismatch { table: name.clone(), is_configured: false });
     } else if let Some((name, _)) = added().next() {
-        problems.push(Problem::OtherTables { table: name.clone(), is_configured: true });
+        problems.push(StartProblem::TableMismatch { table: name.clone(), is_configured: true });
     }
     let common = |descriptor: &Descriptor| {
         let mut common = descriptor.clone();
@@ -141,11 +141,11 @@ pub(crate) fn publication(config: &Config, row: &PositionRow, now: &Descriptor) 
     if let DescriptorDiff::Changed(what) = common(accepted).difference(&common(now), configured) {
         // With a row filter, the WAL also has the rows of other slots, so counting inserts would
         // prove nothing.
-        let can_settle = !config.postgres.row_filter && is_alike(accepted, now, configured);
-        problems.push(if can_settle {
-            Problem::PublicationAltered(what.into())
+        let can_verify = !config.postgres.row_filter && is_alike(accepted, now, configured);
+        problems.push(if can_verify {
+            StartProblem::PublicationAltered(what.into())
         } else {
-            Problem::PublicationChanged(what.into())
+            StartProblem::PublicationChanged(what.into())
         });
     }
     problems

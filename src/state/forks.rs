@@ -18,7 +18,7 @@ use crate::core::start_check::{Checkpoint, Server};
 use crate::error::{Error, Refusal, Result};
 use crate::kafka::witness::WitnessRecord;
 use crate::postgres::sql_error;
-use crate::state::audit::Action;
+use crate::state::audit::AuditAction;
 use crate::state::position::{PositionRow, WRITTEN_BY_SQL};
 
 /// The clocks of producers, brokers and PostgreSQL may differ by this much.
@@ -49,7 +49,7 @@ struct Discovery {
 
 /// The detail of a `fork` audit record.
 #[derive(Serialize, Deserialize)]
-struct Detail {
+struct ForkDetail {
     #[serde(flatten)]
     discovery: Discovery,
     forks: Vec<StoredFork>,
@@ -81,7 +81,7 @@ fn unreadable(e: tokio_postgres::Error) -> Error {
 }
 
 /// The evidence of a failover or restore that the database itself contains.
-struct Traces {
+struct DatabaseEvidence {
     now_ms: i64,
     server_started_ms: i64,
     position_table: u32,
@@ -98,7 +98,7 @@ struct Traces {
     started_over_ms: Option<i64>,
 }
 
-impl Traces {
+impl DatabaseEvidence {
     async fn read(client: &Client, slot: &str) -> Result<Self> {
         let sql = format!(
             "SELECT {now}, {started}, k.conrelid, {schema_xid}, {update_xid}, {updated},
@@ -119,7 +119,7 @@ impl Traces {
         );
         let row = client.query_one(&sql, &[&slot]).await.map_err(unreadable)?;
         let (xid, at_ms): (Option<i64>, Option<i64>) = (row.get(4), row.get(5));
-        Ok(Traces {
+        Ok(DatabaseEvidence {
             now_ms: row.get(0),
             server_started_ms: row.get(1),
             position_table: row.get(2),
@@ -170,7 +170,7 @@ impl Forks {
         witness: Option<&WitnessRecord>,
         is_older_copy: bool,
     ) -> Result<Self> {
-        let traces = Traces::read(client, slot).await?;
+        let traces = DatabaseEvidence::read(client, slot).await?;
         let (system, stored) = (&server.system, stored(client, slot).await?);
         let now = Discovery {
             system_identifier: system.identifier.clone(),
@@ -192,7 +192,7 @@ impl Forks {
                 && then.witness_epoch >= now.witness_epoch
         });
         let mut all = Vec::new();
-        for Detail { discovery, forks } in stored {
+        for ForkDetail { discovery, forks } in stored {
             all.extend(forks.into_iter().map(|fork| fork.into_fork(is_here(&discovery))));
         }
         let stored = all.len();
@@ -276,11 +276,11 @@ impl Forks {
         }
         let mut detail = json!(self.discovery);
         detail["forks"] = json!(self.all[self.stored..].iter().map(StoredFork::from).collect::<Vec<_>>());
-        Action::Fork.record(client, slot, &detail).await
+        AuditAction::Fork.record(client, slot, &detail).await
     }
 }
 
-async fn stored(client: &Client, slot: &str) -> Result<Vec<Detail>> {
+async fn stored(client: &Client, slot: &str) -> Result<Vec<ForkDetail>> {
     let sql = "SELECT detail FROM outbox_tailer.audit WHERE slot = $1 AND action = 'fork' ORDER BY id";
     let rows = client.query(sql, &[&slot]).await.map_err(unreadable)?;
     rows.iter().map(|row| row.try_get(0).map(|Json(detail)| detail).map_err(unreadable)).collect()

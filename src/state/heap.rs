@@ -27,7 +27,7 @@ pub(crate) struct Heap {
     /// The partition's key in the publication definition, or `None` for an unpartitioned table.
     leaf: Option<String>,
     /// The ownership column, or `None` if the table is not shared with pollers.
-    pub shared: Option<OwnerColumn>,
+    pub owner_column: Option<OwnerColumn>,
 }
 
 impl Heap {
@@ -75,7 +75,7 @@ impl Heap {
                 id_type: row.get::<_, Option<String>>(3)?,
                 pages: u32::try_from(row.get::<_, Option<i64>>(4)?).unwrap_or(u32::MAX),
                 leaf: leaves.get(&oid).cloned().flatten(),
-                shared: shared.clone(),
+                owner_column: shared.clone(),
             })
         };
         rows.iter().map(|row| heap(row).ok_or_else(missing)).collect()

@@ -118,7 +118,7 @@ pub(crate) async fn accept(
 
 /// Deletes the stored offsets of all topics, because those of another Kafka cluster cannot be
 /// compared with them.
-pub(crate) async fn forget_marks(client: &Client, slot: &str) -> Result<()> {
+pub(crate) async fn delete_offsets(client: &Client, slot: &str) -> Result<()> {
     let failed = |e| sql_error("could not delete the stored offsets of the topics", e);
     let marks = NoteKind::Offset.read(client, slot).await.map_err(failed)?;
     let topics: Vec<&str> = marks.keys().map(String::as_str).collect();

@@ -16,7 +16,7 @@ const COUNT_MAX: i64 = 1_000_000;
 
 /// The number of a slot's events in `outbox_tailer.not_streamed`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Count {
+pub(crate) struct NotStreamedCount {
     pub events: u64,
     /// Whether the role may read the table.
     pub is_readable: bool,
@@ -24,7 +24,7 @@ pub(crate) struct Count {
     pub is_exact: bool,
 }
 
-impl fmt::Display for Count {
+impl fmt::Display for NotStreamedCount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let events = if self.events == 1 { "event was" } else { "events were" };
         let source = if self.is_exact { "" } else { "; estimated from outbox_tailer.audit" };
@@ -41,7 +41,7 @@ impl fmt::Display for Count {
 /// The worker's documented grants do not include this table. Without SELECT on it, the result is
 /// the number that the audit table reports as recorded, minus the number that `backfill
 /// --not-streamed` has published.
-pub(crate) async fn count(client: &impl GenericClient, slot: &str) -> Result<Count, Error> {
+pub(crate) async fn count(client: &impl GenericClient, slot: &str) -> Result<NotStreamedCount, Error> {
     let readable = "SELECT has_table_privilege('outbox_tailer.not_streamed', 'SELECT')";
     let is_readable: bool = client.query_one(readable, &[]).await?.get(0);
     let mut counted: i64 = 0;
@@ -50,7 +50,7 @@ pub(crate) async fn count(client: &impl GenericClient, slot: &str) -> Result<Cou
             "SELECT count(*) FROM (SELECT FROM outbox_tailer.not_streamed WHERE slot = $1 LIMIT $2) events";
         counted = client.query_one(sql, &[&slot, &COUNT_MAX]).await?.get(0);
         if counted < COUNT_MAX {
-            return Ok(Count { events: counted.unsigned_abs(), is_readable, is_exact: true });
+            return Ok(NotStreamedCount { events: counted.unsigned_abs(), is_readable, is_exact: true });
         }
     }
     // Both `drop` and `handback` delete the slot's rows.
@@ -61,7 +61,7 @@ pub(crate) async fn count(client: &impl GenericClient, slot: &str) -> Result<Cou
                WHERE slot = $1 AND id > (SELECT coalesce(max(id), 0) FROM outbox_tailer.audit
                                          WHERE slot = $1 AND action IN ('drop', 'handback'))";
     let estimate: i64 = client.query_one(sql, &[&slot]).await?.get(0);
-    Ok(Count { events: estimate.max(counted).unsigned_abs(), is_readable, is_exact: false })
+    Ok(NotStreamedCount { events: estimate.max(counted).unsigned_abs(), is_readable, is_exact: false })
 }
 
 /// Returns the message that `init` prints when it has recorded `rows` existing rows as not
@@ -75,7 +75,7 @@ pub(crate) fn announcement(rows: u64) -> String {
 
 /// Returns an SQL condition that an event is recorded as not streamed. The arguments are SQL
 /// expressions.
-pub(crate) fn is_on_record(slot: &str, table: &str, id: &str) -> String {
+pub(crate) fn is_recorded(slot: &str, table: &str, id: &str) -> String {
     format!(
         "EXISTS (SELECT FROM outbox_tailer.not_streamed n
                  WHERE n.slot = {slot} AND n.table_oid = {table} AND n.event_id = {id}::text)"
@@ -94,7 +94,7 @@ pub(crate) async fn record(client: &impl GenericClient, slot: &str, events: &str
 
 /// Deletes events from `outbox_tailer.not_streamed`. `events` names a table with their table OIDs
 /// and ids.
-pub(crate) async fn take_off(client: &impl GenericClient, slot: &str, events: &str) -> Result<u64, Error> {
+pub(crate) async fn delete(client: &impl GenericClient, slot: &str, events: &str) -> Result<u64, Error> {
     let sql = format!(
         "DELETE FROM outbox_tailer.not_streamed n USING {events} events
          WHERE n.slot = $1 AND n.table_oid = events.table_oid AND n.event_id = events.event_id"
@@ -103,7 +103,7 @@ pub(crate) async fn take_off(client: &impl GenericClient, slot: &str, events: &s
 }
 
 /// Deletes the events with these ids of one outbox table from `outbox_tailer.not_streamed`.
-pub(crate) async fn take_off_ids(
+pub(crate) async fn delete_ids(
     client: &impl GenericClient,
     slot: &str,
     table: u32,
@@ -115,6 +115,6 @@ pub(crate) async fn take_off_ids(
 }
 
 /// Returns the statement that deletes all rows of a slot from `outbox_tailer.not_streamed`.
-pub(crate) fn forgetting(slot: &str) -> String {
+pub(crate) fn delete_sql(slot: &str) -> String {
     format!("DELETE FROM outbox_tailer.not_streamed WHERE slot = {}", escape_literal(slot))
 }

@@ -79,7 +79,7 @@ impl NoteKind {
 }
 
 /// Returns the statement that deletes all notes of a slot.
-pub(crate) fn forgetting(slot: &str) -> String {
+pub(crate) fn delete_sql(slot: &str) -> String {
     let prefix = escape_literal(&format!("{slot}/"));
     format!("DELETE FROM outbox_tailer.watermark WHERE starts_with(slot, {prefix})")
 }

@@ -17,7 +17,7 @@ use crate::postgres::sql_error;
 mod added_columns;
 
 /// The stored copy of a parked event.
-pub(crate) struct Parked {
+pub(crate) struct ParkedCopy {
     pub id: i64,
     pub ordinal: i64,
     pub committed_at: SystemTime,
@@ -31,10 +31,10 @@ pub(crate) struct Parked {
 /// Identifies a parked event by id, commit time in microseconds, and ordinal. The id alone can be reused after a failover, or
 /// after the table was recreated.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Mark(pub i64, pub i64, pub Option<i64>);
+pub(crate) struct RetryMark(pub i64, pub i64, pub Option<i64>);
 
 /// The parked events of one key, or one event without a key.
-pub(crate) struct Key {
+pub(crate) struct ParkedKey {
     pub table: u32,
     pub key: Option<Vec<u8>>,
     /// The row ids in ascending order, which is the order of delivery.
@@ -47,20 +47,20 @@ fn failed(e: tokio_postgres::Error) -> Error {
 }
 
 /// Returns whether an operator's request to retry or skip a parked event is pending.
-pub(crate) async fn is_wanted(client: &Client, slot: &str) -> Result<bool> {
+pub(crate) async fn has_request(client: &Client, slot: &str) -> Result<bool> {
     let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.set_aside WHERE slot = $1 AND wanted IS NOT NULL)";
     Ok(client.query_one(sql, &[&slot]).await.map_err(failed)?.get(0))
 }
 
 /// The worker's access to parked events. Every change fails once another worker has taken over the
 /// position row.
-pub(crate) struct Store<'a> {
+pub(crate) struct ParkedStore<'a> {
     pub client: &'a Client,
     pub slot: &'a str,
     pub epoch: i64,
 }
 
-impl Store<'_> {
+impl ParkedStore<'_> {
     /// Extends each request to the events that were parked behind its key after it was made.
     pub(crate) async fn extend_requests(&self) -> Result<()> {
         let sql = "UPDATE outbox_tailer.set_aside SET wanted = 'retry' WHERE wanted IS NULL AND way = 'parked' AND (table_oid, key) IN
@@ -68,24 +68,24 @@ impl Store<'_> {
         self.change(sql, &[]).await.map(drop)
     }
 
-    pub(crate) async fn delete_given_up(&self) -> Result<()> {
+    pub(crate) async fn delete_skipped(&self) -> Result<()> {
         self.change("DELETE FROM outbox_tailer.set_aside WHERE wanted = 'give_up'", &[]).await.map(drop)
     }
 
     /// Returns the keys to retry, the oldest first.
-    pub(crate) async fn requested(&self) -> Result<Vec<Key>> {
+    pub(crate) async fn requested(&self) -> Result<Vec<ParkedKey>> {
         let sql = "SELECT table_oid::oid, key, array_agg(id ORDER BY id), array_agg(bytes ORDER BY id)
                    FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked'
                    GROUP BY table_oid::oid, key, CASE WHEN key IS NULL THEN id END
                    HAVING bool_or(wanted = 'retry') ORDER BY min(id)";
         let found = self.client.query(sql, &[&self.slot]).await.map_err(failed)?;
-        let key = |row: &Row| Key { table: row.get(0), key: row.get(1), ids: row.get(2), sizes: row.get(3) };
+        let key = |row: &Row| ParkedKey { table: row.get(0), key: row.get(1), ids: row.get(2), sizes: row.get(3) };
         Ok(found.iter().map(key).collect())
     }
 
     /// Reads the events in `ids` that still exist and were not skipped, adapted to the table's
     /// current columns.
-    pub(crate) async fn read(&self, key: &Key, ids: &[i64], outbox: &Outbox) -> Result<Vec<Parked>> {
+    pub(crate) async fn read(&self, key: &ParkedKey, ids: &[i64], outbox: &Outbox) -> Result<Vec<ParkedCopy>> {
         let sql =
             "SELECT id, ordinal, committed_at, relation, message, commit_lsn FROM outbox_tailer.set_aside
                    WHERE id = ANY ($1) AND wanted IS DISTINCT FROM 'give_up' ORDER BY id";
@@ -104,7 +104,7 @@ impl Store<'_> {
             // then.
             let columns = if row.get::<_, Lsn>(5) == Lsn::from(0) { &[] } else { &columns[..] };
             let missing = added_columns::fill(&mut relation, &mut message, columns, outbox);
-            Parked {
+            ParkedCopy {
                 id: row.get(0),
                 ordinal: row.get(1),
                 committed_at: row.get(2),
@@ -116,13 +116,13 @@ impl Store<'_> {
         Ok(self.client.query(sql, &[&ids]).await.map_err(failed)?.into_iter().map(parked).collect())
     }
 
-    pub(crate) async fn delete(&self, events: &[Parked]) -> Result<()> {
+    pub(crate) async fn delete(&self, events: &[ParkedCopy]) -> Result<()> {
         let ids: Vec<i64> = events.iter().map(|event| event.id).collect();
         self.change("DELETE FROM outbox_tailer.set_aside WHERE id = ANY ($3)", &[&ids]).await.map(drop)
     }
 
     /// Deletes each marked event and the earlier events of its key. Returns their number.
-    pub(crate) async fn delete_up_to(&self, marks: &[Mark]) -> Result<i64> {
+    pub(crate) async fn delete_up_to(&self, marks: &[RetryMark]) -> Result<i64> {
         let sql = "DELETE FROM outbox_tailer.set_aside a WHERE way = 'parked' AND EXISTS (
                      SELECT FROM jsonb_array_elements($3) mark JOIN outbox_tailer.set_aside m ON m.id = (mark->>0)::bigint
                      WHERE m.slot = $1 AND m.committed_at = timestamptz '2000-01-01 Z' + ((mark->>1) || ' microseconds')::interval
@@ -133,7 +133,7 @@ impl Store<'_> {
 
     /// Clears the retry request for these events, and stores why the first one stays parked. If an
     /// operator skipped one of them during the retry, the request remains.
-    pub(crate) async fn keep(&self, ids: &[i64], why: &str) -> Result<()> {
+    pub(crate) async fn keep_parked(&self, ids: &[i64], why: &str) -> Result<()> {
         let sql = "UPDATE outbox_tailer.set_aside SET wanted = NULL, why = CASE WHEN id = ($3::bigint[])[1] THEN $4 ELSE why END
                    WHERE id = ANY ($3) AND NOT EXISTS (SELECT FROM outbox_tailer.set_aside WHERE id = ANY ($3) AND wanted = 'give_up')";
         self.change(sql, &[&ids, &why]).await.map(drop)
@@ -155,22 +155,22 @@ impl Store<'_> {
 }
 
 /// A parked event or dead letter, as `outbox-tailer parked` lists it.
-pub(crate) struct Listed {
+pub(crate) struct QuarantineEntry {
     pub table: String,
     pub event_id: String,
     pub key: Option<String>,
     pub is_parked: bool,
     /// Whether the database stores the event's content, rather than only its dead letter.
-    pub is_kept: bool,
+    pub is_stored: bool,
     /// Why the event is unpublishable, or `None` if it is parked behind an earlier event with the
     /// same key.
-    pub why: Option<String>,
+    pub reason: Option<String>,
     /// The commit time in UTC.
     pub committed_at: String,
     pub age_seconds: f64,
     pub bytes: i64,
     /// Whether an operator's request to retry or skip the event is still pending.
-    pub is_asked_for: bool,
+    pub has_request: bool,
 }
 
 fn key_text(key: Option<&[u8]>) -> Option<String> {
@@ -178,7 +178,7 @@ fn key_text(key: Option<&[u8]>) -> Option<String> {
 }
 
 /// Returns the parked events and the dead letters that are still recorded, oldest first.
-pub(crate) async fn list(client: &Client, slot: &str) -> Result<Vec<Listed>> {
+pub(crate) async fn list(client: &Client, slot: &str) -> Result<Vec<QuarantineEntry>> {
     let sql = "SELECT coalesce(n.nspname || '.' || c.relname, a.table_oid::oid::text), a.event_id, a.key,
                       a.way = 'parked', a.why, to_char(a.committed_at AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS'),
                       extract(epoch FROM now() - a.committed_at)::float8, a.bytes, a.wanted IS NOT NULL, a.message IS NOT NULL
@@ -186,17 +186,17 @@ pub(crate) async fn list(client: &Client, slot: &str) -> Result<Vec<Listed>> {
                  LEFT JOIN pg_class c ON c.oid = a.table_oid LEFT JOIN pg_namespace n ON n.oid = c.relnamespace
                WHERE a.slot = $1 AND a.way <> 'refused' ORDER BY a.id";
     let found = client.query(sql, &[&slot]).await.map_err(failed)?;
-    let listed = |row: &Row| Listed {
+    let listed = |row: &Row| QuarantineEntry {
         table: row.get(0),
         event_id: row.get(1),
         key: key_text(row.get(2)),
         is_parked: row.get(3),
-        why: row.get(4),
+        reason: row.get(4),
         committed_at: row.get(5),
         age_seconds: row.get(6),
         bytes: row.get(7),
-        is_asked_for: row.get(8),
-        is_kept: row.get(9),
+        has_request: row.get(8),
+        is_stored: row.get(9),
     };
     Ok(found.iter().map(listed).collect())
 }
@@ -206,19 +206,19 @@ pub(crate) async fn list(client: &Client, slot: &str) -> Result<Vec<Listed>> {
 pub(crate) async fn retry(client: &impl GenericClient, slot: &str, key: Option<&str>) -> Result<u64> {
     // A key that is not UTF-8 cannot be compared with its displayed text in SQL.
     let parked = "SELECT DISTINCT key FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked' AND key IS NOT NULL";
-    let parked = client.query(parked, &[&slot]).await.map_err(not_asked)?;
+    let parked = client.query(parked, &[&slot]).await.map_err(request_failed)?;
     let is_meant = |stored: &&[u8]| key.is_some_and(|key| texts::display(stored) == key);
     let keys: Vec<&[u8]> = parked.iter().map(|row| row.get(0)).filter(is_meant).collect();
     let sql = "UPDATE outbox_tailer.set_aside SET wanted = coalesce(wanted, 'retry')
                WHERE slot = $1 AND way = 'parked' AND ($2::text IS NULL OR key = ANY ($3) OR event_id = $2)";
-    client.execute(sql, &[&slot, &key, &keys]).await.map_err(not_asked)
+    client.execute(sql, &[&slot, &key, &keys]).await.map_err(request_failed)
 }
 
 /// Asks the worker to skip a quarantined event and to retry the others with its key. Returns the
 /// detail for the audit record.
 ///
 /// `event_id` can be written `table/id`. Fails with a usage error if it matches several events.
-pub(crate) async fn give_up(
+pub(crate) async fn request_skip(
     client: &impl GenericClient,
     slot: &str,
     event_id: &str,
@@ -227,7 +227,7 @@ pub(crate) async fn give_up(
                    LEFT JOIN pg_class c ON c.oid = a.table_oid LEFT JOIN pg_namespace n ON n.oid = c.relnamespace
                  WHERE a.slot = $1 AND a.message IS NOT NULL
                    AND $2 IN (a.event_id, n.nspname || '.' || c.relname || '/' || a.event_id)";
-    let meant = client.query(meant, &[&slot, &event_id]).await.map_err(not_asked)?;
+    let meant = client.query(meant, &[&slot, &event_id]).await.map_err(request_failed)?;
     let id: i64 = match &meant[..] {
         [] => return Ok(None),
         [one] => one.get(0),
@@ -246,7 +246,7 @@ pub(crate) async fn give_up(
                SELECT jsonb_build_object('event_id', g.event_id, 'table', n.nspname || '.' || c.relname,
                                          'commit_lsn', g.commit_lsn::text, 'ordinal', g.ordinal, 'why', g.why), g.key
                FROM given_up g LEFT JOIN pg_class c ON c.oid = g.table_oid LEFT JOIN pg_namespace n ON n.oid = c.relnamespace";
-    let found = client.query_opt(sql, &[&slot, &id]).await.map_err(not_asked)?;
+    let found = client.query_opt(sql, &[&slot, &id]).await.map_err(request_failed)?;
     Ok(found.map(|row| {
         let mut detail: Value = row.get(0);
         detail["key"] = key_text(row.get(1)).into();
@@ -254,6 +254,6 @@ pub(crate) async fn give_up(
     }))
 }
 
-fn not_asked(e: tokio_postgres::Error) -> Error {
+fn request_failed(e: tokio_postgres::Error) -> Error {
     sql_error("could not record the request to retry or skip parked events", e)
 }

@@ -21,11 +21,11 @@ use crate::state::refusal::LastRefusal;
 use crate::state::watermark;
 
 mod row;
-mod seen;
+mod view;
 
 pub(crate) use crate::catalog::descriptor::describe;
 pub(crate) use row::{PositionRow, Seal, read, read_to_migrate};
-pub(crate) use seen::{Seen, publications, see};
+pub(crate) use view::{PositionView, publications, read_view};
 
 /// Inserts the position row of a slot. Fails if one exists.
 ///
@@ -47,7 +47,7 @@ pub(crate) async fn insert(
                VALUES ($1, $2, $3, current_database(), $4, $5, $6, $7)";
     let (settings, timeline) = (&config.postgres, i64::from(system.timeline));
     let identifier = &system.identifier;
-    let forgotten = client.execute(&watermark::forgetting(&settings.slot), &[]).await;
+    let forgotten = client.execute(&watermark::delete_sql(&settings.slot), &[]).await;
     forgotten.map_err(|e| sql_error("could not delete old watermarks", e))?;
     ownership::move_cutover_lsn(client, &settings.slot, confirmed).await?;
     client
@@ -69,7 +69,7 @@ pub(crate) async fn insert(
 }
 
 /// A query for whether the position row of slot `$1` still has epoch `$2`.
-pub(crate) const IS_OURS_SQL: &str =
+pub(crate) const HAS_EPOCH_SQL: &str =
     "SELECT EXISTS (SELECT FROM outbox_tailer.position WHERE slot = $1 AND epoch = $2)";
 
 /// Joins the position row `p` of slot `$4`, if any, to the single row of `now`.
@@ -93,7 +93,7 @@ RETURNING 1";
 /// The new epoch is greater than the row's and than `known`, which a lost primary might have
 /// issued. `confirmed` becomes the position. Fails with a transient error if the row has changed
 /// since it was read.
-pub(crate) async fn take(
+pub(crate) async fn acquire(
     client: &Client,
     slot: &str,
     row: &PositionRow,
@@ -117,16 +117,16 @@ pub(crate) async fn take(
 
 /// Increments the epoch, as every command that changes the row must. A running worker can then no
 /// longer move the position, and repeats its start check.
-const TAKE_AWAY: &str = "UPDATE outbox_tailer.position SET epoch = epoch + 1";
+const INCREMENT_EPOCH: &str = "UPDATE outbox_tailer.position SET epoch = epoch + 1";
 
 /// Returns the statement that increments the epoch, which ends the running worker's session.
-pub(crate) fn taking_away(slot: &str) -> String {
-    format!("{TAKE_AWAY} WHERE slot = {}", escape_literal(slot))
+pub(crate) fn increment_epoch_sql(slot: &str) -> String {
+    format!("{INCREMENT_EPOCH} WHERE slot = {}", escape_literal(slot))
 }
 
 /// Increments the epoch, which ends the running worker's session.
-pub(crate) async fn take_away(client: &impl GenericClient, slot: &str) -> Result<(), tokio_postgres::Error> {
-    client.execute(&taking_away(slot), &[]).await.map(drop)
+pub(crate) async fn increment_epoch(client: &impl GenericClient, slot: &str) -> Result<(), tokio_postgres::Error> {
+    client.execute(&increment_epoch_sql(slot), &[]).await.map(drop)
 }
 
 /// Increments the epoch and clears a `fence` refusal after a new cutover: the offending row now
@@ -136,7 +136,7 @@ pub(crate) async fn clear_fence_refusal(
     slot: &str,
 ) -> Result<(), tokio_postgres::Error> {
     let sql =
-        format!("{TAKE_AWAY}, refusal = CASE WHEN refusal->>'kind' <> $2 THEN refusal END WHERE slot = $1");
+        format!("{INCREMENT_EPOCH}, refusal = CASE WHEN refusal->>'kind' <> $2 THEN refusal END WHERE slot = $1");
     client.execute(&sql, &[&slot, &Refusal::Fence.name()]).await.map(drop)
 }
 
@@ -144,9 +144,9 @@ pub(crate) async fn clear_fence_refusal(
 /// `confirmed_flush_lsn`.
 ///
 /// Sealing can have advanced the slot beyond the position, over WAL that contained no events.
-pub(crate) async fn break_seal(client: &impl GenericClient, slot: &str) -> Result<(), tokio_postgres::Error> {
+pub(crate) async fn unseal(client: &impl GenericClient, slot: &str) -> Result<(), tokio_postgres::Error> {
     let sql = format!(
-        "{TAKE_AWAY}, confirmed_lsn = greatest(confirmed_lsn, confirmed_flush_lsn)
+        "{INCREMENT_EPOCH}, confirmed_lsn = greatest(confirmed_lsn, confirmed_flush_lsn)
          FROM pg_replication_slots WHERE slot = $1 AND slot_name = $1"
     );
     client.execute(&sql, &[&slot]).await.map(drop)
@@ -154,7 +154,7 @@ pub(crate) async fn break_seal(client: &impl GenericClient, slot: &str) -> Resul
 
 /// Increments the epoch and moves the position past an accepted gap, to `resume` on `timeline`.
 /// Returns false if the row no longer matches `read`.
-pub(crate) async fn pass_gap(
+pub(crate) async fn skip_gap(
     client: &impl GenericClient,
     slot: &str,
     read: &PositionRow,
@@ -163,7 +163,7 @@ pub(crate) async fn pass_gap(
     accepted: &Descriptor,
 ) -> Result<bool, tokio_postgres::Error> {
     let sql = format!(
-        "{TAKE_AWAY}, confirmed_lsn = $2, descriptor = $3, timeline = $6, refusal = NULL, updated_at = now()
+        "{INCREMENT_EPOCH}, confirmed_lsn = $2, descriptor = $3, timeline = $6, refusal = NULL, updated_at = now()
          WHERE slot = $1 AND epoch = $4 AND confirmed_lsn = $5"
     );
     let timeline = i64::from(timeline);
@@ -174,13 +174,13 @@ pub(crate) async fn pass_gap(
 }
 
 /// Returns the statement that deletes the position row.
-pub(crate) fn forgetting(slot: &str) -> String {
+pub(crate) fn delete_sql(slot: &str) -> String {
     format!("DELETE FROM outbox_tailer.position WHERE slot = {}", escape_literal(slot))
 }
 
 /// Deletes the position row. The caller inserts a new one in the same transaction.
-pub(crate) async fn forget(client: &impl GenericClient, slot: &str) -> Result<(), tokio_postgres::Error> {
-    client.execute(&forgetting(slot), &[]).await.map(drop)
+pub(crate) async fn delete(client: &impl GenericClient, slot: &str) -> Result<(), tokio_postgres::Error> {
+    client.execute(&delete_sql(slot), &[]).await.map(drop)
 }
 
 /// Records the publication definition with which later ones are compared.
@@ -205,7 +205,7 @@ pub(crate) async fn accept_tables(
 
 /// Flushes the WAL like [`crate::state::schema::flush_wal`], but by locking the position row, the
 /// only row that the worker's role may lock.
-pub(crate) async fn flush_log(client: &Client, slot: &str) -> Result<(), tokio_postgres::Error> {
+pub(crate) async fn flush_wal(client: &Client, slot: &str) -> Result<(), tokio_postgres::Error> {
     let lock = "SELECT FROM outbox_tailer.position WHERE slot = $1 FOR KEY SHARE";
     client.execute(lock, &[&slot]).await.map(drop)
 }
@@ -276,7 +276,7 @@ pub(crate) async fn accept_kafka(
 ///
 /// A count that this slot, or another slot with the same Kafka cluster, has already recorded takes
 /// precedence. Fails with a transient error if the epoch has changed.
-pub(crate) async fn place(
+pub(crate) async fn pin_partition_count(
     client: &mut Client,
     slot: &str,
     epoch: i64,
@@ -327,7 +327,7 @@ pub(crate) async fn confirmed(client: &Client, slot: &str) -> Result<Option<Lsn>
 }
 
 /// Returns the names of the other slots that have a position row in this database.
-pub(crate) async fn others(client: &Client, slot: &str) -> Result<Vec<String>> {
+pub(crate) async fn other_slots(client: &Client, slot: &str) -> Result<Vec<String>> {
     let sql = "SELECT slot FROM outbox_tailer.position WHERE slot <> $1 ORDER BY slot";
     let others = client.query(sql, &[&slot]).await.map_err(|e| sql_error("could not read the position rows", e))?;
     Ok(others.iter().map(|row| row.get(0)).collect())

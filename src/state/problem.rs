@@ -10,7 +10,7 @@ use crate::state::refusal::{LastRefusal, publication_refusal};
 /// A reason why a worker cannot stream. An unnamed `String` is the message, including the relevant
 /// names and LSNs.
 #[derive(Debug, Clone)]
-pub(crate) enum Problem {
+pub(crate) enum StartProblem {
     NotSetUp(String),
     /// Nothing is set up because pollers deliver the outbox.
     Pollers(String),
@@ -29,9 +29,9 @@ pub(crate) enum Problem {
     },
     Gap(String),
     /// The slot's `confirmed_flush_lsn` is ahead of the position.
-    Ahead(String),
+    SlotAhead(String),
     /// The position row was modified externally.
-    ByHand(String),
+    ModifiedExternally(String),
     Identity(String),
     Sealed {
         slot: String,
@@ -44,7 +44,7 @@ pub(crate) enum Problem {
     },
     TableMissing(String),
     /// The table is configured but not set up for the slot, or the reverse.
-    OtherTables {
+    TableMismatch {
         table: String,
         is_configured: bool,
     },
@@ -58,7 +58,7 @@ pub(crate) enum Problem {
 
 pub(crate) const NOT_SET_UP: &str = "not_set_up";
 
-pub(crate) struct Explanation {
+pub(crate) struct ProblemDescription {
     /// The name of `check`'s finding, which does not change between versions.
     pub name: &'static str,
     /// The required state, which `check` prints as "needed".
@@ -66,38 +66,38 @@ pub(crate) struct Explanation {
     pub error: Error,
 }
 
-impl Problem {
+impl StartProblem {
     pub(crate) fn error(self) -> Error {
         self.explain().error
     }
 
-    pub(crate) fn explain(self) -> Explanation {
+    pub(crate) fn explain(self) -> ProblemDescription {
         const UNMOVED: &str = "a replication slot and a position row that only the worker has advanced";
         const RECORDED: &str =
             "the publication definition that `init` recorded; rows written since the change might be missing from the stream";
         let recover =
             |what| Error::refusal(Refusal::Gap, Diagnostic::new(what).run(Command::tailer("recover")));
         let (name, needed, error) = match self {
-            Problem::NotSetUp(what) => (
+            StartProblem::NotSetUp(what) => (
                 NOT_SET_UP,
                 "a publication, a replication slot and a position row",
                 Error::usage(Diagnostic::new(what).run(Command::tailer("init"))),
             ),
-            Problem::Pollers(what) => (NOT_SET_UP, "a publication, a replication slot and a position row", Error::usage(what)),
-            Problem::NotReady(what) => ("slot_not_ready", "a replication slot that is ready for streaming", Error::transient(what)),
-            Problem::InUse(what) => {
+            StartProblem::Pollers(what) => (NOT_SET_UP, "a publication, a replication slot and a position row", Error::usage(what)),
+            StartProblem::NotReady(what) => ("slot_not_ready", "a replication slot that is ready for streaming", Error::transient(what)),
+            StartProblem::InUse(what) => {
                 ("slot_not_ready", "a replication slot that is ready for streaming", Error::new(ErrorKind::Standby, what))
             }
-            Problem::SlotKind { what, hint } => (
+            StartProblem::SlotKind { what, hint } => (
                 "slot_kind",
                 "a permanent logical replication slot in this database that uses pgoutput",
                 Error::refusal(Refusal::Gap, Diagnostic::new(what).with_hint(hint)),
             ),
-            Problem::SlotLost(what) => {
+            StartProblem::SlotLost(what) => {
                 ("slot_lost", "a replication slot that retains all WAL that has not been streamed", recover(what))
             }
-            Problem::SlotMissing(what) => ("slot_missing", "the replication slot that the position row belongs to", recover(what)),
-            Problem::PositionMissing { what, slot } => {
+            StartProblem::SlotMissing(what) => ("slot_missing", "the replication slot that the position row belongs to", recover(what)),
+            StartProblem::PositionMissing { what, slot } => {
                 let adopt = Command::tailer("init").option("--adopt-slot", slot);
                 let hint = format!(
                     "to take over the slot at its confirmed_flush_lsn, run `{adopt}`; if it belongs to a Debezium connector, run `outbox-tailer adopt` instead"
@@ -105,14 +105,14 @@ impl Problem {
                 let diagnostic = Diagnostic::new(what).with_hint(hint).suggesting(adopt);
                 ("position_missing", "a position row for the replication slot", Error::refusal(Refusal::Gap, diagnostic))
             }
-            Problem::Gap(what) | Problem::Ahead(what) => ("gap", UNMOVED, recover(what)),
-            Problem::ByHand(what) => ("gap", UNMOVED, recover(what).into_persistent()),
-            Problem::Identity(what) => (
+            StartProblem::Gap(what) | StartProblem::SlotAhead(what) => ("gap", UNMOVED, recover(what)),
+            StartProblem::ModifiedExternally(what) => ("gap", UNMOVED, recover(what).into_persistent()),
+            StartProblem::Identity(what) => (
                 "identity",
                 "the PostgreSQL server from which events were published so far",
                 Error::refusal(Refusal::Identity, with_wrong_server_hint(what)),
             ),
-            Problem::Sealed { slot, is_complete } => {
+            StartProblem::Sealed { slot, is_complete } => {
                 let accept = Command::tailer("handover --accept");
                 let (is, hint) = if is_complete {
                     ("is", format!("run `{accept}` on the server that the worker will use from now on"))
@@ -129,7 +129,7 @@ impl Problem {
                     Error::refusal(Refusal::Sealed, what.with_hint(hint).suggesting(accept));
                 ("sealed", "a replication slot that `handover` has not sealed", error)
             }
-            Problem::PublicationName { slot, configured, recorded } => {
+            StartProblem::PublicationName { slot, configured, recorded } => {
                 let what =
                     format!("postgres.publication is {configured}, but replication slot {slot} was set up with publication {recorded}");
                 let value = quote::lines(&serde_json::json!(recorded).to_string()).replace('`', r"\u0060");
@@ -137,7 +137,7 @@ impl Problem {
                     .with_hint_after("; set ", format!("postgres.publication = {value}"));
                 ("publication_name", "the publication that the replication slot was set up with", Error::usage(diagnostic))
             }
-            Problem::TableMissing(table) => {
+            StartProblem::TableMissing(table) => {
                 let what = Diagnostic::new(format!("table {table} is configured in [[outbox]] but does not exist"));
                 (
                     "table_missing",
@@ -145,7 +145,7 @@ impl Problem {
                     Error::usage(what.with_hint("correct the table name")),
                 )
             }
-            Problem::OtherTables { table, is_configured } => {
+            StartProblem::TableMismatch { table, is_configured } => {
                 let what = Diagnostic::new(if is_configured {
                     format!("table {table} is configured in [[outbox]] but has not been set up for this replication slot")
                 } else {
@@ -157,15 +157,15 @@ impl Problem {
                 let error = Error::refusal(Refusal::Publication, what.with_hint(hint).suggesting(init));
                 ("outbox_tables", "the same tables in [[outbox]] as were set up for the replication slot", error)
             }
-            Problem::PublicationAltered(what) => {
+            StartProblem::PublicationAltered(what) => {
                 let hint = "let the worker run: it checks the WAL for rows that the change excluded from the stream, and resumes if there are none";
                 let error = Error::refusal(Refusal::Publication, what.with_hint(hint));
                 ("publication_changed", RECORDED, error)
             }
-            Problem::PublicationChanged(what) => {
+            StartProblem::PublicationChanged(what) => {
                 ("publication_changed", RECORDED, publication_refusal(&*what))
             }
-            Problem::Recorded(record) => {
+            StartProblem::Recorded(record) => {
                 let (name, needed) = match record.kind() {
                     Some(Refusal::Poison) => ("poison", "events that can be published"),
                     Some(Refusal::Fence) => ("fence", "an ownership column value in every row written since the cutover"),
@@ -176,20 +176,20 @@ impl Problem {
                 (name, needed, record.error())
             }
         };
-        Explanation { name, needed, error }
+        ProblemDescription { name, needed, error }
     }
 }
 
-impl From<StartError> for Problem {
+impl From<StartError> for StartProblem {
     fn from(why: StartError) -> Self {
         match why {
-            StartError::NotSetUp(why) => Problem::NotSetUp(why.cause().to_owned()),
-            StartError::NotYet(what) => Problem::NotReady(what),
-            StartError::InUse(what) => Problem::InUse(what),
-            StartError::Gap(why) => Problem::Gap(why.cause().to_owned()),
-            StartError::Ahead(why) => Problem::Ahead(why.cause().to_owned()),
-            StartError::ByHand(why) => Problem::ByHand(why.cause().to_owned()),
-            StartError::Identity(what) => Problem::Identity(what),
+            StartError::NotSetUp(why) => StartProblem::NotSetUp(why.cause().to_owned()),
+            StartError::NotYet(what) => StartProblem::NotReady(what),
+            StartError::InUse(what) => StartProblem::InUse(what),
+            StartError::Gap(why) => StartProblem::Gap(why.cause().to_owned()),
+            StartError::Ahead(why) => StartProblem::SlotAhead(why.cause().to_owned()),
+            StartError::ByHand(why) => StartProblem::ModifiedExternally(why.cause().to_owned()),
+            StartError::Identity(what) => StartProblem::Identity(what),
         }
     }
 }

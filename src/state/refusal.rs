@@ -28,7 +28,7 @@ pub(crate) struct LastRefusal {
 /// The unpublishable event in the detail of a `poison` refusal.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct PoisonEvent {
+pub(crate) struct HaltedEvent {
     #[serde(rename = "event_id")]
     pub id: Option<String>,
     pub table: Option<String>,
@@ -37,7 +37,7 @@ pub(crate) struct PoisonEvent {
     ordinal: Option<u64>,
 }
 
-impl PoisonEvent {
+impl HaltedEvent {
     fn place(&self) -> Option<EventPosition> {
         Some(EventPosition { commit_lsn: self.commit_lsn.as_ref()?.parse().ok()?, ordinal: self.ordinal? })
     }
@@ -101,13 +101,13 @@ impl LastRefusal {
 
     /// Returns whether the refusal must survive a restart, because no later check could detect its
     /// cause again.
-    pub(crate) fn is_lasting(&self) -> bool {
+    pub(crate) fn is_persistent(&self) -> bool {
         self.detail["lasting"] == true
     }
 
     /// Returns whether the stream lacked the last published event. Checking the slot and the
     /// position row cannot detect that again.
-    pub(crate) fn is_unmet(&self) -> bool {
+    pub(crate) fn is_last_event_missing(&self) -> bool {
         self.detail[LAST_EVENT_NOT_REPLAYED] == true
     }
 
@@ -117,8 +117,8 @@ impl LastRefusal {
         self.detail[RENAMED_AT].as_str()?.parse().ok()
     }
 
-    pub(crate) fn event(&self) -> PoisonEvent {
-        PoisonEvent::deserialize(&self.detail).unwrap_or_default()
+    pub(crate) fn event(&self) -> HaltedEvent {
+        HaltedEvent::deserialize(&self.detail).unwrap_or_default()
     }
 
     /// Returns the audit detail for skipping the unpublishable event.
@@ -149,12 +149,12 @@ pub(crate) fn refusal_record(refusal: Refusal, error: &Error, decision: Option<i
 
 /// Returns the error of a persistent refusal that an earlier process stored, unless a command has
 /// reset the position since.
-pub(crate) async fn standing_refusal(
+pub(crate) async fn unresolved_refusal(
     client: &Client,
     slot: &str,
     record: &LastRefusal,
 ) -> Result<Option<Error>> {
-    if !record.is_lasting() {
+    if !record.is_persistent() {
         return Ok(None);
     }
     let Some(decision) = record.decision else { return Ok(None) };
@@ -187,7 +187,7 @@ mod tests {
         let released = json!({ "kind": "gap", "message": "changed: run `outbox-tailer recover`", "detail": { "lasting": true }, "decision": 7 });
         assert_eq!(stored, released);
         let read = LastRefusal::read(released);
-        assert!(read.is(Refusal::Gap) && read.is_lasting() && read.is_decided(8) && !read.is_decided(7));
+        assert!(read.is(Refusal::Gap) && read.is_persistent() && read.is_decided(8) && !read.is_decided(7));
         assert_eq!(read.error().line(), error.line());
         assert_eq!(read.error().cause(), "changed");
         assert_eq!(read.error().diagnostic().commands(), error.diagnostic().commands());

@@ -11,9 +11,9 @@ use crate::postgres::sql_error;
 pub(crate) const VERSION: i32 = 2;
 /// The schema version that quarantining events needs, which is also the newest that this program
 /// supports.
-pub(crate) const SETS_ASIDE: i32 = 3;
+pub(crate) const QUARANTINE_VERSION: i32 = 3;
 
-pub(crate) async fn is_there(client: &Client) -> Result<bool> {
+pub(crate) async fn exists(client: &Client) -> Result<bool> {
     // `to_regclass` would need USAGE on the schema.
     let sql = "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
                WHERE n.nspname = 'outbox_tailer' AND c.relname = 'schema_version')";
@@ -23,7 +23,7 @@ pub(crate) async fn is_there(client: &Client) -> Result<bool> {
 /// Returns whether the schema has at least version `needed`, even if a DBA applied the migrations
 /// manually.
 pub(crate) async fn is_current(client: &Client, needed: i32) -> Result<bool> {
-    if !is_there(client).await? {
+    if !exists(client).await? {
         return Ok(false);
     }
     let sql = "SELECT coalesce(max(version), 0) FROM outbox_tailer.schema_version";
@@ -40,11 +40,11 @@ pub(crate) async fn check(client: &impl GenericClient) -> Result<()> {
         .await
         .map_err(|e| sql_error("could not read outbox_tailer.schema_version", e))?;
     match row.get::<_, Option<i32>>(0) {
-        Some(VERSION..=SETS_ASIDE) => Ok(()),
-        Some(newer) if newer > SETS_ASIDE => Err(Error::refusal(
+        Some(VERSION..=QUARANTINE_VERSION) => Ok(()),
+        Some(newer) if newer > QUARANTINE_VERSION => Err(Error::refusal(
             Refusal::Schema,
             Diagnostic::new(format!(
-                "schema outbox_tailer has version {newer}, but this program supports only up to version {SETS_ASIDE}"
+                "schema outbox_tailer has version {newer}, but this program supports only up to version {QUARANTINE_VERSION}"
             ))
             .with_hint("upgrade outbox-tailer"),
         )),
@@ -60,6 +60,6 @@ pub(crate) async fn check(client: &impl GenericClient) -> Result<()> {
 ///
 /// A logical decoding message would also work, but if the slot returns to a Debezium connector,
 /// that would publish the message to a topic of its own.
-pub(crate) async fn flush_log(client: &Client) -> Result<(), tokio_postgres::Error> {
+pub(crate) async fn flush_wal(client: &Client) -> Result<(), tokio_postgres::Error> {
     client.batch_execute("SELECT FROM outbox_tailer.schema_version FOR KEY SHARE").await
 }

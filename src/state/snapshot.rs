@@ -16,7 +16,7 @@ use crate::state::{audit, refusal, schema};
 
 /// Selects the state to read in addition to the slot and its position row.
 #[derive(Default)]
-pub(crate) struct Scope<'a, 's> {
+pub(crate) struct SnapshotScope<'a, 's> {
     /// The configuration of the slot's worker. Without it the publication is not compared.
     pub config: Option<&'a Config>,
     /// If set, the witness record is read too. Comparing it needs the timeline history, which only
@@ -27,7 +27,7 @@ pub(crate) struct Scope<'a, 's> {
 }
 
 /// The slot, the position row and the server's state, read together for the start check.
-pub(crate) struct Snapshot<'a> {
+pub(crate) struct StateSnapshot<'a> {
     pub slot_name: &'a str,
     pub slot: Option<Slot>,
     pub row: Option<PositionRow>,
@@ -45,12 +45,12 @@ pub(crate) struct Snapshot<'a> {
     /// position row exists.
     pub pollers: Option<String>,
     /// Whether the row has a persistent refusal, and no command has reset the position since.
-    pub has_lasting_refusal: bool,
+    pub has_persistent_refusal: bool,
     /// Whether the row has a refusal, and no operator has run a command since.
     pub has_open_refusal: bool,
 }
 
-impl<'a> Snapshot<'a> {
+impl<'a> StateSnapshot<'a> {
     /// Reads the state of the configured slot, and the witness record if a replication session is
     /// given.
     pub(crate) async fn of(
@@ -58,14 +58,14 @@ impl<'a> Snapshot<'a> {
         config: &'a Config,
         witness: Option<&mut ReplicationSession>,
     ) -> Result<Self> {
-        Self::read(client, &config.postgres.slot, Scope { config: Some(config), witness, before_init: false })
+        Self::read(client, &config.postgres.slot, SnapshotScope { config: Some(config), witness, before_init: false })
             .await
     }
 
     /// Reads the slot, the witness record, the position row and the end of the WAL, in that order.
     ///
     /// A running worker updates them in the opposite order, so its progress never looks like a gap.
-    pub(crate) async fn read(client: &Client, slot_name: &'a str, scope: Scope<'a, '_>) -> Result<Self> {
+    pub(crate) async fn read(client: &Client, slot_name: &'a str, scope: SnapshotScope<'a, '_>) -> Result<Self> {
         let slot = read_slot(client, slot_name).await?;
         let mut witness = None;
         let mut identified = None;
@@ -74,7 +74,7 @@ impl<'a> Snapshot<'a> {
             witness = Some(witness::read(config, &server.system.identifier).await);
             identified = Some((session, server));
         }
-        let has_tables = !scope.before_init || schema::is_there(client).await?;
+        let has_tables = !scope.before_init || schema::exists(client).await?;
         let row = if has_tables { position::read(client, slot_name).await? } else { None };
         let server = match identified {
             Some((session, server)) => Server { system: session.identify_system().await?, ..server },
@@ -95,7 +95,7 @@ impl<'a> Snapshot<'a> {
         let (has_lasting_refusal, has_open_refusal) = match row.as_ref().and_then(|row| row.refusal.as_ref())
         {
             Some(record) => (
-                refusal::standing_refusal(client, slot_name, record).await?.is_some(),
+                refusal::unresolved_refusal(client, slot_name, record).await?.is_some(),
                 !record.is_decided(audit::last_decision(client, slot_name, i64::MAX).await?.0),
             ),
             None => (false, false),
@@ -104,7 +104,7 @@ impl<'a> Snapshot<'a> {
             Some(config) => Some((config, describe(client, config).await?)),
             None => None,
         };
-        Ok(Snapshot {
+        Ok(StateSnapshot {
             slot_name,
             slot,
             row,
@@ -114,13 +114,13 @@ impl<'a> Snapshot<'a> {
             catalog,
             phase: ownership.map(|ownership| ownership.phase),
             pollers: pollers.map(|error| error.line()),
-            has_lasting_refusal,
+            has_persistent_refusal: has_lasting_refusal,
             has_open_refusal,
         })
     }
 
     /// Fails if the witness record was requested but could not be read.
-    pub(crate) fn complete(mut self) -> Result<Self> {
+    pub(crate) fn require_witness(mut self) -> Result<Self> {
         self.witness_error.take().map_or(Ok(self), Err)
     }
 }

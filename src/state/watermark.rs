@@ -34,7 +34,7 @@ pub(crate) async fn take(client: &Client, slot: &str) -> Result<Lsn, tokio_postg
 }
 
 /// Returns the statement that deletes all watermarks of a slot.
-pub(crate) fn forgetting(slot: &str) -> String {
+pub(crate) fn delete_sql(slot: &str) -> String {
     format!("DELETE FROM outbox_tailer.watermark WHERE slot = {}", escape_literal(slot))
 }
 

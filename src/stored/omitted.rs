@@ -7,7 +7,7 @@ use tokio_postgres::Client;
 
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
-use crate::state::{aside, audit};
+use crate::state::{quarantine, audit};
 use crate::stored::reading::unreadable;
 use crate::stored::rows::Stored;
 
@@ -43,8 +43,8 @@ impl Counts {
     ) -> Result<()> {
         let Stored { id, key, from, oid, .. } = table;
         let mut recorded = audit::SKIPPED_WITH_REASON.to_owned();
-        if aside::is_there(client).await? {
-            recorded = format!("{recorded} UNION ALL {}", aside::ids_with_way(*oid));
+        if quarantine::table_exists(client).await? {
+            recorded = format!("{recorded} UNION ALL {}", quarantine::ids_with_disposition(*oid));
         }
         let is_settled = table.shared.as_ref().map_or("true".to_owned(), |column| column.is_settled());
         let is_readable = table.without_left_out("true");

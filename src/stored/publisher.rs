@@ -24,7 +24,7 @@ use crate::output::{Waiter, note};
 use crate::postgres;
 use crate::postgres::time::postgres_micros;
 use crate::state::facts::identify_by_sql;
-use crate::state::parked::Parked;
+use crate::state::parked::ParkedCopy;
 use crate::state::position;
 use crate::stored::rows::Stored;
 
@@ -142,7 +142,7 @@ impl Publisher {
     /// were delivered, even after an error.
     pub(crate) async fn publish_parked(
         &mut self,
-        parked: &[Parked],
+        parked: &[ParkedCopy],
         witness: Option<EncodedWitness>,
     ) -> (usize, Result<()>) {
         let before = self.rows;
@@ -155,7 +155,7 @@ impl Publisher {
         (usize::try_from(self.acknowledged().saturating_sub(before)).unwrap_or(0), result)
     }
 
-    async fn submit_parked(&mut self, parked: &[Parked]) -> Result<()> {
+    async fn submit_parked(&mut self, parked: &[ParkedCopy]) -> Result<()> {
         for event in parked {
             let Ok(Message::Relation(relation)) = decode(&event.relation) else {
                 return Err(Error::bug("could not decode the column definitions of a parked event"));
@@ -301,7 +301,7 @@ impl Publisher {
             let partitions = match &row {
                 Some(row) if row.partitions.contains_key(name) => row.partitions[name],
                 Some(row) => {
-                    position::place(&mut sql.client, slot, row.epoch, name, facts.partitions).await?
+                    position::pin_partition_count(&mut sql.client, slot, row.epoch, name, facts.partitions).await?
                 }
                 None => facts.partitions,
             };

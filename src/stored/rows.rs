@@ -19,8 +19,8 @@ use crate::core::topics::TopicPattern;
 use crate::error::{Error, Result};
 use crate::ownership::OwnerColumn;
 use crate::postgres::sql_error;
-use crate::state::not_streamed::is_on_record;
-use crate::state::{aside, audit};
+use crate::state::not_streamed::is_recorded;
+use crate::state::{quarantine, audit};
 use crate::stored::order::{Order, order_of};
 use crate::stored::reading::{text, unreadable};
 use crate::stored::topic_events::Name;
@@ -75,8 +75,8 @@ impl Stored {
         oid: u32,
     ) -> Result<Self> {
         let described = Self::describe(client, slot, table, oid).await?;
-        let mut skipped = audit::skipped_of(client, slot, &described.name).await?;
-        let set_aside = aside::ids(client, slot, false).await?;
+        let mut skipped = audit::skipped_ids(client, slot, &described.name).await?;
+        let set_aside = quarantine::ids(client, slot, false).await?;
         skipped.extend(set_aside.into_iter().filter(|(table, _)| *table == oid).map(|(_, id)| id));
         Ok(Stored { shared: OwnerColumn::of(client, oid).await?, skipped, ..described })
     }
@@ -135,7 +135,7 @@ impl Stored {
             shared: None,
             skipped: HashSet::new(),
             left_out: Vec::new(),
-            on_record: is_on_record(&escape_literal(slot), &oid.to_string(), &quoted(id)),
+            on_record: is_recorded(&escape_literal(slot), &oid.to_string(), &quoted(id)),
             oid,
             from: format!("{} r", qualified(table)),
             id: quoted(id),

@@ -16,7 +16,7 @@ use crate::error::{Error, Result};
 use crate::ownership::OwnerColumn;
 use crate::postgres::encoding::AS_STORED_SQL;
 use crate::postgres::sql_error;
-use crate::state::acknowledged::Proof;
+use crate::state::acknowledged::DeliveryProof;
 use crate::state::consistent_point;
 use crate::state::heap::Heap;
 use crate::state::{not_streamed, schema};
@@ -63,7 +63,7 @@ async fn decoded_events(
     let failed = |e| sql_error(&format!("could not peek at the changes in replication slot {slot}"), e);
     // An asynchronous commit is visible before it can be decoded. A synchronous commit flushes it
     // to the WAL on disk.
-    schema::flush_log(client).await.map_err(failed)?;
+    schema::flush_wal(client).await.map_err(failed)?;
     let transaction = client.transaction().await.map_err(failed)?;
     without_limits(&transaction).await?;
     transaction.batch_execute(AS_STORED_SQL).await.map_err(failed)?;
@@ -166,7 +166,7 @@ pub(crate) async fn record_rest(
     config: &Config,
     now: &Descriptor,
     from: Option<Lsn>,
-    proof: Option<&Proof>,
+    proof: Option<&DeliveryProof>,
 ) -> Result<u64> {
     let slot = &config.postgres.slot;
     let failed = |e| sql_error("could not record which rows the replication slot will not stream", e);
@@ -183,7 +183,7 @@ pub(crate) async fn record_rest(
                 _ => ("true".to_owned(), Vec::new()),
             };
             // Poller-owned rows are not the worker's to publish.
-            let ours = heap.shared.as_ref().map_or("true".to_owned(), OwnerColumn::is_stream_owned);
+            let ours = heap.owner_column.as_ref().map_or("true".to_owned(), OwnerColumn::is_stream_owned);
             let look = format!(
                 "INSERT INTO pg_temp.stored
                  SELECT {}, r.{id}::text FROM ONLY {} r WHERE r.{id} IS NOT NULL AND {ours} AND {} AND {condition}",
@@ -200,7 +200,7 @@ pub(crate) async fn record_rest(
     if let Some(from) = from.filter(|_| stored > 0) {
         fill(transaction, reader, config, now, from).await?;
     }
-    not_streamed::take_off(transaction, slot, "pg_temp.coming").await.map_err(failed)?;
+    not_streamed::delete(transaction, slot, "pg_temp.coming").await.map_err(failed)?;
     let rest = "SELECT table_oid, event_id FROM pg_temp.stored s
                 WHERE NOT EXISTS (SELECT FROM pg_temp.coming c WHERE c.table_oid = s.table_oid AND c.event_id = s.event_id)
                 ORDER BY table_oid, event_id"; // inserting in index order is four times as fast

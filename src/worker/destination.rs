@@ -47,7 +47,7 @@ impl Destination {
     ) -> Result<Self> {
         let slot = &config.postgres.slot;
         let (producer, mut kafka) = connecting.result().await?;
-        let met = row.met(config);
+        let met = row.discovered_topics(config);
         if !met.is_empty() {
             kafka.topics.extend(producer.fetch_topics(&config.kafka, met).await?);
         }

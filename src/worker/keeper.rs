@@ -18,7 +18,7 @@ use crate::core::session_state::Advance;
 use crate::core::{Lsn, EventPosition};
 use crate::error::{Error, Result};
 use crate::postgres::{STATEMENT_TIMEOUT, SqlSession, sql_error};
-use crate::state::aside::{self, ADOPT_SQL, DISCARD_STAGED_SQL};
+use crate::state::quarantine::{self, ADOPT_SQL, DISCARD_STAGED_SQL};
 use crate::state::position::{FROM_SQL, MOVE_SQL};
 
 mod advance;
@@ -230,7 +230,7 @@ impl Store {
                 "{now}, moved AS ({MOVE_SQL}){besides} SELECT {found}, EXISTS (SELECT FROM moved) {FROM_SQL}"
             )
         };
-        let may_be_asked = aside::is_there(&sql.client).await?;
+        let may_be_asked = quarantine::table_exists(&sql.client).await?;
         let keep = if may_be_asked { Some(sql.client.prepare(&advance(ADOPT_SQL)).await) } else { None };
         let prepared = |e| sql_error("could not prepare the statements that update the position row", e);
         if may_be_asked {
@@ -244,7 +244,7 @@ impl Store {
             look: sql.client.prepare(&look).await.map_err(prepared)?,
             advance: sql.client.prepare(&advance("")).await.map_err(prepared)?,
             advance_and_keep: keep.transpose().map_err(prepared)?,
-            staging_name: aside::staging_name(&config.postgres.slot, epoch),
+            staging_name: quarantine::staging_name(&config.postgres.slot, epoch),
             last_staged: None,
             may_be_asked,
             wal_end: wal_end.map_err(prepared)?.get(0),

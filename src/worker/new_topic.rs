@@ -190,7 +190,7 @@ impl Ask {
     async fn place(&self, sql: &mut SqlSession, name: &str, facts: &TopicDescription) -> Result<NewTopic> {
         let (config, there) = (&self.config, facts.partitions);
         let slot = &config.postgres.slot;
-        let partitions = position::place(&mut sql.client, slot, self.epoch, name, there).await?;
+        let partitions = position::pin_partition_count(&mut sql.client, slot, self.epoch, name, there).await?;
         if partitions > there {
             return Err(kafka::topics::fewer_partitions(name, there, partitions));
         }

@@ -13,8 +13,8 @@ use crate::core::pgoutput::texts;
 use crate::core::{Lsn, Sources};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::postgres::replication::ReplicationStream;
-use crate::state::aside::{self, batch_len};
-use crate::state::parked::{self, Key, Parked, Store};
+use crate::state::quarantine::{self, batch_len};
+use crate::state::parked::{self, ParkedKey, ParkedCopy, ParkedStore};
 use crate::stored::publisher::{Publisher, producer};
 use crate::worker::observe::{Board, WorkerState};
 use crate::worker::retried::Delivered;
@@ -27,14 +27,14 @@ const STUCK: &str = "Kafka is not acknowledging the parked events that are being
 const FAILURE_BUDGET: Duration = Duration::from_secs(60);
 
 pub(crate) async fn is_asked(client: &Client, config: &Config) -> Result<bool> {
-    Ok(aside::is_there(client).await? && parked::is_wanted(client, &config.postgres.slot).await?)
+    Ok(quarantine::table_exists(client).await? && parked::has_request(client, &config.postgres.slot).await?)
 }
 
 /// Publishes the requested keys. An event that fails stays parked, and so do the later events of its key.
 ///
 /// Fails only if PostgreSQL or all of Kafka is unavailable. The request then remains for the next start.
 pub(crate) async fn deliver(
-    store: Store<'_>,
+    store: ParkedStore<'_>,
     config: &Config,
     sources: Sources,
     stream: &mut ReplicationStream,
@@ -63,7 +63,7 @@ pub(crate) async fn deliver(
 }
 
 struct Retry<'a> {
-    store: Store<'a>,
+    store: ParkedStore<'a>,
     config: &'a Config,
     sources: Sources,
     /// The remaining part of [`FAILURE_BUDGET`].
@@ -81,7 +81,7 @@ impl Retry<'_> {
             // and is about to be deleted.
             self.output = Some(self.connect().await?);
         }
-        self.store.delete_given_up().await?;
+        self.store.delete_skipped().await?;
         for key in self.store.requested().await? {
             let key_text = key.key.as_deref().map(texts::display);
             match self.publish_key(&key, &on_batch).await? {
@@ -92,7 +92,7 @@ impl Retry<'_> {
                 ),
                 Some((next, why)) => {
                     tracing::warn!(key = key_text.as_deref(), delivered = next, "retry failed, so the event is still parked: {why}");
-                    self.store.keep(&key.ids[next..], &why).await?;
+                    self.store.keep_parked(&key.ids[next..], &why).await?;
                 }
             }
         }
@@ -103,7 +103,7 @@ impl Retry<'_> {
     ///
     /// Batches start with one event and double. After a failure the size returns to one, which
     /// isolates the event at fault.
-    async fn publish_key(&mut self, key: &Key, on_batch: impl Fn()) -> Result<Option<(usize, String)>> {
+    async fn publish_key(&mut self, key: &ParkedKey, on_batch: impl Fn()) -> Result<Option<(usize, String)>> {
         let Some(source) = self.sources.tables.iter().find(|table| table.oid == key.table) else {
             return Ok(Some((0, "the event's table is no longer configured; restore its [[outbox]] section".to_owned())));
         };
@@ -168,7 +168,7 @@ impl Retry<'_> {
     }
 }
 
-fn reason(event: &Parked, error: &Error) -> String {
+fn reason(event: &ParkedCopy, error: &Error) -> String {
     match &event.missing {
         Some(column) => format!(
             "the parked copy of the event has no column {column}; if the column was renamed, list both names in [[outbox]], or set missing_columns = \"ignore\" to omit a header; then restart the worker and retry"
@@ -182,8 +182,8 @@ fn reason(event: &Parked, error: &Error) -> String {
 async fn publish(
     publisher: &mut Publisher,
     record: Option<&mut Delivered>,
-    key: &Key,
-    events: &[Parked],
+    key: &ParkedKey,
+    events: &[ParkedCopy],
 ) -> (usize, Result<()>) {
     if events.is_empty() {
         return (0, Ok(()));

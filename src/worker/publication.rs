@@ -4,7 +4,7 @@ use crate::catalog::descriptor::{Descriptor, DescriptorDiff};
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::postgres::{SqlSession, sql_error};
-use crate::state::problem::Problem;
+use crate::state::problem::StartProblem;
 use crate::state::{diagnosis, position};
 use crate::worker::settle;
 
@@ -22,9 +22,9 @@ pub(crate) async fn check(
     let mut accepted = row.descriptor.clone();
     let now = position::describe(&sql.client, config).await?;
     for problem in diagnosis::publication(config, row, &now) {
-        let Problem::PublicationAltered(what) = problem else { return Err(problem.error()) };
+        let StartProblem::PublicationAltered(what) = problem else { return Err(problem.error()) };
         let Some(settled) = settle::settled(&sql.client, config, &accepted, &now).await? else {
-            return Err(Problem::PublicationChanged(what).error());
+            return Err(StartProblem::PublicationChanged(what).error());
         };
         tracing::warn!(publication, "{what}; the WAL shows that no row was excluded from the stream, so the worker continues");
         (accepted, *changed) = (settled, None);
@@ -33,7 +33,7 @@ pub(crate) async fn check(
         return Err(error); // the change was reverted, and rows written in between might be missing
     }
     match accepted.difference(&now, publication) {
-        DescriptorDiff::Changed(what) => return Err(Problem::PublicationChanged(what.into()).error()),
+        DescriptorDiff::Changed(what) => return Err(StartProblem::PublicationChanged(what.into()).error()),
         DescriptorDiff::NewPartitions(leaves) => {
             let failed = |e| sql_error("could not record the outbox table's new partitions", e);
             position::accept_leaves(&sql.client, &config.postgres.slot, &leaves).await.map_err(failed)?;

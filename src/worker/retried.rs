@@ -15,7 +15,7 @@ use crate::kafka::transactions::EncodedWitness;
 use crate::kafka::witness;
 use crate::postgres::time::postgres_micros;
 use crate::state::facts::identify_by_sql;
-use crate::state::parked::{Key, Mark, Parked};
+use crate::state::parked::{ParkedKey, RetryMark, ParkedCopy};
 
 /// The retry record covers at most this many keys, because every transaction writes all of it.
 const KEYS_MAX: usize = 200;
@@ -30,7 +30,7 @@ pub(crate) struct Delivered {
     delivered: Vec<(i64, i64)>,
     /// The last published event of each key, oldest first.
     #[serde(default)]
-    marks: Vec<Mark>,
+    marks: Vec<RetryMark>,
 }
 
 impl Delivered {
@@ -46,22 +46,22 @@ impl Delivered {
         let mut record: Self =
             value.and_then(|value| serde_json::from_slice(&value).ok()).unwrap_or_default();
         if record.marks.is_empty() {
-            record.marks.extend(record.delivered.last().map(|&(id, time)| Mark(id, time, None)));
+            record.marks.extend(record.delivered.last().map(|&(id, time)| RetryMark(id, time, None)));
         }
         Ok(Some(Delivered { topic: topic.clone(), key, ..record }))
     }
 
-    pub(crate) fn marks(&self) -> &[Mark] {
+    pub(crate) fn marks(&self) -> &[RetryMark] {
         &self.marks
     }
 
     /// Returns the record for the transaction that publishes these events of a key.
-    pub(crate) fn with(&self, key: &Key, events: &[Parked]) -> Self {
+    pub(crate) fn with(&self, key: &ParkedKey, events: &[ParkedCopy]) -> Self {
         let mut next = self.clone();
         next.delivered = events.iter().map(|event| (event.id, postgres_micros(event.committed_at))).collect();
-        next.marks.retain(|Mark(id, ..)| key.ids.binary_search(id).is_err());
+        next.marks.retain(|RetryMark(id, ..)| key.ids.binary_search(id).is_err());
         next.marks.extend(
-            events.last().map(|last| Mark(last.id, postgres_micros(last.committed_at), Some(last.ordinal))),
+            events.last().map(|last| RetryMark(last.id, postgres_micros(last.committed_at), Some(last.ordinal))),
         );
         next.marks.drain(..next.marks.len().saturating_sub(KEYS_MAX));
         next

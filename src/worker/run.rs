@@ -11,7 +11,7 @@ use crate::error::{ErrorKind, Refusal, Result};
 use crate::output::Throttle;
 use crate::postgres::{self, tls};
 use crate::prune;
-use crate::state::aside;
+use crate::state::quarantine;
 use crate::worker::memory::Memory;
 use crate::worker::observe::{self, Board, WorkerState};
 use crate::worker::refused::{leave_word, wait_for_decision};
@@ -154,7 +154,7 @@ async fn attempt(
     memory.ended(&outcome);
     if let Some(poison) = &outcome.refused {
         let sql = postgres::connect(&config.postgres).await?;
-        aside::refuse(&sql.client, &config.postgres.slot, poison).await?;
+        quarantine::record_rejection(&sql.client, &config.postgres.slot, poison).await?;
     }
     if let Some(event) = &outcome.blocked {
         let stored = async {

@@ -125,7 +125,7 @@ async fn missed(client: &Client, config: &Config, accepted: &Descriptor, now: &D
     let failed = |e| sql_error("could not inspect the WAL", e);
     let writers = wait_for_writers(client, &heaps).await?;
     // An asynchronous commit can be decoded only after the WAL is flushed.
-    position::flush_log(client, slot).await.map_err(failed)?;
+    position::flush_wal(client, slot).await.map_err(failed)?;
     let copy = format!("outbox_tailer_look_{:016x}", fastrand::u64(..));
     // The temporary copy is dropped explicitly below, because the worker keeps this SQL session.
     let make =

@@ -12,8 +12,8 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::kafka::{self, ClusterMetadata};
 use crate::postgres::SqlSession;
 use crate::postgres::replication::ReplicationSession;
-use crate::state::problem::Problem;
-use crate::state::snapshot::Snapshot;
+use crate::state::problem::StartProblem;
+use crate::state::snapshot::StateSnapshot;
 
 /// How long a successful check stays valid.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
@@ -60,9 +60,9 @@ pub(crate) async fn look(
     check_columns(client, &config.tables).await?;
     row_filters::check_keys(client, config).await?;
     let kafka = kafka.await?;
-    let snapshot = Snapshot::of(client, config, Some(replication)).await?.complete()?;
+    let snapshot = StateSnapshot::of(client, config, Some(replication)).await?.require_witness()?;
     let is_obstacle =
-        |problem: &Problem| !matches!(problem, Problem::PublicationAltered(_) | Problem::Recorded(_));
+        |problem: &StartProblem| !matches!(problem, StartProblem::PublicationAltered(_) | StartProblem::Recorded(_));
     if let Some(problem) = snapshot.problems().into_iter().find(is_obstacle) {
         return Err(problem.error());
     }

@@ -30,8 +30,8 @@ use crate::postgres::{self, SqlSession};
 use crate::state::diagnosis;
 use crate::state::lost_topics::TopicNotes;
 use crate::state::position::PositionRow;
-use crate::state::problem::Problem;
-use crate::state::{aside, audit, facts, position, refusal};
+use crate::state::problem::StartProblem;
+use crate::state::{quarantine, audit, facts, position, refusal};
 use crate::worker::destination::{Connecting, Destination, connect};
 use crate::worker::keeper::{Keeper, NoteWriter};
 use crate::worker::memory::Memory;
@@ -137,13 +137,13 @@ impl Start<'_> {
             }
             Step::Slot => {
                 self.found.slot = read_slot(client, slot).await?;
-                opening.slot(self.found.slot.clone()).map_err(|why| Problem::from(why).error())?;
+                opening.slot(self.found.slot.clone()).map_err(|why| StartProblem::from(why).error())?;
             }
             Step::Row => {
                 self.found.row = position::read(client, slot).await?;
                 opening
                     .row(self.found.row.as_ref().map(PositionRow::persisted))
-                    .map_err(|why| Problem::from(why).error())?;
+                    .map_err(|why| StartProblem::from(why).error())?;
             }
             Step::Allowed => self.allowed().await?,
             Step::Server => self.server().await?,
@@ -168,7 +168,7 @@ impl Start<'_> {
             Step::Take => self.take().await?,
             Step::Parked => self.parked().await?,
             Step::SetAside => {
-                let asides = aside::read(client, slot, self.config.worker.quarantine_limit).await?;
+                let asides = quarantine::read(client, slot, self.config.worker.quarantine_limit).await?;
                 brought(self.found.relay.as_mut())?.set_quarantine(asides);
             }
             Step::Begin => {} // handled by `start`
@@ -182,7 +182,7 @@ impl Start<'_> {
         if let Some(sealed) = row.and_then(|row| diagnosis::seal(slot, row)) {
             return Err(sealed.error());
         }
-        aside::check(client, self.config).await?;
+        quarantine::check(client, self.config).await?;
         self.found.ownership = Ownership::read(client, slot).await?;
         if let Some(ownership) = &mut self.found.ownership {
             ownership.allows_stream(client).await?;
@@ -194,7 +194,7 @@ impl Start<'_> {
             }
         }
         if let Some(record) = row.and_then(|row| row.refusal.as_ref())
-            && let Some(refusal) = refusal::standing_refusal(client, slot, record).await?
+            && let Some(refusal) = refusal::unresolved_refusal(client, slot, record).await?
         {
             return Err(refusal);
         }
@@ -216,7 +216,7 @@ impl Start<'_> {
         let mut replication = brought(found.replication)?;
         let kafka = async { Ok(connecting.unwrap_or_else(|| connect(config, None)).result().await?.1) };
         let look = standby::look(config, &sql, &mut replication, kafka);
-        Ok(memory.standby.judge(Problem::from(in_use).error(), look).await)
+        Ok(memory.standby.judge(StartProblem::from(in_use).error(), look).await)
     }
 
     async fn publication(&mut self) -> Result<()> {
@@ -331,8 +331,8 @@ impl Start<'_> {
             (opening.start().from, opening.known_epoch(), opening.observed_server().system.timeline);
         // Reading this first is safe: more events are quarantined only with a new position, which
         // makes the takeover fail.
-        let kept = aside::last_kept(&self.sql.client, slot, position).await?;
-        let epoch = position::take(&self.sql.client, slot, row, position, known, timeline, &instance).await?;
+        let kept = quarantine::last_stored_lsn(&self.sql.client, slot, position).await?;
+        let epoch = position::acquire(&self.sql.client, slot, row, position, known, timeline, &instance).await?;
         self.found.taken = Some(opening.claimed(epoch, instance, kept));
         Ok(())
     }
@@ -346,7 +346,7 @@ impl Start<'_> {
             (brought(found.destination.as_ref())?, brought(found.accepted.as_ref())?);
         let sources = destination.sources(client, config, accepted).await?;
         let epoch = brought(found.taken.as_ref())?.record.epoch;
-        let store = crate::state::parked::Store { client, slot: &config.postgres.slot, epoch };
+        let store = crate::state::parked::ParkedStore { client, slot: &config.postgres.slot, epoch };
         parked::deliver(store, config, sources, brought(found.stream.as_mut())?, self.board).await
     }
 
@@ -397,7 +397,7 @@ impl Start<'_> {
         let watched = destination.watched(config);
         let mut producer = destination.producer;
         let ask = Ask { config: config.clone(), epoch, client_limit_bytes: producer.max_message_bytes };
-        let meeting = Meeting::new(ask, row.met(config).len(), watched.clone());
+        let meeting = Meeting::new(ask, row.discovered_topics(config).len(), watched.clone());
         let bounds = bounds(config, &producer, found.sender_timeout, memory.silences);
         let mut line = opening.session_state(relay, taken, bounds);
         let limits = destination

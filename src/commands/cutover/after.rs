@@ -18,7 +18,7 @@ use crate::output::{note, outln};
 use crate::postgres::sql_error;
 use crate::recovery::{PollerBacklog, RecoverOptions, start_after_poller};
 use crate::setup::init::Init;
-use crate::state::audit::{self, Action};
+use crate::state::audit::{self, AuditAction};
 use crate::state::schema;
 use crate::state::forks::CLOCK_SKEW;
 
@@ -33,7 +33,7 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
         ));
     };
     let row = init.row().await?;
-    let begun = if schema::is_there(&init.sql.client).await? {
+    let begun = if schema::exists(&init.sql.client).await? {
         audit::cutover_after(&init.sql.client, slot, id).await?
     } else {
         None
@@ -90,7 +90,7 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
     init.migrate().await?;
     if begun.is_none() {
         let detail = json!({ "after_id": id, "column": column });
-        Action::Cutover.record(&init.sql.client, slot, &detail).await?;
+        AuditAction::Cutover.record(&init.sql.client, slot, &detail).await?;
     }
     outln!("{} after id {id} to publish", counted(left, "event"));
     if before > 0 {

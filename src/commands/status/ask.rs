@@ -13,9 +13,9 @@ use crate::kafka::{self, ClusterMetadata};
 use crate::output::seconds;
 use crate::ownership::OwnershipPhase;
 use crate::state::lost_topics::TopicNotes;
-use crate::state::problem::Problem;
-use crate::state::snapshot::Snapshot;
-use crate::state::{aside, not_streamed};
+use crate::state::problem::StartProblem;
+use crate::state::snapshot::StateSnapshot;
+use crate::state::{quarantine, not_streamed};
 use crate::worker::observe::slot::{self, IDLE_BYTES, Sample};
 use crate::worker::observe::trend::OBSERVATION_MIN;
 use crate::{inspect, postgres};
@@ -36,7 +36,7 @@ pub(crate) struct PostgresStatus {
     /// The number of parked events.
     pub parked: i64,
     /// The number of events in `outbox_tailer.not_streamed`, or `None` if counting failed.
-    pub not_streamed: Option<not_streamed::Count>,
+    pub not_streamed: Option<not_streamed::NotStreamedCount>,
     /// The partition count that the partitioner uses for each topic.
     pub partition_counts: BTreeMap<String, i32>,
     /// The id of the Kafka cluster that is recorded in the position row.
@@ -126,7 +126,7 @@ pub(crate) async fn postgres(config: &Config) -> Result<PostgresStatus> {
         let sql = postgres::connect(&settings).await?;
         let (client, name) = (&sql.client, &config.postgres.slot);
         let sample = slot::read(client, name).await?;
-        let snapshot = Snapshot::of(client, config, None).await?;
+        let snapshot = StateSnapshot::of(client, config, None).await?;
         let checkpoint = "SELECT checkpoint_time, redo_lsn FROM pg_control_checkpoint()";
         let checkpoint = client.query_one(checkpoint, &[]).await.ok();
         let phase = snapshot.phase;
@@ -136,7 +136,7 @@ pub(crate) async fn postgres(config: &Config) -> Result<PostgresStatus> {
             refusal: None,
             altered: None,
             phase,
-            parked: aside::waiting(client, name).await.unwrap_or_default(),
+            parked: quarantine::count_parked(client, name).await.unwrap_or_default(),
             not_streamed: not_streamed::count(client, name).await.ok(),
             partition_counts: BTreeMap::new(),
             cluster: None,
@@ -146,8 +146,8 @@ pub(crate) async fn postgres(config: &Config) -> Result<PostgresStatus> {
             return Ok(server); // a missing slot is expected after a handback
         }
         match snapshot.problems().into_iter().next() {
-            None | Some(Problem::NotReady(_)) => {}
-            Some(altered @ Problem::PublicationAltered(_)) => server.altered = Some(altered.error()),
+            None | Some(StartProblem::NotReady(_)) => {}
+            Some(altered @ StartProblem::PublicationAltered(_)) => server.altered = Some(altered.error()),
             Some(problem) => match problem.error() {
                 mistake if mistake.kind == ErrorKind::Usage => return Err(mistake),
                 refusal => server.refusal = Some(refusal),
@@ -210,7 +210,7 @@ pub(crate) mod tests {
             confirmed: Some(confirmed),
             inactive: None,
         };
-        let row = position::Seen {
+        let row = position::PositionView {
             confirmed,
             updated_at: now - Duration::from_secs(1),
             committed_at: None,

@@ -72,7 +72,7 @@ impl PositionRow {
 
     /// Returns the recorded topics that a configured topic pattern can still produce, without those
     /// that the configuration names.
-    pub(crate) fn met(&self, config: &Config) -> Vec<String> {
+    pub(crate) fn discovered_topics(&self, config: &Config) -> Vec<String> {
         let named = config.topics();
         let patterns =
             || config.tables.iter().map(|table| &table.topic).filter(|topic| topic.fixed().is_none());

@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::postgres::sql_error;
 
 #[derive(Debug, Clone)]
-pub(crate) struct Seen {
+pub(crate) struct PositionView {
     pub confirmed: Lsn,
     pub updated_at: SystemTime,
     /// The commit time of the last event at or before `confirmed`.
@@ -22,18 +22,18 @@ pub(crate) struct Seen {
 /// than `lock_timeout`.
 ///
 /// `to_local_clock` converts the server's times to the caller's clock.
-pub(crate) async fn see(
+pub(crate) async fn read_view(
     client: &Client,
     slot: &str,
-    by_clock: impl Fn(SystemTime) -> SystemTime,
-) -> Option<Seen> {
+    to_local_clock: impl Fn(SystemTime) -> SystemTime,
+) -> Option<PositionView> {
     let sql = "SELECT confirmed_lsn, updated_at, committed_at, instance, epoch
                FROM outbox_tailer.position WHERE slot = $1";
     let row = client.query_opt(sql, &[&slot]).await.ok().flatten()?;
-    Some(Seen {
+    Some(PositionView {
         confirmed: row.get(0),
-        updated_at: by_clock(row.get(1)),
-        committed_at: row.get::<_, Option<SystemTime>>(2).map(by_clock),
+        updated_at: to_local_clock(row.get(1)),
+        committed_at: row.get::<_, Option<SystemTime>>(2).map(to_local_clock),
         instance: row.get(3),
         epoch: row.get(4),
     })

@@ -14,7 +14,7 @@ use crate::core::{Lsn, EventPosition, UnpublishableEvent};
 use crate::error::Result;
 use crate::kafka::{self, Producer};
 use crate::postgres;
-use crate::state::aside;
+use crate::state::quarantine;
 
 pub(super) struct QueuedRow {
     pub format: Arc<RowFormat>,
@@ -182,7 +182,7 @@ impl Publisher {
         let Some(set_aside) = &resend.set_aside else { return Ok(()) };
         let sql = postgres::connect(&self.config.postgres).await?;
         let mut asides =
-            aside::read(&sql.client, &self.config.postgres.slot, self.config.worker.quarantine_limit).await?;
+            quarantine::read(&sql.client, &self.config.postgres.slot, self.config.worker.quarantine_limit).await?;
         for aside in set_aside {
             match aside.way {
                 Disposition::Parked => asides.record_parked(aside.table, aside.key.clone(), aside.bytes),

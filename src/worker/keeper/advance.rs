@@ -15,10 +15,10 @@ use crate::core::pgoutput::texts;
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 use crate::postgres::time::system_time;
-use crate::state::aside;
+use crate::state::quarantine;
 use crate::state::parked;
-use crate::state::position::{IS_OURS_SQL, accept_leaves};
-use crate::state::problem::Problem;
+use crate::state::position::{HAS_EPOCH_SQL, accept_leaves};
+use crate::state::problem::StartProblem;
 use crate::state::refusal::publication_refusal;
 use crate::state::watermark;
 use crate::worker::keeper::{AdvanceError, Moved, Request, Store};
@@ -46,7 +46,7 @@ impl Store {
         let mut rest = &asides[asides.partition_point(|aside| Some(aside.place) <= self.last_staged)..];
         while !rest.is_empty() {
             let count =
-                self.answered(aside::insert_batch(&self.sql.client, &self.staging_name, rest)).await?;
+                self.answered(quarantine::insert_batch(&self.sql.client, &self.staging_name, rest)).await?;
             self.last_staged = Some(rest[count - 1].place);
             rest = &rest[count..];
         }
@@ -135,12 +135,12 @@ impl Store {
 
     /// Returns whether an operator has asked to retry or skip parked events.
     pub(super) async fn is_asked(&self) -> Result<bool> {
-        self.in_time(parked::is_wanted(&self.sql.client, &self.slot)).await?
+        self.in_time(parked::has_request(&self.sql.client, &self.slot)).await?
     }
 
     /// Fails if another worker or a command has taken over the position row.
     pub(super) async fn is_ours(&self) -> Result<()> {
-        match self.answered(self.sql.client.query_one(IS_OURS_SQL, &[&self.slot, &self.epoch])).await {
+        match self.answered(self.sql.client.query_one(HAS_EPOCH_SQL, &[&self.slot, &self.epoch])).await {
             Ok(row) if row.get(0) => Ok(()),
             Ok(_) => {
                 Err(Error::transient(format!("another worker or a command has taken over the position of replication slot {}", self.slot)))
@@ -178,7 +178,7 @@ impl Store {
     async fn explain(&mut self, found: Found) -> Result<(), AdvanceError> {
         let Found { now, epoch, confirmed, accepted } = found;
         let (Some(epoch), Some(confirmed), Some(accepted)) = (epoch, confirmed, accepted) else {
-            return Err(Problem::Gap(format!("the position row of replication slot {} was deleted", self.slot))
+            return Err(StartProblem::Gap(format!("the position row of replication slot {} was deleted", self.slot))
                 .error()
                 .into());
         };
@@ -190,7 +190,7 @@ impl Store {
             .into());
         }
         if confirmed != self.confirmed {
-            return Err(Problem::ByHand(format!(
+            return Err(StartProblem::ModifiedExternally(format!(
                 "the position row of replication slot {} was modified externally, from {} to {confirmed}",
                 self.slot, self.confirmed
             ))

@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 use crate::inspect::worker::document::{HistoryPoint, SlotMetrics};
 use crate::inspect::{self, Finding};
 use crate::postgres::{self, SqlSession};
-use crate::state::not_streamed::{self, Count};
+use crate::state::not_streamed::{self, NotStreamedCount};
 use crate::worker::observe::latency::Latency;
 use crate::worker::observe::slot::{self, IDLE_BYTES, Sample, Track, until_lost};
 use crate::worker::observe::trend::steady_rate;
@@ -56,7 +56,7 @@ pub(crate) struct Seen {
     /// Copies of the cumulative latency histogram at the recent samples, oldest first.
     latencies: VecDeque<(SystemTime, Latency)>,
     pub findings: Vec<Finding>,
-    pub not_streamed: Option<Count>,
+    pub not_streamed: Option<NotStreamedCount>,
 }
 
 impl Seen {

@@ -10,7 +10,7 @@ use crate::core::start_check::WORKER_NAME;
 use crate::error::Result;
 use crate::ownership::{Ownership, OwnershipPhase};
 use crate::postgres::sql_error;
-use crate::state::position::{self, Seen};
+use crate::state::position::{self, PositionView};
 
 /// The worker does not immediately confirm less than this much WAL that contains no events.
 pub(crate) const IDLE_BYTES: u64 = 64 << 10;
@@ -37,7 +37,7 @@ pub(crate) struct Sample {
     /// unsupported.
     pub idle_timeout: Option<Duration>,
     /// The position row, if it exists and could be read.
-    pub row: Option<Seen>,
+    pub row: Option<PositionView>,
 }
 
 #[derive(Debug, Clone)]
@@ -76,7 +76,7 @@ pub(crate) async fn read(client: &Client, name: &str) -> Result<Sample> {
     };
     let locked = |e| sql_error("could not set lock_timeout", e);
     client.batch_execute(ROW_LOCK_TIMEOUT).await.map_err(locked)?;
-    let row = position::see(client, name, by_our_clock).await;
+    let row = position::read_view(client, name, by_our_clock).await;
     let seconds = |n: Option<f64>| n.and_then(|n| Duration::try_from_secs_f64(n.max(0.0)).ok());
     let slot = found.get::<_, bool>(2).then(|| Slot {
         active_pid: found.get(3),
@@ -314,7 +314,7 @@ pub(super) mod tests {
             pollers_deliver: false,
             keep_bytes: None,
             idle_timeout: None,
-            row: Some(Seen {
+            row: Some(PositionView {
                 confirmed: lsn(900_000),
                 updated_at: at(70),
                 committed_at: None,

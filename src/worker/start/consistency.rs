@@ -8,7 +8,7 @@ use crate::core::start_check::consistent_point::ConsistencyCheck;
 use crate::error::Result;
 use crate::output::Throttle;
 use crate::postgres::replication::ReplicationStream;
-use crate::state::consistent_point::{Search, refusal, release};
+use crate::state::consistent_point::{ConsistentPointSearch, refusal, release};
 use crate::worker::observe::{Board, WorkerState};
 
 /// Returns the stream once it is known to have every commit at or after `from`.
@@ -35,7 +35,7 @@ pub(crate) async fn verify(
             board.enter(WorkerState::Blocked, &text);
         }
     };
-    match (Search { stream: &mut stream, client, config }).verify(check, warn).await? {
+    match (ConsistentPointSearch { stream: &mut stream, client, config }).verify(check, warn).await? {
         None => Ok(stream),
         Some(gap) => {
             release(stream, client, config, &config.postgres.slot).await?;
