@@ -7,7 +7,7 @@ pub use crate::kafka::transactions::transactional_id;
 pub use crate::kafka::witness::{WitnessWriter, WitnessRecord, WitnessSink, newer_record};
 pub use crate::postgres::replication::{StreamMessage, take};
 pub use crate::program::main;
-pub use crate::stored::topic::{Since, read_topic};
+pub use crate::stored::topic::{ReadStart, read_topic};
 pub use crate::worker::run::run;
 
 pub mod cli {

@@ -43,12 +43,12 @@ use crate::state::quarantine;
 use crate::state::audit::AuditAction;
 use crate::state::forks::Forks;
 use crate::state::position::{self, Seal};
-use crate::stored::labels::Labels;
+use crate::stored::fingerprints::Fingerprinter;
 use crate::stored::publisher::{Publisher, producer};
-use crate::stored::reading::{self, without_limits};
-use crate::stored::rows::Stored;
-use crate::stored::topic_events::Events;
-use crate::stored::unproven::Passed;
+use crate::stored::reading::{self, disable_timeouts};
+use crate::stored::rows::StoredTable;
+use crate::stored::topic_events::DeliveryTracker;
+use crate::stored::unproven::PassedWatermark;
 
 mod checks;
 mod context;
@@ -111,7 +111,7 @@ pub(crate) async fn run_recovery(
 
     interruptible(recovery.find_forks(&init.sql, context)).await?;
     let transaction = repeatable_read(&mut reader.client).start().await.map_err(reading::unreadable)?;
-    without_limits(&transaction).await?;
+    disable_timeouts(&transaction).await?;
     // This runs first, because a key or an id that is not UTF-8 would make the other reads fail.
     interruptible(recovery.check_encoding()).await?;
     interruptible(recovery.find_missing(&transaction)).await?;
@@ -177,10 +177,10 @@ struct ResumePoint {
 struct Recovery<'a> {
     config: &'a Config,
     args: &'a RecoverOptions,
-    tables: Vec<Stored>,
+    tables: Vec<StoredTable>,
     /// For each table, how to recognize its events in a topic.
-    labels: Vec<Labels>,
-    passed: Option<Passed>,
+    labels: Vec<Fingerprinter>,
+    passed: Option<PassedWatermark>,
     /// Set only for the first start after a poller.
     backlog: Option<PollerBacklog>,
     /// Whether to publish pending poller-owned rows too. After a completed cutover, such rows have
@@ -189,7 +189,7 @@ struct Recovery<'a> {
     /// The handover seal. A complete seal proves that the rows stored at that time were published.
     seal: Option<Seal>,
     forks: Forks,
-    events: Events,
+    events: DeliveryTracker,
     /// The topics to which the unproven events are routed.
     topics: BTreeSet<String>,
     publisher: Publisher,
@@ -222,14 +222,14 @@ impl<'a> Recovery<'a> {
         let filters = RowFilters::read(client, &[&config.postgres.publication]).await?;
         let mut stored = Vec::new();
         for (table, bound) in config.tables.iter().zip(&bound.tables) {
-            stored.push(Stored::read(client, slot, table, bound.oid).await?.carried(&filters));
+            stored.push(StoredTable::read(client, slot, table, bound.oid).await?.with_row_filters(&filters));
         }
         let passed = match context.position {
-            Some(position) => Passed::by(client, slot, position, context.unproven_relations(now)).await?,
+            Some(position) => PassedWatermark::find(client, slot, position, context.unproven_relations(now)).await?,
             None => None,
         };
         let ClusterMetadata { cluster, .. } = facts;
-        let labels = bound.tables.iter().map(Labels::of).collect();
+        let labels = bound.tables.iter().map(Fingerprinter::new).collect();
         let mut publisher = Publisher::new(config, bound, producer, args.rate);
         if quarantine::table_exists(client).await? {
             publisher.apply_on_poison().await?;
@@ -242,7 +242,7 @@ impl<'a> Recovery<'a> {
             includes_bypassed: false,
             seal: context.row.as_ref().and_then(|row| row.seal.clone()),
             forks: Forks::default(),
-            events: Events::default(),
+            events: DeliveryTracker::default(),
             topics: BTreeSet::new(),
             publisher,
             encoding: None,
@@ -263,11 +263,11 @@ impl<'a> Recovery<'a> {
     async fn mark_bypassed_rows(&self, transaction: &Transaction<'_>) -> Result<()> {
         let columns = self.tables.iter().zip(&self.config.tables).filter(|_| self.includes_bypassed);
         for (stored, table) in columns {
-            let Some(column) = &stored.shared else { continue };
+            let Some(column) = &stored.owner_column else { continue };
             let (table, name, pending) = (qualified(table), column.quoted(), column.is_pending());
             // The subquery selects the rows that were published, which excludes those of other
             // slots.
-            let Stored { id, from, on_record, .. } = stored;
+            let StoredTable { id, from, not_streamed: on_record, .. } = stored;
             let mark = format!(
                 "UPDATE {table} r SET {name} = now() WHERE {pending} AND {id} IN
                    (SELECT {id} FROM {from} WHERE {pending} AND NOT {on_record})"
@@ -309,7 +309,7 @@ impl<'a> Recovery<'a> {
         position::record_kafka(&transaction, slot, &self.cluster, &self.partition_counts()).await?;
         let descriptor = self.traced(context, descriptor);
         position::accept(&transaction, slot, &descriptor).await.map_err(failed)?;
-        quarantine::insert(&transaction, slot, self.publisher.set_aside()).await?;
+        quarantine::insert(&transaction, slot, self.publisher.quarantined()).await?;
         for (table, id) in &self.report.left_out {
             // The same record as `skip` writes, with an LSN that no streamed event can have.
             let detail = json!({ "table": table, "event_id": id, "commit_lsn": "0/0", "ordinal": 0, "reason": "recover --skip" });
@@ -329,7 +329,7 @@ impl<'a> Recovery<'a> {
     /// Returns the partition count of each topic, including the topics that this run discovered, so
     /// that no key changes partition.
     fn partition_counts(&self) -> BTreeMap<String, i32> {
-        let all = [&self.recorded_partitions, &self.placement, self.publisher.placed()];
+        let all = [&self.recorded_partitions, &self.placement, self.publisher.partition_counts()];
         all.into_iter().flatten().map(|(topic, partitions)| (topic.clone(), *partitions)).collect()
     }
 

@@ -98,7 +98,7 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
     let delivered = SlotState { slot: name.clone(), row: row.clone(), confirmed: gap.delivered };
     let proof = DeliveryProof::new(&reader.client, &[delivered], Duration::ZERO).await?;
     let left_out =
-        slot_changes::record_rest(&transaction, &mut reader.client, config, &now, gap.resume, proof.as_ref())
+        slot_changes::record_not_streamed(&transaction, &mut reader.client, config, &now, gap.resume, proof.as_ref())
             .await?;
     let mut descriptor = now.with_partitions_traced();
     for (key, leaf) in &row.descriptor.leaves {

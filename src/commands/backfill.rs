@@ -38,11 +38,11 @@ use crate::signals::interruptible;
 use crate::state::backfill::{BackfillCursor, BackfillRun};
 use crate::state::{not_streamed, position};
 use crate::stored::catch_up::wait_until_published;
-use crate::stored::omitted::Counts;
+use crate::stored::omitted::BackfillCounts;
 use crate::stored::publisher::{Publisher, producer};
-use crate::stored::reading::{self, unreadable, without_limits};
-use crate::stored::rows::Stored;
-use crate::stored::topics::led_to;
+use crate::stored::reading::{self, unreadable, disable_timeouts};
+use crate::stored::rows::StoredTable;
+use crate::stored::topics::topics_of_matching_rows;
 
 /// The Kafka header that marks republished events. Its value is the id of the backfill run.
 const HEADER: &str = "backfill";
@@ -69,13 +69,13 @@ pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()>
     let mut counts = count(client, slot, &selected).await?;
     let mut reader = postgres::connect(&config.postgres).await?;
     let order_check = reader.client.transaction().await.map_err(unreadable)?;
-    without_limits(&order_check).await?;
+    disable_timeouts(&order_check).await?;
     for part in &selected {
         part.check_order(&config, &order_check).await?;
     }
     order_check.rollback().await.map_err(unreadable)?;
     check_encoding(&config, &mut selected).await?;
-    if selected.iter().any(|part| !part.stored.left_out.is_empty()) {
+    if selected.iter().any(|part| !part.stored.unconvertible.is_empty()) {
         counts = count(client, slot, &selected).await?;
     }
     if args.dry_run {
@@ -102,10 +102,10 @@ pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()>
     let run = BackfillRun::begin(client, slot, &selection(&config, args), args.again).await?;
     let total =
         if skip_published(&run, &mut selected) { count(client, slot, &selected).await?.events } else { counts.events };
-    selected.iter_mut().for_each(|part| part.stored.mark(run.id.to_string()));
+    selected.iter_mut().for_each(|part| part.stored.set_extra_value(run.id.to_string()));
     let mut publisher = Publisher::new(&config, bound, producer, Some(args.rate));
     for TableSelection { stored, condition, .. } in &selected {
-        publisher.meet(led_to(client, &config, &stored.topic, &stored.from, condition).await?).await?;
+        publisher.add_topics(topics_of_matching_rows(client, &config, &stored.topic, &stored.from, condition).await?).await?;
     }
     let mut backfill = Backfill {
         config: &config,
@@ -140,15 +140,15 @@ async fn select(
             if keyless && table.null_key != NullKey::Spread {
                 continue;
             }
-            let stored = Stored::read(client, &config.postgres.slot, table, oid).await?.carried(&filters);
+            let stored = StoredTable::read(client, &config.postgres.slot, table, oid).await?.with_row_filters(&filters);
             let mut selection = condition(client, args, &stored).await?;
             if args.not_streamed {
-                selection = format!("{selection} AND {}", stored.on_record);
+                selection = format!("{selection} AND {}", stored.not_streamed);
             }
             let has_key = format!("{} IS {}NULL", stored.key, if keyless { "" } else { "NOT " });
             // An event with a NULL id can never have been published.
             let mut condition = format!("{} IS NOT NULL AND {has_key} AND {selection}", stored.id);
-            if let Some(column) = &stored.shared {
+            if let Some(column) = &stored.owner_column {
                 condition = format!("{condition} AND {}", column.is_settled());
             }
             if table.null_key == NullKey::Spread {
@@ -188,7 +188,7 @@ fn skip_published(run: &BackfillRun, selected: &mut Vec<TableSelection>) -> bool
 async fn check_encoding(config: &Config, selected: &mut [TableSelection]) -> Result<()> {
     let Some(encoding) = Utf8Converter::of(&config.postgres).await? else { return Ok(()) };
     for part in selected {
-        for odd in part.stored.odd(config, &encoding, &part.condition()).await? {
+        for odd in part.stored.find_unconvertible(config, &encoding, &part.condition()).await? {
             if !part.stored.is_skipped(odd.id.as_bytes()) {
                 let refusal = odd.refusal(&part.stored.name);
                 return Err(Error::new(
@@ -196,7 +196,7 @@ async fn check_encoding(config: &Config, selected: &mut [TableSelection]) -> Res
                     refusal.diagnostic().with_hint("correct the row, or exclude it from the backfill's selection"),
                 ));
             }
-            part.stored.leave_out(odd);
+            part.stored.exclude(odd);
         }
     }
     Ok(())
@@ -255,7 +255,7 @@ fn selection(config: &Config, args: &BackfillArgs) -> Value {
 
 /// Returns the SQL condition for the selected rows of one table. Values are compared in the
 /// column's own type.
-async fn condition(client: &Client, args: &BackfillArgs, table: &Stored) -> Result<String> {
+async fn condition(client: &Client, args: &BackfillArgs, table: &StoredTable) -> Result<String> {
     let (key, id) = (&table.key, &table.id);
     let mut all = vec!["true".to_owned()];
     let one_of = |column: &str, values: &[String]| {
@@ -307,7 +307,7 @@ async fn commit_time(client: &Client) -> Result<String> {
 /// The selected rows of one table: either those with a key, or those with a NULL key, which are
 /// published last.
 struct TableSelection {
-    stored: Stored,
+    stored: StoredTable,
     /// The rows that the arguments select, including those that are omitted.
     selection: String,
     condition: String,
@@ -336,9 +336,9 @@ impl TableSelection {
     }
 }
 
-async fn count(client: &Client, slot: &str, selected: &[TableSelection]) -> Result<Counts> {
+async fn count(client: &Client, slot: &str, selected: &[TableSelection]) -> Result<BackfillCounts> {
     client.batch_execute("SET statement_timeout = 0").await.map_err(unreadable)?;
-    let mut counts = Counts::default();
+    let mut counts = BackfillCounts::default();
     for part in selected {
         counts.add(client, slot, &part.stored, &part.remaining(&part.selection)).await?;
     }
@@ -369,7 +369,7 @@ impl Backfill<'_> {
         while at < selected.len() {
             let transaction = reader.build_transaction().isolation_level(IsolationLevel::RepeatableRead);
             let transaction = transaction.read_only(true).start().await.map_err(unreadable)?;
-            without_limits(&transaction).await?;
+            disable_timeouts(&transaction).await?;
             // Read after the snapshot was taken, so every row in the snapshot committed before this
             // LSN.
             let end = transaction.query_one("SELECT pg_current_wal_insert_lsn()", &[]).await;
@@ -394,7 +394,7 @@ impl Backfill<'_> {
                 if part.from.is_some() {
                     break;
                 }
-                self.publisher.settle().await?;
+                self.publisher.flush().await?;
                 self.clear_not_streamed(&part.stored).await?;
                 self.keys.clear(); // the next table has its own keys
                 at += 1;
@@ -482,7 +482,7 @@ impl Backfill<'_> {
 
     /// Removes acknowledged events from `outbox_tailer.not_streamed`, which allows `prune` to
     /// delete their rows.
-    async fn clear_not_streamed(&mut self, table: &Stored) -> Result<()> {
+    async fn clear_not_streamed(&mut self, table: &StoredTable) -> Result<()> {
         let acknowledged = self.publisher.acknowledged();
         let there = self.not_streamed_ids.partition_point(|(number, _)| *number <= acknowledged);
         if there == 0 {
@@ -493,7 +493,7 @@ impl Backfill<'_> {
         taken.map(drop).map_err(|e| sql_error("could not remove the published events from outbox_tailer.not_streamed", e))
     }
 
-    fn report(&self, counts: &Counts) -> Result<()> {
+    fn report(&self, counts: &BackfillCounts) -> Result<()> {
         let (published, run) = (self.published(), &self.run);
         let boundary = run.boundary.as_deref().unwrap_or("the beginning");
         let text = if self.args.json {

@@ -48,7 +48,7 @@ use crate::state::audit::{AuditAction, CutoverDetail};
 use crate::state::slot_state::SlotState;
 use crate::state::position;
 use crate::stored::reading::unreadable;
-use crate::stored::rows::Stored;
+use crate::stored::rows::StoredTable;
 use crate::stored::slot_changes;
 
 /// If the pollers deliver nothing for this long, the command warns that they might not be running.
@@ -320,13 +320,13 @@ async fn check_order(init: &Init<'_>, tables: &[CutoverTable]) -> Result<()> {
     let (mut checker, mut reader) =
         (postgres::connect(&config.postgres).await?, postgres::connect(&config.postgres).await?);
     let transaction = checker.client.transaction().await.map_err(unreadable)?;
-    slot_changes::keep(&transaction, &mut reader.client, config, &now, row.confirmed).await?;
+    slot_changes::store_pending_ids(&transaction, &mut reader.client, config, &now, row.confirmed).await?;
     for target in tables {
         let Some(table) = config.tables.iter().find(|table| qualified(table) == target.table) else {
             continue;
         };
-        let Stored { key, id, order, from, .. } =
-            Stored::read(&transaction, &config.postgres.slot, table, target.oid).await?;
+        let StoredTable { key, id, order, from, .. } =
+            StoredTable::read(&transaction, &config.postgres.slot, table, target.oid).await?;
         let pending = target.column.is_pending();
         // Without an ordering column, any stream-owned event of the key might precede the pending
         // row.

@@ -51,8 +51,8 @@ use crate::state::heap::Heap;
 use crate::state::position::{self, PositionRow, Seal};
 use crate::state::{not_streamed, watermark};
 use crate::stored::catch_up::wait_until_published;
-use crate::stored::reading::without_limits;
-use crate::stored::rows::Stored;
+use crate::stored::reading::disable_timeouts;
+use crate::stored::rows::StoredTable;
 use crate::stored::slot_changes;
 
 /// Seals the slot on the old server (`--seal`), or resumes streaming on the new one (`--accept`).
@@ -131,7 +131,7 @@ async fn finish(
     disconnect_worker(locker, slot, wait).await?;
     // The lock prevents writes to the outbox between checking the slot and advancing it.
     lock_out_writers(locker, &config.tables, wait).await?;
-    without_limits(locker).await?;
+    disable_timeouts(locker).await?;
     let position = position_row(locker, slot).await?.confirmed;
     let late = slot_changes::events(reader, config, now, position, async |_| Ok(())).await?;
     if late > 0 {
@@ -172,7 +172,7 @@ async fn write_seal(client: &mut Client, config: &Config, delivered: Option<&Des
     let slot = &config.postgres.slot;
     let failed = |e| sql_error("could not seal the position row", e);
     let transaction = client.transaction().await.map_err(failed)?;
-    without_limits(&transaction).await?;
+    disable_timeouts(&transaction).await?;
     let held = match delivered {
         Some(now) => {
             record_untraced(&transaction, config, now).await?;
@@ -218,8 +218,8 @@ async fn checksums(
         let name = table.name();
         let oid = now.table(&name).map(|table| table.oid);
         let oid = oid.ok_or_else(|| Error::usage(format!("table {name} does not exist")))?;
-        let stored = Stored::read(transaction, &config.postgres.slot, table, oid).await?.carried(&filters);
-        held.insert(name, stored.sum(transaction).await?);
+        let stored = StoredTable::read(transaction, &config.postgres.slot, table, oid).await?.with_row_filters(&filters);
+        held.insert(name, stored.checksum(transaction).await?);
     }
     Ok(held)
 }
@@ -316,7 +316,7 @@ async fn resume_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> 
     let transaction = init.sql.client.transaction().await.map_err(failed)?;
     let from = Some(confirmed);
     let missing =
-        slot_changes::record_rest(&transaction, &mut reader.client, config, &now, from, delivered.as_ref())
+        slot_changes::record_not_streamed(&transaction, &mut reader.client, config, &now, from, delivered.as_ref())
             .await?;
     if missing > 0 {
         return Ok(false); // dropping the transaction rolls it back

@@ -31,7 +31,7 @@ use crate::kafka;
 use crate::output::visible;
 use crate::postgres::sql_error;
 use crate::stored::reading::{self, text};
-use crate::stored::topic::{Since, read_topic};
+use crate::stored::topic::{ReadStart, read_topic};
 
 /// The number of newest rows per table to compare.
 const ROWS: i64 = 100;
@@ -175,7 +175,7 @@ pub(crate) async fn compare(
 async fn newest(client: &mut Client, table: &TableConfig, columns: &[Column]) -> Result<Vec<Row>> {
     let failed = |e| sql_error("could not read the outbox table", e);
     let transaction = client.transaction().await.map_err(failed)?;
-    reading::without_limits(&transaction).await?;
+    reading::disable_timeouts(&transaction).await?;
     let values = columns.iter().map(|column| text(&format!("r.{}", escape_identifier(&column.name))));
     let sql = format!(
         "SELECT {} FROM {} r ORDER BY age(r.xmin), r.ctid DESC LIMIT {ROWS}",
@@ -219,7 +219,7 @@ fn compare_with_topics(kafka: &KafkaConfig, tables: &[TableSample]) -> Result<Re
     let has_time = tables.iter().any(|table| matches!(table.ours.outbox.timestamp, Time::Column(..)));
     let mut found = HashMap::new();
     for topic in compared.topics.iter().filter(|topic| count(topic).is_some()) {
-        read_topic(kafka, topic, Since::Last(MESSAGES), |message| {
+        read_topic(kafka, topic, ReadStart::Last(MESSAGES), |message| {
             let message = from_debezium(message, has_time);
             let named = message.headers.iter().find(|(name, _)| name == ID_HEADER);
             if let Some((_, Some(id))) = named.or(message.headers.first()) {

@@ -9,7 +9,7 @@ use crate::inspect::finding::{Finding, Severity};
 use crate::inspect::purpose::Purpose;
 use crate::inspect::server::InspectedServer;
 use crate::postgres::sql_error;
-use crate::stored::order::{Order, order_of};
+use crate::stored::order::{EventOrder, order_of};
 
 pub(crate) async fn check(server: &InspectedServer<'_>, now: &Descriptor, purpose: Purpose) -> Result<Vec<Finding>> {
     let mut findings: Vec<Finding> = encoding(server.text("server_encoding")).into_iter().collect();
@@ -73,8 +73,8 @@ async fn deleted_at_once(server: &InspectedServer<'_>, table: &str, oid: u32) ->
     }))
 }
 
-fn order(table: &str, known_by: &Order) -> Finding {
-    let is_doubtful = matches!(known_by, Order::Unknown | Order::Doubtful(..));
+fn order(table: &str, known_by: &EventOrder) -> Finding {
+    let is_doubtful = matches!(known_by, EventOrder::Unknown | EventOrder::Unreliable(..));
     let severity = if is_doubtful { Severity::Warning } else { Severity::Note };
     let fix = "set `order` in [[outbox]] to a column that increases with each event of a key";
     let needed = "a way to sort the stored events of each key, for `outbox-tailer recover`";

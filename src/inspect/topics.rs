@@ -16,7 +16,7 @@ use crate::error::Result;
 use crate::inspect::finding::{Finding, Severity};
 use crate::postgres;
 use crate::state::{audit, position};
-use crate::stored::topics::{led_to, too_many, topic_columns, topics_of_rows};
+use crate::stored::topics::{topics_of_matching_rows, too_many_topics, topic_columns, topics_of_rows};
 
 const TIME_LIMIT: Duration = Duration::from_secs(10);
 /// The number of rows sampled from each table, as in `stored::topics`.
@@ -42,7 +42,7 @@ pub(crate) async fn routed_topics(config: &Config, findings: &mut Vec<Finding>) 
     if found > most {
         let needed = format!("at most {}", counted(most, "topic"));
         let fix = "correct `topic` in [[outbox]], or raise kafka.topics_max";
-        findings.push(Finding::fault("topics_max", too_many(config, found), needed, fix));
+        findings.push(Finding::fault("topics_max", too_many_topics(config, found), needed, fix));
         routed = RoutedTopics::default();
     }
     routed
@@ -78,7 +78,7 @@ async fn topics_of_unskipped_rows(client: &Client, config: &Config) -> Result<Op
         let Some(id) = id.map(|id| escape_identifier(id)) else { return Ok(None) };
         let (columns, name) = (topic_columns(table), qualified(table));
         let from = format!("(SELECT {columns}, {id} AS outbox_tailer_id FROM {name} LIMIT {ROWS}) r");
-        topics.extend(led_to(client, config, &table.topic, &from, &unskipped).await?);
+        topics.extend(topics_of_matching_rows(client, config, &table.topic, &from, &unskipped).await?);
     }
     Ok(Some(topics))
 }

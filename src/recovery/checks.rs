@@ -19,9 +19,9 @@ use crate::recovery::Recovery;
 use crate::recovery::context::RecoveryContext;
 use crate::state::consistent_point;
 use crate::stored::reading;
-use crate::stored::rows::Stored;
+use crate::stored::rows::StoredTable;
 use crate::stored::slot_changes;
-use crate::stored::topic_events::Name;
+use crate::stored::topic_events::EventIdentity;
 
 impl Recovery<'_> {
     /// Fails if the slot has events whose rows the application has deleted, because replacing the
@@ -38,7 +38,7 @@ impl Recovery<'_> {
         // Without a consistent point, the read below would wait for older transactions without a limit.
         consistent_point::locate(self.config, &decoder, Duration::from_secs(self.args.wait)).await?;
         let transaction = decoder.client.transaction().await.map_err(reading::unreadable)?;
-        match slot_changes::keep(&transaction, client, self.config, now, position).await {
+        match slot_changes::store_pending_ids(&transaction, client, self.config, now, position).await {
             // After a publication was recreated, PostgreSQL before version 18 cannot decode the
             // earlier WAL.
             Err(e) if e.sqlstate() == Some(SqlState::UNDEFINED_OBJECT.code()) => {
@@ -48,7 +48,7 @@ impl Recovery<'_> {
             kept => kept?, // a transient error must not lead to dropping the slot
         }
         let mut deleted = 0;
-        for Stored { oid, id, from, .. } in &self.tables {
+        for StoredTable { oid, id, from, .. } in &self.tables {
             let count = format!(
                 "SELECT count(*) FROM pg_temp.coming c
                  WHERE c.table_oid = {oid} AND c.event_id <> ''
@@ -88,7 +88,7 @@ impl Recovery<'_> {
     pub(super) async fn check_order(&self, transaction: &Transaction<'_>) -> Result<()> {
         for table in &self.tables {
             let is_missing = |key: &[u8], id: &[u8]| {
-                !table.is_skipped(id) && !self.events.is_delivered(Name { table: table.oid, key, id })
+                !table.is_skipped(id) && !self.events.is_delivered(EventIdentity { table: table.oid, key, id })
             };
             table.check_order(self.config, transaction, &self.condition(table), is_missing).await?;
         }
@@ -101,7 +101,7 @@ impl Recovery<'_> {
         let Some(encoding) = Utf8Converter::of(&self.config.postgres).await? else { return Ok(()) };
         for at in 0..self.tables.len() {
             let table = &self.tables[at];
-            for odd in table.odd(self.config, &encoding, &self.condition(table)).await? {
+            for odd in table.find_unconvertible(self.config, &encoding, &self.condition(table)).await? {
                 let table = &self.tables[at];
                 if self.args.skip.contains(&self.name_to_skip(&table.name, &odd.id)) {
                     self.report.left_out.insert((table.name.clone(), odd.id.clone()));
@@ -110,7 +110,7 @@ impl Recovery<'_> {
                 {
                     self.note_unpublishable(odd.refusal(&table.name))?;
                 }
-                self.tables[at].leave_out(odd);
+                self.tables[at].exclude(odd);
             }
         }
         self.encoding = Some(encoding);

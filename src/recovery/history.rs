@@ -18,7 +18,7 @@ use crate::state::facts;
 use crate::state::forks::Forks;
 use crate::stored::offsets::{high_watermarks, wait_until_stable};
 use crate::stored::reused_ids::{find_reused_ids, numbered_tables, routed_topics};
-use crate::stored::topic_events::Events;
+use crate::stored::topic_events::DeliveryTracker;
 
 impl Recovery<'_> {
     /// Fences earlier producers of this slot, and determines where the database might have lost published events.
@@ -44,7 +44,7 @@ impl Recovery<'_> {
             context.cause.as_ref().is_some_and(|why| why.kind == ErrorKind::Refusal(Refusal::Identity));
         let (slot, row) = (&config.postgres.slot, context.row.as_ref());
         self.forks = Forks::find(client, slot, &server, row, witness.as_ref(), is_older_copy).await?;
-        self.events = Events::new(self.forks.all());
+        self.events = DeliveryTracker::new(self.forks.all());
         Ok(())
     }
 

@@ -13,10 +13,10 @@ use crate::error::{Error, Result};
 use crate::output::{ProgressMeter, note};
 use crate::recovery::{PollerBacklog, Recovery};
 use crate::state::forks::{CLOCK_SKEW, full_xid};
-use crate::stored::gaps::Gaps;
+use crate::stored::gaps::NumberGaps;
 use crate::stored::reading::{self, text};
-use crate::stored::rows::Stored;
-use crate::stored::topics::check_number;
+use crate::stored::rows::StoredTable;
+use crate::stored::topics::check_topic_count;
 use crate::stored::unproven::unproven;
 
 /// A summary of the stored rows that are not known to be in Kafka.
@@ -25,7 +25,7 @@ pub(super) struct UnprovenRows {
     /// The topics to which the rows are routed.
     pub topics: BTreeSet<String>,
     /// For each table, the gaps in the sequence numbers of its keys.
-    pub gaps: Vec<Gaps>,
+    pub gaps: Vec<NumberGaps>,
     /// A time before which none of the events was published, if one is known.
     pub since: Option<SystemTime>,
     /// A message for each table whose events cannot be identified in a topic.
@@ -33,8 +33,8 @@ pub(super) struct UnprovenRows {
 }
 
 impl Recovery<'_> {
-    pub(super) fn condition(&self, table: &Stored) -> String {
-        let unproven = table.without_left_out(&unproven(table, self.passed.as_ref(), self.includes_bypassed));
+    pub(super) fn condition(&self, table: &StoredTable) -> String {
+        let unproven = table.without_unconvertible(&unproven(table, self.passed.as_ref(), self.includes_bypassed));
         match &self.backlog {
             Some(PollerBacklog { condition: rows, .. }) => format!("{unproven} AND {rows}"),
             None => unproven,
@@ -53,7 +53,7 @@ impl Recovery<'_> {
         drop(progress);
         self.find_ambiguous(transaction).await?;
         let has_all_records = self.events.count(false) == 0 || self.scan_topics(&mut rows).await?;
-        self.events.all_found();
+        self.events.finish_search();
         for (table, gaps) in self.tables.iter().zip(rows.gaps) {
             self.report.missing.extend(gaps.missing(&table.name, has_all_records));
         }
@@ -83,7 +83,7 @@ impl Recovery<'_> {
         let (stored, condition) = (&self.tables[table], self.condition(&self.tables[table]));
         let held = self.seal.as_ref().and_then(|seal| seal.held.as_ref()?.get(&stored.name));
         let sealed = match held {
-            Some(sum) => stored.summed(transaction, sum).await?,
+            Some(sum) => stored.checksum_condition(transaction, sum).await?,
             None => None,
         };
         // Rows from before a first start or a seal were not this slot's to publish, so they are not
@@ -100,7 +100,7 @@ impl Recovery<'_> {
         let sql = format!("SELECT {is_sealed}, {xid}, {columns} FROM {} WHERE {condition}", stored.from);
         let (mut rows, mut nameless) = (pin!(reading::rows(transaction, &sql).await?), 0);
         while let Some(row) = reading::next(&mut rows).await? {
-            let event = stored.name_in(&row, 2).filter(|event| !stored.is_skipped(event.id));
+            let event = stored.identity_of(&row, 2).filter(|event| !stored.is_skipped(event.id));
             let Some(event) = event else { continue };
             if row.get(0) {
                 self.events.published(event);
@@ -113,7 +113,7 @@ impl Recovery<'_> {
                 && !found.topics.contains(&**topic)
             {
                 found.topics.insert(topic.clone().into_owned());
-                check_number(self.config, &found.topics)?;
+                check_topic_count(self.config, &found.topics)?;
             }
             let label = label.map(|(_, label)| label);
             nameless += u64::from(label.is_some() && !labels.has_ids());
@@ -128,13 +128,13 @@ impl Recovery<'_> {
             ));
         }
         let gaps =
-            if is_checked { Gaps::read(transaction, stored, &condition).await? } else { Gaps::default() };
+            if is_checked { NumberGaps::read(transaction, stored, &condition).await? } else { NumberGaps::default() };
         found.gaps.push(gaps);
         Ok(())
     }
 
     /// Returns the ids of the table's events that `--skip` names.
-    fn ids_to_skip(&self, table: &Stored) -> Vec<String> {
+    fn ids_to_skip(&self, table: &StoredTable) -> Vec<String> {
         let of_table = |name: &String| match &*self.tables {
             [_] => Some(name.clone()),
             _ => name.strip_prefix(&table.name)?.strip_prefix('/').map(str::to_owned),
@@ -147,7 +147,7 @@ impl Recovery<'_> {
     async fn find_ambiguous(&mut self, transaction: &Transaction<'_>) -> Result<()> {
         let (mut all, mut unproven, mut width) = (Vec::new(), Vec::new(), 0);
         for (at, (table, labels)) in self.tables.iter().zip(&self.labels).enumerate() {
-            if !self.tables.iter().any(|other| other.oid != table.oid && table.may_share(other)) {
+            if !self.tables.iter().any(|other| other.oid != table.oid && table.may_share_topic(other)) {
                 continue;
             }
             // Conversion to UTF-8, which can fail, comes after the join. The tables' collations might conflict.
@@ -178,9 +178,9 @@ impl Recovery<'_> {
         while let Some(row) = reading::next(&mut rows).await? {
             let at = row.get::<_, i32>(0).unsigned_abs() as usize;
             if let Some((event, (_, label))) =
-                self.tables[at].name_in(&row, 1).zip(self.labels[at].read(&row, 1))
+                self.tables[at].identity_of(&row, 1).zip(self.labels[at].read(&row, 1))
             {
-                self.events.beside(event, label);
+                self.events.add_untracked(event, label);
             }
         }
         transaction.batch_execute("SET LOCAL enable_nestloop TO DEFAULT").await.map_err(reading::unreadable)
@@ -199,7 +199,7 @@ impl Recovery<'_> {
             ));
         }
         let missing = self.events.count(false);
-        let is_proven = self.passed.as_ref().is_some_and(|passed| passed.doubtful.is_empty());
+        let is_proven = self.passed.as_ref().is_some_and(|passed| passed.reattached.is_empty());
         let old = (missing > 0 && !is_known && !is_proven).then(|| {
             format!(
                 "{} not in the topic but might have been published earlier: the topic no longer has all of its records, and no watermark shows which rows Kafka has acknowledged",

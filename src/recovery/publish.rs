@@ -9,8 +9,8 @@ use crate::core::{Diagnostic, quote};
 use crate::error::{Error, Result};
 use crate::output::{ProgressMeter, note};
 use crate::recovery::Recovery;
-use crate::stored::topic_events::Name;
-use crate::stored::{reading, texts};
+use crate::stored::topic_events::EventIdentity;
+use crate::stored::{reading, unconvertible};
 
 /// One run reports at most this many unpublishable events.
 const NAMED_MAX: usize = 1000;
@@ -19,28 +19,28 @@ impl Recovery<'_> {
     /// Publishes the undelivered rows that the transaction sees, and waits until Kafka has
     /// acknowledged them.
     pub(super) async fn publish(&mut self, transaction: &Transaction<'_>) -> Result<()> {
-        self.publisher.meet(std::mem::take(&mut self.topics)).await?;
+        self.publisher.add_topics(std::mem::take(&mut self.topics)).await?;
         if !self.unpublishable.is_empty() {
             self.publisher.stop_sending().await?;
         }
         let before = self.publisher.rows();
         let mut progress = ProgressMeter::new("published", Some(self.events.count(false)).filter(|n| *n > 0));
         for at in 0..self.tables.len() {
-            let sql = self.tables[at].select_with_left_out(&self.condition(&self.tables[at]));
+            let sql = self.tables[at].select_with_unconvertible(&self.condition(&self.tables[at]));
             let mut rows = pin!(reading::rows(transaction, &sql).await?);
             // The key of the last event published here. It is out of order if a later event with
             // that key is already delivered.
             let mut last_key: Option<Vec<u8>> = None;
             while let Some(row) = reading::next(&mut rows).await? {
-                let committed = self.publisher.commit_in_time().await;
+                let committed = self.publisher.commit_if_due().await;
                 self.note_failure(committed).await?;
                 let table = &self.tables[at];
                 let (id, key) = (table.id_of(&row).unwrap_or_default(), table.key_of(&row));
                 // Set if the row is in the database's encoding, because a value cannot be converted.
                 let encoding =
-                    self.encoding.as_ref().filter(|_| !table.left_out.is_empty() && row.get(row.len() - 1));
+                    self.encoding.as_ref().filter(|_| !table.unconvertible.is_empty() && row.get(row.len() - 1));
                 let name = match encoding {
-                    Some(encoding) => Some(texts::name(encoding, id).await?),
+                    Some(encoding) => Some(unconvertible::display_name(encoding, id).await?),
                     None => None,
                 };
                 let id = name.as_ref().map_or(id, String::as_bytes);
@@ -54,7 +54,7 @@ impl Recovery<'_> {
                         continue;
                     }
                 }
-                let event = Name { table: table.oid, key: key.unwrap_or_default(), id };
+                let event = EventIdentity { table: table.oid, key: key.unwrap_or_default(), id };
                 if self.events.is_delivered(event) {
                     if last_key.is_some() && last_key.as_deref() == key {
                         self.report.keys_out_of_order += 1;
@@ -78,11 +78,11 @@ impl Recovery<'_> {
                 }
             }
         }
-        while let Err(error) = self.publisher.settle().await {
+        while let Err(error) = self.publisher.flush().await {
             self.note_failure(Err(error)).await?;
         }
         self.check_publishable()?;
-        let set_aside = self.publisher.set_aside();
+        let set_aside = self.publisher.quarantined();
         let count = |way, has_reason| {
             set_aside.iter().filter(|aside| aside.way == way && aside.why.is_some() == has_reason).count()
                 as u64

@@ -9,7 +9,7 @@ use crate::core::quote;
 use crate::error::{Error, Result};
 use crate::output::{print, visible};
 use crate::recovery::options::RecoverOptions;
-use crate::stored::gaps::Missing;
+use crate::stored::gaps::MissingRange;
 use crate::stored::reused_ids::ReusedIds;
 
 /// The text report lists at most this many gaps; `--json` lists all.
@@ -39,7 +39,7 @@ pub(crate) struct RecoveryReport {
     pub keys_out_of_order: u64,
     /// The table and id of each event that was skipped with `--skip`.
     pub left_out: BTreeSet<(String, String)>,
-    pub missing: Vec<Missing>,
+    pub missing: Vec<MissingRange>,
     pub reused_ids: Vec<ReusedIds>,
 }
 
@@ -104,7 +104,7 @@ impl RecoveryReport {
         for (table, id) in left_out {
             text.push_str(&format!("skipped permanently: event {} of {}\n", quote::value(id), visible(table)));
         }
-        for Missing { table, key, from, to } in missing.iter().take(SHOWN_GAPS) {
+        for MissingRange { table, key, from, to } in missing.iter().take(SHOWN_GAPS) {
             let numbers = if from == to { format!("number {from}") } else { format!("numbers {from} to {to}") };
             text.push_str(&format!(
                 "missing: {}, key {}, sequence {numbers}: neither in the table nor in the topic\n",

@@ -13,14 +13,14 @@ use crate::kafka::{self, TopicDescription};
 use crate::output::note;
 use crate::recovery::Recovery;
 use crate::recovery::missing::UnprovenRows;
-use crate::stored::gaps::Gaps;
+use crate::stored::gaps::NumberGaps;
 use crate::stored::reused_ids::has_column_timestamps;
-use crate::stored::topic::{Since, TopicReader, header, origin};
-use crate::stored::topic_events::{Events, label};
+use crate::stored::topic::{ReadStart, TopicReader, header, origin};
+use crate::stored::topic_events::{DeliveryTracker, fingerprint};
 
 /// How to scan one topic.
 struct TopicScan {
-    start: Since,
+    start: ReadStart,
     /// Whether the slot has published to the topic before.
     was_used: bool,
     is_uncompacted: bool,
@@ -64,7 +64,7 @@ impl Recovery<'_> {
         topic: &str,
         known: Option<SystemTime>,
         facts: &BTreeMap<String, TopicDescription>,
-        gaps: &[Gaps],
+        gaps: &[NumberGaps],
     ) -> TopicScan {
         let tables = || self.config.tables.iter().filter(|table| table.topic.may_route_to(topic));
         // Timestamps from a column can have any value, so they cannot limit the scan.
@@ -76,7 +76,7 @@ impl Recovery<'_> {
             Some((at, (stored.number_header.clone()?, table.outbox.clone())))
         });
         TopicScan {
-            start: start.map_or(Since::Beginning, Since::Time),
+            start: start.map_or(ReadStart::Beginning, ReadStart::Time),
             is_uncompacted: facts.get(topic).is_some_and(|facts| facts.is_uncompacted),
             has_column_timestamps: has_times,
             was_used: self.recorded_partitions.contains_key(topic),
@@ -89,14 +89,14 @@ impl Recovery<'_> {
 fn read(
     kafka: &KafkaConfig,
     wanted: &BTreeMap<String, TopicScan>,
-    events: &mut Events,
-    gaps: &mut [Gaps],
+    events: &mut DeliveryTracker,
+    gaps: &mut [NumberGaps],
 ) -> Result<bool> {
     let take = |message: &BorrowedMessage<'_>| {
         let wanted = &wanted[message.topic()];
         for id in wanted.id_headers.iter().filter_map(|name| header(message, name)) {
             let record = origin(message, wanted.has_column_timestamps);
-            events.found(label(message.topic(), message.key(), Some(id)), record);
+            events.record_found(fingerprint(message.topic(), message.key(), Some(id)), record);
         }
         for (table, numbered) in &wanted.sequence_headers {
             if let Some((key, number)) = key_and_sequence(message, numbered) {
@@ -109,7 +109,7 @@ fn read(
     let mut is_whole = true;
     for (topic, wanted) in wanted {
         is_whole &= if let Some(coverage) = read.get(topic) {
-            coverage.is_whole(wanted.is_uncompacted && matches!(wanted.start, Since::Beginning))
+            coverage.is_complete(wanted.is_uncompacted && matches!(wanted.start, ReadStart::Beginning))
         } else {
             note(&format!("topic {topic} does not exist"));
             !wanted.was_used

@@ -44,7 +44,7 @@ impl Init<'_> {
         let mut reader = postgres::connect(&self.config.postgres).await?;
         let from = Some(confirmed);
         let others =
-            slot_changes::record_rest(&transaction, &mut reader.client, self.config, &descriptor, from, None)
+            slot_changes::record_not_streamed(&transaction, &mut reader.client, self.config, &descriptor, from, None)
                 .await?;
         let detail = json!({ "confirmed_lsn": confirmed.to_string(), "rows_not_streamed": others });
         AuditAction::AdoptSlot.record(&transaction, &name, &detail).await?;

@@ -20,7 +20,7 @@ use crate::setup::init::Init;
 use crate::setup::locks::{COMPATIBLE_WITH_LOCK, LockRetry, lock_command, lock_tables};
 use crate::state::audit::AuditAction;
 use crate::state::{not_streamed, position};
-use crate::stored::order::{Order, order_of};
+use crate::stored::order::{EventOrder, order_of};
 
 pub(crate) use crate::setup::open_transactions::{OpenTransaction, open_transactions};
 
@@ -163,7 +163,7 @@ impl Init<'_> {
         for table in &self.config.tables {
             let Some(oid) = now.table(&table.name()).map(|found| found.oid) else { continue };
             let order = order_of(&self.sql.client, table, oid).await?;
-            if matches!(order, Order::Unknown | Order::Doubtful(..) | Order::CommitTimes) {
+            if matches!(order, EventOrder::Unknown | EventOrder::Unreliable(..) | EventOrder::CommitTimes) {
                 outln!("note: `outbox-tailer recover` needs the order of the events in table {}: {order}", table.name());
             }
         }

@@ -18,7 +18,7 @@ use crate::postgres::{replication, sql_error};
 use crate::setup::init::Init;
 use crate::state::audit::AuditAction;
 use crate::state::{lost_topics, position};
-use crate::stored::topics::{too_many, topics_of_rows};
+use crate::stored::topics::{too_many_topics, topics_of_rows};
 
 impl Init<'_> {
     /// Checks that Kafka would accept every missing topic, before any of them is created.
@@ -133,7 +133,7 @@ impl Init<'_> {
         }
         let topics = topics_of_rows(&self.sql.client, config).await?;
         if topics.len() > config.kafka.topics_max {
-            return Err(Error::usage(too_many(config, topics.len())));
+            return Err(Error::usage(too_many_topics(config, topics.len())));
         }
         let found = match kafka::existing_topics(&config.kafka, topics.iter().cloned().collect()).await {
             Ok(found) => found.topics,

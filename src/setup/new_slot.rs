@@ -15,7 +15,7 @@ use crate::postgres::{replication, sql_error};
 use crate::setup::init::Init;
 use crate::setup::open_transactions::{OpenTransaction, open_transactions};
 use crate::signals::interrupted;
-use crate::stored::reading::without_limits;
+use crate::stored::reading::disable_timeouts;
 
 /// A temporary replication slot, which the server drops when its session ends.
 pub(crate) struct TemporarySlot {
@@ -38,7 +38,7 @@ impl TemporarySlot {
         let failed = |e| sql_error("could not import the replication slot's snapshot", e);
         let enter = format!("SET TRANSACTION SNAPSHOT {}", escape_literal(&self.snapshot));
         transaction.batch_execute(&enter).await.map_err(failed)?;
-        without_limits(transaction).await?;
+        disable_timeouts(transaction).await?;
         let ending = "SELECT min(xid) FROM pg_current_snapshot() seen,
                         generate_series(pg_snapshot_xmin(seen)::text::bigint, pg_snapshot_xmax(seen)::text::bigint - 1) xid
                       WHERE pg_visible_in_snapshot(xid::text::xid8, seen) AND pg_xact_status(xid::text::xid8) = 'in progress'";

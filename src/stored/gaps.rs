@@ -13,11 +13,11 @@ use crate::error::Result;
 use crate::output::note;
 use crate::postgres::sql_error;
 use crate::stored::reading::text;
-use crate::stored::rows::Stored;
+use crate::stored::rows::StoredTable;
 
 /// An inclusive range of one key's event numbers that are neither in the table nor in the topic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct Missing {
+pub(crate) struct MissingRange {
     pub table: String,
     pub key: String,
     pub from: i64,
@@ -29,20 +29,20 @@ const GAPS_MAX: usize = 100_000;
 
 /// The gaps in one table's event numbers, indexed by key and by the first number after the gap.
 #[derive(Debug, Default)]
-pub(crate) struct Gaps(BTreeMap<(Vec<u8>, i64), Gap>);
+pub(crate) struct NumberGaps(BTreeMap<(Vec<u8>, i64), NumberGap>);
 
 #[derive(Debug, Default)]
-struct Gap {
+struct NumberGap {
     /// The last event number before the gap, or `None` if the table holds none.
     after: Option<i64>,
     /// The numbers in the gap that were found in the topic, as ranges because most are consecutive.
     published: Vec<(i64, i64)>,
 }
 
-impl Gaps {
+impl NumberGaps {
     /// Finds the gaps in the event numbers that precede the rows matching `condition`.
-    pub(crate) async fn read(client: &impl GenericClient, table: &Stored, condition: &str) -> Result<Self> {
-        let (Some(_), [number]) = (&table.number_header, &*table.order) else { return Ok(Gaps::default()) };
+    pub(crate) async fn read(client: &impl GenericClient, table: &StoredTable, condition: &str) -> Result<Self> {
+        let (Some(_), [number]) = (&table.number_header, &*table.order) else { return Ok(NumberGaps::default()) };
         // If most numbers are not their predecessor plus one, the column is not a per-key counter,
         // and no gaps are reported.
         let sql = format!(
@@ -68,12 +68,12 @@ impl Gaps {
                 "table {} has too many gaps in its per-key event numbers to determine which events are missing",
                 table.name
             ));
-            return Ok(Gaps::default());
+            return Ok(NumberGaps::default());
         }
         let gap = |row: &tokio_postgres::Row| {
-            ((row.get(0), row.get(2)), Gap { after: row.get(1), published: Vec::new() })
+            ((row.get(0), row.get(2)), NumberGap { after: row.get(1), published: Vec::new() })
         };
-        Ok(Gaps(rows.iter().map(gap).collect()))
+        Ok(NumberGaps(rows.iter().map(gap).collect()))
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -97,17 +97,17 @@ impl Gaps {
     /// Returns the numbers that are in neither the table nor the topic. If `is_complete`, the topic
     /// still holds everything ever published, so the numbers before a key's first known one are
     /// missing too.
-    pub(crate) fn missing(self, table: &str, whole: bool) -> Vec<Missing> {
+    pub(crate) fn missing(self, table: &str, is_complete: bool) -> Vec<MissingRange> {
         let mut missing = Vec::new();
         for ((key, end), mut gap) in self.0 {
             gap.published.sort_unstable();
             let first = gap.published.first().map(|(from, _)| *from);
-            let known = gap.after.map(|after| after + 1).or(if whole { Some(1) } else { first });
+            let known = gap.after.map(|after| after + 1).or(if is_complete { Some(1) } else { first });
             let Some(mut next) = known else { continue };
             for (from, to) in gap.published.into_iter().chain([(end, end)]) {
                 if from > next {
                     let key = String::from_utf8_lossy(&key).into_owned();
-                    missing.push(Missing { table: table.to_owned(), key, from: next, to: from - 1 });
+                    missing.push(MissingRange { table: table.to_owned(), key, from: next, to: from - 1 });
                 }
                 next = next.max(to + 1);
             }
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     fn check(after: Option<i64>, end: i64, published: &[i64], whole: bool, expected: &[(i64, i64)]) {
-        let mut gaps = Gaps([((b"k".to_vec(), end), Gap { after, published: Vec::new() })].into());
+        let mut gaps = NumberGaps([((b"k".to_vec(), end), NumberGap { after, published: Vec::new() })].into());
         published.iter().for_each(|number| gaps.published(b"k", *number));
         gaps.published(b"other", 1);
         let found: Vec<_> = gaps.missing("t", whole).iter().map(|m| (m.from, m.to)).collect();

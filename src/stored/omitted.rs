@@ -9,7 +9,7 @@ use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 use crate::state::{quarantine, audit};
 use crate::stored::reading::unreadable;
-use crate::stored::rows::Stored;
+use crate::stored::rows::StoredTable;
 
 /// The JSON key and the description of each reason to omit a row. The first two keys are values of `set_aside.way`.
 const REASONS: [(&str, &str); 6] = [
@@ -25,29 +25,29 @@ const REASONS: [(&str, &str); 6] = [
 ];
 
 #[derive(Debug, Default)]
-pub(crate) struct Counts {
+pub(crate) struct BackfillCounts {
     /// The number of rows to publish.
     pub events: u64,
     omitted: BTreeMap<String, u64>,
 }
 
-impl Counts {
+impl BackfillCounts {
     /// Counts the rows of `table` that match `condition`. A condition that compares a column with a
     /// value of another type is a usage error.
     pub(crate) async fn add(
         &mut self,
         client: &Client,
         slot: &str,
-        table: &Stored,
+        table: &StoredTable,
         condition: &str,
     ) -> Result<()> {
-        let Stored { id, key, from, oid, .. } = table;
+        let StoredTable { id, key, from, oid, .. } = table;
         let mut recorded = audit::SKIPPED_WITH_REASON.to_owned();
         if quarantine::table_exists(client).await? {
             recorded = format!("{recorded} UNION ALL {}", quarantine::ids_with_disposition(*oid));
         }
-        let is_settled = table.shared.as_ref().map_or("true".to_owned(), |column| column.is_settled());
-        let is_readable = table.without_left_out("true");
+        let is_settled = table.owner_column.as_ref().map_or("true".to_owned(), |column| column.is_settled());
+        let is_readable = table.without_unconvertible("true");
         let sql = format!(
             "SELECT CASE WHEN o.reason IS NOT NULL THEN o.reason
                          WHEN {id} IS NULL OR {key} IS NULL THEN 'no_id_or_key'

@@ -16,12 +16,12 @@ use crate::postgres::sql_error;
 
 /// What determines the order of a key's stored events.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Order {
+pub(crate) enum EventOrder {
     /// The column named by `order` in the table's configuration.
     Configured(String),
     /// The configured `order` column, whose default does not follow commit order, and the reason
     /// why not.
-    Doubtful(String, &'static str),
+    Unreliable(String, &'static str),
     /// A column that a sequence or the clock fills at insert time.
     Column(String),
     /// The integer columns of a primary key that also contains the event's key column.
@@ -33,54 +33,54 @@ pub(crate) enum Order {
     Unknown,
 }
 
-impl Order {
+impl EventOrder {
     /// Returns the names of the columns that order the events.
     pub(crate) fn columns(&self) -> &[String] {
         match self {
-            Order::Configured(column) | Order::Doubtful(column, _) | Order::Column(column) => {
+            EventOrder::Configured(column) | EventOrder::Unreliable(column, _) | EventOrder::Column(column) => {
                 std::slice::from_ref(column)
             }
-            Order::PrimaryKey(columns) => columns,
-            Order::CommitTimes | Order::Unknown => &[],
+            EventOrder::PrimaryKey(columns) => columns,
+            EventOrder::CommitTimes | EventOrder::Unknown => &[],
         }
     }
 }
 
-impl fmt::Display for Order {
+impl fmt::Display for EventOrder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Order::Configured(column) => {
+            EventOrder::Configured(column) => {
                 write!(f, "the configured column {column} orders the events of each key")
             }
-            Order::Doubtful(column, why) => {
-                write!(f, "column {column} is configured to order the events of each key, but {why}; {SET}")
+            EventOrder::Unreliable(column, why) => {
+                write!(f, "column {column} is configured to order the events of each key, but {why}; {ORDER_HINT}")
             }
-            Order::Column(column) => {
+            EventOrder::Column(column) => {
                 write!(f, "column {column}, which is assigned on insert, orders the events of each key")
             }
-            Order::PrimaryKey(columns) => {
+            EventOrder::PrimaryKey(columns) => {
                 write!(f, "the primary key ({}) orders the events of each key", columns.join(", "))
             }
-            Order::CommitTimes => write!(
+            EventOrder::CommitTimes => write!(
                 f,
-                "commit timestamps order the events of each key, but only if no row is updated and no two events of a key are written in one transaction; {SET}"
+                "commit timestamps order the events of each key, but only if no row is updated and no two events of a key are written in one transaction; {ORDER_HINT}"
             ),
-            Order::Unknown => {
-                write!(f, "no column orders the events of each key, so at most one missing event per key can be republished; {SET}")
+            EventOrder::Unknown => {
+                write!(f, "no column orders the events of each key, so at most one missing event per key can be republished; {ORDER_HINT}")
             }
         }
     }
 }
 
-pub(crate) const SET: &str = "set order in the table's [[outbox]] section to an increasing column, such as a revision number or a clock_timestamp() default";
+pub(crate) const ORDER_HINT: &str = "set order in the table's [[outbox]] section to an increasing column, such as a revision number or a clock_timestamp() default";
 
-const BEGAN: &str = "its default is the transaction's start time, so events of overlapping transactions might be republished out of order";
+const DEFAULT_IS_START_TIME: &str = "its default is the transaction's start time, so events of overlapping transactions might be republished out of order";
 
-const RANDOM: &str = "its default is random";
+const DEFAULT_IS_RANDOM: &str = "its default is random";
 
 /// Determines from the system catalogs what orders a table's events. Fails if the configured
 /// `order` column does not exist.
-pub(crate) async fn order_of(client: &impl GenericClient, table: &TableConfig, oid: u32) -> Result<Order> {
+pub(crate) async fn order_of(client: &impl GenericClient, table: &TableConfig, oid: u32) -> Result<EventOrder> {
     let sql = "SELECT a.attname::text, k.place IS NOT NULL, a.atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype),
                       a.atttypid IN ('date'::regtype, 'timestamp'::regtype, 'timestamptz'::regtype),
                       coalesce(CASE WHEN s.seqrelid IS NOT NULL THEN s.seqcache = 1 AND s.seqincrement = 1 AND NOT s.seqcycle
@@ -108,15 +108,15 @@ pub(crate) async fn order_of(client: &impl GenericClient, table: &TableConfig, o
         let missing = || Error::usage(table.with_preset_hint(column, format!("table {} has no column {column}", table.name())));
         let row = configured.ok_or_else(missing)?;
         return Ok(match (is(row, 6), is(row, 7)) {
-            (true, _) => Order::Doubtful(name_of(row), BEGAN),
-            (_, true) => Order::Doubtful(name_of(row), RANDOM),
-            _ => Order::Configured(name_of(row)),
+            (true, _) => EventOrder::Unreliable(name_of(row), DEFAULT_IS_START_TIME),
+            (_, true) => EventOrder::Unreliable(name_of(row), DEFAULT_IS_RANDOM),
+            _ => EventOrder::Configured(name_of(row)),
         });
     }
     // Prefer a sequence, because a clock can be set back.
     let filled = found.iter().filter(|row| is(row, 4));
     if let Some(row) = filled.max_by_key(|row| is(row, 5)) {
-        return Ok(Order::Column(name_of(row)));
+        return Ok(EventOrder::Column(name_of(row)));
     }
     // Accept a primary key of the event's key, per-key integers, and any timestamps that
     // partitioning requires. Table-wide ids do not qualify: each application process may take its
@@ -125,11 +125,11 @@ pub(crate) async fn order_of(client: &impl GenericClient, table: &TableConfig, o
     let primary = || found.iter().filter(|row| is(row, 1) && !table.key.0.contains(&name_of(row)));
     let numbers: Vec<String> = primary().filter(|row| is(row, 2)).map(name_of).collect();
     if counts_a_key && !numbers.is_empty() && primary().all(|row| (is(row, 2) || is(row, 3)) && !is(row, 5)) {
-        return Ok(Order::PrimaryKey(numbers));
+        return Ok(EventOrder::PrimaryKey(numbers));
     }
     let times = "SELECT current_setting('track_commit_timestamp')::boolean AND current_setting('is_superuser')::boolean
                    AND EXISTS (SELECT FROM pg_available_extensions WHERE name = 'pageinspect')";
     let times = client.query_one(times, &[]).await;
     let times = times.map_err(|e| sql_error("could not read the server settings", e))?;
-    Ok(if times.get(0) { Order::CommitTimes } else { Order::Unknown })
+    Ok(if times.get(0) { EventOrder::CommitTimes } else { EventOrder::Unknown })
 }

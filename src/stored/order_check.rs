@@ -9,20 +9,20 @@ use crate::core::plural::counted_as;
 use crate::core::{Diagnostic, quote};
 use crate::error::{Error, Result};
 use crate::postgres::{self, sql_error};
-use crate::stored::order::{Order, SET};
+use crate::stored::order::{EventOrder, ORDER_HINT};
 use crate::stored::reading::{next, rows, text, unreadable};
-use crate::stored::rows::Stored;
+use crate::stored::rows::StoredTable;
 
 /// SQL for the commit timestamp of row `r`, or NULL if the row was updated or is too old. A row
 /// version that an update created keeps the `HEAP_UPDATED` bit in its header (`htup_details.h`).
-const COMMITTED: &str = "CASE WHEN (SELECT i.t_infomask & 8192 = 0
+const COMMIT_TIME_SQL: &str = "CASE WHEN (SELECT i.t_infomask & 8192 = 0
     FROM $SCHEMA.heap_page_items($SCHEMA.get_raw_page(r.tableoid::regclass::text, 'main', (r.ctid::text::point)[0]::bigint)) i
     WHERE i.lp = (r.ctid::text::point)[1]) THEN pg_xact_commit_timestamp(r.xmin)::text END";
 
 /// The maximum number of keys that the error message lists.
-const NAMED: usize = 5;
+const KEYS_SHOWN: usize = 5;
 
-impl Stored {
+impl StoredTable {
     /// Checks that [`StoredTable::select`] returns each key's events in order. Only rows that match
     /// `condition`, and whose key and id `is_wanted` accepts, are considered. The error lists keys
     /// that have several events in an unknown order.
@@ -33,24 +33,24 @@ impl Stored {
         condition: &str,
         is_wanted: impl Fn(&[u8], &[u8]) -> bool,
     ) -> Result<()> {
-        let place = match &self.known_by {
-            Order::Configured(_) => return Ok(()),
+        let sort_key = match &self.order_source {
+            EventOrder::Configured(_) => return Ok(()),
             // Only a warning: the application may supply better values than the default.
-            Order::Doubtful(..) => {
-                tracing::warn!("table {}: {}", self.name, self.known_by);
+            EventOrder::Unreliable(..) => {
+                tracing::warn!("table {}: {}", self.name, self.order_source);
                 return Ok(());
             }
-            Order::Column(_) | Order::PrimaryKey(_) => {
+            EventOrder::Column(_) | EventOrder::PrimaryKey(_) => {
                 if self.is_unique(transaction).await? {
                     return Ok(());
                 }
                 let columns = self.order.join(", ");
                 format!("CASE WHEN num_nulls({columns}) = 0 THEN ROW({columns})::text END")
             }
-            Order::Unknown => "NULL::text".to_owned(),
-            Order::CommitTimes => return self.check_times(config, transaction, condition, is_wanted).await,
+            EventOrder::Unknown => "NULL::text".to_owned(),
+            EventOrder::CommitTimes => return self.check_times(config, transaction, condition, is_wanted).await,
         };
-        self.look_at_order(transaction, &place, condition, is_wanted).await
+        self.check_sort_key(transaction, &sort_key, condition, is_wanted).await
     }
 
     /// Returns whether a unique index guarantees that no two events of a key have the same order
@@ -59,7 +59,7 @@ impl Stored {
         let sql = "SELECT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = $1 AND i.indisunique AND i.indpred IS NULL AND i.indexprs IS NULL
                      AND (SELECT bool_and(a.attnotnull AND a.attname::text = ANY ($2::text[])) FROM pg_attribute a
                           WHERE a.attrelid = i.indrelid AND a.attnum = ANY (i.indkey::int2[])))";
-        let mut columns = self.known_by.columns().to_vec();
+        let mut columns = self.order_source.columns().to_vec();
         columns.push(self.columns[self.key_at].name.clone());
         Ok(client.query_one(sql, &[&self.oid, &columns]).await.map_err(unreadable)?.get(0))
     }
@@ -74,31 +74,31 @@ impl Stored {
         is_wanted: impl Fn(&[u8], &[u8]) -> bool,
     ) -> Result<()> {
         let snapshot = transaction.query_one("SELECT pg_export_snapshot()", &[]).await.map_err(unreadable)?;
-        let mut looker = postgres::connect(&config.postgres).await?;
-        let same = looker.client.transaction().await.map_err(unreadable)?;
+        let mut connection = postgres::connect(&config.postgres).await?;
+        let inspection = connection.client.transaction().await.map_err(unreadable)?;
         let enter = format!(
             "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SET TRANSACTION SNAPSHOT '{}';
              CREATE SCHEMA IF NOT EXISTS outbox_tailer; CREATE EXTENSION IF NOT EXISTS pageinspect SCHEMA outbox_tailer",
             snapshot.get::<_, String>(0)
         );
-        same.batch_execute(&enter).await.map_err(|e| sql_error("could not inspect the row headers with pageinspect", e))?;
-        crate::stored::reading::without_limits(&same).await?;
+        inspection.batch_execute(&enter).await.map_err(|e| sql_error("could not inspect the row headers with pageinspect", e))?;
+        crate::stored::reading::disable_timeouts(&inspection).await?;
         let schema =
             "SELECT extnamespace::regnamespace::text FROM pg_extension WHERE extname = 'pageinspect'";
-        let schema: String = same.query_one(schema, &[]).await.map_err(unreadable)?.get(0);
-        self.look_at_order(&same, &COMMITTED.replace("$SCHEMA", &schema), condition, is_wanted).await
+        let schema: String = inspection.query_one(schema, &[]).await.map_err(unreadable)?.get(0);
+        self.check_sort_key(&inspection, &COMMIT_TIME_SQL.replace("$SCHEMA", &schema), condition, is_wanted).await
     }
 
     /// Fails if a key has several events and their values of the SQL expression `sort_key` are
     /// equal or NULL.
-    async fn look_at_order(
+    async fn check_sort_key(
         &self,
         transaction: &Transaction<'_>,
-        place: &str,
+        sort_key: &str,
         condition: &str,
         is_wanted: impl Fn(&[u8], &[u8]) -> bool,
     ) -> Result<()> {
-        let columns = format!("{}, {}, {place}", text(&self.key), text(&self.id));
+        let columns = format!("{}, {}, {sort_key}", text(&self.key), text(&self.id));
         let mut found = pin!(rows(transaction, &self.in_order(&columns, condition)).await?);
         let mut last: Option<(Vec<u8>, Option<String>)> = None;
         let (mut named, mut keys) = (Vec::new(), 0);
@@ -110,25 +110,25 @@ impl Stored {
             if !is_wanted(key, id) {
                 continue;
             }
-            let place: Option<String> = row.get(2);
-            let doubtful = last.as_ref().is_some_and(|(before, at)| {
-                before == key && (at.is_none() || *at == place || place.is_none())
+            let value: Option<String> = row.get(2);
+            let is_ambiguous = last.as_ref().is_some_and(|(before, at)| {
+                before == key && (at.is_none() || *at == value || value.is_none())
             });
-            if doubtful && named.last().is_none_or(|(last, _): &(Vec<u8>, String)| last != key) {
+            if is_ambiguous && named.last().is_none_or(|(last, _): &(Vec<u8>, String)| last != key) {
                 keys += 1;
-                named.truncate(NAMED);
+                named.truncate(KEYS_SHOWN);
                 named.push((key.to_vec(), quote::value(&String::from_utf8_lossy(key))));
             }
-            last = Some((key.to_vec(), place));
+            last = Some((key.to_vec(), value));
         }
         if keys == 0 {
             return Ok(());
         }
-        let names: Vec<String> = named.into_iter().take(NAMED).map(|(_, name)| name).collect();
+        let names: Vec<String> = named.into_iter().take(KEYS_SHOWN).map(|(_, name)| name).collect();
         let more = if keys > names.len() { ", ..." } else { "" };
         let message = format!("could not determine the order of each key's events in table {}", self.name);
         let keys = counted_as(keys, "key has", "keys have");
         let detail = format!("{keys} several events to publish ({}{more})", names.join(", "));
-        Err(Error::usage(Diagnostic::new(message).with_detail(detail).with_hint(SET)))
+        Err(Error::usage(Diagnostic::new(message).with_detail(detail).with_hint(ORDER_HINT)))
     }
 }

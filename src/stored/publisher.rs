@@ -26,19 +26,19 @@ use crate::postgres::time::postgres_micros;
 use crate::state::facts::identify_by_sql;
 use crate::state::parked::ParkedCopy;
 use crate::state::position;
-use crate::stored::rows::Stored;
+use crate::stored::rows::StoredTable;
 
 mod resend;
 
 use resend::{QueuedRow, Resend};
 
 /// How long to wait for the brokers to learn of a newly created topic.
-const MADE: Duration = Duration::from_secs(30);
+const NEW_TOPIC_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for Kafka before printing a note about the delay.
-const SILENCE: Duration = Duration::from_secs(10);
+const NOTE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The longest delay that the rate limiter compensates for by sending faster.
-const MAKE_UP: Duration = Duration::from_millis(100);
+const CATCH_UP_MAX: Duration = Duration::from_millis(100);
 
 /// Creates a producer for stored rows. With `delivery = "exactly_once"`, `purpose` is appended to
 /// its `transactional.id`, so on first use it fences other producers with that purpose. The
@@ -73,7 +73,7 @@ pub(crate) struct Publisher {
     resend: Resend,
     /// Whether rows are only routed, to find unpublishable ones, and not sent.
     only_checks: bool,
-    placed: BTreeMap<String, i32>,
+    partition_counts: BTreeMap<String, i32>,
     reports: Vec<Report>,
     /// Whether other producers have been fenced yet. `None` unless `delivery = "exactly_once"`.
     fenced: Option<bool>,
@@ -97,7 +97,7 @@ impl Publisher {
             rejected_topics: Vec::new(),
             resend: Resend::default(),
             only_checks: false,
-            placed: BTreeMap::new(),
+            partition_counts: BTreeMap::new(),
             reports: Vec::new(),
             pace: rate.map(|rate| (Duration::from_secs(1) / rate.max(1), began)),
         }
@@ -105,14 +105,14 @@ impl Publisher {
 
     /// Sends one row as soon as the in-flight window has capacity. Returns a refusal if the event
     /// is unpublishable, and a transient error if the producer failed.
-    pub(crate) async fn publish(&mut self, table: &Stored, row: &Row) -> Result<()> {
+    pub(crate) async fn publish(&mut self, table: &StoredTable, row: &Row) -> Result<()> {
         let mut insert = Vec::new();
         table.insert(row, &mut insert);
         self.publish_encoded(table, insert).await
     }
 
     /// Works like [`Publisher::publish`], for a row encoded by [`StoredTable::insert`].
-    pub(crate) async fn publish_encoded(&mut self, table: &Stored, insert: Vec<u8>) -> Result<()> {
+    pub(crate) async fn publish_encoded(&mut self, table: &StoredTable, insert: Vec<u8>) -> Result<()> {
         self.keep_pace().await;
         if !self.formats.contains_key(&table.oid) {
             let format = self.bind(table.relation())?;
@@ -168,8 +168,8 @@ impl Publisher {
 
     /// Commits the Kafka transaction if it has been open long enough. Call this periodically while
     /// nothing is published, or the broker aborts the transaction.
-    pub(crate) async fn commit_in_time(&mut self) -> Result<()> {
-        if self.driver.window.is_commit_due(self.began.elapsed()) { self.settle().await } else { Ok(()) }
+    pub(crate) async fn commit_if_due(&mut self) -> Result<()> {
+        if self.driver.window.is_commit_due(self.began.elapsed()) { self.flush().await } else { Ok(()) }
     }
 
     /// Fences other producers with the same `transactional.id`, unless that is already done. It
@@ -177,7 +177,7 @@ impl Publisher {
     pub(crate) async fn fence(&mut self) -> Result<()> {
         if self.fenced == Some(false) {
             let mut fence = std::pin::pin!(self.producer.fence());
-            while timeout(SILENCE, &mut fence).await.ok().transpose()?.is_none() {
+            while timeout(NOTE_INTERVAL, &mut fence).await.ok().transpose()?.is_none() {
                 self.producer.check()?;
                 note("waiting for Kafka's transaction coordinator, which does not answer; run `outbox-tailer check` to see why");
             }
@@ -198,7 +198,7 @@ impl Publisher {
                 NextStep::Commit => self.commit(witness.take()).await?,
                 NextStep::AwaitReport => {
                     self.producer.dispatch(false);
-                    if timeout(SILENCE, self.producer.reported()).await.is_err() {
+                    if timeout(NOTE_INTERVAL, self.producer.reported()).await.is_err() {
                         self.producer.check()?;
                         note("waiting for Kafka to acknowledge the events in flight");
                     }
@@ -210,7 +210,7 @@ impl Publisher {
     async fn commit(&mut self, witness: Option<EncodedWitness>) -> Result<()> {
         let mut commit = self.producer.commit(witness);
         let done = loop {
-            match timeout(SILENCE, commit.done()).await {
+            match timeout(NOTE_INTERVAL, commit.done()).await {
                 Ok(done) => break done,
                 Err(_) => {
                     self.producer.check()?;
@@ -249,11 +249,11 @@ impl Publisher {
                 Outcome::Publish { seq, record } => (seq, record, None),
                 Outcome::DeadLetter { seq, record, event } => (seq, record, Some(event)),
                 Outcome::Parked(event) => break Some(event),
-                Outcome::Unpublishable(poison) => return Err(poisoned(&poison)),
+                Outcome::Unpublishable(poison) => return Err(unpublishable_error(&poison)),
                 Outcome::Ignored(reason) => unreachable!("a stored row is ignored: {reason:?}"),
                 Outcome::Blocked { .. } => continue,
                 Outcome::NeedsTopic(topic) => {
-                    self.meet([topic].into()).await?;
+                    self.add_topics([topic].into()).await?;
                     continue;
                 }
             };
@@ -270,15 +270,15 @@ impl Publisher {
     }
 
     /// Returns whether more events can be published, which is false after a failed delivery.
-    pub(crate) fn is_at_work(&self) -> bool {
+    pub(crate) fn is_usable(&self) -> bool {
         !self.driver.has_failed()
     }
 
     /// Resolves new topics in one batch, and records their partition counts as the worker does.
     /// Returns a transient error if a topic does not exist and cannot be created.
-    pub(crate) async fn meet(&mut self, topics: BTreeSet<String>) -> Result<()> {
+    pub(crate) async fn add_topics(&mut self, topics: BTreeSet<String>) -> Result<()> {
         let (config, named) = (&self.config, self.config.topics());
-        let is_new = |topic: &String| !named.contains(topic) && !self.placed.contains_key(topic);
+        let is_new = |topic: &String| !named.contains(topic) && !self.partition_counts.contains_key(topic);
         let mut topics: Vec<String> = topics.into_iter().filter(is_new).collect();
         if topics.is_empty() {
             return Ok(());
@@ -292,11 +292,11 @@ impl Publisher {
             }
         }
         if found.topics.len() < topics.len() {
-            found = ask(config, topics).await?;
+            found = fetch_or_create_topics(config, topics).await?;
         }
         let (slot, mut sql) = (&config.postgres.slot, postgres::connect(&config.postgres).await?);
         let row = position::read(&sql.client, slot).await?;
-        let mut placed = BTreeMap::new();
+        let mut counts = BTreeMap::new();
         for (name, facts) in &found.topics {
             let partitions = match &row {
                 Some(row) if row.partitions.contains_key(name) => row.partitions[name],
@@ -305,28 +305,28 @@ impl Publisher {
                 }
                 None => facts.partitions,
             };
-            placed.insert(name.clone(), partitions);
+            counts.insert(name.clone(), partitions);
         }
-        kafka::check_partition_counts(None, &placed, &found)?;
+        kafka::check_partition_counts(None, &counts, &found)?;
         let limit = self.producer.max_message_bytes;
         for (name, facts) in &found.topics {
-            let topic = topic(config, name, placed[name], facts.max_message_bytes, limit);
+            let topic = topic(config, name, counts[name], facts.max_message_bytes, limit);
             self.producer.add_topic(&topic);
             self.driver.router.add_topic(topic.clone());
             self.sources.topics.push(topic);
         }
-        self.placed.extend(placed);
+        self.partition_counts.extend(counts);
         Ok(())
     }
 
     /// Returns the partition count that the partitioner uses for each topic that
     /// [`Publisher::add_topics`] resolved.
-    pub(crate) fn placed(&self) -> &BTreeMap<String, i32> {
-        &self.placed
+    pub(crate) fn partition_counts(&self) -> &BTreeMap<String, i32> {
+        &self.partition_counts
     }
 
     /// Waits until every event is acknowledged.
-    pub(crate) async fn settle(&mut self) -> Result<()> {
+    pub(crate) async fn flush(&mut self) -> Result<()> {
         self.send_pending(true).await?;
         for report in self.driver.unexpanded.take_reports() {
             tracing::warn!("{report}");
@@ -352,7 +352,7 @@ impl Publisher {
             sleep_until(*due).await;
         }
         // Compensate for oversleeping, but not for a long stall.
-        *due = (*due).max(now - MAKE_UP) + *pause;
+        *due = (*due).max(now - CATCH_UP_MAX) + *pause;
     }
 
     fn take_reports(&mut self) -> Result<()> {
@@ -365,7 +365,7 @@ impl Publisher {
             self.producer.dispatch(true);
             return Ok(());
         };
-        self.learn_from(&fault);
+        self.prepare_resend(&fault);
         self.producer.purge();
         Err(failed(fault, &self.producer))
     }
@@ -398,15 +398,15 @@ fn new_driver(
 }
 
 /// Fetches the metadata of `topics`, and creates the missing ones if `kafka.new_topics` is set.
-async fn ask(config: &Config, topics: Vec<String>) -> Result<ClusterMetadata> {
-    let waiting = Waiter::new(MADE);
+async fn fetch_or_create_topics(config: &Config, topics: Vec<String>) -> Result<ClusterMetadata> {
+    let waiting = Waiter::new(NEW_TOPIC_TIMEOUT);
     loop {
         let missing = match kafka::preflight(&config.kafka, topics.clone()).await {
             Err(e) if e.kind == ErrorKind::Transient && config.kafka.new_topics.is_some() => e,
             found => return found,
         };
-        let there = kafka::existing_topics(&config.kafka, topics.clone()).await?.topics;
-        for topic in topics.iter().filter(|topic| !there.contains_key(*topic)) {
+        let existing = kafka::existing_topics(&config.kafka, topics.clone()).await?.topics;
+        for topic in topics.iter().filter(|topic| !existing.contains_key(*topic)) {
             kafka::create_topic(&config.kafka, topic).await?;
         }
         waiting.pause(Duration::from_millis(100), || missing.line()).await?;
@@ -415,7 +415,7 @@ async fn ask(config: &Config, topics: Vec<String>) -> Result<ClusterMetadata> {
 
 fn failed(fault: DeliveryFault, producer: &Producer) -> Error {
     match fault {
-        DeliveryFault::Event(poison) | DeliveryFault::ToSetAside(poison) => poisoned(&poison),
+        DeliveryFault::Event(poison) | DeliveryFault::ToSetAside(poison) => unpublishable_error(&poison),
         DeliveryFault::Batch(reason) => Error::transient(
             Diagnostic::new("the broker rejected a batch without identifying the event at fault")
                 .with_detail(reason)
@@ -427,7 +427,7 @@ fn failed(fault: DeliveryFault, producer: &Producer) -> Error {
 }
 
 /// Returns the refusal for an unpublishable event. Its JSON detail identifies the event.
-fn poisoned(poison: &UnpublishableEvent) -> Error {
+fn unpublishable_error(poison: &UnpublishableEvent) -> Error {
     let UnpublishableEvent { event_id, table, key, why, .. } = poison;
     let (id, key) = (quote::value(event_id), quote::value(key.as_deref().unwrap_or("NULL")));
     let text = format!("event {id} of table {} (key {key}) cannot be published: {why}", quote::text(table));

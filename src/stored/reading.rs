@@ -23,7 +23,7 @@ pub(crate) fn unreadable(e: tokio_postgres::Error) -> Error {
 
 /// Disables the server's timeouts for this transaction, because rows are read only as fast as Kafka
 /// accepts them.
-pub(crate) async fn without_limits(client: &impl GenericClient) -> Result<()> {
+pub(crate) async fn disable_timeouts(client: &impl GenericClient) -> Result<()> {
     let sql = "SELECT set_config(name, '0', true) FROM pg_settings
                WHERE name IN ('statement_timeout', 'idle_in_transaction_session_timeout', 'transaction_timeout')";
     client.query(sql, &[]).await.map_err(unreadable)?;

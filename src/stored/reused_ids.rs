@@ -23,7 +23,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::postgres::{self, sql_error};
 use crate::state::forks::full_xid;
 use crate::stored::reading;
-use crate::stored::topic::{Since, TopicReader, header, origin};
+use crate::stored::topic::{ReadStart, TopicReader, header, origin};
 use crate::stored::topic_events::{Digest, digest};
 
 /// At most this many rows of all tables together are compared with the topics, which bounds memory.
@@ -37,7 +37,7 @@ pub(crate) struct NumberedTable {
     id_column: String,
     /// The names of the key and payload columns, if records contain their text unchanged.
     content_columns: Option<[String; 2]>,
-    sequence: Option<Sequence>,
+    sequence: Option<IdSequence>,
 }
 
 /// A row that might have been written after a fork in the database's history.
@@ -56,7 +56,7 @@ type NewRows = BTreeMap<(i64, usize), NewRow>;
 
 /// The result of searching the topics for the ids of one table's new rows.
 #[derive(Clone, Default)]
-struct Scan {
+struct IdScan {
     matching: BTreeSet<i64>,
     /// The matching ids for which a record has another key or payload than the row.
     differing: BTreeSet<i64>,
@@ -66,7 +66,7 @@ struct Scan {
     error: Option<String>,
 }
 
-struct Sequence {
+struct IdSequence {
     oid: u32,
     /// The sequence's name, schema-qualified and quoted.
     name: String,
@@ -100,7 +100,7 @@ pub(crate) async fn numbered_tables(client: &Client, config: &Config) -> Result<
             continue;
         };
         let sequence =
-            row.get::<_, Option<u32>>(2).map(|oid| Sequence { oid, name: row.get(3), ascends: row.get(4) });
+            row.get::<_, Option<u32>>(2).map(|oid| IdSequence { oid, name: row.get(3), ascends: row.get(4) });
         if sequence.is_some() || row.get(1) {
             let columns: Vec<String> = row.get(5);
             let [key, payload] = [&table.key, &table.payload]
@@ -193,7 +193,7 @@ pub(crate) async fn find_reused_ids(
         tokio::task::spawn_blocking(move || scan(&config, &scanned, &topics, since, &forks, &rows)).await;
     let scans = scans.unwrap_or_else(|e| Err(Error::bug("the task that reads topics failed").with_source(e)));
     let scans =
-        scans.unwrap_or_else(|e| vec![Scan { error: Some(e.line()), ..Scan::default() }; tables.len()]);
+        scans.unwrap_or_else(|e| vec![IdScan { error: Some(e.line()), ..IdScan::default() }; tables.len()]);
     for ((found, table), scan) in all.iter_mut().zip(&*tables).zip(scans) {
         found.possible_ids = ranges(&scan.matching - &scan.differing);
         found.ids = ranges(scan.differing);
@@ -227,7 +227,7 @@ impl NumberedTable {
         let limit = ROWS_MAX - new.len();
         let query = format!("SELECT {xid}, {columns} FROM {table} r WHERE {xid} >= {first} LIMIT {limit}");
         let transaction = client.transaction().await.map_err(reading::unreadable)?;
-        reading::without_limits(&transaction).await?;
+        reading::disable_timeouts(&transaction).await?;
         let mut rows = pin!(reading::rows(&transaction, &query).await?);
         while let Some(row) = reading::next(&mut rows).await? {
             let content = self.content_columns.is_some().then(|| content(row.get(2), row.get(3)));
@@ -239,7 +239,7 @@ impl NumberedTable {
 }
 
 /// The tables that can be routed to one topic and encode their ids in the same way.
-struct Writers<'a> {
+struct TableGroup<'a> {
     first: &'a TableConfig,
     /// The indexes of the tables in the group.
     tables: BTreeSet<usize>,
@@ -256,8 +256,8 @@ fn scan(
     since: Option<SystemTime>,
     forks: &[Fork],
     rows: &NewRows,
-) -> Result<Vec<Scan>> {
-    let mut writers: BTreeMap<&str, Vec<Writers<'_>>> = BTreeMap::new();
+) -> Result<Vec<IdScan>> {
+    let mut writers: BTreeMap<&str, Vec<TableGroup<'_>>> = BTreeMap::new();
     let mut starts = BTreeMap::new();
     for topic in topics {
         let has_column_timestamps = has_column_timestamps(config, topic);
@@ -270,7 +270,7 @@ fn scan(
                 .find(|w| w.first.id_header == table.id_header && w.first.header_form == table.header_form)
             {
                 Some(group) => drop(group.tables.insert(at)),
-                None => groups.push(Writers {
+                None => groups.push(TableGroup {
                     first: table,
                     tables: [at].into(),
                     has_column_timestamps,
@@ -279,11 +279,11 @@ fn scan(
             }
             starts.insert(
                 topic.clone(),
-                since.filter(|_| !has_column_timestamps).map_or(Since::Beginning, Since::Time),
+                since.filter(|_| !has_column_timestamps).map_or(ReadStart::Beginning, ReadStart::Time),
             );
         }
     }
-    let mut scans = vec![Scan::default(); tables.len()];
+    let mut scans = vec![IdScan::default(); tables.len()];
     let take = |message: &BorrowedMessage<'_>| {
         for group in writers.get_mut(message.topic()).into_iter().flatten() {
             let record = origin(message, group.has_column_timestamps);
@@ -327,7 +327,7 @@ pub(crate) fn has_column_timestamps(config: &Config, topic: &str) -> bool {
     config.tables.iter().any(|table| table.topic.may_route_to(topic) && matches!(table.timestamp, Time::Column(..)))
 }
 
-impl Sequence {
+impl IdSequence {
     /// Returns a statement that advances the sequence to `id`, and leaves it there if it is already further.
     fn setval(&self, id: Option<i64>) -> String {
         let name = quote::literal(&self.name);
@@ -424,7 +424,7 @@ mod tests {
 
     #[test]
     fn setval_never_moves_a_sequence_back() {
-        let sequence = |ascends| Sequence { oid: 1, name: "public.\"it's\"".to_owned(), ascends };
+        let sequence = |ascends| IdSequence { oid: 1, name: "public.\"it's\"".to_owned(), ascends };
         let name = "'public.\"it''s\"'";
         assert_eq!(
             sequence(true).setval(Some(7)),

@@ -21,12 +21,12 @@ use crate::ownership::OwnerColumn;
 use crate::postgres::sql_error;
 use crate::state::not_streamed::is_recorded;
 use crate::state::{quarantine, audit};
-use crate::stored::order::{Order, order_of};
+use crate::stored::order::{EventOrder, order_of};
 use crate::stored::reading::{text, unreadable};
-use crate::stored::topic_events::Name;
+use crate::stored::topic_events::EventIdentity;
 
 /// An outbox table whose rows are read with SQL, with the SQL fragments for doing so.
-pub(crate) struct Stored {
+pub(crate) struct StoredTable {
     /// The table's name, as it is configured and shown in messages.
     pub name: String,
     pub topic: TopicPattern,
@@ -39,7 +39,7 @@ pub(crate) struct Stored {
     pub key: String,
     /// The SQL expressions that order the events of a key; see [`StoredTable::check_order`].
     pub order: Vec<String>,
-    pub known_by: Order,
+    pub order_source: EventOrder,
     /// The record header that carries an event's number, if each key's events are numbered
     /// consecutively.
     pub number_header: Option<String>,
@@ -50,22 +50,22 @@ pub(crate) struct Stored {
     pub key_at: usize,
     /// A constant value that is appended to every row as an unnamed column, such as the id of a
     /// backfill run.
-    pub mark: Option<String>,
+    pub extra_value: Option<String>,
     /// The SQL condition for a row that is recorded as one that the slot never had to stream.
-    pub on_record: String,
+    pub not_streamed: String,
     /// The ownership column that marks poller-owned rows, or `None` if the table has no pollers.
-    pub shared: Option<OwnerColumn>,
+    pub owner_column: Option<OwnerColumn>,
     /// Ids of events that must not be published, because an operator skipped them or they are
     /// quarantined.
     pub skipped: HashSet<String>,
     /// Ids, in the database's encoding, of events that the server cannot convert to UTF-8.
-    pub left_out: Vec<Vec<u8>>,
+    pub unconvertible: Vec<Vec<u8>>,
 }
 
 /// The type OIDs of int8, int2 and int4 (`pg_type.dat`).
 const INTEGERS: [u32; 3] = [20, 21, 23];
 
-impl Stored {
+impl StoredTable {
     /// Looks up the table's configured columns, its ownership column, and its skipped and
     /// quarantined events. Fails if a column does not exist.
     pub(crate) async fn read(
@@ -76,9 +76,9 @@ impl Stored {
     ) -> Result<Self> {
         let described = Self::describe(client, slot, table, oid).await?;
         let mut skipped = audit::skipped_ids(client, slot, &described.name).await?;
-        let set_aside = quarantine::ids(client, slot, false).await?;
-        skipped.extend(set_aside.into_iter().filter(|(table, _)| *table == oid).map(|(_, id)| id));
-        Ok(Stored { shared: OwnerColumn::of(client, oid).await?, skipped, ..described })
+        let quarantined = quarantine::ids(client, slot, false).await?;
+        skipped.extend(quarantined.into_iter().filter(|(table, _)| *table == oid).map(|(_, id)| id));
+        Ok(StoredTable { owner_column: OwnerColumn::of(client, oid).await?, skipped, ..described })
     }
 
     /// Works like [`StoredTable::read`], but reads only the system catalogs, so it works before
@@ -113,7 +113,7 @@ impl Stored {
         wanted.dedup();
         let known_by = order_of(client, table, oid).await?;
         let order = match &known_by {
-            Order::CommitTimes => vec!["pg_xact_commit_timestamp(r.xmin)".to_owned()],
+            EventOrder::CommitTimes => vec!["pg_xact_commit_timestamp(r.xmin)".to_owned()],
             known_by => known_by.columns().iter().map(|c| format!("r.{}", escape_identifier(c))).collect(),
         };
         // A column that is unique across the table is not a per-key counter: every key would have
@@ -130,33 +130,33 @@ impl Stored {
         let at = |column| wanted.iter().position(|at| *at == column).unwrap_or_default();
         let (id_at, key_at) = (at(id), at(key));
         let column = |at: &usize| Column { name: found[*at].get(0), type_oid: found[*at].get(1) };
-        Ok(Stored {
+        Ok(StoredTable {
             topic: table.topic.clone(),
-            shared: None,
+            owner_column: None,
             skipped: HashSet::new(),
-            left_out: Vec::new(),
-            on_record: is_recorded(&escape_literal(slot), &oid.to_string(), &quoted(id)),
+            unconvertible: Vec::new(),
+            not_streamed: is_recorded(&escape_literal(slot), &oid.to_string(), &quoted(id)),
             oid,
             from: format!("{} r", qualified(table)),
             id: quoted(id),
             id_type: found[id].get(3),
             key: quoted(key),
             order,
-            known_by,
+            order_source: known_by,
             number_header,
             schema: table.schema.clone(),
             table: table.table.clone(),
             columns: wanted.iter().map(column).collect(),
             id_at,
             key_at,
-            mark: None,
+            extra_value: None,
             name,
         })
     }
 
     /// Restricts the table to the rows that pass the publication's row filters. Other rows are not
     /// this worker's to publish.
-    pub(crate) fn carried(mut self, filters: &RowFilters) -> Self {
+    pub(crate) fn with_row_filters(mut self, filters: &RowFilters) -> Self {
         self.from = format!(
             "(SELECT r.xmin, r.tableoid, r.ctid, r.* FROM {} WHERE {}) r",
             self.from,
@@ -166,7 +166,7 @@ impl Stored {
     }
 
     /// Returns whether events of this table and of `other` can be routed to the same topic.
-    pub(crate) fn may_share(&self, other: &Stored) -> bool {
+    pub(crate) fn may_share_topic(&self, other: &StoredTable) -> bool {
         match (self.topic.fixed(), other.topic.fixed()) {
             (Some(topic), _) => other.topic.may_route_to(topic),
             (None, Some(topic)) => self.topic.may_route_to(topic),
@@ -178,27 +178,27 @@ impl Stored {
     /// progress of a scan.
     #[must_use]
     pub(crate) fn keyless(self) -> Self {
-        Stored { key: self.id.clone(), key_at: self.id_at, ..self }
+        StoredTable { key: self.id.clone(), key_at: self.id_at, ..self }
     }
 
     /// Appends `value` to every row, as an unnamed column.
-    pub(crate) fn mark(&mut self, value: String) {
-        self.mark = Some(value);
+    pub(crate) fn set_extra_value(&mut self, value: String) {
+        self.extra_value = Some(value);
     }
 
     /// Returns a query for the rows that match `condition`, grouped by key and in event order.
     pub(crate) fn select(&self, condition: &str) -> String {
         let columns = self.columns.iter().map(|c| text(&format!("r.{}", escape_identifier(&c.name))));
-        self.in_order(&columns.collect::<Vec<_>>().join(", "), &self.without_left_out(condition))
+        self.in_order(&columns.collect::<Vec<_>>().join(", "), &self.without_unconvertible(condition))
     }
 
     /// Extends `condition` so that it excludes the rows that the server cannot convert to UTF-8.
-    pub(crate) fn without_left_out(&self, condition: &str) -> String {
-        if self.left_out.is_empty() {
+    pub(crate) fn without_unconvertible(&self, condition: &str) -> String {
+        if self.unconvertible.is_empty() {
             return condition.to_owned();
         }
         let hex = |id: &Vec<u8>| id.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-        let ids: Vec<String> = self.left_out.iter().map(|id| format!("'{}'", hex(id))).collect();
+        let ids: Vec<String> = self.unconvertible.iter().map(|id| format!("'{}'", hex(id))).collect();
         let stored = format!("encode(convert_to(format('%s', {}), getdatabaseencoding()), 'hex')", self.id);
         format!("{condition} AND {stored} NOT IN ({})", ids.join(", "))
     }
@@ -214,7 +214,7 @@ impl Stored {
 
     /// Returns a checksum of the rows' ids. It is independent of row order and server, so it shows
     /// whether the table holds the same rows as at another time.
-    pub(crate) async fn sum(&self, client: &impl GenericClient) -> Result<String> {
+    pub(crate) async fn checksum(&self, client: &impl GenericClient) -> Result<String> {
         let sql = format!(
             "SELECT count(*) || '/' || coalesce(sum(hashtextextended(format('%s', {}), 0)), 0) FROM {}",
             self.id, self.from
@@ -225,7 +225,7 @@ impl Stored {
     /// Returns a SQL condition, valid in this transaction, for the rows that an earlier checksum
     /// covered; all other rows were written later. Returns `None` if some covered rows were
     /// deleted, or were updated after newer rows were written.
-    pub(crate) async fn summed(&self, transaction: &Transaction<'_>, sum: &str) -> Result<Option<String>> {
+    pub(crate) async fn checksum_condition(&self, transaction: &Transaction<'_>, sum: &str) -> Result<Option<String>> {
         if sum == "0/0" {
             return Ok(Some("false".to_owned()));
         }
@@ -251,9 +251,9 @@ impl Stored {
 
     /// Returns the identity of a row's event, or `None` if its id is NULL. The key is at index
     /// `first`, followed by the id.
-    pub(crate) fn name_in<'a>(&self, row: &'a Row, first: usize) -> Option<Name<'a>> {
+    pub(crate) fn identity_of<'a>(&self, row: &'a Row, first: usize) -> Option<EventIdentity<'a>> {
         let key = row.get::<_, Option<&[u8]>>(first).unwrap_or_default();
-        Some(Name { table: self.oid, key, id: row.get::<_, Option<&[u8]>>(first + 1)? })
+        Some(EventIdentity { table: self.oid, key, id: row.get::<_, Option<&[u8]>>(first + 1)? })
     }
 
     pub(crate) fn id_of<'a>(&self, row: &'a Row) -> Option<&'a [u8]> {
@@ -268,14 +268,14 @@ impl Stored {
     /// row.
     pub(crate) fn relation(&self) -> Relation {
         let mut columns = self.columns.clone();
-        columns.extend(self.mark.iter().map(|_| Column { name: String::new(), type_oid: 0 }));
+        columns.extend(self.extra_value.iter().map(|_| Column { name: String::new(), type_oid: 0 }));
         Relation { oid: self.oid, schema: self.schema.clone(), name: self.table.clone(), columns }
     }
 
     /// Returns the values of a row, in the column order of [`StoredTable::relation`].
     pub(crate) fn values<'a>(&'a self, row: &'a Row) -> Vec<Option<&'a [u8]>> {
         let columns = (0..self.columns.len()).map(|at| row.get(at));
-        columns.chain(self.mark.iter().map(|mark| Some(mark.as_bytes()))).collect()
+        columns.chain(self.extra_value.iter().map(|mark| Some(mark.as_bytes()))).collect()
     }
 
     pub(crate) fn insert(&self, row: &Row, out: &mut Vec<u8>) {
@@ -287,8 +287,8 @@ impl Stored {
 mod tests {
     use super::*;
 
-    fn stored(mark: Option<&str>) -> Stored {
-        Stored {
+    fn stored(mark: Option<&str>) -> StoredTable {
+        StoredTable {
             name: "public.o".into(),
             oid: 7,
             from: "\"public\".\"o\" r".into(),
@@ -296,7 +296,7 @@ mod tests {
             id_type: "uuid".into(),
             key: "r.\"k\"".into(),
             order: vec!["r.\"n\"".into()],
-            known_by: Order::Configured("n".into()),
+            order_source: EventOrder::Configured("n".into()),
             number_header: None,
             schema: "public".into(),
             table: "o".into(),
@@ -306,12 +306,12 @@ mod tests {
             ],
             id_at: 0,
             key_at: 1,
-            mark: mark.map(str::to_owned),
+            extra_value: mark.map(str::to_owned),
             topic: TopicPattern::constant("t"),
-            on_record: String::new(),
-            shared: None,
+            not_streamed: String::new(),
+            owner_column: None,
             skipped: HashSet::new(),
-            left_out: Vec::new(),
+            unconvertible: Vec::new(),
         }
     }
 

@@ -20,20 +20,20 @@ use crate::state::acknowledged::DeliveryProof;
 use crate::state::consistent_point;
 use crate::state::heap::Heap;
 use crate::state::{not_streamed, schema};
-use crate::stored::reading::without_limits;
+use crate::stored::reading::disable_timeouts;
 
 /// The number of pgoutput messages that are fetched at a time.
-const PORTION: i32 = 10_000;
+const FETCH_SIZE: i32 = 10_000;
 
 /// Creates temporary tables for the ids of the stored rows and of the slot's pending events. Merge
 /// joins are disabled because the planner has no statistics for these tables and would sort both.
-const STORED_AND_COMING: &str = "
+const CREATE_ID_TABLES: &str = "
 SET LOCAL enable_mergejoin = off;
 CREATE TEMPORARY TABLE stored (table_oid oid, event_id text) ON COMMIT DROP;
 CREATE TEMPORARY TABLE coming (table_oid oid, event_id text) ON COMMIT DROP";
 
 /// An event that the slot has yet to deliver: its table's OID and its id, as pgoutput prints it.
-pub(crate) type Coming = (u32, String);
+pub(crate) type PendingEventId = (u32, String);
 
 /// Passes the slot's events from LSN `from` on to `take`, in batches, and returns their number. It
 /// only peeks, but the slot must be inactive. Returns a refusal if the slot skips commits after
@@ -41,13 +41,13 @@ pub(crate) type Coming = (u32, String);
 pub(crate) async fn events(
     client: &mut Client,
     config: &Config,
-    now: &Descriptor,
+    publication_definition: &Descriptor,
     from: Lsn,
-    take: impl AsyncFnMut(Vec<Coming>) -> Result<()>,
+    take: impl AsyncFnMut(Vec<PendingEventId>) -> Result<()>,
 ) -> Result<u64> {
     match consistent_point::find_gap(config, from).await? {
         Some(refusal) => Err(refusal),
-        None => decoded_events(client, config, now, from, take).await,
+        None => decoded_events(client, config, publication_definition, from, take).await,
     }
 }
 
@@ -55,9 +55,9 @@ pub(crate) async fn events(
 async fn decoded_events(
     client: &mut Client,
     config: &Config,
-    now: &Descriptor,
+    publication_definition: &Descriptor,
     from: Lsn,
-    mut take: impl AsyncFnMut(Vec<Coming>) -> Result<()>,
+    mut take: impl AsyncFnMut(Vec<PendingEventId>) -> Result<()>,
 ) -> Result<u64> {
     let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
     let failed = |e| sql_error(&format!("could not peek at the changes in replication slot {slot}"), e);
@@ -65,19 +65,19 @@ async fn decoded_events(
     // to the WAL on disk.
     schema::flush_wal(client).await.map_err(failed)?;
     let transaction = client.transaction().await.map_err(failed)?;
-    without_limits(&transaction).await?;
+    disable_timeouts(&transaction).await?;
     transaction.batch_execute(AS_STORED_SQL).await.map_err(failed)?;
     let peek = "SELECT data FROM pg_logical_slot_peek_binary_changes($1::text::name, NULL, NULL,
                   'proto_version', '1', 'publication_names', quote_ident($2))";
     let portal = transaction.bind(peek, &[slot, publication]).await.map_err(failed)?;
-    let tables = config.tables.iter().filter_map(|table| Some((now.table(&table.name())?.oid, &table.id)));
-    let mut inserts = Inserts { tables: tables.collect(), ids: BTreeMap::new(), counts: false, from };
+    let tables = config.tables.iter().filter_map(|table| Some((publication_definition.table(&table.name())?.oid, &table.id)));
+    let mut inserts = InsertDecoder { tables: tables.collect(), ids: BTreeMap::new(), is_in_range: false, from };
     let mut all = 0;
     loop {
-        let rows = transaction.query_portal(&portal, PORTION).await.map_err(failed)?;
-        let is_last = rows.len() < PORTION.unsigned_abs() as usize;
+        let rows = transaction.query_portal(&portal, FETCH_SIZE).await.map_err(failed)?;
+        let is_last = rows.len() < FETCH_SIZE.unsigned_abs() as usize;
         let events = rows.iter().filter_map(|row| inserts.message(row.get(0)).transpose());
-        let events = events.collect::<Result<Vec<Coming>>>()?;
+        let events = events.collect::<Result<Vec<PendingEventId>>>()?;
         all += events.len() as u64;
         take(events).await?;
         if is_last {
@@ -87,20 +87,20 @@ async fn decoded_events(
 }
 
 /// Extracts the ids of inserted events from pgoutput messages.
-struct Inserts<'a> {
+struct InsertDecoder<'a> {
     tables: BTreeMap<u32, &'a ColumnName>,
     /// The index of the id column, by table OID.
     ids: BTreeMap<u32, usize>,
     /// Whether the current transaction committed at or after `from`.
-    counts: bool,
+    is_in_range: bool,
     from: Lsn,
 }
 
-impl Inserts<'_> {
-    fn message(&mut self, bytes: &[u8]) -> Result<Option<Coming>> {
+impl InsertDecoder<'_> {
+    fn message(&mut self, bytes: &[u8]) -> Result<Option<PendingEventId>> {
         let unreadable = |e| Error::transient("could not decode a pgoutput message from the replication slot").with_source(e);
         match pgoutput::decode(bytes).map_err(unreadable)? {
-            Message::Begin(begin) => self.counts = begin.commit_lsn >= self.from,
+            Message::Begin(begin) => self.is_in_range = begin.commit_lsn >= self.from,
             Message::Relation(relation) => {
                 let names = self.tables.get(&relation.oid).map_or(&[][..], |id| &id.0);
                 let place = |name: &String| relation.columns.iter().position(|column| column.name == *name);
@@ -108,7 +108,7 @@ impl Inserts<'_> {
                     self.ids.insert(relation.oid, at);
                 }
             }
-            Message::Insert { relation, new } if self.counts => {
+            Message::Insert { relation, new } if self.is_in_range => {
                 let Some(&at) = self.ids.get(&relation) else { return Ok(None) };
                 let id = match new.values().nth(at) {
                     Some(Value::Text(id)) => String::from_utf8_lossy(id).into_owned(),
@@ -124,30 +124,30 @@ impl Inserts<'_> {
 
 /// Stores the ids of the slot's events from LSN `from` on in the temporary table `pg_temp.coming`,
 /// until the transaction ends.
-pub(crate) async fn keep(
+pub(crate) async fn store_pending_ids(
     transaction: &Transaction<'_>,
     reader: &mut Client,
     config: &Config,
-    now: &Descriptor,
+    publication_definition: &Descriptor,
     from: Lsn,
 ) -> Result<()> {
     let failed = |e| sql_error("could not store the ids of the replication slot's pending events in a temporary table", e);
-    without_limits(transaction).await?;
-    transaction.batch_execute(STORED_AND_COMING).await.map_err(failed)?;
-    fill(transaction, reader, config, now, from).await
+    disable_timeouts(transaction).await?;
+    transaction.batch_execute(CREATE_ID_TABLES).await.map_err(failed)?;
+    fill(transaction, reader, config, publication_definition, from).await
 }
 
 async fn fill(
     transaction: &Transaction<'_>,
     reader: &mut Client,
     config: &Config,
-    now: &Descriptor,
+    publication_definition: &Descriptor,
     from: Lsn,
 ) -> Result<()> {
     let failed = |e| sql_error("could not store the ids of the replication slot's pending events in a temporary table", e);
     let add = "INSERT INTO pg_temp.coming SELECT * FROM unnest($1::oid[], $2::text[])";
     let add = transaction.prepare(add).await.map_err(failed)?;
-    decoded_events(reader, config, now, from, async |coming| {
+    decoded_events(reader, config, publication_definition, from, async |coming| {
         let (tables, ids): (Vec<u32>, Vec<String>) = coming.into_iter().unzip();
         transaction.execute(&add, &[&tables, &ids]).await.map_err(failed).map(drop)
     })
@@ -160,45 +160,45 @@ async fn fill(
 /// stored row is pending.
 ///
 /// Both sets can hold millions of rows, so they are compared in one statement.
-pub(crate) async fn record_rest(
+pub(crate) async fn record_not_streamed(
     transaction: &Transaction<'_>,
     reader: &mut Client,
     config: &Config,
-    now: &Descriptor,
+    publication_definition: &Descriptor,
     from: Option<Lsn>,
     proof: Option<&DeliveryProof>,
 ) -> Result<u64> {
     let slot = &config.postgres.slot;
     let failed = |e| sql_error("could not record which rows the replication slot will not stream", e);
-    without_limits(transaction).await?;
-    transaction.batch_execute(STORED_AND_COMING).await.map_err(failed)?;
+    disable_timeouts(transaction).await?;
+    transaction.batch_execute(CREATE_ID_TABLES).await.map_err(failed)?;
     let mut stored = 0;
     let filters = RowFilters::read(transaction, &[&config.postgres.publication]).await?;
     for table in &config.tables {
-        for heap in Heap::of(transaction, table, now).await? {
+        for heap in Heap::of(transaction, table, publication_definition).await? {
             let (condition, parameters): (String, Vec<&(dyn ToSql + Sync)>) = match proof {
-                Some(proof) if proof.covers(&heap, now) => {
+                Some(proof) if proof.covers(&heap, publication_definition) => {
                     (format!("NOT {}", proof.proven(&heap)), proof.parameters(&heap).to_vec())
                 }
                 _ => ("true".to_owned(), Vec::new()),
             };
             // Poller-owned rows are not the worker's to publish.
-            let ours = heap.owner_column.as_ref().map_or("true".to_owned(), OwnerColumn::is_stream_owned);
-            let look = format!(
+            let stream_owned = heap.owner_column.as_ref().map_or("true".to_owned(), OwnerColumn::is_stream_owned);
+            let insert = format!(
                 "INSERT INTO pg_temp.stored
-                 SELECT {}, r.{id}::text FROM ONLY {} r WHERE r.{id} IS NOT NULL AND {ours} AND {} AND {condition}",
+                 SELECT {}, r.{id}::text FROM ONLY {} r WHERE r.{id} IS NOT NULL AND {stream_owned} AND {} AND {condition}",
                 heap.root,
                 heap.name,
                 filters.condition(heap.root),
                 id = heap.id,
             );
-            stored += transaction.execute(&look, &parameters).await.map_err(failed)?;
+            stored += transaction.execute(&insert, &parameters).await.map_err(failed)?;
         }
     }
     // Read the slot only after the rows, so that it includes every commit that the scan of the rows
     // saw.
     if let Some(from) = from.filter(|_| stored > 0) {
-        fill(transaction, reader, config, now, from).await?;
+        fill(transaction, reader, config, publication_definition, from).await?;
     }
     not_streamed::delete(transaction, slot, "pg_temp.coming").await.map_err(failed)?;
     let rest = "SELECT table_oid, event_id FROM pg_temp.stored s

@@ -14,11 +14,11 @@ use crate::core::quote;
 use crate::error::{Error, Refusal, Result};
 use crate::postgres;
 use crate::postgres::encoding::{AS_STORED_SQL, Utf8Converter};
-use crate::stored::reading::{next, text, unreadable, without_limits};
-use crate::stored::rows::Stored;
+use crate::stored::reading::{next, text, unreadable, disable_timeouts};
+use crate::stored::rows::StoredTable;
 
 /// An event that is unpublishable because one of its columns cannot be converted to UTF-8.
-pub(crate) struct Odd {
+pub(crate) struct UnconvertibleEvent {
     pub id: String,
     /// The id in the database's encoding.
     stored_id: Vec<u8>,
@@ -26,9 +26,9 @@ pub(crate) struct Odd {
     column: String,
 }
 
-impl Odd {
+impl UnconvertibleEvent {
     pub(crate) fn refusal(&self, table: &str) -> Error {
-        let Odd { id, key, column, .. } = self;
+        let UnconvertibleEvent { id, key, column, .. } = self;
         let text = format!(
             "event {} of table {} (key {}) cannot be published: column {column:?} contains bytes that cannot be converted to UTF-8",
             quote::value(id),
@@ -39,24 +39,24 @@ impl Odd {
     }
 }
 
-impl Stored {
+impl StoredTable {
     /// Returns the events, among the rows that match `condition`, that cannot be converted to
     /// UTF-8.
-    pub(crate) async fn odd(
+    pub(crate) async fn find_unconvertible(
         &self,
         config: &Config,
         encoding: &Utf8Converter,
         condition: &str,
-    ) -> Result<Vec<Odd>> {
+    ) -> Result<Vec<UnconvertibleEvent>> {
         let mut sql = postgres::connect(&config.postgres).await?;
         let transaction = sql.client.transaction().await.map_err(unreadable)?;
-        without_limits(&transaction).await?;
+        disable_timeouts(&transaction).await?;
         // The statement is UTF-8, so it has to be parsed while the server still converts what it receives.
         let portal = transaction.bind(self.select(condition).as_str(), &[]).await.map_err(unreadable)?;
         transaction.batch_execute(AS_STORED_SQL).await.map_err(unreadable)?;
         postgres::use_walsender_search_path(&transaction, true).await.map_err(unreadable)?;
         let mut rows = pin!(transaction.query_portal_raw(&portal, 0).await.map_err(unreadable)?);
-        let mut odd = Vec::new();
+        let mut events = Vec::new();
         while let Some(row) = next(&mut rows).await? {
             for (at, column) in self.columns.iter().enumerate() {
                 let Some(value) = row.get::<_, Option<&[u8]>>(at).filter(|value| !value.is_ascii()) else {
@@ -64,42 +64,42 @@ impl Stored {
                 };
                 if encoding.text(value).await?.is_none() {
                     let stored_id = self.id_of(&row).unwrap_or_default().to_vec();
-                    let id = name(encoding, &stored_id).await?;
-                    let key = name(encoding, self.key_of(&row).unwrap_or_default()).await?;
-                    odd.push(Odd { id, stored_id, key, column: column.name.clone() });
+                    let id = display_name(encoding, &stored_id).await?;
+                    let key = display_name(encoding, self.key_of(&row).unwrap_or_default()).await?;
+                    events.push(UnconvertibleEvent { id, stored_id, key, column: column.name.clone() });
                     break;
                 }
             }
         }
-        Ok(odd)
+        Ok(events)
     }
 
     /// Works like [`StoredTable::select`], but includes the rows that cannot be converted to UTF-8,
     /// with their values in the database's encoding. An extra boolean column marks those rows.
-    pub(crate) fn select_with_left_out(&self, condition: &str) -> String {
-        if self.left_out.is_empty() {
+    pub(crate) fn select_with_unconvertible(&self, condition: &str) -> String {
+        if self.unconvertible.is_empty() {
             return self.select(condition);
         }
-        let is_left_out = format!("NOT ({})", self.without_left_out("true"));
+        let is_unconvertible = format!("NOT ({})", self.without_unconvertible("true"));
         let value = |column: &Column| {
             let value = format!("r.{}", escape_identifier(&column.name));
             format!(
-                "CASE WHEN NOT {is_left_out} THEN {} WHEN {value} IS DISTINCT FROM NULL
+                "CASE WHEN NOT {is_unconvertible} THEN {} WHEN {value} IS DISTINCT FROM NULL
                    THEN convert_to(format('%s', {value}), getdatabaseencoding()) END, ",
                 text(&value)
             )
         };
-        let columns = self.columns.iter().map(value).collect::<String>() + &is_left_out;
-        self.in_order(&columns, &format!("({condition}) OR {is_left_out}"))
+        let columns = self.columns.iter().map(value).collect::<String>() + &is_unconvertible;
+        self.in_order(&columns, &format!("({condition}) OR {is_unconvertible}"))
     }
 
     /// Excludes an event from later reads of the table.
-    pub(crate) fn leave_out(&mut self, odd: Odd) {
-        self.left_out.push(odd.stored_id);
+    pub(crate) fn exclude(&mut self, event: UnconvertibleEvent) {
+        self.unconvertible.push(event.stored_id);
     }
 }
 
 /// Returns a stored key or id as the worker shows it, so that `skip` and `parked` name the same event.
-pub(crate) async fn name(encoding: &Utf8Converter, stored: &[u8]) -> Result<String> {
+pub(crate) async fn display_name(encoding: &Utf8Converter, stored: &[u8]) -> Result<String> {
     Ok(encoding.text(stored).await?.unwrap_or_else(|| display(&marked(stored)).into_owned()))
 }

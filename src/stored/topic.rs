@@ -17,18 +17,18 @@ use crate::kafka;
 use crate::output::ProgressMeter;
 
 /// The timeout of one request to the brokers.
-const ASK_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of topics in one request. With thousands of topics, a round trip and a fetch for each
 /// would take minutes.
 const BATCH_TOPICS: usize = 100;
 /// For more topics than this, one list of all topics is faster than a Metadata request for each.
 const LIST_ALL_ABOVE: usize = 10;
 /// Reading a topic fails if nothing arrives for this long.
-const SILENCE: Duration = Duration::from_secs(70);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(70);
 
 /// Where the read of a topic starts.
 #[derive(Debug, Clone, Copy)]
-pub enum Since {
+pub enum ReadStart {
     Beginning,
     /// The first record at or after this time. Do not use it if record timestamps come from a
     /// column, which can hold any value.
@@ -42,12 +42,12 @@ pub enum Since {
 pub fn read_topic(
     kafka: &KafkaConfig,
     topic: &str,
-    start: Since,
+    start: ReadStart,
     take: impl FnMut(&BorrowedMessage<'_>),
 ) -> Result<bool> {
     let read = TopicReader::new(kafka)?.read(&[(topic.to_owned(), start)].into(), take, |_, e| Err(e))?;
     let missing = || Error::transient(format!("could not read topic {topic}: it does not exist"));
-    Ok(read.get(topic).ok_or_else(missing)?.is_whole(false))
+    Ok(read.get(topic).ok_or_else(missing)?.is_complete(false))
 }
 
 /// How much of a topic was read.
@@ -61,7 +61,7 @@ pub(crate) struct Coverage {
 impl Coverage {
     /// Returns whether every record ever published was read. Set `gaps_are_empty` if the topic is
     /// not compacted and was read from its start.
-    pub(crate) fn is_whole(&self, gaps_are_empty: bool) -> bool {
+    pub(crate) fn is_complete(&self, gaps_are_empty: bool) -> bool {
         !self.is_trimmed && (gaps_are_empty || self.is_dense)
     }
 }
@@ -145,7 +145,7 @@ impl TopicReader {
                 wanted.add_partition(topic, partition).set_offset(time(topic)).map_err(failed)?;
             }
         }
-        let found = self.0.offsets_for_times(wanted, ASK_TIMEOUT).map_err(failed)?;
+        let found = self.0.offsets_for_times(wanted, REQUEST_TIMEOUT).map_err(failed)?;
         let offset = |topic: &str, partition| {
             let element = found.find_partition(topic, partition);
             element.iter().try_for_each(|element| element.error()).map_err(failed)?;
@@ -160,7 +160,7 @@ impl TopicReader {
 
     /// Returns the number of partitions of all topics that this user may describe.
     pub(crate) fn topics(&self) -> Result<BTreeMap<String, i32>> {
-        let metadata = self.0.fetch_metadata(None, ASK_TIMEOUT);
+        let metadata = self.0.fetch_metadata(None, REQUEST_TIMEOUT);
         let metadata = metadata.map_err(|e| Error::transient("could not list the Kafka topics").with_source(e))?;
         let topics = metadata.topics().iter();
         Ok(topics
@@ -170,7 +170,7 @@ impl TopicReader {
 
     /// Returns the number of partitions of a topic, or `None` if it does not exist.
     pub(crate) fn partitions(&self, topic: &str) -> Result<Option<i32>> {
-        let metadata = self.0.fetch_metadata(Some(topic), ASK_TIMEOUT).map_err(|e| failed(topic, e))?;
+        let metadata = self.0.fetch_metadata(Some(topic), REQUEST_TIMEOUT).map_err(|e| failed(topic, e))?;
         let found = metadata.topics().iter().find(|found| found.name() == topic);
         let error = found.and_then(|found| found.error()).map(RDKafkaErrorCode::from);
         match found.map_or(0, |found| found.partitions().len()) {
@@ -186,7 +186,7 @@ impl TopicReader {
     /// that do not exist, and those whose error `on_error` accepts.
     pub(crate) fn read(
         &self,
-        topics: &BTreeMap<String, Since>,
+        topics: &BTreeMap<String, ReadStart>,
         mut take: impl FnMut(&BorrowedMessage<'_>),
         on_error: impl FnMut(&str, Error) -> Result<()>,
     ) -> Result<BTreeMap<String, Coverage>> {
@@ -209,23 +209,23 @@ impl TopicReader {
     fn read_batch(
         &self,
         batch: &[Partitioned<'_>],
-        starts: &BTreeMap<String, Since>,
+        starts: &BTreeMap<String, ReadStart>,
         mut take: impl FnMut(&BorrowedMessage<'_>),
     ) -> Result<Vec<Coverage>> {
         let failed = |e| failed(batch[0].0, e);
         let firsts = self.offsets(batch, |topic| match starts[topic] {
-            Since::Time(since) => {
+            ReadStart::Time(since) => {
                 let since = since.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
                 Offset::Offset(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
             }
-            Since::Beginning | Since::Last(_) => Offset::Beginning,
+            ReadStart::Beginning | ReadStart::Last(_) => Offset::Beginning,
         })?;
         let ends = self.offsets(batch, |_| Offset::End)?;
         let mut from = TopicPartitionList::new();
         let mut assigned = Vec::new();
         for ((&(topic, _), firsts), ends) in batch.iter().zip(firsts).zip(&ends) {
             for (partition, (first, &end)) in (0..).zip(firsts.into_iter().zip(ends)) {
-                let first = if let Since::Last(last) = starts[topic] { first.max(end - last) } else { first };
+                let first = if let ReadStart::Last(last) = starts[topic] { first.max(end - last) } else { first };
                 if (0..end).contains(&first) {
                     from.add_partition(topic, partition).set_offset(Offset::Offset(first)).map_err(failed)?;
                     assigned.push((topic, partition, end));
@@ -233,7 +233,7 @@ impl TopicReader {
             }
         }
         let mut counts: BTreeMap<&str, i64> = batch.iter().map(|(topic, _)| (*topic, 0)).collect();
-        let all = self.0.read(&from, SILENCE, |message| {
+        let all = self.0.read(&from, IDLE_TIMEOUT, |message| {
             counts.get_mut(message.topic()).into_iter().for_each(|count| *count += 1);
             take(message);
             ControlFlow::Continue(())

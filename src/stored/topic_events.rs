@@ -23,27 +23,27 @@ pub(crate) fn digest<'a>(parts: impl IntoIterator<Item = Option<&'a [u8]>>) -> D
 }
 
 /// Returns the fingerprint that identifies an event's record: a hash of its topic, key and id.
-pub(crate) fn label(topic: &str, key: Option<&[u8]>, id: Option<&[u8]>) -> Digest {
+pub(crate) fn fingerprint(topic: &str, key: Option<&[u8]>, id: Option<&[u8]>) -> Digest {
     digest([Some(topic.as_bytes()), key, id])
 }
 
 /// The identity of a stored event. It includes the table, because two tables can use the same ids.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Name<'a> {
+pub(crate) struct EventIdentity<'a> {
     /// The OID of the event's table.
     pub table: u32,
     pub key: &'a [u8],
     pub id: &'a [u8],
 }
 
-impl Name<'_> {
+impl EventIdentity<'_> {
     fn digest(&self) -> Digest {
         digest([Some(&self.table.to_be_bytes()[..]), Some(self.key), Some(self.id)])
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Delivery {
+enum DeliveryState {
     Missing,
     /// Treated as missing: another row has the same fingerprint, so a matching record proves
     /// nothing.
@@ -56,89 +56,89 @@ enum Delivery {
 
 /// The delivery state of the stored events that no watermark proves delivered.
 #[derive(Default)]
-pub(crate) struct Events {
-    rows: HashMap<Digest, Delivery>,
+pub(crate) struct DeliveryTracker {
+    rows: HashMap<Digest, DeliveryState>,
     /// Maps each record fingerprint to its event, while the topics are being read.
-    labels: HashMap<Digest, Digest>,
+    fingerprints: HashMap<Digest, Digest>,
     forks: Vec<Fork>,
     /// The origins of the rows that a fork in the database's history affects, by fingerprint.
     origins: HashMap<Digest, RowOrigin>,
 }
 
-impl Events {
+impl DeliveryTracker {
     pub(crate) fn new(forks: &[Fork]) -> Self {
-        Events { forks: forks.to_vec(), ..Events::default() }
+        DeliveryTracker { forks: forks.to_vec(), ..DeliveryTracker::default() }
     }
 
     /// Adds an event to search the topics for. `fingerprint` identifies its record, and is `None`
     /// if it cannot be computed.
-    pub(crate) fn add(&mut self, event: Name<'_>, label: Option<Digest>, origin: RowOrigin) {
+    pub(crate) fn add(&mut self, event: EventIdentity<'_>, fingerprint: Option<Digest>, origin: RowOrigin) {
         let event = event.digest();
-        self.rows.entry(event).or_insert(Delivery::Missing);
-        let Some(label) = label else { return };
+        self.rows.entry(event).or_insert(DeliveryState::Missing);
+        let Some(label) = fingerprint else { return };
         if self.forks.iter().any(|fork| fork.affects(origin)) {
             // Of two rows with the same key and id, the newer one is harder to prove.
             let known = self.origins.entry(label).or_insert(origin);
             known.xid = known.xid.max(origin.xid);
         }
-        match self.labels.entry(label) {
+        match self.fingerprints.entry(label) {
             Entry::Vacant(free) => drop(free.insert(event)),
             Entry::Occupied(taken) if *taken.get() == event => {}
             Entry::Occupied(taken) => {
                 let other = *taken.get();
-                self.doubt(event);
-                self.doubt(other);
+                self.mark_ambiguous(event);
+                self.mark_ambiguous(other);
             }
         }
     }
 
     /// Registers a row that is not searched for. A tracked event with the same fingerprint becomes
     /// ambiguous.
-    pub(crate) fn beside(&mut self, event: Name<'_>, label: Digest) {
-        if let Some(other) = self.labels.get(&label).copied().filter(|other| *other != event.digest()) {
-            self.doubt(other);
+    pub(crate) fn add_untracked(&mut self, event: EventIdentity<'_>, fingerprint: Digest) {
+        if let Some(other) = self.fingerprints.get(&fingerprint).copied().filter(|other| *other != event.digest()) {
+            self.mark_ambiguous(other);
         }
     }
 
-    fn doubt(&mut self, event: Digest) {
-        if let Some(state @ Delivery::Missing) = self.rows.get_mut(&event) {
-            *state = Delivery::Ambiguous;
+    fn mark_ambiguous(&mut self, event: Digest) {
+        if let Some(state @ DeliveryState::Missing) = self.rows.get_mut(&event) {
+            *state = DeliveryState::Ambiguous;
         }
     }
 
     /// Records that a topic holds a record with this fingerprint.
-    pub(crate) fn found(&mut self, label: Digest, record: RecordOrigin<'_>) {
-        let state = self.labels.get(&label).and_then(|event| self.rows.get_mut(event));
-        if let Some(state @ (Delivery::Missing | Delivery::Unproven)) = state {
-            let is_proof = self.origins.get(&label).is_none_or(|row| proves(&self.forks, *row, record));
-            *state = if is_proof { Delivery::Delivered } else { Delivery::Unproven };
+    pub(crate) fn record_found(&mut self, fingerprint: Digest, record: RecordOrigin<'_>) {
+        let state = self.fingerprints.get(&fingerprint).and_then(|event| self.rows.get_mut(event));
+        if let Some(state @ (DeliveryState::Missing | DeliveryState::Unproven)) = state {
+            let is_proof = self.origins.get(&fingerprint).is_none_or(|row| proves(&self.forks, *row, record));
+            *state = if is_proof { DeliveryState::Delivered } else { DeliveryState::Unproven };
         }
     }
 
     /// Frees the fingerprints once all topics have been read.
-    pub(crate) fn all_found(&mut self) {
-        (self.labels, self.origins) = Default::default();
+    pub(crate) fn finish_search(&mut self) {
+        (self.fingerprints, self.origins) = Default::default();
     }
 
-    pub(crate) fn published(&mut self, event: Name<'_>) {
-        self.rows.insert(event.digest(), Delivery::Delivered);
+    pub(crate) fn published(&mut self, event: EventIdentity<'_>) {
+        self.rows.insert(event.digest(), DeliveryState::Delivered);
     }
 
-    pub(crate) fn is_delivered(&self, event: Name<'_>) -> bool {
-        self.rows.get(&event.digest()) == Some(&Delivery::Delivered)
+    pub(crate) fn is_delivered(&self, event: EventIdentity<'_>) -> bool {
+        self.rows.get(&event.digest()) == Some(&DeliveryState::Delivered)
     }
 
     pub(crate) fn count(&self, delivered: bool) -> u64 {
-        self.rows.values().filter(|state| (**state == Delivery::Delivered) == delivered).count() as u64
+        self.rows.values().filter(|state| (**state == DeliveryState::Delivered) == delivered).count() as u64
     }
 
     /// Returns the number of events whose only matching records might be from a lost history.
     pub(crate) fn unproven(&self) -> u64 {
-        self.rows.values().filter(|state| **state == Delivery::Unproven).count() as u64
+        self.rows.values().filter(|state| **state == DeliveryState::Unproven).count() as u64
     }
 
     pub(crate) fn ambiguous(&self) -> u64 {
-        self.rows.values().filter(|state| **state == Delivery::Ambiguous).count() as u64
+        self.rows.values().filter(|state| **state == DeliveryState::Ambiguous).count() as u64
     }
 }
 
@@ -150,25 +150,25 @@ mod tests {
     const RECORD: RecordOrigin<'static> =
         RecordOrigin { topic: "t", partition: 0, offset: 0, timestamp_ms: None };
 
-    fn event(table: u32, id: &str) -> Name<'_> {
-        Name { table, key: b"k", id: id.as_bytes() }
+    fn event(table: u32, id: &str) -> EventIdentity<'_> {
+        EventIdentity { table, key: b"k", id: id.as_bytes() }
     }
 
-    fn found_by(topic: &str, id: &str) -> Digest {
-        label(topic, Some(b"k"), Some(id.as_bytes()))
+    fn fingerprint_of(topic: &str, id: &str) -> Digest {
+        fingerprint(topic, Some(b"k"), Some(id.as_bytes()))
     }
 
     #[test]
     fn an_event_is_delivered_when_its_record_is_in_its_topic_or_was_published_here() {
-        let mut events = Events::default();
+        let mut events = DeliveryTracker::default();
         for id in ["a", "b"] {
-            events.add(event(1, id), Some(found_by("t", id)), ROW);
+            events.add(event(1, id), Some(fingerprint_of("t", id)), ROW);
         }
         events.add(event(1, "x"), None, ROW);
-        events.found(found_by("t", "a"), RECORD);
-        events.found(found_by("elsewhere", "b"), RECORD);
-        events.found(found_by("t", "other"), RECORD);
-        events.add(event(1, "a"), Some(found_by("t", "a")), ROW);
+        events.record_found(fingerprint_of("t", "a"), RECORD);
+        events.record_found(fingerprint_of("elsewhere", "b"), RECORD);
+        events.record_found(fingerprint_of("t", "other"), RECORD);
+        events.add(event(1, "a"), Some(fingerprint_of("t", "a")), ROW);
         assert!(events.is_delivered(event(1, "a")));
         assert!(["b", "c", "x"].iter().all(|id| !events.is_delivered(event(1, id))));
         assert_eq!((events.count(true), events.count(false), events.ambiguous()), (1, 2, 0));
@@ -178,14 +178,14 @@ mod tests {
 
     #[test]
     fn a_record_that_matches_several_rows_proves_no_delivery() {
-        let mut events = Events::default();
-        events.add(event(1, "a"), Some(found_by("t", "a")), ROW);
-        events.add(event(2, "a"), Some(found_by("t", "a")), ROW);
-        events.add(event(1, "b"), Some(found_by("t", "b")), ROW);
-        events.beside(event(1, "b"), found_by("t", "b"));
-        events.add(event(1, "c"), Some(found_by("t", "c")), ROW);
-        events.beside(event(2, "c"), found_by("t", "c"));
-        ["a", "b", "c"].iter().for_each(|id| events.found(found_by("t", id), RECORD));
+        let mut events = DeliveryTracker::default();
+        events.add(event(1, "a"), Some(fingerprint_of("t", "a")), ROW);
+        events.add(event(2, "a"), Some(fingerprint_of("t", "a")), ROW);
+        events.add(event(1, "b"), Some(fingerprint_of("t", "b")), ROW);
+        events.add_untracked(event(1, "b"), fingerprint_of("t", "b"));
+        events.add(event(1, "c"), Some(fingerprint_of("t", "c")), ROW);
+        events.add_untracked(event(2, "c"), fingerprint_of("t", "c"));
+        ["a", "b", "c"].iter().for_each(|id| events.record_found(fingerprint_of("t", id), RECORD));
         assert!(events.is_delivered(event(1, "b")));
         assert_eq!((events.count(true), events.ambiguous()), (1, 3));
     }

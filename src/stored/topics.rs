@@ -15,7 +15,7 @@ use crate::error::{Error, Refusal, Result};
 use crate::stored::reading::{text, unreadable};
 
 /// The number of rows that are sampled from each table, because an outbox can hold millions.
-const ROWS: u32 = 100_000;
+const SAMPLE_ROWS: u32 = 100_000;
 
 /// Returns the topics that a sample of the stored rows is routed to, except those that the
 /// configuration names. Rows without a valid topic are ignored.
@@ -36,9 +36,9 @@ pub(crate) fn topic_columns(table: &TableConfig) -> String {
 }
 
 async fn topics_of(client: &impl GenericClient, table: &TableConfig) -> Result<BTreeSet<String>> {
-    let from = format!("(SELECT {} FROM {} LIMIT {ROWS}) r", topic_columns(table), qualified(table));
+    let from = format!("(SELECT {} FROM {} LIMIT {SAMPLE_ROWS}) r", topic_columns(table), qualified(table));
     let mut topics = BTreeSet::new();
-    each(client, &table.topic, &from, "true", |topic| {
+    for_each_topic(client, &table.topic, &from, "true", |topic| {
         topics.insert(topic);
         Ok(())
     })
@@ -48,7 +48,7 @@ async fn topics_of(client: &impl GenericClient, table: &TableConfig) -> Result<B
 
 /// Returns the topics of all rows that match `condition`. `from` is the table with the alias `r`.
 /// Returns a refusal if they exceed `kafka.topics_max`.
-pub(crate) async fn led_to(
+pub(crate) async fn topics_of_matching_rows(
     client: &impl GenericClient,
     config: &Config,
     topic: &TopicPattern,
@@ -59,15 +59,15 @@ pub(crate) async fn led_to(
         return Ok([fixed.to_owned()].into());
     }
     let mut topics = BTreeSet::new();
-    each(client, topic, from, condition, |topic| {
+    for_each_topic(client, topic, from, condition, |topic| {
         topics.insert(topic);
-        check_number(config, &topics)
+        check_topic_count(config, &topics)
     })
     .await?;
     Ok(topics)
 }
 
-async fn each(
+async fn for_each_topic(
     client: &impl GenericClient,
     topic: &TopicPattern,
     from: &str,
@@ -89,7 +89,7 @@ async fn each(
 
 /// Returns a refusal if the topics, not counting those that the configuration names, exceed
 /// `kafka.topics_max`.
-pub(crate) fn check_number(config: &Config, topics: &BTreeSet<String>) -> Result<()> {
+pub(crate) fn check_topic_count(config: &Config, topics: &BTreeSet<String>) -> Result<()> {
     if topics.len() <= config.kafka.topics_max {
         return Ok(());
     }
@@ -98,11 +98,11 @@ pub(crate) fn check_number(config: &Config, topics: &BTreeSet<String>) -> Result
     if others <= config.kafka.topics_max {
         return Ok(());
     }
-    Err(Error::refusal(Refusal::Kafka, too_many(config, others)))
+    Err(Error::refusal(Refusal::Kafka, too_many_topics(config, others)))
 }
 
 /// Returns the error message for stored rows whose topics exceed `kafka.topics_max`.
-pub(crate) fn too_many(config: &Config, topics: usize) -> String {
+pub(crate) fn too_many_topics(config: &Config, topics: usize) -> String {
     format!(
         "the stored rows are routed to {}, which exceeds kafka.topics_max ({}); check that `topic` in [[outbox]] uses the right column",
         counted(topics, "topic"),

@@ -135,7 +135,7 @@ impl Retry<'_> {
             } else {
                 self.budget = self.budget.saturating_sub(began.elapsed());
             }
-            if result.is_ok() || (is_poison && events.len() == 1 && publisher.is_at_work()) {
+            if result.is_ok() || (is_poison && events.len() == 1 && publisher.is_usable()) {
                 self.output = Some((publisher, record));
             }
             let Err(error) = result else {

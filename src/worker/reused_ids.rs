@@ -14,7 +14,7 @@ use crate::state::forks::Forks;
 use crate::state::position::PositionRow;
 use crate::stored::offsets::high_watermarks;
 use crate::stored::reused_ids::{find_reused_ids, numbered_tables, routed_topics};
-use crate::stored::unproven::Passed;
+use crate::stored::unproven::PassedWatermark;
 use crate::worker::task::AbortOnDrop;
 
 /// The longest that one request to Kafka may delay a start.
@@ -69,7 +69,7 @@ async fn search(
     let witness = witness.ok().and_then(Result::ok).flatten();
     let mut forks = Forks::find(client, slot, server, Some(row), witness.as_ref(), is_older_copy).await?;
     let since: Option<SystemTime> =
-        Passed::by(client, slot, row.confirmed, Vec::new()).await?.and_then(|passed| passed.since);
+        PassedWatermark::find(client, slot, row.confirmed, Vec::new()).await?.and_then(|passed| passed.since);
     // Earlier forks were reported when they were current, and the worker's own records since would look like reuse.
     if forks.current().is_none() {
         return Ok(None);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use outbox_tailer::internal::config;
 use outbox_tailer::internal::transactional_id;
-use outbox_tailer::internal::{Since, read_topic};
+use outbox_tailer::internal::{ReadStart, read_topic};
 use rdkafka::config::ClientConfig;
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
@@ -114,7 +114,7 @@ fn a_reader_continues_at_the_oldest_record_that_retention_has_left() {
     eventually("the records are in the topic", || (bed.topic.count() == 600).then_some(()));
     let kafka = config::load(Some(&bed.config), [].into_iter(), &config::Overrides::default()).unwrap().kafka;
     let (mut deleted, mut survivors) = (false, 0);
-    let is_whole = read_topic(&kafka, &bed.topic.name, Since::Beginning, |message| {
+    let is_whole = read_topic(&kafka, &bed.topic.name, ReadStart::Beginning, |message| {
         if !std::mem::replace(&mut deleted, true) {
             forget_messages(&bed, 1);
         }

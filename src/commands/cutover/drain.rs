@@ -23,9 +23,9 @@ use crate::setup::trigger::CutoverTable;
 use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, LockRetry};
 use crate::state::position;
 use crate::stored::publisher::{Publisher, producer};
-use crate::stored::reading::{self, unreadable, without_limits};
-use crate::stored::rows::Stored;
-use crate::stored::topics::led_to;
+use crate::stored::reading::{self, unreadable, disable_timeouts};
+use crate::stored::rows::StoredTable;
+use crate::stored::topics::topics_of_matching_rows;
 
 /// The number of events per transaction, which bounds the duplicates after an interrupted run.
 const BATCH: usize = 1000;
@@ -55,13 +55,13 @@ pub(crate) async fn deliver(
     for target in targets {
         let configured = config.tables.iter().find(|table| qualified(table) == target.table);
         let table = configured.ok_or_else(|| Error::bug("a table with a cutover trigger is missing from the configuration"))?;
-        let stored = Stored::read(client, slot, table, target.oid).await?;
+        let stored = StoredTable::read(client, slot, table, target.oid).await?;
         let order_check = client.transaction().await.map_err(unreadable)?;
-        without_limits(&order_check).await?;
+        disable_timeouts(&order_check).await?;
         stored.check_order(config, &order_check, &target.column.is_pending(), |_, _| true).await?;
         order_check.rollback().await.map_err(unreadable)?;
-        let topics = led_to(client, config, &stored.topic, &stored.from, &target.column.is_pending()).await?;
-        publisher.meet(topics).await?;
+        let topics = topics_of_matching_rows(client, config, &stored.topic, &stored.from, &target.column.is_pending()).await?;
+        publisher.add_topics(topics).await?;
         tables.push((stored, target));
     }
     sleep_until(others.checked_at + POLLER_INTERVAL).await;
@@ -128,7 +128,7 @@ enum DrainOutcome {
 async fn deliver_batch(
     client: &mut Client,
     publisher: &mut Publisher,
-    table: &Stored,
+    table: &StoredTable,
     target: &CutoverTable,
 ) -> Result<DrainOutcome> {
     let (pending, first) = (target.column.is_pending(), format!("LIMIT {BATCH} FOR UPDATE OF r"));
@@ -146,7 +146,7 @@ async fn deliver_batch(
         target.column.is_pending()
     );
     let transaction = client.transaction().await.map_err(unreadable)?;
-    without_limits(&transaction).await?;
+    disable_timeouts(&transaction).await?;
     // Lock all rows before publishing any, so that a lock timeout on a later row cannot cause
     // duplicates.
     if let Err(e) = transaction.batch_execute(&lock).await {
@@ -165,7 +165,7 @@ async fn deliver_batch(
             ids.push(String::from_utf8_lossy(table.id_of(&row).unwrap_or_default()).into_owned());
         }
     }
-    publisher.settle().await?;
+    publisher.flush().await?;
     let failed = |e| sql_error("could not mark the published events as delivered", e);
     let marked = transaction.execute(&mark, &[&ids]).await.map_err(failed)?;
     transaction.commit().await.map_err(failed)?;

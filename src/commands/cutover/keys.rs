@@ -13,8 +13,8 @@ use crate::core::router::partition;
 use crate::error::{Error, Result};
 use crate::kafka;
 use crate::output::note;
-use crate::stored::topic::{Since, TopicReader};
-use crate::stored::topics::led_to;
+use crate::stored::topic::{ReadStart, TopicReader};
+use crate::stored::topics::topics_of_matching_rows;
 
 /// The number of recent messages sampled from each partition.
 const SAMPLE: i64 = 100;
@@ -31,7 +31,7 @@ pub(crate) async fn compare(config: &Config, client: &Client) -> Result<bool> {
     kafka::preflight(&config.kafka, config.topics()).await?;
     for table in &config.tables {
         topics
-            .extend(led_to(client, config, &table.topic, &format!("{} r", qualified(table)), "true").await?);
+            .extend(topics_of_matching_rows(client, config, &table.topic, &format!("{} r", qualified(table)), "true").await?);
     }
     // Skip topics whose events specify their partition explicitly.
     let has_partitions = |topic: &String| {
@@ -81,6 +81,6 @@ fn moved(reader: &TopicReader, topic: &str) -> Result<(u64, u64)> {
             moved += u64::from(partition(key, partitions) != message.partition());
         }
     };
-    reader.read(&[(topic.to_owned(), Since::Last(SAMPLE))].into(), count, |_, e| Err(e))?;
+    reader.read(&[(topic.to_owned(), ReadStart::Last(SAMPLE))].into(), count, |_, e| Err(e))?;
     Ok((all, moved))
 }

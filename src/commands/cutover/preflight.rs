@@ -13,9 +13,9 @@ use crate::kafka::{self, Producer, witness};
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::{self, replication, sql_error};
 use crate::setup::init::Init;
-use crate::stored::reading::{unreadable, without_limits};
-use crate::stored::rows::Stored;
-use crate::stored::topics::led_to;
+use crate::stored::reading::{unreadable, disable_timeouts};
+use crate::stored::rows::StoredTable;
+use crate::stored::topics::topics_of_matching_rows;
 
 /// `$1` and `$2`: schemas and names of the outbox tables, `$3`: the publication, `$4`: whether triggers are changed.
 const MISSING_PRIVILEGES: &str = "
@@ -74,11 +74,11 @@ pub(crate) async fn stored_events(init: &Init<'_>, table: &TableConfig, conditio
         return Err(Error::usage(format!("table {} does not exist", table.name())));
     };
     let mut reader = postgres::connect(&config.postgres).await?;
-    let stored = Stored::describe(&reader.client, &config.postgres.slot, table, oid).await?;
+    let stored = StoredTable::describe(&reader.client, &config.postgres.slot, table, oid).await?;
     let transaction = reader.client.transaction().await.map_err(unreadable)?;
-    without_limits(&transaction).await?;
+    disable_timeouts(&transaction).await?;
     stored.check_order(config, &transaction, condition, |_, _| true).await?;
-    let topics = led_to(&transaction, config, &stored.topic, &stored.from, condition).await?;
+    let topics = topics_of_matching_rows(&transaction, config, &stored.topic, &stored.from, condition).await?;
     // This producer has no transactional id, so it can never fence a running worker.
     let (producer, mut facts) =
         Producer::with_transactions(&config.kafka, &config.worker, config.topics(), None).await?;

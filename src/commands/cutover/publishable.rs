@@ -15,13 +15,13 @@ use crate::core::{UnpublishableEvent, Sources, quote};
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::time::postgres_micros;
 use crate::stored::reading;
-use crate::stored::rows::Stored;
+use crate::stored::rows::StoredTable;
 
 /// Fails at the first row that matches `condition` and is unpublishable. `new_topic` supplies the
 /// metadata of a topic that is not in `sources`.
 pub(crate) async fn check(
     transaction: &Transaction<'_>,
-    table: &Stored,
+    table: &StoredTable,
     condition: &str,
     sources: Sources,
     new_topic: impl Fn(&str) -> TopicMetadata,

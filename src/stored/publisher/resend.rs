@@ -38,22 +38,22 @@ pub(super) struct Resend {
     /// Batch sizes for topics that have rejected larger batches.
     batch_limits: BTreeMap<String, usize>,
     /// Rows up to this number are sent one at a time, to find the event that made a batch fail.
-    suspects_until: u64,
+    one_by_one_until: u64,
     /// The parked events and dead letters among the acknowledged rows. `None` if `on_poison` does not apply.
-    set_aside: Option<Vec<Arc<QuarantinedEvent>>>,
+    quarantined: Option<Vec<Arc<QuarantinedEvent>>>,
 }
 
 impl Publisher {
     /// Enables each table's `on_poison` policy, starting from the quarantined events in the
     /// database. Call this before the first row.
     pub(crate) async fn apply_on_poison(&mut self) -> Result<()> {
-        self.resend.set_aside = Some(Vec::new());
+        self.resend.quarantined = Some(Vec::new());
         self.replace_driver().await
     }
 
     /// Returns the parked events and dead letters among the acknowledged rows, which the caller has to store.
-    pub(crate) fn set_aside(&self) -> &[Arc<QuarantinedEvent>] {
-        self.resend.set_aside.as_deref().unwrap_or_default()
+    pub(crate) fn quarantined(&self) -> &[Arc<QuarantinedEvent>] {
+        self.resend.quarantined.as_deref().unwrap_or_default()
     }
 
     /// Stops sending. Further rows are only routed, to find those that are unpublishable.
@@ -106,7 +106,7 @@ impl Publisher {
                 self.forget_acknowledged();
             }
             let Some(row) = self.resend.pending.pop_front() else { return Ok(()) };
-            if self.rows >= self.resend.suspects_until {
+            if self.rows >= self.resend.one_by_one_until {
                 self.driver.window.resume_batching();
             }
             match self.submit(&row.format, &row.insert, SystemTime::now(), Goal::Room).await {
@@ -130,7 +130,7 @@ impl Publisher {
 
     fn forget_acknowledged(&mut self) {
         let unacknowledged = self.rows - self.acknowledged();
-        let Resend { sent, sent_bytes, set_aside, .. } = &mut self.resend;
+        let Resend { sent, sent_bytes, quarantined: set_aside, .. } = &mut self.resend;
         for (row, aside) in sent.drain(..sent.len() - unacknowledged as usize) {
             *sent_bytes -= row.insert.len();
             if let (Some(aside), Some(set_aside)) = (aside, &mut *set_aside) {
@@ -143,9 +143,9 @@ impl Publisher {
     }
 
     /// Records what the next producer has to do differently after a failed delivery.
-    pub(super) fn learn_from(&mut self, fault: &DeliveryFault) {
+    pub(super) fn prepare_resend(&mut self, fault: &DeliveryFault) {
         match (fault, self.producer.rejected_size()) {
-            (DeliveryFault::ToSetAside(poison), _) if self.resend.set_aside.is_some() => {
+            (DeliveryFault::ToSetAside(poison), _) if self.resend.quarantined.is_some() => {
                 self.resend.rejected.push((**poison).clone())
             }
             // Repeated halving ends with batches that fit, or with a single event that does not.
@@ -153,7 +153,7 @@ impl Publisher {
                 let rejected = limit.min(self.driver.progress().in_flight_bytes());
                 self.resend.batch_limits.insert(topic.to_owned(), rejected / 2);
             }
-            (DeliveryFault::Batch(_), None) => self.resend.suspects_until = self.rows,
+            (DeliveryFault::Batch(_), None) => self.resend.one_by_one_until = self.rows,
             _ => return,
         }
         self.resend.is_needed = true;
@@ -168,7 +168,7 @@ impl Publisher {
         resend.is_needed = false;
         resend.sent.drain(..).rev().for_each(|(row, _)| resend.pending.push_front(row));
         let producer = (!self.only_checks).then_some(&mut self.producer);
-        self.driver = new_driver(&self.config, &self.sources, producer, resend.set_aside.is_some());
+        self.driver = new_driver(&self.config, &self.sources, producer, resend.quarantined.is_some());
         for (topic, why) in &self.rejected_topics {
             self.driver.router.reject_topic(topic.clone(), why.clone());
         }
@@ -176,10 +176,10 @@ impl Publisher {
             self.producer.limit_batches(topic, *bytes);
             self.driver.limit_batches(topic, *bytes);
         }
-        if resend.suspects_until > self.rows {
+        if resend.one_by_one_until > self.rows {
             self.driver.window.send_one_by_one();
         }
-        let Some(set_aside) = &resend.set_aside else { return Ok(()) };
+        let Some(set_aside) = &resend.quarantined else { return Ok(()) };
         let sql = postgres::connect(&self.config.postgres).await?;
         let mut asides =
             quarantine::read(&sql.client, &self.config.postgres.slot, self.config.worker.quarantine_limit).await?;
