@@ -12,7 +12,7 @@
 //! - [`observe`] serves the metrics, the health checks and the status page.
 
 mod destination;
-mod keeper;
+mod position_writer;
 mod memory;
 mod new_topic;
 pub(crate) mod observe;
@@ -23,7 +23,7 @@ mod retried;
 mod reused_ids;
 pub(crate) mod run;
 pub(crate) mod session;
-mod settle;
+mod missed_rows;
 mod standby;
 mod start;
 mod task;

@@ -6,7 +6,7 @@ use crate::error::{Error, Result};
 use crate::postgres::{SqlSession, sql_error};
 use crate::state::problem::StartProblem;
 use crate::state::{diagnosis, position};
-use crate::worker::settle;
+use crate::worker::missed_rows;
 
 /// Returns the publication definition to stream with. Fails with a refusal if a change might have
 /// excluded rows from the stream.
@@ -23,7 +23,7 @@ pub(crate) async fn check(
     let now = position::describe(&sql.client, config).await?;
     for problem in diagnosis::publication(config, row, &now) {
         let StartProblem::PublicationAltered(what) = problem else { return Err(problem.error()) };
-        let Some(settled) = settle::settled(&sql.client, config, &accepted, &now).await? else {
+        let Some(settled) = missed_rows::settled(&sql.client, config, &accepted, &now).await? else {
             return Err(StartProblem::PublicationChanged(what).error());
         };
         tracing::warn!(publication, "{what}; the WAL shows that no row was excluded from the stream, so the worker continues");

@@ -32,7 +32,7 @@ use crate::output::Throttle;
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::replication::ReplicationStream;
 use crate::state::blocked::BlockedEvent;
-use crate::worker::keeper::{Keeper, Moved, Request, SessionNotes};
+use crate::worker::position_writer::{Keeper, Moved, Request, SessionNotes};
 use crate::worker::new_topic::Meeting;
 use crate::worker::observe::{Board, Counts, WorkerState};
 use blocked::Unacknowledged;

@@ -33,7 +33,7 @@ use crate::state::position::PositionRow;
 use crate::state::problem::StartProblem;
 use crate::state::{quarantine, audit, facts, position, refusal};
 use crate::worker::destination::{Connecting, Destination, connect};
-use crate::worker::keeper::{Keeper, NoteWriter};
+use crate::worker::position_writer::{Keeper, NoteWriter};
 use crate::worker::memory::Memory;
 use crate::worker::new_topic::{Ask, Meeting};
 use crate::worker::observe::{Board, WorkerState};

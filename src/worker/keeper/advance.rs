@@ -21,7 +21,7 @@ use crate::state::position::{HAS_EPOCH_SQL, accept_leaves};
 use crate::state::problem::StartProblem;
 use crate::state::refusal::publication_refusal;
 use crate::state::watermark;
-use crate::worker::keeper::{AdvanceError, Moved, Request, Store};
+use crate::worker::position_writer::{AdvanceError, Moved, Request, Store};
 
 /// The position row and the current publication definition, as one statement read them.
 struct Found {

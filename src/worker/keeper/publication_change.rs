@@ -9,7 +9,7 @@ use crate::core::Lsn;
 use crate::error::Result;
 use crate::postgres::sql_error;
 use crate::state::refusal::publication_refusal;
-use crate::worker::keeper::{AdvanceError, Store, invisible_commit};
+use crate::worker::position_writer::{AdvanceError, Store, invisible_commit};
 
 /// How long a publication change may be in progress before the WAL is searched for its commit, and
 /// the interval between searches.

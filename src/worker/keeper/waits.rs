@@ -4,7 +4,7 @@
 use crate::catalog::synchronous_standby::{SYNC_STANDBY_WARNING, WAITING_SQL, WaitingCommits, SyncCommitTracker, matches_worker};
 use crate::core::Lsn;
 use crate::error::Result;
-use crate::worker::keeper::{AdvanceError, Store};
+use crate::worker::position_writer::{AdvanceError, Store};
 
 impl Store {
     pub(super) fn note_standby(&mut self, names: &str) {
