@@ -18,11 +18,11 @@ use crate::worker::observe::Partitions;
 use crate::worker::task::AbortOnDrop;
 
 /// A background task that creates a producer and fetches the cluster's metadata.
-pub(crate) type Connecting = AbortOnDrop<(Producer, ClusterMetadata)>;
+pub(crate) type PendingProducer = AbortOnDrop<(Producer, ClusterMetadata)>;
 
 /// Starts creating a producer. With a `transactional_id`, the producer publishes in Kafka
 /// transactions.
-pub(crate) fn connect(config: &Config, transactional_id: Option<String>) -> Connecting {
+pub(crate) fn connect(config: &Config, transactional_id: Option<String>) -> PendingProducer {
     let (kafka, worker) = (config.kafka.clone(), config.worker.clone());
     let topics = config.topics();
     let connect = async move { Producer::with_transactions(&kafka, &worker, topics, transactional_id).await };
@@ -40,16 +40,16 @@ impl Destination {
     /// Waits for the producer, and records new topics in the position row. Fails with a refusal if
     /// the Kafka cluster is not the recorded one, or if a topic was recreated.
     pub(crate) async fn new(
-        connecting: Connecting,
+        connecting: PendingProducer,
         client: &Client,
         config: &Config,
         row: &position::PositionRow,
     ) -> Result<Self> {
         let slot = &config.postgres.slot;
         let (producer, mut kafka) = connecting.result().await?;
-        let met = row.discovered_topics(config);
-        if !met.is_empty() {
-            kafka.topics.extend(producer.fetch_topics(&config.kafka, met).await?);
+        let discovered = row.discovered_topics(config);
+        if !discovered.is_empty() {
+            kafka.topics.extend(producer.fetch_topics(&config.kafka, discovered).await?);
         }
         let placement = kafka::check_partition_counts(row.kafka_cluster.as_deref(), &row.partitions, &kafka)?;
         let is_known = |topic: &&String| row.partitions.contains_key(*topic);
@@ -92,13 +92,13 @@ impl Destination {
         accepted: &Descriptor,
         ownership: Option<&Ownership>,
         skips: BTreeSet<(EventPosition, String)>,
-        texts: bool,
+        check_text: bool,
     ) -> Result<Relay> {
         let mut tables = self.sources(client, config, accepted).await?;
         if let Some(ownership) = ownership {
             ownership.apply(&mut tables.tables);
         }
-        Ok(Relay::with_options(tables, RouterOptions { skips, check_text: texts, apply_on_poison: true }, true))
+        Ok(Relay::with_options(tables, RouterOptions { skips, check_text, apply_on_poison: true }, true))
     }
 
     /// Returns the topics whose metadata is polled during the session.

@@ -32,7 +32,7 @@ use crate::state::lost_topics::TopicNotes;
 use crate::state::position::PositionRow;
 use crate::state::problem::StartProblem;
 use crate::state::{quarantine, audit, facts, position, refusal};
-use crate::worker::destination::{Connecting, Destination, connect};
+use crate::worker::destination::{PendingProducer, Destination, connect};
 use crate::worker::position_writer::{Keeper, NoteWriter};
 use crate::worker::memory::Memory;
 use crate::worker::new_topic::{Ask, Meeting};
@@ -97,7 +97,7 @@ struct Start<'a> {
     board: &'a Board,
     memory: &'a mut Memory,
     sql: SqlSession,
-    connecting: Option<Connecting>,
+    connecting: Option<PendingProducer>,
     found: Found,
 }
 
