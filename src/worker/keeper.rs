@@ -25,46 +25,46 @@ mod advance;
 mod invisible_commit;
 mod notes;
 mod publication_change;
-mod waits;
+mod synchronous_commits;
 
 pub(crate) use notes::{NoteWriter, SessionNotes};
 
 /// How often an idle worker checks that it still owns the position row, and polls for requests
 /// about parked events.
-const OURS_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the publication is checked for changes. A longer `worker.position_interval` extends
 /// this, up to the maximum.
-const LOOK_INTERVAL: Duration = Duration::from_secs(5);
-const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(30);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// A result or notification that the position writer sends to the session.
 #[derive(Debug)]
-pub(crate) enum Moved {
+pub(crate) enum WriterEvent {
     /// The position row is committed at `lsn`, which is unchanged if an optional update was not
     /// needed. `wal_end` is the last known end of the WAL.
-    To { lsn: Lsn, wal_end: Lsn },
+    Committed { lsn: Lsn, wal_end: Lsn },
     /// The position was not moved, because the row is locked or a publication change is in
     /// progress.
     Busy(String),
     /// The quarantined events up to this one are staged in the database.
     Staged(EventPosition),
     /// An operator has asked to retry or skip parked events.
-    Asked,
+    ParkedRequest,
     /// An operator has skipped the event that blocks the stream.
     Skipped,
 }
 
 /// A new position, with the quarantined events that must be stored together with it.
 #[derive(Debug)]
-pub(crate) struct Request {
+pub(crate) struct AdvanceRequest {
     pub advance: Advance,
-    pub asides: Vec<Arc<QuarantinedEvent>>,
+    pub quarantined: Vec<Arc<QuarantinedEvent>>,
 }
 
 /// Updates the position row in a separate task, so that a slow write never delays the stream.
-pub(crate) struct Keeper {
-    pub requests: mpsc::Sender<Request>,
-    pub results: mpsc::Receiver<Result<Moved>>,
+pub(crate) struct PositionWriter {
+    pub requests: mpsc::Sender<AdvanceRequest>,
+    pub results: mpsc::Receiver<Result<WriterEvent>>,
     staging: mpsc::Sender<Vec<Arc<QuarantinedEvent>>>,
     /// Whether a [`WriterEvent::Staged`] is outstanding.
     pub is_staging: bool,
@@ -72,7 +72,7 @@ pub(crate) struct Keeper {
     window: (usize, u64),
 }
 
-impl Keeper {
+impl PositionWriter {
     /// Spawns the task, which ends when the SQL session closes, at the first error, or when the
     /// writer is dropped.
     ///
@@ -87,20 +87,20 @@ impl Keeper {
         shared: bool,
         mut notes: NoteWriter,
     ) -> Result<Self> {
-        let mut store = Store::new(sql, config, epoch, confirmed, accepted).await?;
-        let (requests, mut wanted) = mpsc::channel::<Request>(1);
+        let mut store = PositionStore::new(sql, config, epoch, confirmed, accepted).await?;
+        let (requests, mut incoming) = mpsc::channel::<AdvanceRequest>(1);
         let (staging, mut to_stage) = mpsc::channel::<Vec<Arc<QuarantinedEvent>>>(1);
         let (done, results) = mpsc::channel(1);
-        let mut ours = every(OURS_INTERVAL);
-        let mut asked = every(OURS_INTERVAL);
-        let mut noting = every(OURS_INTERVAL);
-        let mut looks = every(config.worker.position_interval.clamp(LOOK_INTERVAL, LOOK_INTERVAL_MAX));
+        let mut epoch_poll = every(POLL_INTERVAL);
+        let mut request_poll = every(POLL_INTERVAL);
+        let mut note_refresh = every(POLL_INTERVAL);
+        let mut publication_poll = every(config.worker.position_interval.clamp(CHECK_INTERVAL, CHECK_INTERVAL_MAX));
         tokio::spawn(async move {
             loop {
                 let before = store.confirmed;
                 let result = tokio::select! {
                     ended = store.sql.closed() => Err(ended),
-                    advance = wanted.recv() => match advance {
+                    advance = incoming.recv() => match advance {
                         None => return,
                         Some(request) => match store.in_time(notes.store_offsets(&store.sql.client, &store.slot)).await {
                             Ok(()) => store.advance(request).await,
@@ -108,25 +108,25 @@ impl Keeper {
                         },
                     },
                     Some(asides) = to_stage.recv() => match store.stage(&asides).await {
-                        Ok(()) => Ok(Moved::Staged(asides[asides.len() - 1].place)),
+                        Ok(()) => Ok(WriterEvent::Staged(asides[asides.len() - 1].place)),
                         Err(e) => Err(e.during("could not write to outbox_tailer.set_aside")),
                     },
-                    _ = noting.tick() => match store.in_time(notes.refresh(&store.sql.client, &store.slot)).await {
+                    _ = note_refresh.tick() => match store.in_time(notes.refresh(&store.sql.client, &store.slot)).await {
                         Ok(false) => continue,
-                        Ok(true) => Ok(Moved::Skipped),
+                        Ok(true) => Ok(WriterEvent::Skipped),
                         Err(e) => Err(e),
                     },
-                    _ = looks.tick() => match store.look().await {
+                    _ = publication_poll.tick() => match store.check().await {
                         Ok(()) => continue,
                         Err(e) => Err(e),
                     },
-                    _ = ours.tick(), if shared => match store.is_ours().await {
+                    _ = epoch_poll.tick(), if shared => match store.check_epoch().await {
                         Ok(()) => continue,
                         Err(e) => Err(e),
                     },
-                    _ = asked.tick(), if store.may_be_asked => match store.is_asked().await {
+                    _ = request_poll.tick(), if store.has_quarantine => match store.has_parked_request().await {
                         Ok(false) => continue,
-                        Ok(true) => Ok(Moved::Asked),
+                        Ok(true) => Ok(WriterEvent::ParkedRequest),
                         Err(e) => Err(e),
                     },
                 };
@@ -135,14 +135,14 @@ impl Keeper {
                     return;
                 }
                 if store.confirmed > before {
-                    looks.reset();
-                    store.watch(store.confirmed).await;
-                    store.note_who_waits().await;
+                    publication_poll.reset();
+                    store.record_watermark(store.confirmed).await;
+                    store.record_waiters().await;
                 }
             }
         });
         let window = (config.worker.window_events, config.worker.window_bytes as u64);
-        Ok(Keeper { requests, results, staging, is_staging: false, window })
+        Ok(PositionWriter { requests, results, staging, is_staging: false, window })
     }
 
     /// Returns whether the quarantined events that exist only in memory fill the in-flight window.
@@ -168,7 +168,7 @@ fn every(period: Duration) -> Interval {
 }
 
 /// The position writer's SQL session, prepared statements and state.
-struct Store {
+struct PositionStore {
     sql: SqlSession,
     slot: String,
     publication: String,
@@ -181,7 +181,7 @@ struct Store {
     /// The end of the WAL at the last query.
     wal_end: Lsn,
     /// Whether `synchronous_standby_names` matches this worker.
-    is_standby: bool,
+    is_synchronous_standby: bool,
     waits: SyncCommitTracker,
     written: Instant,
     /// When a publication change was first seen in progress, and when to search the WAL for its
@@ -192,16 +192,16 @@ struct Store {
     held_at: Option<String>,
     /// Whether this session has seen a moment with no publication change in progress. Until then, a
     /// change might have committed before the position, where the slot no longer shows it.
-    knows_log: bool,
+    has_seen_no_change: bool,
     /// Whether the failure to record a watermark has been logged.
-    is_blind: bool,
+    has_watermark_warning: bool,
     /// Whether the quarantine table exists, and must therefore be polled for operators' requests.
-    may_be_asked: bool,
+    has_quarantine: bool,
     in_flight: Statement,
-    look: Statement,
+    check: Statement,
     advance: Statement,
     /// The variant of `advance` that also commits the staged quarantined events.
-    advance_and_keep: Option<Statement>,
+    advance_with_quarantine: Option<Statement>,
     /// The value of column `slot` in the quarantine rows that this session stages.
     staging_name: String,
     last_staged: Option<EventPosition>,
@@ -210,7 +210,7 @@ struct Store {
     watermark: Option<(Lsn, Instant)>,
 }
 
-impl Store {
+impl PositionStore {
     async fn new(
         sql: SqlSession,
         config: &Config,
@@ -239,14 +239,14 @@ impl Store {
         }
         let (schemas, tables) = table_parameters(&config.tables);
         let wal_end = sql.client.query_one("SELECT pg_current_wal_flush_lsn()", &[]).await;
-        Ok(Store {
+        Ok(PositionStore {
             in_flight: sql.client.prepare(DDL_IN_PROGRESS_SQL).await.map_err(prepared)?,
-            look: sql.client.prepare(&look).await.map_err(prepared)?,
+            check: sql.client.prepare(&look).await.map_err(prepared)?,
             advance: sql.client.prepare(&advance("")).await.map_err(prepared)?,
-            advance_and_keep: keep.transpose().map_err(prepared)?,
+            advance_with_quarantine: keep.transpose().map_err(prepared)?,
             staging_name: quarantine::staging_name(&config.postgres.slot, epoch),
             last_staged: None,
-            may_be_asked,
+            has_quarantine: may_be_asked,
             wal_end: wal_end.map_err(prepared)?.get(0),
             sql,
             slot: config.postgres.slot.clone(),
@@ -257,13 +257,13 @@ impl Store {
             confirmed,
             accepted,
             answer_timeout: STATEMENT_TIMEOUT + config.postgres.silence_timeout,
-            is_standby: false,
+            is_synchronous_standby: false,
             waits: SyncCommitTracker::default(),
             written: Instant::now(),
             change: None,
             held_at: None,
-            knows_log: false,
-            is_blind: false,
+            has_seen_no_change: false,
+            has_watermark_warning: false,
             watermark_interval: config.worker.watermark_interval,
             watermark: None,
         })
@@ -271,7 +271,7 @@ impl Store {
 
     /// Runs a query with a client-side timeout, because this connection can be dead while the
     /// replication connection still works.
-    async fn answered<T>(
+    async fn query_in_time<T>(
         &self,
         query: impl Future<Output = Result<T, tokio_postgres::Error>>,
     ) -> Result<T, AdvanceError> {

@@ -32,7 +32,7 @@ use crate::output::Throttle;
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::replication::ReplicationStream;
 use crate::state::blocked::BlockedEvent;
-use crate::worker::position_writer::{Keeper, Moved, Request, SessionNotes};
+use crate::worker::position_writer::{PositionWriter, WriterEvent, AdvanceRequest, SessionNotes};
 use crate::worker::new_topic::Meeting;
 use crate::worker::observe::{Board, Counts, WorkerState};
 use blocked::Unacknowledged;
@@ -55,7 +55,7 @@ pub(crate) struct Session {
     pub untaken: Option<Diagnostic>,
     /// The last event that might have caused that rejection. Later events are batched again.
     pub suspects_until: Option<EventPosition>,
-    pub keeper: Keeper,
+    pub keeper: PositionWriter,
     pub notes: SessionNotes,
     pub meeting: Meeting,
     /// `None` if there is no witness, or if Kafka transactions write its record.
@@ -326,7 +326,7 @@ impl Session {
                 // reports why.
                 SessionAction::Persist(advance) => {
                     let asides = self.line.relay.quarantine().events_before(advance.position.lsn);
-                    let _ = self.keeper.requests.send(Request { advance, asides }).await;
+                    let _ = self.keeper.requests.send(AdvanceRequest { advance, quarantined: asides }).await;
                 }
                 SessionAction::Witness(record) => {
                     if let Some(notary) = &self.notary {
@@ -356,34 +356,34 @@ impl Session {
     }
 
     /// Handles a result of the position writer. `None` means that its task has ended.
-    fn moved(&mut self, course: &mut Course, moved: Option<Result<Moved>>) -> Result<()> {
+    fn moved(&mut self, course: &mut Course, moved: Option<Result<WriterEvent>>) -> Result<()> {
         match moved.unwrap_or_else(|| Err(Error::bug("the position writer task ended unexpectedly"))) {
-            Ok(Moved::To { lsn, wal_end }) => {
+            Ok(WriterEvent::Committed { lsn, wal_end }) => {
                 self.line.persisted(lsn, course.now());
                 self.server_end = wal_end;
                 course.busy = None;
                 course.busy_log.reset();
             }
-            Ok(Moved::Busy(why)) => {
+            Ok(WriterEvent::Busy(why)) => {
                 self.line.not_persisted(course.now());
                 if course.busy_log.allows("") {
                     tracing::warn!(position = %self.line.flush.position(), "the position row cannot be updated: {why}");
                 }
                 course.busy = Some(why);
             }
-            Ok(Moved::Staged(last)) => {
+            Ok(WriterEvent::Staged(last)) => {
                 self.keeper.is_staging = false;
                 self.line.relay.quarantine_mut().mark_staged(last);
             }
-            Ok(Moved::Asked | Moved::Skipped) if self.line.is_ending() => {}
-            Ok(Moved::Skipped) => {
+            Ok(WriterEvent::ParkedRequest | WriterEvent::Skipped) if self.line.is_ending() => {}
+            Ok(WriterEvent::Skipped) => {
                 tracing::info!(
                     "an operator skipped the blocked event: restarting the stream without it"
                 );
                 course.begins_anew = true;
                 self.line.end(course.now(), false);
             }
-            Ok(Moved::Asked) => {
+            Ok(WriterEvent::ParkedRequest) => {
                 tracing::info!("an operator requested a retry of parked events: restarting the stream to publish them first");
                 course.begins_anew = true;
                 self.line.stop(course.now());

@@ -33,7 +33,7 @@ use crate::state::position::PositionRow;
 use crate::state::problem::StartProblem;
 use crate::state::{quarantine, audit, facts, position, refusal};
 use crate::worker::destination::{PendingProducer, Destination, connect};
-use crate::worker::position_writer::{Keeper, NoteWriter};
+use crate::worker::position_writer::{PositionWriter, NoteWriter};
 use crate::worker::memory::Memory;
 use crate::worker::new_topic::{Ask, Meeting};
 use crate::worker::observe::{Board, WorkerState};
@@ -385,7 +385,7 @@ impl Start<'_> {
         let (writer, notes) =
             NoteWriter::new(&config.tables, destination.producer.watch_offsets(&marks), lost);
         let shared = found.ownership.is_some();
-        let keeper = Keeper::start(sql, config, epoch, position, accepted, shared, writer).await?;
+        let keeper = PositionWriter::start(sql, config, epoch, position, accepted, shared, writer).await?;
         match &memory.untaken {
             None => {
                 tracing::info!(ready = true, host, %position, epoch, timeline = system.timeline, "streaming");

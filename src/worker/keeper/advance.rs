@@ -21,21 +21,21 @@ use crate::state::position::{HAS_EPOCH_SQL, accept_leaves};
 use crate::state::problem::StartProblem;
 use crate::state::refusal::publication_refusal;
 use crate::state::watermark;
-use crate::worker::position_writer::{AdvanceError, Moved, Request, Store};
+use crate::worker::position_writer::{AdvanceError, WriterEvent, AdvanceRequest, PositionStore};
 
 /// The position row and the current publication definition, as one statement read them.
-struct Found {
+struct ObservedRow {
     now: Descriptor,
     epoch: Option<i64>,
     confirmed: Option<Lsn>,
     accepted: Option<Descriptor>,
 }
 
-impl Store {
-    pub(super) async fn advance(&mut self, request: Request) -> Result<Moved> {
+impl PositionStore {
+    pub(super) async fn advance(&mut self, request: AdvanceRequest) -> Result<WriterEvent> {
         match self.try_advance(&request).await {
             Err(AdvanceError::Sql(e)) if is_busy(&e) => {
-                Ok(Moved::Busy(sql_error("the position row is locked", e).line()))
+                Ok(WriterEvent::Busy(sql_error("the position row is locked", e).line()))
             }
             moved => moved.map_err(|e| e.during("could not update the position row")),
         }
@@ -46,25 +46,25 @@ impl Store {
         let mut rest = &asides[asides.partition_point(|aside| Some(aside.place) <= self.last_staged)..];
         while !rest.is_empty() {
             let count =
-                self.answered(quarantine::insert_batch(&self.sql.client, &self.staging_name, rest)).await?;
+                self.query_in_time(quarantine::insert_batch(&self.sql.client, &self.staging_name, rest)).await?;
             self.last_staged = Some(rest[count - 1].place);
             rest = &rest[count..];
         }
         Ok(())
     }
 
-    async fn try_advance(&mut self, request: &Request) -> Result<Moved, AdvanceError> {
+    async fn try_advance(&mut self, request: &AdvanceRequest) -> Result<WriterEvent, AdvanceError> {
         let Advance { position, if_awaited } = request.advance;
         if if_awaited && !self.is_awaited(position.lsn).await? {
-            return Ok(Moved::To { lsn: self.confirmed, wal_end: self.wal_end });
+            return Ok(WriterEvent::Committed { lsn: self.confirmed, wal_end: self.wal_end });
         }
-        self.stage(&request.asides).await?;
+        self.stage(&request.quarantined).await?;
         for _ in 0..3 {
             let mut lsn = position.lsn;
             if self.is_changing().await? {
-                match self.before_change(lsn).await? {
+                match self.safe_lsn_during_change(lsn).await? {
                     Ok(before) => lsn = before,
-                    Err(why) => return Ok(Moved::Busy(why)),
+                    Err(why) => return Ok(WriterEvent::Busy(why)),
                 }
             }
             // The commit time belongs to the requested position, so an earlier LSN does not store
@@ -81,32 +81,32 @@ impl Store {
                 &committed_at,
             ];
             let mut statement = &self.advance;
-            if !request.asides.is_empty() {
+            if !request.quarantined.is_empty() {
                 statement =
-                    self.advance_and_keep.as_ref().ok_or_else(|| Error::bug("cannot quarantine events, because table outbox_tailer.set_aside does not exist"))?;
+                    self.advance_with_quarantine.as_ref().ok_or_else(|| Error::bug("cannot quarantine events, because table outbox_tailer.set_aside does not exist"))?;
                 parameters.push(&self.staging_name);
             }
-            let row = self.answered(self.sql.client.query_one(statement, &parameters)).await?;
-            let found = self.found(&row)?;
+            let row = self.query_in_time(self.sql.client.query_one(statement, &parameters)).await?;
+            let found = self.observe(&row)?;
             if row.get(6) {
                 request
-                    .asides
+                    .quarantined
                     .iter()
                     .filter(|aside| aside.place.commit_lsn < lsn)
-                    .for_each(|aside| tell(aside));
+                    .for_each(|aside| log_quarantined(aside));
                 self.confirmed = lsn;
                 self.written = Instant::now();
-                return Ok(Moved::To { lsn, wal_end: self.wal_end });
+                return Ok(WriterEvent::Committed { lsn, wal_end: self.wal_end });
             }
-            self.explain(found).await?;
+            self.diagnose(found).await?;
         }
-        Ok(Moved::Busy("the publication definition changed during each attempt to update the position row".to_owned()))
+        Ok(WriterEvent::Busy("the publication definition changed during each attempt to update the position row".to_owned()))
     }
 
     /// Fails if the position row or the publication has changed. It writes only to record new table
     /// partitions.
-    pub(super) async fn look(&mut self) -> Result<()> {
-        match self.try_look().await {
+    pub(super) async fn check(&mut self) -> Result<()> {
+        match self.try_check().await {
             // If the catalogs are locked, the next periodic check tries again.
             Err(AdvanceError::Sql(e)) if !is_busy(&e) => Err(sql_error("could not check the publication for changes", e)),
             Err(AdvanceError::Other(e)) => Err(e),
@@ -114,33 +114,33 @@ impl Store {
         }
     }
 
-    async fn try_look(&mut self) -> Result<(), AdvanceError> {
+    async fn try_check(&mut self) -> Result<(), AdvanceError> {
         if self.is_changing().await? {
             return Ok(());
         }
         let parameters: [&(dyn ToSql + Sync); 4] =
             [&self.publication, &self.schemas, &self.tables, &self.slot];
-        let row = self.answered(self.sql.client.query_one(&self.look, &parameters)).await?;
-        let found = self.found(&row)?;
-        self.explain(found).await
+        let row = self.query_in_time(self.sql.client.query_one(&self.check, &parameters)).await?;
+        let found = self.observe(&row)?;
+        self.diagnose(found).await
     }
 
-    fn found(&mut self, row: &Row) -> Result<Found, AdvanceError> {
+    fn observe(&mut self, row: &Row) -> Result<ObservedRow, AdvanceError> {
         self.note_standby(row.get(4));
         self.wal_end = row.get(5);
         let Json(now) = row.try_get(0)?;
         let accepted: Option<Json<Descriptor>> = row.try_get(3)?;
-        Ok(Found { now, epoch: row.get(1), confirmed: row.get(2), accepted: accepted.map(|Json(d)| d) })
+        Ok(ObservedRow { now, epoch: row.get(1), confirmed: row.get(2), accepted: accepted.map(|Json(d)| d) })
     }
 
     /// Returns whether an operator has asked to retry or skip parked events.
-    pub(super) async fn is_asked(&self) -> Result<bool> {
+    pub(super) async fn has_parked_request(&self) -> Result<bool> {
         self.in_time(parked::has_request(&self.sql.client, &self.slot)).await?
     }
 
     /// Fails if another worker or a command has taken over the position row.
-    pub(super) async fn is_ours(&self) -> Result<()> {
-        match self.answered(self.sql.client.query_one(HAS_EPOCH_SQL, &[&self.slot, &self.epoch])).await {
+    pub(super) async fn check_epoch(&self) -> Result<()> {
+        match self.query_in_time(self.sql.client.query_one(HAS_EPOCH_SQL, &[&self.slot, &self.epoch])).await {
             Ok(row) if row.get(0) => Ok(()),
             Ok(_) => {
                 Err(Error::transient(format!("another worker or a command has taken over the position of replication slot {}", self.slot)))
@@ -153,18 +153,18 @@ impl Store {
     /// Records a watermark for `prune` once the position has passed the previous one.
     ///
     /// Streaming does not depend on watermarks, so a failure is logged once and retried later.
-    pub(super) async fn watch(&mut self, reached: Lsn) {
+    pub(super) async fn record_watermark(&mut self, reached: Lsn) {
         let due = |(lsn, at): (Lsn, Instant)| lsn <= reached && at.elapsed() >= self.watermark_interval;
         if !self.watermark.is_none_or(due) {
             return;
         }
         let asked = Instant::now();
-        let taken = self.answered(watermark::take(&self.sql.client, &self.slot)).await;
+        let taken = self.query_in_time(watermark::take(&self.sql.client, &self.slot)).await;
         let lsn = match taken {
             Ok(lsn) => lsn,
             Err(e) => {
                 let error = e.during("could not record a watermark");
-                if !std::mem::replace(&mut self.is_blind, true) {
+                if !std::mem::replace(&mut self.has_watermark_warning, true) {
                     tracing::warn!("`outbox-tailer prune` will find nothing to delete: {}", error.line());
                 }
                 Lsn::from(0)
@@ -175,8 +175,8 @@ impl Store {
 
     /// Fails with the reason why the position must not move. `Ok` means that the caller can try
     /// again.
-    async fn explain(&mut self, found: Found) -> Result<(), AdvanceError> {
-        let Found { now, epoch, confirmed, accepted } = found;
+    async fn diagnose(&mut self, found: ObservedRow) -> Result<(), AdvanceError> {
+        let ObservedRow { now, epoch, confirmed, accepted } = found;
         let (Some(epoch), Some(confirmed), Some(accepted)) = (epoch, confirmed, accepted) else {
             return Err(StartProblem::Gap(format!("the position row of replication slot {} was deleted", self.slot))
                 .error()
@@ -210,7 +210,7 @@ impl Store {
 }
 
 /// Logs a quarantined event, unless it is only parked behind an earlier event with the same key.
-fn tell(aside: &QuarantinedEvent) {
+fn log_quarantined(aside: &QuarantinedEvent) {
     let Some(why) = &aside.why else { return };
     let then = match aside.way {
         Disposition::Parked if aside.key.is_none() => "it was parked; see `outbox-tailer parked`",

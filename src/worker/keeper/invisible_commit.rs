@@ -32,7 +32,7 @@ SELECT lsn, xid::text,
 FROM first";
 
 /// A transaction whose commit record is in the WAL but whose changes are not visible yet.
-pub(crate) struct Invisible {
+pub(crate) struct InvisibleCommit {
     pub end: Lsn,
     pub xid: String,
     /// Whether the transaction changes the publication or a partition.
@@ -51,12 +51,12 @@ pub(crate) async fn first_invisible(
     slot: &str,
     from: Lsn,
     to: Lsn,
-) -> Result<Option<Invisible>, Error> {
+) -> Result<Option<InvisibleCommit>, Error> {
     let running: Vec<String> = client.query_one(RUNNING_SQL, &[]).await?.get(0);
     let copy: String = client.query_one(COPY_SQL, &[&slot]).await?.get(0);
     let first = client.query_opt(FIRST_SQL, &[&copy, &to, &from, &running]).await;
     client.execute("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1::text::name", &[&copy]).await?;
-    let invisible = |row: tokio_postgres::Row| Invisible {
+    let invisible = |row: tokio_postgres::Row| InvisibleCommit {
         end: row.get(0),
         xid: row.get(1),
         is_change: row.get(2),

@@ -4,39 +4,39 @@
 use crate::catalog::synchronous_standby::{SYNC_STANDBY_WARNING, WAITING_SQL, WaitingCommits, SyncCommitTracker, matches_worker};
 use crate::core::Lsn;
 use crate::error::Result;
-use crate::worker::position_writer::{AdvanceError, Store};
+use crate::worker::position_writer::{AdvanceError, PositionStore};
 
-impl Store {
+impl PositionStore {
     pub(super) fn note_standby(&mut self, names: &str) {
-        let was_standby = std::mem::replace(&mut self.is_standby, matches_worker(names));
-        if self.is_standby && !was_standby {
+        let was_standby = std::mem::replace(&mut self.is_synchronous_standby, matches_worker(names));
+        if self.is_synchronous_standby && !was_standby {
             tracing::warn!("{SYNC_STANDBY_WARNING}");
         }
     }
 
     /// Returns whether a commit might be waiting for this worker to confirm `lsn`.
     pub(super) async fn is_awaited(&mut self, lsn: Lsn) -> Result<bool, AdvanceError> {
-        if !self.is_standby || self.waits.is_clear(lsn) {
+        if !self.is_synchronous_standby || self.waits.is_clear(lsn) {
             return Ok(false);
         }
-        let waiting = self.who_waits().await?;
+        let waiting = self.read_waiters().await?;
         Ok(self.waits.should_write(&waiting, self.written.elapsed()))
     }
 
     /// Records the waiting transactions right after a position update, so that later WAL can be
     /// attributed to other sessions.
-    pub(super) async fn note_who_waits(&mut self) {
-        if self.is_standby {
+    pub(super) async fn record_waiters(&mut self) {
+        if self.is_synchronous_standby {
             // A connection error can be ignored here, because the next statement reports it.
-            match self.who_waits().await {
+            match self.read_waiters().await {
                 Ok(waiting) => self.waits.record_write(waiting),
                 Err(_) => self.waits = SyncCommitTracker::default(),
             }
         }
     }
 
-    async fn who_waits(&self) -> Result<WaitingCommits, AdvanceError> {
-        let row = self.answered(self.sql.client.query_one(WAITING_SQL, &[])).await?;
+    async fn read_waiters(&self) -> Result<WaitingCommits, AdvanceError> {
+        let row = self.query_in_time(self.sql.client.query_one(WAITING_SQL, &[])).await?;
         Ok(WaitingCommits { wal_end: row.get(0), sessions: row.get(1) })
     }
 }
