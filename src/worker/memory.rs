@@ -15,46 +15,46 @@ use crate::worker::standby::Standby;
 /// default settings.
 const SILENCES_MAX: u32 = 6;
 
-pub(crate) struct Memory {
-    pub opening: Startup<Error>,
+pub(crate) struct CrossSessionState {
+    pub startup: Startup<Error>,
     /// The error with which the last session ended, if the broker was not accepting its oldest
     /// event.
-    pub untaken: Option<Diagnostic>,
+    pub blocked_reason: Option<Diagnostic>,
     /// The last event that the broker might have rejected while it was blocking.
     pub suspects_until: Option<EventPosition>,
     /// Batch sizes for topics that have rejected larger batches, because their limit is unknown or was lowered.
     pub batch_limits: BTreeMap<String, usize>,
     /// Whether the last session ended because the witness record could not be written.
-    pub unwitnessed: bool,
+    pub witness_failed: bool,
     /// The last event that was published.
     pub published: Option<EventPosition>,
     /// The number of sessions that have ended with a silent server since the position last moved.
     pub silences: u32,
     /// Whether to stream text in the database's encoding, because the server failed to convert a
     /// value to UTF-8.
-    pub as_stored: bool,
+    pub uses_database_encoding: bool,
     pub standby: Standby,
     pub reused_ids: ReusedIdsCheck,
 }
 
-impl Memory {
+impl CrossSessionState {
     pub(crate) fn new(config: &Config) -> Self {
-        Memory {
-            opening: Startup::new(&config.postgres.slot, config.witness != WitnessConfig::None)
+        CrossSessionState {
+            startup: Startup::new(&config.postgres.slot, config.witness != WitnessConfig::None)
                 .fencing(config.kafka.exactly_once),
-            untaken: None,
+            blocked_reason: None,
             suspects_until: None,
             batch_limits: BTreeMap::new(),
-            unwitnessed: false,
+            witness_failed: false,
             published: None,
             silences: 0,
-            as_stored: false,
+            uses_database_encoding: false,
             standby: Standby::default(),
             reused_ids: ReusedIdsCheck::default(),
         }
     }
 
-    pub(crate) fn ended(&mut self, outcome: &Outcome) {
+    pub(crate) fn record_outcome(&mut self, outcome: &Outcome) {
         let mut line = outcome.line;
         if let Some((topic, bytes)) = &outcome.batch_limit {
             // Halving ends at batches that fit, or at one event that does not, and is much faster
@@ -63,12 +63,12 @@ impl Memory {
             self.batch_limits.insert(topic.clone(), *bytes);
             line.batch_refused = false;
         }
-        self.opening.ended(line);
+        self.startup.ended(line);
         self.suspects_until = outcome.last_sent.max(self.suspects_until).filter(|_| outcome.untaken);
-        self.untaken = outcome.result.as_ref().err().filter(|_| outcome.untaken).map(Error::diagnostic);
-        self.unwitnessed = outcome.unwitnessed;
+        self.blocked_reason = outcome.result.as_ref().err().filter(|_| outcome.untaken).map(Error::diagnostic);
+        self.witness_failed = outcome.unwitnessed;
         self.published = outcome.published;
-        self.as_stored |= outcome.result.as_ref().is_err_and(is_untranslatable);
+        self.uses_database_encoding |= outcome.result.as_ref().is_err_and(is_untranslatable);
         self.silences = match outcome {
             Outcome { advanced: true, .. } => 0,
             Outcome { server_silent: true, .. } => (self.silences + 1).min(SILENCES_MAX),

@@ -12,7 +12,7 @@ use crate::output::Throttle;
 use crate::postgres::{self, tls};
 use crate::prune;
 use crate::state::quarantine;
-use crate::worker::memory::Memory;
+use crate::worker::memory::CrossSessionState;
 use crate::worker::observe::{self, Board, WorkerState};
 use crate::worker::refused::{leave_word, wait_for_decision};
 use crate::worker::session::Outcome;
@@ -33,7 +33,7 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
     let _turns = AbortOnDrop(tokio::spawn(turns(Arc::clone(&board))));
     let pruning = |retention| AbortOnDrop(tokio::spawn(prune::keep_pruning(config.clone(), retention)));
     let _pruning = config.prune.retention.map(pruning);
-    let mut memory = Memory::new(config);
+    let mut memory = CrossSessionState::new(config);
     // Once startup has succeeded, configuration errors are retried, because no operator is likely
     // to be watching.
     let mut settled = false;
@@ -56,7 +56,7 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
                     // The next start checks whether the change excluded rows from the stream.
                     Err(error) if error.kind == ErrorKind::Refusal(Refusal::Publication) => {
                         tracing::info!("checking the WAL for rows that a publication change excluded from the stream: {}", error.diagnostic().message());
-                        memory.opening.changed = Some(error);
+                        memory.startup.changed = Some(error);
                         continue;
                     }
                     Ok(()) if outcome.begins_anew => continue,
@@ -67,7 +67,7 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
             Err(error) => error,
         };
         board.failed(&error);
-        if memory.untaken.as_ref().is_some_and(|why| why.to_string() == error.line()) {
+        if memory.blocked_reason.as_ref().is_some_and(|why| why.to_string() == error.line()) {
             board.enter(WorkerState::Blocked, error.diagnostic());
         }
         // A standby worker has passed the startup checks too.
@@ -76,10 +76,10 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
             ErrorKind::Usage if !settled => return Err(error),
             ErrorKind::Refusal(refusal) => {
                 if config.worker.exit_on_refusal {
-                    leave_word(config, refusal, &error, memory.opening.decision()).await;
+                    leave_word(config, refusal, &error, memory.startup.decision()).await;
                     return Err(error);
                 }
-                wait_for_decision(config, refusal, &error, memory.opening.decision(), &mut stop).await;
+                wait_for_decision(config, refusal, &error, memory.startup.decision(), &mut stop).await;
                 // The slot and the position row might be missing while the operator's command runs.
                 settled = true;
                 wait_log.reset();
@@ -143,7 +143,7 @@ enum Attempt {
 async fn attempt(
     config: &Config,
     board: &Arc<Board>,
-    memory: &mut Memory,
+    memory: &mut CrossSessionState,
     stop: &mut watch::Receiver<bool>,
 ) -> Result<Attempt> {
     let session = tokio::select! {
@@ -151,7 +151,7 @@ async fn attempt(
         prepared = start(config, board, memory) => prepared?,
     };
     let outcome = session.run(stop).await;
-    memory.ended(&outcome);
+    memory.record_outcome(&outcome);
     if let Some(poison) = &outcome.refused {
         let sql = postgres::connect(&config.postgres).await?;
         quarantine::record_rejection(&sql.client, &config.postgres.slot, poison).await?;

@@ -34,7 +34,7 @@ use crate::state::problem::StartProblem;
 use crate::state::{quarantine, audit, facts, position, refusal};
 use crate::worker::destination::{PendingProducer, Destination, connect};
 use crate::worker::position_writer::{PositionWriter, NoteWriter};
-use crate::worker::memory::Memory;
+use crate::worker::memory::CrossSessionState;
 use crate::worker::new_topic::{Ask, Meeting};
 use crate::worker::observe::{Board, WorkerState};
 use crate::worker::session::Session;
@@ -53,17 +53,17 @@ const NO_COORDINATOR: &str = "Kafka's transaction coordinator is not answering; 
 const SILENCE_UNKNOWN: Duration = Duration::from_secs(600);
 
 /// Runs all startup steps and returns a session that is ready to stream.
-pub(crate) async fn start(config: &Config, board: &Arc<Board>, memory: &mut Memory) -> Result<Session> {
+pub(crate) async fn start(config: &Config, board: &Arc<Board>, memory: &mut CrossSessionState) -> Result<Session> {
     // Creating the producer takes longest, so it overlaps with the queries. Exceptions: a standby
     // worker will probably not need a producer, and a transactional.id needs the server's system
     // identifier first.
     let early = !memory.standby.is_sure() && !config.kafka.exactly_once;
     let connecting = early.then(|| connect(config, None));
     let sql = postgres::connect(&config.postgres).await?;
-    memory.opening.begin();
+    memory.startup.begin();
     let mut start = Start { config, board, memory, sql, connecting, found: Found::default() };
     loop {
-        match start.memory.opening.next_step() {
+        match start.memory.startup.next_step() {
             Ok(Step::Begin) => return bounded(start.session(board)).await?,
             Ok(step) => {
                 if step == Step::Take {
@@ -77,7 +77,7 @@ pub(crate) async fn start(config: &Config, board: &Arc<Board>, memory: &mut Memo
                     bounded(start.check_reused_ids(matches!(why, StartError::Identity(_)))).await?;
                 }
                 let Start { memory, found, .. } = start;
-                let (name, server) = (&config.postgres.slot, memory.opening.observed_server());
+                let (name, server) = (&config.postgres.slot, memory.startup.observed_server());
                 return Err(
                     diagnosis::classify(why, name, server, found.slot.as_ref(), found.row.is_some()).error()
                 );
@@ -95,7 +95,7 @@ async fn bounded<T>(step: impl Future<Output = T>) -> Result<T> {
 struct Start<'a> {
     config: &'a Config,
     board: &'a Board,
-    memory: &'a mut Memory,
+    memory: &'a mut CrossSessionState,
     sql: SqlSession,
     connecting: Option<PendingProducer>,
     found: Found,
@@ -126,7 +126,7 @@ fn brought<T>(found: Option<T>) -> Result<T> {
 impl Start<'_> {
     async fn go(&mut self, step: Step) -> Result<()> {
         let (client, slot) = (&self.sql.client, &self.config.postgres.slot);
-        let opening = &mut self.memory.opening;
+        let opening = &mut self.memory.startup;
         match step {
             Step::Decision => {
                 let since = opening.decision().unwrap_or(i64::MAX);
@@ -204,7 +204,7 @@ impl Start<'_> {
     async fn server(&mut self) -> Result<()> {
         let database = database(&self.sql.client).await?;
         let (replication, server) = facts::connect(&self.config.postgres, &self.sql, database).await?;
-        self.memory.opening.server(server);
+        self.memory.startup.server(server);
         self.found.replication = Some(replication);
         Ok(())
     }
@@ -222,7 +222,7 @@ impl Start<'_> {
     async fn publication(&mut self) -> Result<()> {
         let (config, client) = (self.config, &self.sql.client);
         let row = brought(self.found.row.as_ref())?;
-        let accepted = publication::check(&self.sql, config, row, &mut self.memory.opening.changed).await?;
+        let accepted = publication::check(&self.sql, config, row, &mut self.memory.startup.changed).await?;
         self.found.accepted = Some(accepted);
         check_columns(client, &config.tables).await?;
         row_filters::check_keys(client, config).await?;
@@ -232,12 +232,12 @@ impl Start<'_> {
 
     async fn kafka(&mut self) -> Result<()> {
         let (config, found) = (self.config, &mut self.found);
-        let system = &self.memory.opening.observed_server().system.identifier;
+        let system = &self.memory.startup.observed_server().system.identifier;
         let id = config.kafka.exactly_once.then(|| transactional_id(system, &config.postgres.slot));
         let connecting = self.connecting.take().unwrap_or_else(|| connect(config, id));
         let row = brought(found.row.as_ref())?;
         let destination = Destination::new(connecting, &self.sql.client, config, row).await?;
-        if self.memory.as_stored {
+        if self.memory.uses_database_encoding {
             found.encoding = Utf8Converter::of(&config.postgres).await?;
         }
         let (accepted, skips) = (brought(found.accepted.as_ref())?, std::mem::take(&mut found.skips));
@@ -250,14 +250,14 @@ impl Start<'_> {
     }
 
     async fn check_reused_ids(&mut self, is_older_copy: bool) {
-        let Memory { opening, reused_ids, .. } = &mut *self.memory;
+        let CrossSessionState { startup: opening, reused_ids, .. } = &mut *self.memory;
         if let Some(row) = &self.found.row {
             reused_ids.start(self.config, &self.sql.client, opening.observed_server(), row, is_older_copy).await;
         }
     }
 
     async fn stream(&mut self) -> Result<()> {
-        let start = self.memory.opening.start().clone();
+        let start = self.memory.startup.start().clone();
         if let Some((from, to)) = start.phantom {
             tracing::error!(
                 phantom_from = %from,
@@ -266,7 +266,7 @@ impl Start<'_> {
             );
         }
         let is_promoted =
-            brought(self.found.row.as_ref())?.timeline < self.memory.opening.observed_server().system.timeline;
+            brought(self.found.row.as_ref())?.timeline < self.memory.startup.observed_server().system.timeline;
         // Without a witness topic, a restored disk snapshot that includes the slot passes the start
         // check.
         if is_promoted || self.config.witness == WitnessConfig::None {
@@ -285,7 +285,7 @@ impl Start<'_> {
         let settings = &self.config.postgres;
         let stream = replication.start(&settings.slot, &settings.publication, start.from).await?;
         self.found.stream = Some(stream);
-        self.memory.opening.stream_started(walsender);
+        self.memory.startup.stream_started(walsender);
         Ok(())
     }
 
@@ -313,7 +313,7 @@ impl Start<'_> {
     /// Checks the slot's consistent point. This must run once no other worker can move the
     /// position, and before the row records the server's timeline.
     async fn verify_consistency(&mut self, board: &Board) -> Result<()> {
-        let (opening, found) = (&self.memory.opening, &mut self.found);
+        let (opening, found) = (&self.memory.startup, &mut self.found);
         let (from, row) = (opening.start().from, brought(found.row.as_ref())?);
         let check = ConsistencyCheck::new(from, row.timeline, opening.observed_server().system.timeline);
         let stream = brought(found.stream.take())?;
@@ -323,7 +323,7 @@ impl Start<'_> {
     }
 
     async fn take(&mut self) -> Result<()> {
-        let (opening, slot) = (&mut self.memory.opening, &self.config.postgres.slot);
+        let (opening, slot) = (&mut self.memory.startup, &self.config.postgres.slot);
         // The random suffix is needed because containers can share a host name and a process id.
         let instance = format!("{}/{:08x}", self.config.worker.instance, fastrand::u32(..));
         let row = brought(self.found.row.as_ref())?;
@@ -352,7 +352,7 @@ impl Start<'_> {
 
     async fn session(self, board: &Arc<Board>) -> Result<Session> {
         let Start { config, memory, sql, found, .. } = self;
-        let (opening, slot) = (&mut memory.opening, &config.postgres.slot);
+        let (opening, slot) = (&mut memory.startup, &config.postgres.slot);
         let (position, system) = (opening.start().from, opening.observed_server().system.clone());
         let taken = brought(found.taken)?;
         let epoch = taken.record.epoch;
@@ -373,7 +373,7 @@ impl Start<'_> {
             }
             _ => None,
         };
-        if memory.unwitnessed && transactions.is_none() {
+        if memory.witness_failed && transactions.is_none() {
             // Test the witness topic first. While it rejects writes, every session would publish
             // the same events again.
             witness::write_once(config, &WitnessRecord::new(slot, taken.record.clone(), false)).await?;
@@ -386,7 +386,7 @@ impl Start<'_> {
             NoteWriter::new(&config.tables, destination.producer.watch_offsets(&marks), lost);
         let shared = found.ownership.is_some();
         let keeper = PositionWriter::start(sql, config, epoch, position, accepted, shared, writer).await?;
-        match &memory.untaken {
+        match &memory.blocked_reason {
             None => {
                 tracing::info!(ready = true, host, %position, epoch, timeline = system.timeline, "streaming");
             }
@@ -416,7 +416,7 @@ impl Start<'_> {
             kafka: producer.watch(&watched),
             board: Arc::clone(board),
             published_before: memory.published,
-            untaken: memory.untaken.clone(),
+            untaken: memory.blocked_reason.clone(),
             suspects_until: memory.suspects_until,
             tick_interval: (bounds.status_interval / 2).min(TICK_INTERVAL_MAX),
             tables: config.tables.clone(),
