@@ -24,18 +24,18 @@ use crate::stored::topics::topics_of_rows;
 use crate::worker::task::AbortOnDrop;
 
 /// How often Kafka is polled for a missing topic.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-const OTHERS_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const PREFETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long idle connections are kept, because new topics tend to appear in quick succession.
-const STAYS_OPEN: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A rejected topic is checked again after this long, because the colliding topic can be deleted.
-const REJECTION_LASTS: Duration = Duration::from_secs(10);
+const REJECTION_TTL: Duration = Duration::from_secs(10);
 
 /// A topic's metadata, and its current partition count in Kafka.
 pub(crate) type NewTopic = (TopicMetadata, i32);
 
 /// The result of resolving the topic that an event waits for.
-pub(crate) enum Resolved {
+pub(crate) enum TopicResolution {
     /// The requested topic, followed by any that were prefetched.
     Topics(Vec<NewTopic>),
     /// Kafka will not create the topic, which is the event's fault.
@@ -43,128 +43,128 @@ pub(crate) enum Resolved {
 }
 
 /// Resolves new topics in a background task, one request at a time.
-pub(crate) struct Meeting {
-    ask: Ask,
+pub(crate) struct TopicResolver {
+    context: ResolverContext,
     /// How many more topics `kafka.topics_max` allows, not counting those that the configuration
     /// names.
-    left: usize,
-    asking: Option<AbortOnDrop<(Resolved, Connections)>>,
+    remaining: usize,
+    task: Option<AbortOnDrop<(TopicResolution, ResolverConnections)>>,
     /// The connections of the last request, and when it finished.
-    open: Option<(Connections, Instant)>,
+    idle_connections: Option<(ResolverConnections, Instant)>,
     /// Whether the topics of the stored rows have been prefetched.
-    has_looked: bool,
+    has_prefetched: bool,
     /// The time of the oldest rejection that the relay remembers.
     rejected_at: Option<Instant>,
     watched: WatchedTopics,
     /// Why the current request is still waiting.
-    why: watch::Sender<String>,
+    wait_reason: watch::Sender<String>,
 }
 
 #[derive(Default)]
-struct Connections {
+struct ResolverConnections {
     kafka: Option<MetadataClient>,
     sql: Option<SqlSession>,
 }
 
 /// The settings that the resolver's task needs.
 #[derive(Clone)]
-pub(crate) struct Ask {
+pub(crate) struct ResolverContext {
     pub config: Config,
     pub epoch: i64,
     /// librdkafka's `message.max.bytes`.
     pub client_limit_bytes: usize,
 }
 
-impl Meeting {
+impl TopicResolver {
     /// Creates a resolver. `discovered` is the number of topics that already count towards
     /// `kafka.topics_max`.
-    pub(crate) fn new(ask: Ask, met: usize, watched: WatchedTopics) -> Self {
-        let left = ask.config.kafka.topics_max.saturating_sub(met);
-        Meeting {
-            ask,
-            left,
-            asking: None,
-            open: None,
-            has_looked: false,
+    pub(crate) fn new(ask: ResolverContext, discovered: usize, watched: WatchedTopics) -> Self {
+        let left = ask.config.kafka.topics_max.saturating_sub(discovered);
+        TopicResolver {
+            context: ask,
+            remaining: left,
+            task: None,
+            idle_connections: None,
+            has_prefetched: false,
             rejected_at: None,
             watched,
-            why: watch::Sender::default(),
+            wait_reason: watch::Sender::default(),
         }
     }
 
     /// Starts resolving a topic. Fails with a refusal if the topic would exceed `kafka.topics_max`.
-    pub(crate) fn ask(&mut self, name: String) -> Result<()> {
-        self.left = self.left.checked_sub(1).ok_or_else(|| {
-            let most = self.ask.config.kafka.topics_max;
+    pub(crate) fn request(&mut self, name: String) -> Result<()> {
+        self.remaining = self.remaining.checked_sub(1).ok_or_else(|| {
+            let most = self.context.config.kafka.topics_max;
             Error::refusal(
                 Refusal::Kafka,
                 Diagnostic::new(format!("topic {name} would exceed kafka.topics_max ({most})"))
                     .with_hint("check that `topic` in [[outbox]] uses the right column; if it does, raise kafka.topics_max"),
             )
         })?;
-        let (ask, why) = (self.ask.clone(), self.why.clone());
-        let others = if std::mem::replace(&mut self.has_looked, true) { 0 } else { self.left };
+        let (ask, why) = (self.context.clone(), self.wait_reason.clone());
+        let others = if std::mem::replace(&mut self.has_prefetched, true) { 0 } else { self.remaining };
         why.send_replace(String::new());
-        let mut open = self.open.take().map(|(open, _)| open).unwrap_or_default();
-        self.asking = Some(AbortOnDrop(tokio::spawn(async move {
+        let mut open = self.idle_connections.take().map(|(open, _)| open).unwrap_or_default();
+        self.task = Some(AbortOnDrop(tokio::spawn(async move {
             let facts = match wait_for(&ask.config, &name, &mut open, &why).await? {
                 Ok(facts) => facts,
-                Err(why) => return Ok((Resolved::Rejected { topic: name, why }, open)),
+                Err(why) => return Ok((TopicResolution::Rejected { topic: name, why }, open)),
             };
             let mut sql = match open.sql.take().filter(|sql| !sql.client.is_closed()) {
                 Some(sql) => sql,
                 None => postgres::connect(&ask.config.postgres).await?,
             };
-            let mut met = vec![ask.place(&mut sql, &name, &facts).await?];
-            tracing::info!(topic = name, partitions = met[0].0.partitions, "publishing the first event to this topic");
-            for (name, facts) in ask.others(&sql, &name, others).await {
-                met.push(ask.place(&mut sql, &name, &facts).await?);
+            let mut topics = vec![ask.pin_partition_count(&mut sql, &name, &facts).await?];
+            tracing::info!(topic = name, partitions = topics[0].0.partitions, "publishing the first event to this topic");
+            for (name, facts) in ask.prefetch(&sql, &name, others).await {
+                topics.push(ask.pin_partition_count(&mut sql, &name, &facts).await?);
             }
             open.sql = Some(sql);
-            Ok((Resolved::Topics(met), open))
+            Ok((TopicResolution::Topics(topics), open))
         })));
         Ok(())
     }
 
-    pub(crate) fn is_asking(&self) -> bool {
-        self.asking.is_some()
+    pub(crate) fn is_resolving(&self) -> bool {
+        self.task.is_some()
     }
 
     /// Closes the connections once they have been idle for [`IDLE_TIMEOUT`].
     pub(crate) fn tick(&mut self) {
-        self.open.take_if(|(_, since)| since.elapsed() > STAYS_OPEN);
+        self.idle_connections.take_if(|(_, since)| since.elapsed() > IDLE_TIMEOUT);
     }
 
     /// Returns `true` once when the relay should forget the rejected topics.
     pub(crate) fn rejections_expired(&mut self) -> bool {
-        self.rejected_at.take_if(|at| at.elapsed() > REJECTION_LASTS).is_some()
+        self.rejected_at.take_if(|at| at.elapsed() > REJECTION_TTL).is_some()
     }
 
     /// Returns why the stream is waiting for a topic, if it is.
-    pub(crate) fn why(&self) -> Option<String> {
-        let why = self.why.borrow();
-        (self.is_asking() && !why.is_empty()).then(|| why.clone())
+    pub(crate) fn wait_reason(&self) -> Option<String> {
+        let why = self.wait_reason.borrow();
+        (self.is_resolving() && !why.is_empty()).then(|| why.clone())
     }
 
     /// Waits for the result of the current request, or forever if there is none. This is
     /// cancel-safe.
     ///
     /// Fails with a refusal if the topic has fewer partitions than were recorded.
-    pub(crate) async fn met(&mut self) -> Result<Resolved> {
-        let Some(asking) = &mut self.asking else { return std::future::pending().await };
+    pub(crate) async fn resolved(&mut self) -> Result<TopicResolution> {
+        let Some(asking) = &mut self.task else { return std::future::pending().await };
         let met = asking.ended().await;
-        self.asking = None;
+        self.task = None;
         let met = met.map(|(met, open)| {
-            self.open = Some((open, Instant::now()));
+            self.idle_connections = Some((open, Instant::now()));
             met
         });
         match &met {
-            Ok(Resolved::Topics(topics)) => {
+            Ok(TopicResolution::Topics(topics)) => {
                 topics.iter().for_each(|(topic, _)| self.watched.add(topic.name.clone(), false));
-                self.left = self.left.saturating_sub(topics.len() - 1);
+                self.remaining = self.remaining.saturating_sub(topics.len() - 1);
             }
-            Ok(Resolved::Rejected { .. }) => {
-                self.left += 1;
+            Ok(TopicResolution::Rejected { .. }) => {
+                self.remaining += 1;
                 self.rejected_at.get_or_insert_with(Instant::now);
             }
             Err(_) => {}
@@ -173,8 +173,8 @@ impl Meeting {
     }
 }
 
-impl Connections {
-    async fn ask(&mut self, kafka: &KafkaConfig, name: &str) -> Result<ClusterMetadata> {
+impl ResolverConnections {
+    async fn fetch_metadata(&mut self, kafka: &KafkaConfig, name: &str) -> Result<ClusterMetadata> {
         let inquiry = match self.kafka.take() {
             Some(inquiry) => inquiry,
             None => MetadataClient::new(kafka)?,
@@ -185,9 +185,9 @@ impl Connections {
     }
 }
 
-impl Ask {
+impl ResolverContext {
     /// Commits the partition count that the partitioner uses for the topic.
-    async fn place(&self, sql: &mut SqlSession, name: &str, facts: &TopicDescription) -> Result<NewTopic> {
+    async fn pin_partition_count(&self, sql: &mut SqlSession, name: &str, facts: &TopicDescription) -> Result<NewTopic> {
         let (config, there) = (&self.config, facts.partitions);
         let slot = &config.postgres.slot;
         let partitions = position::pin_partition_count(&mut sql.client, slot, self.epoch, name, there).await?;
@@ -201,14 +201,14 @@ impl Ask {
     /// need not pause for each.
     ///
     /// On any failure it returns nothing, and each topic is resolved at its first event.
-    async fn others(&self, sql: &SqlSession, known: &str, most: usize) -> BTreeMap<String, TopicDescription> {
+    async fn prefetch(&self, sql: &SqlSession, known: &str, most: usize) -> BTreeMap<String, TopicDescription> {
         let found = async {
             let mut topics = topics_of_rows(&sql.client, &self.config).await.ok()?;
             topics.remove(known);
             let topics: Vec<String> = topics.into_iter().take(most).collect();
             if topics.is_empty() { None } else { kafka::existing_topics(&self.config.kafka, topics).await.ok() }
         };
-        timeout(OTHERS_TIMEOUT, found).await.ok().flatten().map(|found| found.topics).unwrap_or_default()
+        timeout(PREFETCH_TIMEOUT, found).await.ok().flatten().map(|found| found.topics).unwrap_or_default()
     }
 }
 
@@ -217,13 +217,13 @@ impl Ask {
 async fn wait_for(
     config: &Config,
     name: &str,
-    open: &mut Connections,
+    open: &mut ResolverConnections,
     why: &watch::Sender<String>,
 ) -> Result<Result<TopicDescription, String>> {
     let began = Instant::now();
     let mut log = Throttle::default();
     loop {
-        let error = match open.ask(&config.kafka, name).await {
+        let error = match open.fetch_metadata(&config.kafka, name).await {
             Ok(mut found) => match found.topics.remove(name) {
                 Some(facts) => {
                     if log.reset() {
@@ -263,7 +263,7 @@ async fn wait_for(
             tracing::warn!(ready = false, topic = name, "{text}");
         }
         why.send_replace(text);
-        sleep(LOOK_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 

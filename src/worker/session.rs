@@ -33,7 +33,7 @@ use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::replication::ReplicationStream;
 use crate::state::blocked::BlockedEvent;
 use crate::worker::position_writer::{PositionWriter, WriterEvent, AdvanceRequest, SessionNotes};
-use crate::worker::new_topic::Meeting;
+use crate::worker::new_topic::TopicResolver;
 use crate::worker::observe::{Board, Counts, WorkerState};
 use blocked::Unacknowledged;
 use transactions::Transactions;
@@ -57,7 +57,7 @@ pub(crate) struct Session {
     pub suspects_until: Option<EventPosition>,
     pub keeper: PositionWriter,
     pub notes: SessionNotes,
-    pub meeting: Meeting,
+    pub meeting: TopicResolver,
     /// `None` if there is no witness, or if Kafka transactions write its record.
     pub notary: Option<WitnessWriter>,
     pub transactions: Option<Transactions>,
@@ -294,7 +294,7 @@ impl Session {
                 biased;
                 _ = stop.changed(), if !self.line.is_ending() => self.stop(course),
                 moved = self.keeper.results.recv(), if self.line.moves_position() => self.moved(course, moved)?,
-                met = self.meeting.met() => self.met(course, met)?,
+                met = self.meeting.resolved() => self.met(course, met)?,
                 written = written(&mut self.notary) => {
                     course.unwitnessed = written.is_err();
                     self.line.witnessed(written?);
@@ -345,7 +345,7 @@ impl Session {
 
     /// Returns whether decoding has to wait, for topic metadata or until quarantined events are written to the database.
     fn is_paused(&self) -> bool {
-        self.meeting.is_asking() || self.keeper.is_full(self.line.relay.quarantine())
+        self.meeting.is_resolving() || self.keeper.is_full(self.line.relay.quarantine())
     }
 
     fn stop(&mut self, course: &Course) {

@@ -35,7 +35,7 @@ use crate::state::{quarantine, audit, facts, position, refusal};
 use crate::worker::destination::{PendingProducer, Destination, connect};
 use crate::worker::position_writer::{PositionWriter, NoteWriter};
 use crate::worker::memory::CrossSessionState;
-use crate::worker::new_topic::{Ask, Meeting};
+use crate::worker::new_topic::{ResolverContext, TopicResolver};
 use crate::worker::observe::{Board, WorkerState};
 use crate::worker::session::Session;
 use crate::worker::session::transactions::Transactions;
@@ -396,8 +396,8 @@ impl Start<'_> {
         board.session(destination.partitions());
         let watched = destination.watched(config);
         let mut producer = destination.producer;
-        let ask = Ask { config: config.clone(), epoch, client_limit_bytes: producer.max_message_bytes };
-        let meeting = Meeting::new(ask, row.discovered_topics(config).len(), watched.clone());
+        let ask = ResolverContext { config: config.clone(), epoch, client_limit_bytes: producer.max_message_bytes };
+        let meeting = TopicResolver::new(ask, row.discovered_topics(config).len(), watched.clone());
         let bounds = bounds(config, &producer, found.sender_timeout, memory.silences);
         let mut line = opening.session_state(relay, taken, bounds);
         let limits = destination

@@ -76,7 +76,7 @@ impl Session {
     /// Updates the event that an operator may skip: one that Kafka does not acknowledge, or one that waits for its topic.
     pub(super) fn watch_blocked(&self, course: &Course) {
         let unacknowledged = course.stuck.then(|| self.oldest_unacknowledged(course)).flatten();
-        let without_topic = || self.meeting.why().and_then(|_| self.line.relay.event_without_topic());
+        let without_topic = || self.meeting.wait_reason().and_then(|_| self.line.relay.event_without_topic());
         let blocked = unacknowledged.or_else(|| Some(BlockedEvent::new(&*without_topic()?, None)));
         if *self.notes.blocked.borrow() != blocked {
             blocked.iter().for_each(|event| tracing::info!("{}", event.describe()));

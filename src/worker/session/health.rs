@@ -43,7 +43,7 @@ impl Session {
             return;
         }
         let kafka = self.kafka.borrow();
-        if let Some(why) = self.meeting.why() {
+        if let Some(why) = self.meeting.wait_reason() {
             self.board.enter(WorkerState::Blocked, self.with_blocked(&why));
         } else if let Some(why) = &kafka.fault {
             self.board.enter(WorkerState::Blocked, self.with_blocked(why));

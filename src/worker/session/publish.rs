@@ -16,7 +16,7 @@ use crate::postgres::encoding::is_untranslatable;
 use crate::postgres::replication::StreamMessage;
 use crate::postgres::time::postgres_micros;
 use crate::state::refusal::publication_refusal;
-use crate::worker::new_topic::Resolved;
+use crate::worker::new_topic::TopicResolution;
 use crate::worker::observe::{LastEvent, Partitions};
 
 /// The maximum number of events added to the status page between two ticks.
@@ -61,10 +61,10 @@ impl Session {
     }
 
     /// Passes the topic resolver's result to the router, so that the waiting event can continue.
-    pub(super) fn met(&mut self, course: &mut Course, met: Result<Resolved>) -> Result<()> {
+    pub(super) fn met(&mut self, course: &mut Course, met: Result<TopicResolution>) -> Result<()> {
         match met {
-            Ok(Resolved::Rejected { topic, why }) => self.line.relay.driver.router.reject_topic(topic, why),
-            Ok(Resolved::Topics(topics)) => {
+            Ok(TopicResolution::Rejected { topic, why }) => self.line.relay.driver.router.reject_topic(topic, why),
+            Ok(TopicResolution::Topics(topics)) => {
                 for (topic, there) in topics {
                     self.board.topic(&topic.name, Partitions { there, placed: topic.partitions });
                     self.producer.add_topic(&topic);
@@ -115,7 +115,7 @@ impl Session {
                 Outcome::Ignored(IgnoreReason::Skipped(place)) => {
                     tracing::warn!(%place, "event skipped at an operator's request");
                 }
-                Outcome::NeedsTopic(topic) => self.meeting.ask(topic)?,
+                Outcome::NeedsTopic(topic) => self.meeting.request(topic)?,
                 Outcome::Unpublishable(poison) => return Err(from_relay_error(RelayError::Poison(poison))),
                 Outcome::Parked(_) | Outcome::Ignored(_) | Outcome::Blocked { .. } => {}
             }
