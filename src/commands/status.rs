@@ -333,7 +333,7 @@ impl<'a> StatusReport<'a> {
         {
             return Some(visible(&worker.diagnostic.to_string()).into_owned());
         }
-        sample.is_held_by_others().map(|other| format!("the replication slot is in use by {}, which is not an outbox-tailer worker", visible(other)))
+        sample.foreign_consumer().map(|other| format!("the replication slot is in use by {}, which is not an outbox-tailer worker", visible(other)))
     }
 
     /// Returns the level and summary based on lag and on the slot's limits. `lost` is the formatted

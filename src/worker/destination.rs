@@ -14,7 +14,7 @@ use crate::error::Result;
 use crate::kafka::{self, ClusterMetadata, Producer, WatchedTopics};
 use crate::ownership::Ownership;
 use crate::state::position;
-use crate::worker::observe::Partitions;
+use crate::worker::observe::PartitionCounts;
 use crate::worker::task::AbortOnDrop;
 
 /// A background task that creates a producer and fetches the cluster's metadata.
@@ -110,10 +110,10 @@ impl Destination {
         watched
     }
 
-    pub(crate) fn partitions(&self) -> BTreeMap<String, Partitions> {
+    pub(crate) fn partitions(&self) -> BTreeMap<String, PartitionCounts> {
         let partitions = |(topic, facts): (&String, &kafka::TopicDescription)| {
             let placed = self.placement.get(topic).copied().unwrap_or(facts.partitions);
-            (topic.clone(), Partitions { there: facts.partitions, placed })
+            (topic.clone(), PartitionCounts { current: facts.partitions, used: placed })
         };
         self.kafka.topics.iter().map(partitions).collect()
     }

@@ -30,7 +30,7 @@ use crate::error::{Error, ErrorKind, Refusal, Result};
 pub(crate) use crate::inspect::worker::document::WorkerState;
 use crate::kafka::statistics::ProducerStatistics;
 use crate::postgres::time::system_time;
-use crate::worker::observe::latency::Latency;
+use crate::worker::observe::latency::LatencyHistogram;
 
 /// The maximum number of recent events on the status page.
 const LAST_EVENTS: usize = 20;
@@ -39,29 +39,29 @@ const READY_LEASE: Duration = Duration::from_secs(8);
 
 /// Cumulative event counters, for one streaming session or for the whole process.
 #[derive(Debug, Default, Clone, Copy)]
-pub(crate) struct Counts {
+pub(crate) struct EventCounts {
     /// Events sent to the producer, including duplicates.
     pub published: u64,
     pub acknowledged: u64,
     /// Events that an earlier session of this process had already published.
-    pub repeated: u64,
+    pub duplicates: u64,
     pub ignored: Ignored,
-    pub set_aside: quarantine::Counts,
+    pub quarantined: quarantine::Counts,
     pub unexpanded: UnexpandedCounts,
     /// The time from each event's commit to its acknowledgement.
-    pub latency: Latency,
+    pub latency: LatencyHistogram,
 }
 
-impl Add for Counts {
-    type Output = Counts;
+impl Add for EventCounts {
+    type Output = EventCounts;
 
-    fn add(self, other: Counts) -> Counts {
-        Counts {
+    fn add(self, other: EventCounts) -> EventCounts {
+        EventCounts {
             published: self.published + other.published,
             acknowledged: self.acknowledged + other.acknowledged,
-            repeated: self.repeated + other.repeated,
+            duplicates: self.duplicates + other.duplicates,
             ignored: self.ignored + other.ignored,
-            set_aside: self.set_aside + other.set_aside,
+            quarantined: self.quarantined + other.quarantined,
             unexpanded: self.unexpanded + other.unexpanded,
             latency: self.latency + other.latency,
         }
@@ -70,7 +70,7 @@ impl Add for Counts {
 
 /// The LSNs and in-flight totals of a streaming session.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Flow {
+pub(crate) struct StreamProgress {
     /// The highest LSN received from PostgreSQL.
     pub received: Lsn,
     /// Every event before this LSN has been sent to the producer.
@@ -85,13 +85,13 @@ pub(crate) struct Flow {
     /// The commit time of the oldest event in flight, in microseconds since 2000-01-01 UTC.
     pub oldest_commit_micros: Option<i64>,
     /// The counters of the current session only.
-    pub counts: Counts,
+    pub counts: EventCounts,
 }
 
-impl Default for Flow {
+impl Default for StreamProgress {
     fn default() -> Self {
         let none = Lsn::from(0);
-        Flow {
+        StreamProgress {
             received: none,
             published: none,
             acknowledged: none,
@@ -100,14 +100,14 @@ impl Default for Flow {
             in_flight_bytes: 0,
             parked_events: 0,
             oldest_commit_micros: None,
-            counts: Counts::default(),
+            counts: EventCounts::default(),
         }
     }
 }
 
 /// Identifies a published event on the status page. It never includes the payload.
 #[derive(Debug, Clone)]
-pub(crate) struct LastEvent {
+pub(crate) struct RecentEvent {
     pub at: SystemTime,
     pub table: String,
     pub id: String,
@@ -116,8 +116,8 @@ pub(crate) struct LastEvent {
 
 /// A recently published event, and whether Kafka is known to have acknowledged it.
 #[derive(Debug, Clone)]
-pub(crate) struct Shown {
-    pub event: LastEvent,
+pub(crate) struct TrackedEvent {
+    pub event: RecentEvent,
     pub acknowledged: bool,
     /// The number of the streaming session that published the event.
     session: u64,
@@ -128,14 +128,14 @@ pub(crate) struct Shown {
 
 /// A topic's current partition count, and the count that the partitioner uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Partitions {
-    pub there: i32,
-    pub placed: i32,
+pub(crate) struct PartitionCounts {
+    pub current: i32,
+    pub used: i32,
 }
 
 /// The status that the worker last reported.
 #[derive(Debug, Clone)]
-pub(crate) struct Snapshot {
+pub(crate) struct StatusSnapshot {
     pub state: WorkerState,
     /// The reason for the state. It is empty for states that need none.
     pub reason: Diagnostic,
@@ -144,29 +144,29 @@ pub(crate) struct Snapshot {
     renewed: Instant,
     pub refusal: Option<Refusal>,
     /// When the stream last received data from PostgreSQL.
-    pub heard: Instant,
-    pub flow: Flow,
+    pub last_received: Instant,
+    pub progress: StreamProgress,
     /// The summed counters of all earlier sessions.
-    before: Counts,
+    earlier_counts: EventCounts,
     pub sessions: u64,
     pub refusals: BTreeMap<&'static str, u64>,
-    pub topics: BTreeMap<String, Partitions>,
+    pub topics: BTreeMap<String, PartitionCounts>,
     /// The number of topics that have lost acknowledged events.
     pub lost_topics: usize,
     pub kafka: ProducerStatistics,
     /// The most recently published events, newest first.
-    pub last_events: VecDeque<Shown>,
+    pub last_events: VecDeque<TrackedEvent>,
 }
 
-impl Snapshot {
-    pub(crate) fn counts(&self) -> Counts {
-        self.before + self.flow.counts
+impl StatusSnapshot {
+    pub(crate) fn counts(&self) -> EventCounts {
+        self.earlier_counts + self.progress.counts
     }
 
     /// Returns the age of the oldest event in flight. It is 0 if there is none, or if clock skew
     /// would make it negative.
     pub(crate) fn oldest_seconds(&self) -> f64 {
-        let committed = self.flow.oldest_commit_micros.map(system_time);
+        let committed = self.progress.oldest_commit_micros.map(system_time);
         let age = committed.and_then(|at| SystemTime::now().duration_since(at).ok());
         age.unwrap_or_default().as_secs_f64()
     }
@@ -174,25 +174,25 @@ impl Snapshot {
 
 /// The status that the worker writes and the HTTP endpoints read. Its locks are held only briefly.
 #[derive(Debug)]
-pub(crate) struct Board {
-    pub began: Instant,
-    snapshot: Mutex<Snapshot>,
+pub(crate) struct SharedStatus {
+    pub started: Instant,
+    snapshot: Mutex<StatusSnapshot>,
     /// When the worker's thread last showed that it is responsive.
-    turn: Mutex<Instant>,
+    heartbeat: Mutex<Instant>,
 }
 
-impl Board {
+impl SharedStatus {
     pub(crate) fn new() -> Arc<Self> {
         let now = Instant::now();
-        let snapshot = Snapshot {
+        let snapshot = StatusSnapshot {
             state: WorkerState::Starting,
             reason: Diagnostic::default(),
             since: now,
             renewed: now,
             refusal: None,
-            heard: now,
-            flow: Flow::default(),
-            before: Counts::default(),
+            last_received: now,
+            progress: StreamProgress::default(),
+            earlier_counts: EventCounts::default(),
             sessions: 0,
             refusals: BTreeMap::new(),
             topics: BTreeMap::new(),
@@ -200,10 +200,10 @@ impl Board {
             kafka: ProducerStatistics::default(),
             last_events: VecDeque::new(),
         };
-        Arc::new(Board { began: now, snapshot: Mutex::new(snapshot), turn: Mutex::new(now) })
+        Arc::new(SharedStatus { started: now, snapshot: Mutex::new(snapshot), heartbeat: Mutex::new(now) })
     }
 
-    pub(crate) fn snapshot(&self) -> Snapshot {
+    pub(crate) fn snapshot(&self) -> StatusSnapshot {
         let mut snapshot = self.lock().clone();
         if snapshot.state.is_ready() && snapshot.renewed.elapsed() >= READY_LEASE {
             snapshot.state = WorkerState::Blocked;
@@ -214,12 +214,12 @@ impl Board {
         snapshot
     }
 
-    fn lock(&self) -> MutexGuard<'_, Snapshot> {
+    fn lock(&self) -> MutexGuard<'_, StatusSnapshot> {
         self.snapshot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets the worker's state and the reason for it, and renews the lease of a ready state.
-    pub(crate) fn enter(&self, state: WorkerState, reason: impl Into<Diagnostic>) {
+    pub(crate) fn set_state(&self, state: WorkerState, reason: impl Into<Diagnostic>) {
         let mut snapshot = self.lock();
         snapshot.renewed = Instant::now();
         if snapshot.state != state {
@@ -233,37 +233,37 @@ impl Board {
     }
 
     /// Sets the state that corresponds to the error which ended or prevented a streaming session.
-    pub(crate) fn failed(&self, error: &Error) {
+    pub(crate) fn record_failure(&self, error: &Error) {
         let mut snapshot = self.lock();
         // The in-flight window ended with the session.
-        snapshot.flow =
-            Flow { in_flight_events: 0, in_flight_bytes: 0, oldest_commit_micros: None, ..snapshot.flow };
+        snapshot.progress =
+            StreamProgress { in_flight_events: 0, in_flight_bytes: 0, oldest_commit_micros: None, ..snapshot.progress };
         drop(snapshot);
         match error.kind {
             ErrorKind::Refusal(refusal) => {
-                self.enter(WorkerState::Refused, error.diagnostic());
+                self.set_state(WorkerState::Refused, error.diagnostic());
                 let mut snapshot = self.lock();
                 snapshot.refusal = Some(refusal);
                 *snapshot.refusals.entry(refusal.name()).or_default() += 1;
             }
             ErrorKind::Standby => {
-                self.enter(WorkerState::Standby, error.diagnostic());
-                self.lock().flow.parked_events = 0; // the active worker reports them
+                self.set_state(WorkerState::Standby, error.diagnostic());
+                self.lock().progress.parked_events = 0; // the active worker reports them
             }
-            ErrorKind::Usage | ErrorKind::Transient | ErrorKind::Bug => self.enter(WorkerState::Disconnected, error.diagnostic()),
+            ErrorKind::Usage | ErrorKind::Transient | ErrorKind::Bug => self.set_state(WorkerState::Disconnected, error.diagnostic()),
         }
     }
 
     /// Records the start of a streaming session, keeping the counters of the previous ones.
-    pub(crate) fn session(&self, topics: BTreeMap<String, Partitions>) {
+    pub(crate) fn start_session(&self, topics: BTreeMap<String, PartitionCounts>) {
         let mut snapshot = self.lock();
-        snapshot.before = snapshot.counts();
-        snapshot.flow.counts = Counts::default();
+        snapshot.earlier_counts = snapshot.counts();
+        snapshot.progress.counts = EventCounts::default();
         snapshot.sessions += 1;
         snapshot.topics = topics;
     }
 
-    pub(crate) fn flow(&self, flow: Flow) {
+    pub(crate) fn set_progress(&self, flow: StreamProgress) {
         let mut snapshot = self.lock();
         let session = snapshot.sessions;
         for shown in snapshot.last_events.iter_mut().filter(|shown| !shown.acknowledged) {
@@ -273,53 +273,53 @@ impl Board {
             let nothing_left = shown.session == session && flow.in_flight_events == 0;
             shown.acknowledged = nothing_left || flow.acknowledged > until;
         }
-        snapshot.flow = flow;
+        snapshot.progress = flow;
     }
 
     /// Removes an event from the recent events because the broker rejected it.
-    pub(crate) fn refused(&self, event_id: &str) {
+    pub(crate) fn forget_event(&self, event_id: &str) {
         self.lock().last_events.retain(|shown| shown.event.id != event_id);
     }
 
     /// Records that the stream has received data from PostgreSQL.
-    pub(crate) fn heard(&self) {
-        self.lock().heard = Instant::now();
+    pub(crate) fn record_received(&self) {
+        self.lock().last_received = Instant::now();
     }
 
-    pub(crate) fn lost_topics(&self, count: usize) {
+    pub(crate) fn set_lost_topics(&self, count: usize) {
         self.lock().lost_topics = count;
     }
 
-    pub(crate) fn kafka(&self, figures: ProducerStatistics) {
+    pub(crate) fn set_kafka_metrics(&self, figures: ProducerStatistics) {
         self.lock().kafka = figures;
     }
 
     /// Adds a topic that an event has been routed to for the first time.
-    pub(crate) fn topic(&self, topic: &str, partitions: Partitions) {
+    pub(crate) fn add_topic(&self, topic: &str, partitions: PartitionCounts) {
         self.lock().topics.insert(topic.to_owned(), partitions);
     }
 
     /// Updates the current partition count of a known topic.
-    pub(crate) fn partitions(&self, topic: &str, there: i32) {
+    pub(crate) fn set_partition_count(&self, topic: &str, count: i32) {
         if let Some(partitions) = self.lock().topics.get_mut(topic) {
-            partitions.there = there;
+            partitions.current = count;
         }
     }
 
-    pub(crate) fn published(&self, event: LastEvent) {
+    pub(crate) fn record_published(&self, event: RecentEvent) {
         let mut snapshot = self.lock();
         snapshot.last_events.truncate(LAST_EVENTS - 1);
         let session = snapshot.sessions;
-        snapshot.last_events.push_front(Shown { event, acknowledged: false, session, until: None });
+        snapshot.last_events.push_front(TrackedEvent { event, acknowledged: false, session, until: None });
     }
 
     /// Records that the worker's thread is responsive, for `/healthz`.
-    pub(crate) fn turn(&self) {
-        *self.turn.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+    pub(crate) fn heartbeat(&self) {
+        *self.heartbeat.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
-    pub(crate) fn last_turn(&self) -> Instant {
-        *self.turn.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn last_heartbeat(&self) -> Instant {
+        *self.heartbeat.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -327,7 +327,7 @@ impl Board {
 ///
 /// Fails with a configuration error if the address cannot be bound. An address that is merely in
 /// use is retried in the background, because publishing matters more than metrics.
-pub(crate) fn start(config: &Config, board: &Arc<Board>) -> Result<()> {
+pub(crate) fn start(config: &Config, board: &Arc<SharedStatus>) -> Result<()> {
     let Some(address) = config.observe.listen.clone() else { return Ok(()) };
     let listener = match TcpListener::bind(&address) {
         Err(e) if e.kind() == std::io::ErrorKind::AddrInUse => {
@@ -368,34 +368,34 @@ fn wait_for(address: &str) -> TcpListener {
 mod tests {
     use super::*;
 
-    fn publish(board: &Board, id: &str) {
+    fn publish(board: &SharedStatus, id: &str) {
         let (table, key) = ("t".to_owned(), "k".to_owned());
-        board.published(LastEvent { at: SystemTime::now(), table, id: id.to_owned(), key });
+        board.record_published(RecentEvent { at: SystemTime::now(), table, id: id.to_owned(), key });
     }
 
-    fn flow(board: &Board, published: u64, acknowledged: u64, in_flight_events: usize) {
+    fn flow(board: &SharedStatus, published: u64, acknowledged: u64, in_flight_events: usize) {
         let (published, acknowledged) = (Lsn::from(published), Lsn::from(acknowledged));
-        board.flow(Flow { published, acknowledged, in_flight_events, ..Flow::default() });
+        board.set_progress(StreamProgress { published, acknowledged, in_flight_events, ..StreamProgress::default() });
     }
 
-    fn acknowledged(board: &Board) -> Vec<(String, bool)> {
+    fn acknowledged(board: &SharedStatus) -> Vec<(String, bool)> {
         board.snapshot().last_events.into_iter().map(|shown| (shown.event.id, shown.acknowledged)).collect()
     }
 
     #[test]
     fn a_ready_state_expires_unless_it_is_renewed() {
-        let board = Board::new();
-        board.enter(WorkerState::Streaming, "");
+        let board = SharedStatus::new();
+        board.set_state(WorkerState::Streaming, "");
         board.lock().renewed -= READY_LEASE;
         assert_eq!(board.snapshot().state, WorkerState::Blocked);
-        board.enter(WorkerState::Streaming, "");
+        board.set_state(WorkerState::Streaming, "");
         assert_eq!(board.snapshot().state, WorkerState::Streaming);
     }
 
     #[test]
     fn a_recent_event_is_shown_as_acknowledged_only_after_its_acknowledgement() {
-        let board = Board::new();
-        board.session(BTreeMap::new());
+        let board = SharedStatus::new();
+        board.start_session(BTreeMap::new());
         publish(&board, "1");
         flow(&board, 100, 50, 1);
         assert_eq!(acknowledged(&board), [("1".to_owned(), false)]);
@@ -404,7 +404,7 @@ mod tests {
         assert_eq!(acknowledged(&board), [("2".to_owned(), false), ("1".to_owned(), true)]);
         // The session ends. The new session's empty window must not mark the old in-flight event as
         // acknowledged.
-        board.session(BTreeMap::new());
+        board.start_session(BTreeMap::new());
         flow(&board, 150, 150, 0);
         assert!(!acknowledged(&board)[0].1);
         publish(&board, "2");

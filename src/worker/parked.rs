@@ -16,7 +16,7 @@ use crate::postgres::replication::ReplicationStream;
 use crate::state::quarantine::{self, batch_len};
 use crate::state::parked::{self, ParkedKey, ParkedCopy, ParkedStore};
 use crate::stored::publisher::{Publisher, producer};
-use crate::worker::observe::{Board, WorkerState};
+use crate::worker::observe::{SharedStatus, WorkerState};
 use crate::worker::retried::Delivered;
 
 const BATCH_EVENTS_MAX: usize = 500;
@@ -38,12 +38,12 @@ pub(crate) async fn deliver(
     config: &Config,
     sources: Sources,
     stream: &mut ReplicationStream,
-    board: &Board,
+    board: &SharedStatus,
 ) -> Result<()> {
     let progress = watch::Sender::new(Instant::now());
     let on_batch = || {
         progress.send_replace(Instant::now());
-        board.enter(WorkerState::CatchingUp, "");
+        board.set_state(WorkerState::CatchingUp, "");
     };
     let mut retry = Retry { store, config, sources, budget: FAILURE_BUDGET, output: None };
     let mut work = pin!(retry.run(on_batch));
@@ -57,7 +57,7 @@ pub(crate) async fn deliver(
         stream.status(Lsn::from(0), Lsn::from(0), false).await?;
         stream.read_while_paused().await?;
         if progress.borrow().elapsed() >= STUCK_AFTER {
-            board.enter(WorkerState::Blocked, STUCK);
+            board.set_state(WorkerState::Blocked, STUCK);
         }
     }
 }

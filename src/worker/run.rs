@@ -13,7 +13,7 @@ use crate::postgres::{self, tls};
 use crate::prune;
 use crate::state::quarantine;
 use crate::worker::memory::CrossSessionState;
-use crate::worker::observe::{self, Board, WorkerState};
+use crate::worker::observe::{self, SharedStatus, WorkerState};
 use crate::worker::refused::{leave_word, wait_for_decision};
 use crate::worker::session::Outcome;
 use crate::worker::start::start;
@@ -28,7 +28,7 @@ const BACKOFF_MIN: Duration = Duration::from_millis(100);
 pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()> {
     announce(config);
     postgres::login::limit_retries();
-    let board = Board::new();
+    let board = SharedStatus::new();
     observe::start(config, &board)?;
     let _turns = AbortOnDrop(tokio::spawn(turns(Arc::clone(&board))));
     let pruning = |retention| AbortOnDrop(tokio::spawn(prune::keep_pruning(config.clone(), retention)));
@@ -66,9 +66,9 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
             }
             Err(error) => error,
         };
-        board.failed(&error);
+        board.record_failure(&error);
         if memory.blocked_reason.as_ref().is_some_and(|why| why.to_string() == error.line()) {
-            board.enter(WorkerState::Blocked, error.diagnostic());
+            board.set_state(WorkerState::Blocked, error.diagnostic());
         }
         // A standby worker has passed the startup checks too.
         settled |= error.kind == ErrorKind::Standby;
@@ -127,9 +127,9 @@ fn announce(config: &Config) {
 }
 
 /// Updates the liveness heartbeat every second, to show that the worker's thread is not stuck.
-async fn turns(board: Arc<Board>) -> Result<()> {
+async fn turns(board: Arc<SharedStatus>) -> Result<()> {
     loop {
-        board.turn();
+        board.heartbeat();
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
@@ -142,7 +142,7 @@ enum Attempt {
 
 async fn attempt(
     config: &Config,
-    board: &Arc<Board>,
+    board: &Arc<SharedStatus>,
     memory: &mut CrossSessionState,
     stop: &mut watch::Receiver<bool>,
 ) -> Result<Attempt> {

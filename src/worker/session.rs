@@ -34,7 +34,7 @@ use crate::postgres::replication::ReplicationStream;
 use crate::state::blocked::BlockedEvent;
 use crate::worker::position_writer::{PositionWriter, WriterEvent, AdvanceRequest, SessionNotes};
 use crate::worker::new_topic::TopicResolver;
-use crate::worker::observe::{Board, Counts, WorkerState};
+use crate::worker::observe::{SharedStatus, EventCounts, WorkerState};
 use blocked::Unacknowledged;
 use transactions::Transactions;
 
@@ -48,7 +48,7 @@ pub(crate) struct Session {
     pub producer: Producer,
     /// The result of the latest periodic Kafka health check.
     pub kafka: watch::Receiver<KafkaHealth>,
-    pub board: Arc<Board>,
+    pub board: Arc<SharedStatus>,
     /// The last event that an earlier session of this process published.
     pub published_before: Option<EventPosition>,
     /// Why the broker rejected the previous session's records. Cleared when it accepts one.
@@ -111,7 +111,7 @@ struct Rest {
 /// The counters and health observations of a running session.
 struct Course {
     began: Instant,
-    counts: Counts,
+    counts: EventCounts,
     published: Option<EventPosition>,
     last_sent: Option<EventPosition>,
     unacknowledged: Unacknowledged,
@@ -176,7 +176,7 @@ impl Session {
         let before = self.line.flush.position();
         let mut course = Course {
             began: now,
-            counts: Counts::default(),
+            counts: EventCounts::default(),
             published: self.published_before,
             committed: self.published_before,
             last_sent: None,
@@ -223,7 +223,7 @@ impl Session {
         tracing::info!(
             published = course.counts.published,
             acknowledged = course.counts.acknowledged,
-            repeated = course.counts.repeated,
+            repeated = course.counts.duplicates,
             undelivered,
             position = %self.line.flush.position(),
             ignored_updates = some(ignored.updates),
@@ -352,7 +352,7 @@ impl Session {
         let in_flight = self.line.progress().in_flight_events();
         tracing::info!(in_flight, "stopping: waiting for Kafka to acknowledge the events in flight");
         self.line.stop(course.now());
-        self.board.enter(WorkerState::Stopping, "");
+        self.board.set_state(WorkerState::Stopping, "");
     }
 
     /// Handles a result of the position writer. `None` means that its task has ended.
@@ -409,7 +409,7 @@ impl Session {
 
     fn heard(&mut self, course: &Course) {
         self.line.reset_silence(course.now());
-        self.board.heard();
+        self.board.record_received();
     }
 
     /// Records a refusal, which takes effect when the events in flight are settled.
@@ -419,9 +419,9 @@ impl Session {
             match error.kind {
                 // Only the next startup check can determine whether the change has omitted a row.
                 ErrorKind::Refusal(Refusal::Publication) => {
-                    self.board.enter(WorkerState::Starting, error.diagnostic().message())
+                    self.board.set_state(WorkerState::Starting, error.diagnostic().message())
                 }
-                _ => self.board.enter(WorkerState::Blocked, error.diagnostic()),
+                _ => self.board.set_state(WorkerState::Blocked, error.diagnostic()),
             }
             course.why = Err(error);
         }

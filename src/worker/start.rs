@@ -36,7 +36,7 @@ use crate::worker::destination::{PendingProducer, Destination, connect};
 use crate::worker::position_writer::{PositionWriter, NoteWriter};
 use crate::worker::memory::CrossSessionState;
 use crate::worker::new_topic::{ResolverContext, TopicResolver};
-use crate::worker::observe::{Board, WorkerState};
+use crate::worker::observe::{SharedStatus, WorkerState};
 use crate::worker::session::Session;
 use crate::worker::session::transactions::Transactions;
 use crate::worker::{parked, publication, standby};
@@ -53,7 +53,7 @@ const NO_COORDINATOR: &str = "Kafka's transaction coordinator is not answering; 
 const SILENCE_UNKNOWN: Duration = Duration::from_secs(600);
 
 /// Runs all startup steps and returns a session that is ready to stream.
-pub(crate) async fn start(config: &Config, board: &Arc<Board>, memory: &mut CrossSessionState) -> Result<Session> {
+pub(crate) async fn start(config: &Config, board: &Arc<SharedStatus>, memory: &mut CrossSessionState) -> Result<Session> {
     // Creating the producer takes longest, so it overlaps with the queries. Exceptions: a standby
     // worker will probably not need a producer, and a transactional.id needs the server's system
     // identifier first.
@@ -94,7 +94,7 @@ async fn bounded<T>(step: impl Future<Output = T>) -> Result<T> {
 
 struct Start<'a> {
     config: &'a Config,
-    board: &'a Board,
+    board: &'a SharedStatus,
     memory: &'a mut CrossSessionState,
     sql: SqlSession,
     connecting: Option<PendingProducer>,
@@ -305,14 +305,14 @@ impl Start<'_> {
             producer.check()?;
             if waiting_since.take_if(|since| since.elapsed() >= FENCE_SLOW).is_some() {
                 tracing::warn!(ready = false, "{NO_COORDINATOR}");
-                self.board.enter(WorkerState::Blocked, NO_COORDINATOR);
+                self.board.set_state(WorkerState::Blocked, NO_COORDINATOR);
             }
         }
     }
 
     /// Checks the slot's consistent point. This must run once no other worker can move the
     /// position, and before the row records the server's timeline.
-    async fn verify_consistency(&mut self, board: &Board) -> Result<()> {
+    async fn verify_consistency(&mut self, board: &SharedStatus) -> Result<()> {
         let (opening, found) = (&self.memory.startup, &mut self.found);
         let (from, row) = (opening.start().from, brought(found.row.as_ref())?);
         let check = ConsistencyCheck::new(from, row.timeline, opening.observed_server().system.timeline);
@@ -350,7 +350,7 @@ impl Start<'_> {
         parked::deliver(store, config, sources, brought(found.stream.as_mut())?, self.board).await
     }
 
-    async fn session(self, board: &Arc<Board>) -> Result<Session> {
+    async fn session(self, board: &Arc<SharedStatus>) -> Result<Session> {
         let Start { config, memory, sql, found, .. } = self;
         let (opening, slot) = (&mut memory.startup, &config.postgres.slot);
         let (position, system) = (opening.start().from, opening.observed_server().system.clone());
@@ -393,7 +393,7 @@ impl Start<'_> {
             Some(why) => tracing::info!(ready = false, host, %position, epoch, "trying again: {why}"),
         }
 
-        board.session(destination.partitions());
+        board.start_session(destination.partitions());
         let watched = destination.watched(config);
         let mut producer = destination.producer;
         let ask = ResolverContext { config: config.clone(), epoch, client_limit_bytes: producer.max_message_bytes };

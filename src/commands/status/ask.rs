@@ -16,7 +16,7 @@ use crate::state::lost_topics::TopicNotes;
 use crate::state::problem::StartProblem;
 use crate::state::snapshot::StateSnapshot;
 use crate::state::{quarantine, not_streamed};
-use crate::worker::observe::slot::{self, IDLE_BYTES, Sample};
+use crate::worker::observe::slot::{self, IDLE_BYTES, SlotSample};
 use crate::worker::observe::trend::OBSERVATION_MIN;
 use crate::{inspect, postgres};
 
@@ -30,7 +30,7 @@ const KAFKA_ASK_LIMIT: Duration = Duration::from_secs(3);
 
 /// The state of the slot and of the worker's tables, as read from PostgreSQL.
 pub(crate) struct PostgresStatus {
-    pub sample: Sample,
+    pub sample: SlotSample,
     /// The time and redo LSN of the last checkpoint.
     pub checkpoint: Option<(SystemTime, Lsn)>,
     /// The number of parked events.
@@ -72,7 +72,7 @@ impl PostgresStatus {
     /// behind. So this interpolates from the last checkpoint, which is the only earlier LSN whose
     /// time is known.
     pub(crate) fn lag(&self) -> Option<Duration> {
-        let glance = self.sample.lag_at_a_glance()?;
+        let glance = self.sample.estimated_lag()?;
         let unconfirmed = self.sample.unconfirmed_bytes()?;
         let Some((since, written)) = self.since_checkpoint() else { return Some(glance) };
         // The fraction is 1 if the slot is at or before the checkpoint.
@@ -201,7 +201,7 @@ pub(crate) mod tests {
     pub(crate) fn server(confirmed: u64, active_pid: Option<i32>) -> PostgresStatus {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
         let confirmed = Lsn::from(confirmed);
-        let slot = slot::Slot {
+        let slot = slot::SampledSlot {
             active_pid,
             holder: Some(crate::core::start_check::WORKER_NAME.to_owned()),
             wal_status: Some("reserved".into()),
@@ -217,7 +217,7 @@ pub(crate) mod tests {
             instance: None,
             epoch: 1,
         };
-        let sample = Sample {
+        let sample = SlotSample {
             at: now,
             wal_end: Lsn::from(3_000_000),
             slot: Some(slot),

@@ -14,7 +14,7 @@ use crate::core::pgoutput::{self, Message};
 use crate::error::{Error, Result};
 use crate::postgres::time::system_time;
 use crate::postgres::{self, sql_error};
-use crate::worker::observe::slot::{self, Sample};
+use crate::worker::observe::slot::{self, SlotSample};
 
 const TIME_LIMIT: Duration = Duration::from_secs(4);
 const DECODE_LIMIT: Duration = Duration::from_secs(1);
@@ -35,8 +35,8 @@ pub(super) enum SlotProgress {
 }
 
 /// Waits briefly for the slot to advance. If it does not, searches it for unconfirmed events.
-pub(super) async fn probe(config: &Config, before: &Sample) -> Result<SlotProgress> {
-    let confirmed = |sample: &Sample| sample.slot.as_ref().and_then(|slot| slot.confirmed);
+pub(super) async fn probe(config: &Config, before: &SlotSample) -> Result<SlotProgress> {
+    let confirmed = |sample: &SlotSample| sample.slot.as_ref().and_then(|slot| slot.confirmed);
     let probed = async {
         let sql = postgres::connect(&config.postgres).await?;
         let has_advanced = async || {

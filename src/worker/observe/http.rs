@@ -18,9 +18,9 @@ use tokio::sync::Semaphore;
 use crate::config::Config;
 use crate::core::quote;
 use crate::inspect::worker::document::{StagePositions, Quantiles, WorkerStatus};
-use crate::worker::observe::latency::Latency;
+use crate::worker::observe::latency::LatencyHistogram;
 use crate::worker::observe::sampler::Sampler;
-use crate::worker::observe::{Board, Shown, Snapshot, WorkerState};
+use crate::worker::observe::{SharedStatus, TrackedEvent, StatusSnapshot, WorkerState};
 
 /// The worker's thread never blocks, so it is considered hung after this long without a heartbeat.
 const HANGS_AFTER: Duration = Duration::from_secs(60);
@@ -36,13 +36,13 @@ const PAGE_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script
      connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 struct Observer {
-    board: Arc<Board>,
+    board: Arc<SharedStatus>,
     sampler: Arc<Sampler>,
     config: Config,
 }
 
 /// Serves HTTP and samples the slot until the process exits. Returns only if it cannot start.
-pub(crate) fn run(listener: TcpListener, config: Config, board: Arc<Board>) -> std::io::Result<()> {
+pub(crate) fn run(listener: TcpListener, config: Config, board: Arc<SharedStatus>) -> std::io::Result<()> {
     listener.set_nonblocking(true)?;
     let address = format!("http://{}/", listener.local_addr()?);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -50,7 +50,7 @@ pub(crate) fn run(listener: TcpListener, config: Config, board: Arc<Board>) -> s
     runtime.block_on(serve(listener, config, board))
 }
 
-async fn serve(listener: TcpListener, config: Config, board: Arc<Board>) -> std::io::Result<()> {
+async fn serve(listener: TcpListener, config: Config, board: Arc<SharedStatus>) -> std::io::Result<()> {
     let sampler = Arc::new(Sampler::default());
     let observer = Arc::new(Observer {
         board: Arc::clone(&board),
@@ -66,7 +66,7 @@ async fn serve(listener: TcpListener, config: Config, board: Arc<Board>) -> std:
         .with_state(observer);
     let listener = tokio::net::TcpListener::from_std(listener)?;
     let sampling = Arc::clone(&sampler).run(config.clone(), board);
-    tokio::join!(accept(listener, router), sampling, sampler.find(config));
+    tokio::join!(accept(listener, router), sampling, sampler.refresh_findings(config));
     Ok(())
 }
 
@@ -74,7 +74,7 @@ async fn serve(listener: TcpListener, config: Config, board: Arc<Board>) -> std:
 async fn accept(listener: tokio::net::TcpListener, router: Router) {
     let free = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
-        let place = Arc::clone(&free).acquire_owned().await;
+        let permit = Arc::clone(&free).acquire_owned().await;
         let Ok((stream, _)) = listener.accept().await else {
             tokio::time::sleep(Duration::from_millis(100)).await; // probably out of file descriptors
             continue;
@@ -86,7 +86,7 @@ async fn accept(listener: tokio::net::TcpListener, router: Router) {
             .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router.clone()));
         tokio::spawn(async move {
             let _ = tokio::time::timeout(CONNECTION_TIMEOUT, answering).await;
-            drop(place);
+            drop(permit);
         });
     }
 }
@@ -99,7 +99,7 @@ async fn metrics(Shared(observer): Shared<Arc<Observer>>) -> impl IntoResponse {
     let snapshot = observer.snapshot();
     let text = crate::worker::observe::metrics::text(
         snapshot,
-        &observer.sampler.seen(),
+        &observer.sampler.state(),
         observer.config.observe.wal_budget_bytes,
     );
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text)
@@ -107,7 +107,7 @@ async fn metrics(Shared(observer): Shared<Arc<Observer>>) -> impl IntoResponse {
 
 /// Fails only if a restart could help. A worker that is retrying, halted or on standby is alive.
 async fn healthz(Shared(observer): Shared<Arc<Observer>>) -> (StatusCode, String) {
-    let silent = observer.board.last_turn().elapsed();
+    let silent = observer.board.last_heartbeat().elapsed();
     if silent < HANGS_AFTER {
         return (StatusCode::OK, "alive\n".to_owned());
     }
@@ -136,9 +136,9 @@ async fn status(Shared(observer): Shared<Arc<Observer>>) -> impl IntoResponse {
 impl Observer {
     /// Returns the worker's status, changed to `Disconnected` if neither the stream nor the sampler
     /// gets a response from PostgreSQL.
-    fn snapshot(&self) -> Snapshot {
+    fn snapshot(&self) -> StatusSnapshot {
         let mut snapshot = self.board.snapshot();
-        if let Some(silence) = self.sampler.seen().silence(&snapshot) {
+        if let Some(silence) = self.sampler.state().unresponsive_reason(&snapshot) {
             snapshot.state = WorkerState::Disconnected;
             snapshot.reason = silence.into();
         }
@@ -147,9 +147,9 @@ impl Observer {
 
     fn document(&self) -> WorkerStatus {
         let (snapshot, config) = (self.snapshot(), &self.config);
-        let (flow, counts) = (&snapshot.flow, snapshot.counts());
-        let seen = self.sampler.seen();
-        let quantiles = |(latency, period): (Latency, Duration)| Quantiles {
+        let (flow, counts) = (&snapshot.progress, snapshot.counts());
+        let seen = self.sampler.state();
+        let quantiles = |(latency, period): (LatencyHistogram, Duration)| Quantiles {
             p50: latency.quantile_ms(0.5),
             p99: latency.quantile_ms(0.99),
             seconds: Some(period.as_secs_f64()),
@@ -164,7 +164,7 @@ impl Observer {
             ready: snapshot.state.is_ready(),
             refusal: snapshot.refusal.map(|refusal| refusal.name().to_owned()),
             since_seconds: snapshot.since.elapsed().as_secs_f64(),
-            uptime_seconds: self.board.began.elapsed().as_secs_f64(),
+            uptime_seconds: self.board.started.elapsed().as_secs_f64(),
             positions: StagePositions {
                 received: flow.received.to_string(),
                 published: flow.published.to_string(),
@@ -175,16 +175,16 @@ impl Observer {
             in_flight_bytes: flow.in_flight_bytes,
             oldest_unacknowledged_seconds: snapshot.oldest_seconds(),
             parked_events: Some(flow.parked_events),
-            dead_letters: Some(counts.set_aside.dead_letters),
+            dead_letters: Some(counts.quarantined.dead_letters),
             not_streamed_events: seen.not_streamed.map(|count| count.events),
             unexpanded_payloads: Some(counts.unexpanded.total()),
             published: counts.published,
             acknowledged: counts.acknowledged,
-            repeated: counts.repeated,
+            repeated: counts.duplicates,
             reconnects: snapshot.sessions.saturating_sub(1),
-            latency_ms: quantiles((counts.latency, self.board.began.elapsed())),
+            latency_ms: quantiles((counts.latency, self.board.started.elapsed())),
             recent_latency_ms: quantiles(seen.recent_latency(&snapshot)),
-            slot_sample: seen.figures(&snapshot, config.observe.wal_budget_bytes),
+            slot_sample: seen.slot_metrics(&snapshot, config.observe.wal_budget_bytes),
             slot_sample_failure: seen.failure.clone(),
             history: seen.history.clone(),
             last_events: snapshot.last_events.iter().map(last_event).collect(),
@@ -193,7 +193,7 @@ impl Observer {
     }
 }
 
-fn last_event(shown: &Shown) -> Value {
+fn last_event(shown: &TrackedEvent) -> Value {
     let event = &shown.event;
     let at = event.at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64();
     json!({

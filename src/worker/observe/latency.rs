@@ -9,7 +9,7 @@ pub(crate) const BOUNDS_S: [f64; 19] = [
 ];
 
 #[derive(Debug, Default, Clone, Copy)]
-pub(crate) struct Latency {
+pub(crate) struct LatencyHistogram {
     /// The count for each bound, followed by the overflow bucket.
     pub buckets: [u64; BOUNDS_S.len() + 1],
     /// The longest latency ever recorded in each bucket, in microseconds. It caps the
@@ -18,9 +18,9 @@ pub(crate) struct Latency {
     pub sum_micros: u64,
 }
 
-impl Latency {
+impl LatencyHistogram {
     /// Records a latency. A negative one, which clock skew can cause, counts as 0.
-    pub(crate) fn note(&mut self, micros: i64) {
+    pub(crate) fn record(&mut self, micros: i64) {
         let micros = micros.max(0).unsigned_abs();
         let bucket = BOUNDS_S.partition_point(|bound| (bound * 1e6) < micros as f64);
         self.buckets[bucket] += 1;
@@ -49,10 +49,10 @@ impl Latency {
     }
 }
 
-impl Add for Latency {
-    type Output = Latency;
+impl Add for LatencyHistogram {
+    type Output = LatencyHistogram;
 
-    fn add(mut self, other: Latency) -> Latency {
+    fn add(mut self, other: LatencyHistogram) -> LatencyHistogram {
         self.buckets.iter_mut().zip(other.buckets).for_each(|(a, b)| *a += b);
         self.longest.iter_mut().zip(other.longest).for_each(|(a, b)| *a = b.max(*a));
         self.sum_micros = self.sum_micros.saturating_add(other.sum_micros);
@@ -60,11 +60,11 @@ impl Add for Latency {
     }
 }
 
-impl Sub for Latency {
-    type Output = Latency;
+impl Sub for LatencyHistogram {
+    type Output = LatencyHistogram;
 
     /// Returns the latencies recorded since `earlier`, a previous copy of this histogram.
-    fn sub(mut self, earlier: Latency) -> Latency {
+    fn sub(mut self, earlier: LatencyHistogram) -> LatencyHistogram {
         self.buckets.iter_mut().zip(earlier.buckets).for_each(|(a, b)| *a -= b);
         self.sum_micros = self.sum_micros.saturating_sub(earlier.sum_micros);
         self
@@ -77,10 +77,10 @@ mod tests {
 
     #[test]
     fn a_quantile_lies_in_the_bucket_of_its_event() {
-        let mut latency = Latency::default();
+        let mut latency = LatencyHistogram::default();
         assert_eq!(latency.quantile_ms(0.5), None);
-        (0..99).for_each(|_| latency.note(1_500)); // between 1 and 2 ms
-        latency.note(4_000_000_000); // longer than any bound
+        (0..99).for_each(|_| latency.record(1_500)); // between 1 and 2 ms
+        latency.record(4_000_000_000); // longer than any bound
         assert_eq!(latency.count(), 100);
         let p50 = latency.quantile_ms(0.5).unwrap();
         assert!((1.0..=1.5).contains(&p50), "the median exceeds the slowest event of its bucket: {p50}");
@@ -89,15 +89,15 @@ mod tests {
 
     #[test]
     fn a_negative_latency_counts_as_zero() {
-        let mut latency = Latency::default();
-        latency.note(-3_600_000_000);
+        let mut latency = LatencyHistogram::default();
+        latency.record(-3_600_000_000);
         assert_eq!((latency.buckets[0], latency.sum_micros), (1, 0));
     }
 
     #[test]
     fn a_bound_belongs_to_its_bucket() {
-        let mut latency = Latency::default();
-        latency.note(1_000);
+        let mut latency = LatencyHistogram::default();
+        latency.record(1_000);
         assert_eq!(latency.buckets[1], 1);
     }
 }

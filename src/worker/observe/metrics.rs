@@ -15,15 +15,15 @@ use crate::core::convert::unexpanded::UnexpandedReason;
 use crate::error::Refusal;
 use crate::inspect::worker::document::SlotMetrics;
 use crate::worker::observe::latency::BOUNDS_S;
-use crate::worker::observe::sampler::Seen;
-use crate::worker::observe::{Snapshot, WorkerState};
+use crate::worker::observe::sampler::SamplerState;
+use crate::worker::observe::{StatusSnapshot, WorkerState};
 
 const WAL_STATUS: [&str; 5] = ["reserved", "extended", "unreserved", "lost", "missing"];
 
 /// The values for one scrape.
 #[derive(Debug)]
 struct Scrape {
-    snapshot: Snapshot,
+    snapshot: StatusSnapshot,
     sampled_at: f64,
     failures: u64,
     not_streamed_events: Option<u64>,
@@ -34,7 +34,7 @@ struct Scrape {
 }
 
 /// Returns the response body for `/metrics`.
-pub(crate) fn text(snapshot: Snapshot, seen: &Seen, budget_bytes: Option<u64>) -> String {
+pub(crate) fn text(snapshot: StatusSnapshot, seen: &SamplerState, budget_bytes: Option<u64>) -> String {
     let sample = seen.sample.as_ref();
     let scrape = Scrape {
         sampled_at: sample.map_or(0.0, |s| since_1970(s.at)),
@@ -42,7 +42,7 @@ pub(crate) fn text(snapshot: Snapshot, seen: &Seen, budget_bytes: Option<u64>) -
         not_streamed_events: seen.not_streamed.map(|count| count.events),
         safe_wal_bytes: sample.and_then(|s| Some(s.slot.as_ref()?.safe_wal_bytes?.max(0).unsigned_abs())),
         seconds_until_lost: seen.until_lost(budget_bytes).map(|left| left.as_secs_f64()),
-        slot: seen.figures(&snapshot, budget_bytes),
+        slot: seen.slot_metrics(&snapshot, budget_bytes),
         snapshot,
     };
     let mut registry = Registry::with_prefix("outbox_tailer");
@@ -192,7 +192,7 @@ impl Scrape {
     }
 
     fn stream(&self, to: &mut DescriptorEncoder<'_>) -> Encoded {
-        let (flow, counts) = (&self.snapshot.flow, self.snapshot.counts());
+        let (flow, counts) = (&self.snapshot.progress, self.snapshot.counts());
         let place = |lsn| u64::from(lsn) as f64;
         let positions = [
             ("received", place(flow.received)),
@@ -212,7 +212,7 @@ impl Scrape {
         )?;
         counter(to, "events_published", "Events sent to the producer, including duplicates.", counts.published)?;
         counter(to, "events_acknowledged", "Events that Kafka has acknowledged with acks=all.", counts.acknowledged)?;
-        counter(to, "events_repeated", "Events published again after a reconnect.", counts.repeated)?;
+        counter(to, "events_repeated", "Events published again after a reconnect.", counts.duplicates)?;
         let ignored = counts.ignored;
         let ignored = [
             ("update", ignored.updates),
@@ -226,7 +226,7 @@ impl Scrape {
         counters(to, ("ignored", "kind"), "Changes received from the slot that produced no Kafka record, by kind.", ignored)?;
         let parked = flow.parked_events as f64;
         gauge(to, "parked_events", "Events held back in PostgreSQL until an operator retries them.", parked)?;
-        let aside = [("parked", counts.set_aside.parked), ("dead_letter", counts.set_aside.dead_letters)];
+        let aside = [("parked", counts.quarantined.parked), ("dead_letter", counts.quarantined.dead_letters)];
         counters(to, ("set_aside", "way"), "Events that were parked or dead-lettered instead of being published to their topic.", aside)?;
         let help = "Events in outbox_tailer.not_streamed, which this slot has not published.";
         gauge(to, "not_streamed_events", help, known(self.not_streamed_events))?;
@@ -247,9 +247,9 @@ impl Scrape {
 
     fn kafka(&self, to: &mut DescriptorEncoder<'_>) -> Encoded {
         let (topics, kafka) = (&self.snapshot.topics, self.snapshot.kafka);
-        let there = topics.iter().map(|(topic, p)| (topic.as_str(), f64::from(p.there)));
+        let there = topics.iter().map(|(topic, p)| (topic.as_str(), f64::from(p.current)));
         gauges(to, ("topic_partitions", "topic"), "Current number of partitions of the topic.", there)?;
-        let placed = topics.iter().map(|(topic, p)| (topic.as_str(), f64::from(p.placed)));
+        let placed = topics.iter().map(|(topic, p)| (topic.as_str(), f64::from(p.used)));
         gauges(to, ("topic_placed_partitions", "topic"), "Number of the topic's partitions that the partitioner uses.", placed)?;
         let lost = self.snapshot.lost_topics as f64;
         gauge(
@@ -270,11 +270,11 @@ impl Scrape {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::worker::observe::Board;
+    use crate::worker::observe::SharedStatus;
 
     #[test]
     fn every_metric_is_present_and_not_negative_before_the_first_sample() {
-        let text = text(Board::new().snapshot(), &Seen::default(), None);
+        let text = text(SharedStatus::new().snapshot(), &SamplerState::default(), None);
         for line in ["slot_lag_seconds NaN", "slot_sampled_timestamp_seconds 0.0", "events_published_total 0"]
         {
             assert!(text.contains(&format!("\noutbox_tailer_{line}\n")), "{line}: {text}");

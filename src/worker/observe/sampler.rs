@@ -13,10 +13,10 @@ use crate::inspect::worker::document::{HistoryPoint, SlotMetrics};
 use crate::inspect::{self, Finding};
 use crate::postgres::{self, SqlSession};
 use crate::state::not_streamed::{self, NotStreamedCount};
-use crate::worker::observe::latency::Latency;
-use crate::worker::observe::slot::{self, IDLE_BYTES, Sample, Track, until_lost};
+use crate::worker::observe::latency::LatencyHistogram;
+use crate::worker::observe::slot::{self, IDLE_BYTES, SlotSample, WalHistory, until_lost};
 use crate::worker::observe::trend::steady_rate;
-use crate::worker::observe::{Board, Snapshot, WorkerState};
+use crate::worker::observe::{SharedStatus, StatusSnapshot, WorkerState};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The timeout for taking one sample, including `CONNECT_TIMEOUT`.
@@ -40,61 +40,61 @@ const FINDINGS_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The latest slot sample, and the history derived from the earlier ones.
 #[derive(Debug, Default)]
-pub(crate) struct Seen {
-    pub sample: Option<Sample>,
+pub(crate) struct SamplerState {
+    pub sample: Option<SlotSample>,
     pub failures: u64,
     /// The error of the latest attempt to sample the slot, or empty if it succeeded.
     pub failure: String,
     /// When PostgreSQL last responded to the sampler.
     pub answered: Option<Instant>,
-    track: Track,
+    wal_history: WalHistory,
     /// The recent samples of retained WAL, as time and bytes.
     retained: VecDeque<(SystemTime, u64)>,
     pub history: VecDeque<HistoryPoint>,
     /// The latency histogram and acknowledged count at the previous chart point.
-    counted: (Latency, u64),
+    counted: (LatencyHistogram, u64),
     /// Copies of the cumulative latency histogram at the recent samples, oldest first.
-    latencies: VecDeque<(SystemTime, Latency)>,
+    latencies: VecDeque<(SystemTime, LatencyHistogram)>,
     pub findings: Vec<Finding>,
     pub not_streamed: Option<NotStreamedCount>,
 }
 
-impl Seen {
+impl SamplerState {
     /// Returns a reason if the worker reports being ready although PostgreSQL responds to neither
     /// the stream nor the sampler. This detects an outage sooner than the stream's own timeout.
-    pub(crate) fn silence(&self, snapshot: &Snapshot) -> Option<String> {
+    pub(crate) fn unresponsive_reason(&self, snapshot: &StatusSnapshot) -> Option<String> {
         let is_silent = snapshot.state.is_ready()
             && !self.failure.is_empty()
-            && snapshot.heard.elapsed() > SILENT_AFTER
+            && snapshot.last_received.elapsed() > SILENT_AFTER
             && self.answered.is_none_or(|at| at.elapsed() > SILENT_AFTER);
         is_silent.then(|| format!("PostgreSQL has stopped responding: {}", self.failure))
     }
 
     /// Returns how long ago the end of WAL was at the LSN up to which Kafka has acknowledged
     /// everything.
-    pub(crate) fn lag(&self, snapshot: &Snapshot) -> Option<Duration> {
+    pub(crate) fn lag(&self, snapshot: &StatusSnapshot) -> Option<Duration> {
         let sample = self.sample.as_ref()?;
         let slot = sample.slot.as_ref()?;
         // Events that another client has consumed from the slot were not published, so use the
         // position row instead.
-        let ours = sample.row.as_ref().filter(|_| sample.is_held_by_others().is_some());
+        let ours = sample.row.as_ref().filter(|_| sample.foreign_consumer().is_some());
         let confirmed = ours.map_or(slot.confirmed, |row| Some(row.confirmed))?;
         if snapshot.state == WorkerState::Standby && sample.may_be_idle() {
             return None; // only the streaming worker knows whether that WAL contains events
         }
         // The slot is confirmed some time after an acknowledgement. After a failover, the
         // acknowledged LSN may exceed the end of WAL.
-        let acknowledged = snapshot.flow.acknowledged.min(sample.wal_end);
+        let acknowledged = snapshot.progress.acknowledged.min(sample.wal_end);
         let now = SystemTime::now();
-        let lag = self.track.since(confirmed.max(acknowledged), now);
-        let lag = lag.or_else(|| now.duration_since(self.track.began()?).ok())?;
+        let lag = self.wal_history.since(confirmed.max(acknowledged), now);
+        let lag = lag.or_else(|| now.duration_since(self.wal_history.oldest_time()?).ok())?;
         let unseen = now.duration_since(sample.at).unwrap_or_default();
         let unseen = if snapshot.state.is_ready() || unseen < STALE_AFTER { Duration::ZERO } else { unseen };
         Some(lag.max(unseen).max(Duration::from_secs_f64(snapshot.oldest_seconds())))
     }
 
     /// Returns the values derived from the latest sample, for the metrics and `/status.json`.
-    pub(crate) fn figures(&self, snapshot: &Snapshot, budget_bytes: Option<u64>) -> Option<SlotMetrics> {
+    pub(crate) fn slot_metrics(&self, snapshot: &StatusSnapshot, budget_bytes: Option<u64>) -> Option<SlotMetrics> {
         let sample = self.sample.as_ref()?;
         let is_growing = self.trend(|point| point.retained_bytes).is_some_and(|rate| rate > 0.0);
         let until_lost = self.until_lost(budget_bytes).filter(|left| is_growing || left.is_zero());
@@ -129,21 +129,21 @@ impl Seen {
 
     /// Returns the latencies of the last five minutes, and the length of the period that they
     /// actually cover.
-    pub(crate) fn recent_latency(&self, snapshot: &Snapshot) -> (Latency, Duration) {
+    pub(crate) fn recent_latency(&self, snapshot: &StatusSnapshot) -> (LatencyHistogram, Duration) {
         let (since, before) =
-            self.latencies.front().copied().unwrap_or((SystemTime::now(), Latency::default()));
+            self.latencies.front().copied().unwrap_or((SystemTime::now(), LatencyHistogram::default()));
         (snapshot.counts().latency - before, SystemTime::now().duration_since(since).unwrap_or_default())
     }
 
-    fn note(&mut self, sample: Sample, snapshot: &Snapshot) {
-        if let (true, Some(row)) = (self.track.is_empty(), &sample.row) {
+    fn record(&mut self, sample: SlotSample, snapshot: &StatusSnapshot) {
+        if let (true, Some(row)) = (self.wal_history.is_empty(), &sample.row) {
             // Seed the history from the position row of the previous process. If that process was
             // behind, the row's update time is too recent, so use the commit time.
             let idle = sample.unconfirmed_bytes().is_none_or(|bytes| bytes < IDLE_BYTES);
             let then = if idle { row.updated_at } else { row.committed_at.unwrap_or(row.updated_at) };
-            self.track.note(then.min(sample.at), row.confirmed.min(sample.wal_end));
+            self.wal_history.record(then.min(sample.at), row.confirmed.min(sample.wal_end));
         }
-        self.track.note(sample.at, sample.wal_end);
+        self.wal_history.record(sample.at, sample.wal_end);
         if let Some(retained) = sample.retained_bytes() {
             self.retained.push_back((sample.at, retained));
             if self.retained.len() > GROWTH_SAMPLES {
@@ -151,10 +151,10 @@ impl Seen {
             }
         }
         self.sample = Some(sample);
-        self.draw(snapshot);
+        self.add_chart_point(snapshot);
     }
 
-    fn draw(&mut self, snapshot: &Snapshot) {
+    fn add_chart_point(&mut self, snapshot: &StatusSnapshot) {
         let (Some(sample), counts) = (&self.sample, snapshot.counts()) else { return };
         let latency = counts.latency - self.counted.0;
         let at = sample.at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64();
@@ -182,29 +182,29 @@ impl Seen {
 
 /// The sampler's state, shared with the HTTP server on the same thread.
 #[derive(Debug, Default)]
-pub(crate) struct Sampler(Mutex<Seen>);
+pub(crate) struct Sampler(Mutex<SamplerState>);
 
 impl Sampler {
-    pub(crate) fn seen(&self) -> MutexGuard<'_, Seen> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, SamplerState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Samples the slot until the thread ends.
-    pub(crate) async fn run(self: Arc<Self>, config: Config, board: Arc<Board>) {
+    pub(crate) async fn run(self: Arc<Self>, config: Config, board: Arc<SharedStatus>) {
         let (mut session, mut was_silent) = (None, false);
         let mut next_count = Instant::now();
         loop {
-            let failures = self.seen().failures;
-            match look(&config, &mut session, failures).await {
+            let failures = self.state().failures;
+            match take_sample(&config, &mut session, failures).await {
                 Ok(sample) => {
-                    let mut seen = self.seen();
+                    let mut seen = self.state();
                     seen.failure.clear();
                     seen.answered = Some(Instant::now());
-                    seen.note(sample, &board.snapshot());
+                    seen.record(sample, &board.snapshot());
                 }
                 Err(error) => {
                     session = None;
-                    let mut seen = self.seen();
+                    let mut seen = self.state();
                     seen.failures += 1;
                     seen.failure = error.line();
                     if error.sqlstate().is_some() {
@@ -213,7 +213,7 @@ impl Sampler {
                 }
             }
             let snapshot = board.snapshot();
-            let silence = self.seen().silence(&snapshot);
+            let silence = self.state().unresponsive_reason(&snapshot);
             match &silence {
                 Some(silence) if !was_silent => tracing::warn!(ready = false, "{silence}"),
                 None if was_silent && snapshot.state.is_ready() => {
@@ -226,7 +226,7 @@ impl Sampler {
                 let began = Instant::now();
                 let count = timeout(ANSWER_TIMEOUT, not_streamed::count(&sql.client, &config.postgres.slot));
                 if let Ok(Ok(count)) = count.await {
-                    self.seen().not_streamed = Some(count);
+                    self.state().not_streamed = Some(count);
                 }
                 next_count = began + (began.elapsed() * RECOUNT_FACTOR).min(FINDINGS_INTERVAL / 10);
             }
@@ -235,19 +235,19 @@ impl Sampler {
     }
 
     /// Periodically runs the PostgreSQL checks of `check`, for the status page.
-    pub(crate) async fn find(self: Arc<Self>, config: Config) {
+    pub(crate) async fn refresh_findings(self: Arc<Self>, config: Config) {
         sleep(INTERVAL).await; // do not compete with the startup queries
         loop {
             let findings = inspect::postgres::for_worker(&config).await;
             // Recheck sooner while there are findings, because an operator may be fixing them.
             let pause = if findings.is_empty() { FINDINGS_INTERVAL } else { FINDINGS_INTERVAL / 10 };
-            self.seen().findings = findings;
+            self.state().findings = findings;
             sleep(pause).await;
         }
     }
 }
 
-async fn look(config: &Config, session: &mut Option<SqlSession>, failures: u64) -> Result<Sample> {
+async fn take_sample(config: &Config, session: &mut Option<SqlSession>, failures: u64) -> Result<SlotSample> {
     let asked = async {
         let sql = match session.take() {
             Some(sql) => sql,
@@ -272,16 +272,16 @@ async fn look(config: &Config, session: &mut Option<SqlSession>, failures: u64) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::worker::observe::{Counts, Flow};
+    use crate::worker::observe::{EventCounts, StreamProgress};
 
     #[test]
     fn recent_latency_excludes_older_events() {
-        let (board, mut latency) = (Board::new(), Latency::default());
-        (0..1000).for_each(|_| latency.note(20_000_000)); // a backlog, hours ago
-        let mut seen = Seen::default();
+        let (board, mut latency) = (SharedStatus::new(), LatencyHistogram::default());
+        (0..1000).for_each(|_| latency.record(20_000_000)); // a backlog, hours ago
+        let mut seen = SamplerState::default();
         seen.latencies.push_back((SystemTime::now() - Duration::from_secs(300), latency));
-        (0..10).for_each(|_| latency.note(1_500));
-        board.flow(Flow { counts: Counts { latency, ..Counts::default() }, ..Flow::default() });
+        (0..10).for_each(|_| latency.record(1_500));
+        board.set_progress(StreamProgress { counts: EventCounts { latency, ..EventCounts::default() }, ..StreamProgress::default() });
         let (recent, within) = seen.recent_latency(&board.snapshot());
         assert_eq!((recent.count(), within.as_secs()), (10, 300));
         assert!(recent.quantile_ms(0.99).unwrap() <= 2.0);
@@ -289,15 +289,15 @@ mod tests {
 
     #[test]
     fn estimates_appear_after_a_minute_of_steady_growth() {
-        let snapshot = Board::new().snapshot();
-        let mut seen = Seen::default();
+        let snapshot = SharedStatus::new().snapshot();
+        let mut seen = SamplerState::default();
         let mut estimates = Vec::new();
         for seconds in (0..=60).step_by(5) {
             let mut sample = slot::tests::sample();
             sample.at += Duration::from_secs(seconds);
             sample.wal_end = (1_000_000 + 1000 * seconds).into();
-            seen.note(sample, &snapshot);
-            let figures = seen.figures(&snapshot, Some(760_000)).unwrap();
+            seen.record(sample, &snapshot);
+            let figures = seen.slot_metrics(&snapshot, Some(760_000)).unwrap();
             estimates.push((figures.seconds_until_lost, figures.unconfirmed_bytes_per_second));
         }
         assert_eq!(estimates.pop(), Some((Some(100.0), Some(1000.0))));

@@ -17,17 +17,17 @@ pub(crate) const IDLE_BYTES: u64 = 64 << 10;
 /// Keeps a locked position row from delaying the sample of the slot.
 const ROW_LOCK_TIMEOUT: &str = "SET lock_timeout = '500ms'";
 /// The maximum number of samples in [`WalHistory`], which thins out the older ones.
-const TRACK_SAMPLES: usize = 2_000;
+const HISTORY_SAMPLES: usize = 2_000;
 
 /// One reading of `pg_replication_slots`, the related settings and the position row.
 #[derive(Debug, Clone)]
-pub(crate) struct Sample {
+pub(crate) struct SlotSample {
     /// When the sample was taken. All times in a sample use this machine's clock.
     pub at: SystemTime,
     /// The server's current WAL write position.
     pub wal_end: Lsn,
     /// The slot, or `None` if it does not exist.
-    pub slot: Option<Slot>,
+    pub slot: Option<SampledSlot>,
     /// Whether the slot is absent because pollers deliver the outbox, in which case nothing is
     /// lost.
     pub pollers_deliver: bool,
@@ -41,7 +41,7 @@ pub(crate) struct Sample {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Slot {
+pub(crate) struct SampledSlot {
     pub active_pid: Option<i32>,
     /// The `application_name` of the connection that is using the slot.
     pub holder: Option<String>,
@@ -66,7 +66,7 @@ FROM (VALUES ($1::text)) wanted(name) LEFT JOIN pg_replication_slots s ON s.slot
 
 /// Takes a sample of the slot, which needs only the worker's privileges. An unreadable position row
 /// is treated as absent.
-pub(crate) async fn read(client: &Client, name: &str) -> Result<Sample> {
+pub(crate) async fn read(client: &Client, name: &str) -> Result<SlotSample> {
     let found =
         client.query_one(SLOT_SQL, &[&name]).await.map_err(|e| sql_error("could not read the replication slot", e))?;
     let (at, server_time) = (SystemTime::now(), found.get::<_, SystemTime>(1));
@@ -78,7 +78,7 @@ pub(crate) async fn read(client: &Client, name: &str) -> Result<Sample> {
     client.batch_execute(ROW_LOCK_TIMEOUT).await.map_err(locked)?;
     let row = position::read_view(client, name, by_our_clock).await;
     let seconds = |n: Option<f64>| n.and_then(|n| Duration::try_from_secs_f64(n.max(0.0)).ok());
-    let slot = found.get::<_, bool>(2).then(|| Slot {
+    let slot = found.get::<_, bool>(2).then(|| SampledSlot {
         active_pid: found.get(3),
         holder: found.get(11),
         wal_status: found.get(4),
@@ -89,7 +89,7 @@ pub(crate) async fn read(client: &Client, name: &str) -> Result<Sample> {
     });
     // Read the ownership after the slot, because a handback records it before dropping the slot.
     let pollers_deliver = slot.is_none() && pollers_deliver(client, name).await;
-    Ok(Sample {
+    Ok(SlotSample {
         wal_end: found.get(0),
         at,
         slot,
@@ -107,7 +107,7 @@ async fn pollers_deliver(client: &Client, slot: &str) -> bool {
     ownership.is_some_and(|ownership| ownership.phase == OwnershipPhase::Returned || ownership.cutover_lsn.is_none())
 }
 
-impl Sample {
+impl SlotSample {
     /// Returns reserved, extended, unreserved, lost or missing, or `None` if pollers deliver and no
     /// slot is needed.
     pub(crate) fn wal_status(&self) -> Option<&str> {
@@ -167,7 +167,7 @@ impl Sample {
 
     /// Returns the `application_name` of the client that is using the slot, if that client is not a
     /// worker.
-    pub(crate) fn is_held_by_others(&self) -> Option<&str> {
+    pub(crate) fn foreign_consumer(&self) -> Option<&str> {
         let holder = self.slot.as_ref()?.holder.as_deref()?;
         (self.is_active() && holder != WORKER_NAME).then_some(holder)
     }
@@ -176,15 +176,15 @@ impl Sample {
     /// the WAL of other tables, which the worker confirms lazily.
     pub(crate) fn may_be_idle(&self) -> bool {
         self.is_active()
-            && self.is_held_by_others().is_none()
+            && self.foreign_consumer().is_none()
             && self.unconfirmed_bytes().is_some_and(|bytes| bytes < IDLE_BYTES)
     }
 
     /// Estimates the lag from this sample alone, as the time since the position row was last
     /// updated.
-    pub(crate) fn lag_at_a_glance(&self) -> Option<Duration> {
+    pub(crate) fn estimated_lag(&self) -> Option<Duration> {
         // Events that another client has confirmed were not published, so they still count as lag.
-        if (self.unconfirmed_bytes()? == 0 && self.is_held_by_others().is_none()) || self.may_be_idle() {
+        if (self.unconfirmed_bytes()? == 0 && self.foreign_consumer().is_none()) || self.may_be_idle() {
             return Some(Duration::ZERO);
         }
         Some(self.at.duration_since(self.row.as_ref()?.updated_at).unwrap_or_default())
@@ -193,19 +193,19 @@ impl Sample {
 
 /// The end of WAL over time, which is used to convert a lag in bytes into a lag in seconds.
 #[derive(Debug, Default)]
-pub(crate) struct Track {
+pub(crate) struct WalHistory {
     samples: VecDeque<(SystemTime, u64)>,
 }
 
-impl Track {
+impl WalHistory {
     /// Records that the WAL ended at `wal_end` at time `at`.
-    pub(crate) fn note(&mut self, at: SystemTime, wal_end: Lsn) {
+    pub(crate) fn record(&mut self, at: SystemTime, wal_end: Lsn) {
         let wal_end = u64::from(wal_end);
         if self.samples.back().is_some_and(|(last, end)| *last > at || *end > wal_end) {
             self.samples.clear(); // the clock was set back, or a failover started a new timeline
         }
         self.samples.push_back((at, wal_end));
-        if self.samples.len() > TRACK_SAMPLES {
+        if self.samples.len() > HISTORY_SAMPLES {
             let mut nth = 0;
             let older = self.samples.len() / 2;
             self.samples.retain(|_| {
@@ -232,7 +232,7 @@ impl Track {
     }
 
     /// Returns the time of the oldest sample.
-    pub(crate) fn began(&self) -> Option<SystemTime> {
+    pub(crate) fn oldest_time(&self) -> Option<SystemTime> {
         self.samples.front().map(|(at, _)| *at)
     }
 }
@@ -266,11 +266,11 @@ pub(super) mod tests {
 
     #[test]
     fn lag_is_the_time_since_the_wal_ended_at_the_position() {
-        let mut track = Track::default();
-        track.note(at(0), lsn(1_000));
-        track.note(at(10), lsn(2_000));
-        track.note(at(20), lsn(2_000)); // time without writes adds no lag
-        track.note(at(30), lsn(9_000));
+        let mut track = WalHistory::default();
+        track.record(at(0), lsn(1_000));
+        track.record(at(10), lsn(2_000));
+        track.record(at(20), lsn(2_000)); // time without writes adds no lag
+        track.record(at(30), lsn(9_000));
         let lag = |position| track.since(lsn(position), at(31));
         assert_eq!(lag(9_000), Some(Duration::ZERO));
         assert_eq!(lag(2_000), Some(Duration::from_secs(11)));
@@ -280,29 +280,29 @@ pub(super) mod tests {
 
     #[test]
     fn the_history_is_bounded_and_keeps_its_oldest_sample() {
-        let mut track = Track::default();
+        let mut track = WalHistory::default();
         for n in 0..100_000 {
-            track.note(at(n), lsn(n * 100));
+            track.record(at(n), lsn(n * 100));
         }
-        assert!(track.samples.len() <= TRACK_SAMPLES);
-        assert_eq!(track.began(), Some(at(0)));
+        assert!(track.samples.len() <= HISTORY_SAMPLES);
+        assert_eq!(track.oldest_time(), Some(at(0)));
         let lag = track.since(lsn(5_000_000), at(100_000)).unwrap();
         assert_eq!(lag, Duration::from_secs(50_000));
     }
 
     #[test]
     fn the_history_is_cleared_when_the_lsn_decreases() {
-        let mut track = Track::default();
-        track.note(at(0), lsn(1_000));
-        track.note(at(10), lsn(500));
+        let mut track = WalHistory::default();
+        track.record(at(0), lsn(1_000));
+        track.record(at(10), lsn(500));
         assert_eq!(track.samples.len(), 1);
     }
 
-    pub(crate) fn sample() -> Sample {
-        Sample {
+    pub(crate) fn sample() -> SlotSample {
+        SlotSample {
             at: at(100),
             wal_end: lsn(1_000_000),
-            slot: Some(Slot {
+            slot: Some(SampledSlot {
                 active_pid: None,
                 holder: Some(WORKER_NAME.to_owned()),
                 wal_status: Some("reserved".into()),
@@ -351,11 +351,11 @@ pub(super) mod tests {
     #[test]
     fn the_lag_of_an_inactive_slot_is_the_age_of_its_position_row() {
         let mut sample = sample();
-        assert_eq!(sample.lag_at_a_glance(), Some(Duration::from_secs(30)));
+        assert_eq!(sample.estimated_lag(), Some(Duration::from_secs(30)));
         sample.slot.as_mut().unwrap().active_pid = Some(1);
-        assert_eq!(sample.lag_at_a_glance(), Some(Duration::from_secs(30)));
+        assert_eq!(sample.estimated_lag(), Some(Duration::from_secs(30)));
         sample.wal_end = lsn(900_100);
-        assert_eq!(sample.lag_at_a_glance(), Some(Duration::ZERO));
+        assert_eq!(sample.estimated_lag(), Some(Duration::ZERO));
     }
 
     #[test]

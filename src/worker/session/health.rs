@@ -9,7 +9,7 @@ use crate::core::session_state::SessionTimeout;
 use crate::error::{Error, Result};
 use crate::kafka::KafkaHealth;
 use crate::kafka::broker_errors::describe_throttling;
-use crate::worker::observe::{Counts, Flow, WorkerState};
+use crate::worker::observe::{EventCounts, StreamProgress, WorkerState};
 
 /// The worker is not ready if an acknowledgement, position write or witness write takes this long.
 const STUCK_AFTER: Duration = Duration::from_secs(8);
@@ -23,7 +23,7 @@ impl Session {
     pub(super) fn tell(&self, course: &Course, behind: bool) {
         let relay = &self.line.relay;
         let progress = self.line.progress();
-        self.board.flow(Flow {
+        self.board.set_progress(StreamProgress {
             received: self.line.received(),
             published: relay.published(),
             acknowledged: progress.confirmable().map_or(self.line.flush.position(), |position| position.lsn),
@@ -32,9 +32,9 @@ impl Session {
             in_flight_bytes: progress.in_flight_bytes(),
             oldest_commit_micros: progress.front().map(|event| event.commit_time_micros),
             parked_events: relay.quarantine().parked_count(),
-            counts: Counts {
+            counts: EventCounts {
                 ignored: relay.ignored(),
-                set_aside: relay.quarantine().counts(),
+                quarantined: relay.quarantine().counts(),
                 unexpanded: relay.driver.unexpanded.counts,
                 ..course.counts
             },
@@ -44,19 +44,19 @@ impl Session {
         }
         let kafka = self.kafka.borrow();
         if let Some(why) = self.meeting.wait_reason() {
-            self.board.enter(WorkerState::Blocked, self.with_blocked(&why));
+            self.board.set_state(WorkerState::Blocked, self.with_blocked(&why));
         } else if let Some(why) = &kafka.fault {
-            self.board.enter(WorkerState::Blocked, self.with_blocked(why));
+            self.board.set_state(WorkerState::Blocked, self.with_blocked(why));
         } else if let Some(why) = self.untaken.as_ref().filter(|_| !course.stuck) {
-            self.board.enter(WorkerState::Blocked, why.clone());
+            self.board.set_state(WorkerState::Blocked, why.clone());
         } else if course.stuck {
             let text = format!("Kafka has not acknowledged the oldest event{}", why(&kafka));
-            self.board.enter(WorkerState::Blocked, self.with_blocked(&text));
+            self.board.set_state(WorkerState::Blocked, self.with_blocked(&text));
         } else if course.held_up.is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER) {
             let busy = course.busy.as_ref().map(|why| format!("the position row cannot be updated: {why}"));
-            self.board.enter(WorkerState::Blocked, busy.as_deref().unwrap_or(UNWITNESSED));
+            self.board.set_state(WorkerState::Blocked, busy.as_deref().unwrap_or(UNWITNESSED));
         } else {
-            self.board.enter(if behind { WorkerState::CatchingUp } else { WorkerState::Streaming }, "");
+            self.board.set_state(if behind { WorkerState::CatchingUp } else { WorkerState::Streaming }, "");
         }
     }
 
@@ -90,10 +90,10 @@ impl Session {
         }
         course.shown = 0;
         self.log_unexpanded();
-        self.board.lost_topics(self.notes.lost.borrow().len());
-        self.board.kafka(self.producer.statistics());
+        self.board.set_lost_topics(self.notes.lost.borrow().len());
+        self.board.set_kafka_metrics(self.producer.statistics());
         for (topic, partitions) in &self.kafka.borrow().partitions {
-            self.board.partitions(topic, *partitions);
+            self.board.set_partition_count(topic, *partitions);
         }
         self.watch_rights(course);
         self.watch_position(course);

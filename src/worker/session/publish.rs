@@ -17,7 +17,7 @@ use crate::postgres::replication::StreamMessage;
 use crate::postgres::time::postgres_micros;
 use crate::state::refusal::publication_refusal;
 use crate::worker::new_topic::TopicResolution;
-use crate::worker::observe::{LastEvent, Partitions};
+use crate::worker::observe::{RecentEvent, PartitionCounts};
 
 /// The maximum number of events added to the status page between two ticks.
 const SHOWN_EVENTS: usize = 20;
@@ -66,7 +66,7 @@ impl Session {
             Ok(TopicResolution::Rejected { topic, why }) => self.line.relay.driver.router.reject_topic(topic, why),
             Ok(TopicResolution::Topics(topics)) => {
                 for (topic, there) in topics {
-                    self.board.topic(&topic.name, Partitions { there, placed: topic.partitions });
+                    self.board.add_topic(&topic.name, PartitionCounts { current: there, used: topic.partitions });
                     self.producer.add_topic(&topic);
                     self.line.relay.driver.router.add_topic(topic);
                 }
@@ -147,14 +147,14 @@ impl Session {
             self.line.relay.driver.window.resume_batching();
         }
         if course.published.is_some_and(|last| event.place <= last) {
-            course.counts.repeated += 1;
+            course.counts.duplicates += 1;
         } else {
             course.published = Some(event.place);
         }
         if let Some((id, key)) = shown {
             course.shown += 1;
             let table = self.line.relay.driver.router.table_name(event.table);
-            self.board.published(LastEvent { at: SystemTime::now(), table, id, key });
+            self.board.record_published(RecentEvent { at: SystemTime::now(), table, id, key });
         }
     }
 
@@ -170,7 +170,7 @@ impl Session {
             });
             for event in acked {
                 course.counts.acknowledged += 1;
-                course.counts.latency.note(clock - event.commit_time_micros);
+                course.counts.latency.record(clock - event.commit_time_micros);
             }
         }
         for report in reports.drain(..) {
@@ -190,7 +190,7 @@ impl Session {
             }
             self.producer.purge();
             if let DeliveryFault::ToSetAside(poison) = &fault {
-                self.board.refused(&poison.event_id);
+                self.board.forget_event(&poison.event_id);
                 course.refused = Some(poison.clone());
             }
             course.fail(fault_error(fault, &self.producer));

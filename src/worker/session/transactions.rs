@@ -40,7 +40,7 @@ impl Session {
         let clock = postgres_micros(std::time::SystemTime::now());
         for event in self.line.progress().all_in_flight() {
             course.counts.acknowledged += 1;
-            course.counts.latency.note(clock - event.commit_time_micros);
+            course.counts.latency.record(clock - event.commit_time_micros);
             course.committed = Some(event.place);
         }
         self.line.committed();

@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::output::Throttle;
 use crate::postgres::replication::ReplicationStream;
 use crate::state::consistent_point::{ConsistentPointSearch, refusal, release};
-use crate::worker::observe::{Board, WorkerState};
+use crate::worker::observe::{SharedStatus, WorkerState};
 
 /// Returns the stream once it is known to have every commit at or after `from`.
 ///
@@ -22,7 +22,7 @@ pub(crate) async fn verify(
     mut stream: ReplicationStream,
     client: &Client,
     config: &Config,
-    board: &Board,
+    board: &SharedStatus,
     check: ConsistencyCheck,
     from: Lsn,
 ) -> Result<ReplicationStream> {
@@ -32,7 +32,7 @@ pub(crate) async fn verify(
         if log.allows("") {
             let text = format!("PostgreSQL sent a notice: {text}");
             tracing::warn!(ready = false, "{text}");
-            board.enter(WorkerState::Blocked, &text);
+            board.set_state(WorkerState::Blocked, &text);
         }
     };
     match (ConsistentPointSearch { stream: &mut stream, client, config }).verify(check, warn).await? {
