@@ -26,7 +26,7 @@ const STUCK: &str = "Kafka is not acknowledging the parked events that are being
 /// The total time for which failures that are not an event's own fault may delay the stream.
 const FAILURE_BUDGET: Duration = Duration::from_secs(60);
 
-pub(crate) async fn is_asked(client: &Client, config: &Config) -> Result<bool> {
+pub(crate) async fn has_request(client: &Client, config: &Config) -> Result<bool> {
     Ok(quarantine::table_exists(client).await? && parked::has_request(client, &config.postgres.slot).await?)
 }
 
@@ -45,7 +45,7 @@ pub(crate) async fn deliver(
         progress.send_replace(Instant::now());
         board.set_state(WorkerState::CatchingUp, "");
     };
-    let mut retry = Retry { store, config, sources, budget: FAILURE_BUDGET, output: None };
+    let mut retry = ParkedRetry { store, config, sources, budget: FAILURE_BUDGET, output: None };
     let mut work = pin!(retry.run(on_batch));
     let mut ticks = interval(Duration::from_secs(1));
     loop {
@@ -62,7 +62,7 @@ pub(crate) async fn deliver(
     }
 }
 
-struct Retry<'a> {
+struct ParkedRetry<'a> {
     store: ParkedStore<'a>,
     config: &'a Config,
     sources: Sources,
@@ -73,7 +73,7 @@ struct Retry<'a> {
     output: Option<(Publisher, Option<Delivered>)>,
 }
 
-impl Retry<'_> {
+impl ParkedRetry<'_> {
     async fn run(&mut self, on_batch: impl Fn()) -> Result<()> {
         self.store.extend_requests().await?;
         if self.config.kafka.exactly_once {

@@ -55,7 +55,7 @@ pub(crate) async fn wait_for_decision(
 /// park the unpublishable one.
 async fn is_asked(config: &Config) -> Result<bool> {
     let sql = postgres::connect(&config.postgres).await?;
-    parked::is_asked(&sql.client, config).await
+    parked::has_request(&sql.client, config).await
 }
 
 /// Stores the refusal in the position row if necessary, and returns the id of the newest audit

@@ -339,7 +339,7 @@ impl Start<'_> {
 
     async fn parked(&mut self) -> Result<()> {
         let (config, client, found) = (self.config, &self.sql.client, &mut self.found);
-        if !parked::is_asked(client, config).await? {
+        if !parked::has_request(client, config).await? {
             return Ok(());
         }
         let (destination, accepted) =
