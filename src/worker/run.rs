@@ -14,7 +14,7 @@ use crate::prune;
 use crate::state::quarantine;
 use crate::worker::memory::CrossSessionState;
 use crate::worker::observe::{self, SharedStatus, WorkerState};
-use crate::worker::refused::{leave_word, wait_for_decision};
+use crate::worker::refused::{store_refusal, wait_for_decision};
 use crate::worker::session::Outcome;
 use crate::worker::start::start;
 use crate::worker::task::AbortOnDrop;
@@ -76,7 +76,7 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
             ErrorKind::Usage if !settled => return Err(error),
             ErrorKind::Refusal(refusal) => {
                 if config.worker.exit_on_refusal {
-                    leave_word(config, refusal, &error, memory.startup.decision()).await;
+                    store_refusal(config, refusal, &error, memory.startup.decision()).await;
                     return Err(error);
                 }
                 wait_for_decision(config, refusal, &error, memory.startup.decision(), &mut stop).await;
