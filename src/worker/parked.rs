@@ -17,7 +17,7 @@ use crate::state::quarantine::{self, batch_len};
 use crate::state::parked::{self, ParkedKey, ParkedCopy, ParkedStore};
 use crate::stored::publisher::{Publisher, producer};
 use crate::worker::observe::{SharedStatus, WorkerState};
-use crate::worker::retried::Delivered;
+use crate::worker::retried::RetryRecord;
 
 const BATCH_EVENTS_MAX: usize = 500;
 /// The worker is not ready once no batch has finished for this long.
@@ -70,7 +70,7 @@ struct ParkedRetry<'a> {
     budget: Duration,
     /// The publisher, which is replaced after a failed delivery, and with `delivery =
     /// "exactly_once"` the retry record.
-    output: Option<(Publisher, Option<Delivered>)>,
+    output: Option<(Publisher, Option<RetryRecord>)>,
 }
 
 impl ParkedRetry<'_> {
@@ -153,11 +153,11 @@ impl ParkedRetry<'_> {
     }
 
     /// Creates a publisher. With transactions, also deletes the events that Kafka has committed and the database still holds.
-    async fn connect(&self) -> Result<(Publisher, Option<Delivered>)> {
+    async fn connect(&self) -> Result<(Publisher, Option<RetryRecord>)> {
         let (producer, _) = producer(self.config, self.store.client, "/parked").await?;
         let mut publisher = Publisher::new(self.config, self.sources.clone(), producer, None);
         publisher.fence().await?; // the retry record cannot change after this
-        let record = Delivered::read(self.config, self.store.client).await?;
+        let record = RetryRecord::read(self.config, self.store.client).await?;
         if let Some(record) = &record {
             let events = self.store.delete_up_to(record.marks()).await?;
             if events > 0 {
@@ -181,7 +181,7 @@ fn reason(event: &ParkedCopy, error: &Error) -> String {
 /// were delivered, even on failure.
 async fn publish(
     publisher: &mut Publisher,
-    record: Option<&mut Delivered>,
+    record: Option<&mut RetryRecord>,
     key: &ParkedKey,
     events: &[ParkedCopy],
 ) -> (usize, Result<()>) {
@@ -189,7 +189,7 @@ async fn publish(
         return (0, Ok(()));
     }
     let updated = record.as_ref().map(|record| record.with(key, events));
-    let published = publisher.publish_parked(events, updated.as_ref().map(Delivered::encode));
+    let published = publisher.publish_parked(events, updated.as_ref().map(RetryRecord::encode));
     let timed_out = |_| {
         (0, Err(Error::transient(format!("Kafka did not acknowledge the event within {} s", FAILURE_BUDGET.as_secs()))))
     };

@@ -21,7 +21,7 @@ use crate::state::parked::{ParkedKey, RetryMark, ParkedCopy};
 const KEYS_MAX: usize = 200;
 
 #[derive(Debug, Clone, Default, Deserialize)]
-pub(crate) struct Delivered {
+pub(crate) struct RetryRecord {
     #[serde(skip)]
     topic: String,
     #[serde(skip)]
@@ -33,7 +33,7 @@ pub(crate) struct Delivered {
     marks: Vec<RetryMark>,
 }
 
-impl Delivered {
+impl RetryRecord {
     /// Reads the retry record from the witness topic. Returns `None` unless events are published in
     /// transactions.
     pub(crate) async fn read(config: &Config, client: &Client) -> Result<Option<Self>> {
@@ -48,7 +48,7 @@ impl Delivered {
         if record.marks.is_empty() {
             record.marks.extend(record.delivered.last().map(|&(id, time)| RetryMark(id, time, None)));
         }
-        Ok(Some(Delivered { topic: topic.clone(), key, ..record }))
+        Ok(Some(RetryRecord { topic: topic.clone(), key, ..record }))
     }
 
     pub(crate) fn marks(&self) -> &[RetryMark] {
