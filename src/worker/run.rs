@@ -30,20 +30,20 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
     postgres::login::limit_retries();
     let board = SharedStatus::new();
     observe::start(config, &board)?;
-    let _turns = AbortOnDrop(tokio::spawn(turns(Arc::clone(&board))));
+    let _heartbeat = AbortOnDrop(tokio::spawn(heartbeat(Arc::clone(&board))));
     let pruning = |retention| AbortOnDrop(tokio::spawn(prune::keep_pruning(config.clone(), retention)));
     let _pruning = config.prune.retention.map(pruning);
     let mut memory = CrossSessionState::new(config);
     // Once startup has succeeded, configuration errors are retried, because no operator is likely
     // to be watching.
-    let mut settled = false;
+    let mut has_started = false;
     let mut backoff = BACKOFF_MIN;
     let mut wait_log = Throttle::default();
     while !*stop.borrow() {
         let error = match attempt(config, &board, &mut memory, &mut stop).await {
-            Ok(Attempt::Stopped) => return Ok(()),
-            Ok(Attempt::Ended(outcome)) => {
-                settled = true;
+            Ok(SessionAttempt::Stopped) => return Ok(()),
+            Ok(SessionAttempt::Ended(outcome)) => {
+                has_started = true;
                 // Each event that the broker rejects ends a session, and one transaction can have
                 // many, so do not back off.
                 if outcome.advanced || outcome.refused.is_some() {
@@ -71,9 +71,9 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
             board.set_state(WorkerState::Blocked, error.diagnostic());
         }
         // A standby worker has passed the startup checks too.
-        settled |= error.kind == ErrorKind::Standby;
+        has_started |= error.kind == ErrorKind::Standby;
         match error.kind {
-            ErrorKind::Usage if !settled => return Err(error),
+            ErrorKind::Usage if !has_started => return Err(error),
             ErrorKind::Refusal(refusal) => {
                 if config.worker.exit_on_refusal {
                     store_refusal(config, refusal, &error, memory.startup.decision()).await;
@@ -81,7 +81,7 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
                 }
                 wait_for_decision(config, refusal, &error, memory.startup.decision(), &mut stop).await;
                 // The slot and the position row might be missing while the operator's command runs.
-                settled = true;
+                has_started = true;
                 wait_log.reset();
                 backoff = BACKOFF_MIN;
             }
@@ -127,14 +127,14 @@ fn announce(config: &Config) {
 }
 
 /// Updates the liveness heartbeat every second, to show that the worker's thread is not stuck.
-async fn turns(board: Arc<SharedStatus>) -> Result<()> {
+async fn heartbeat(board: Arc<SharedStatus>) -> Result<()> {
     loop {
         board.heartbeat();
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
 
-enum Attempt {
+enum SessionAttempt {
     /// The worker was asked to stop before streaming began.
     Stopped,
     Ended(Box<Outcome>),
@@ -145,9 +145,9 @@ async fn attempt(
     board: &Arc<SharedStatus>,
     memory: &mut CrossSessionState,
     stop: &mut watch::Receiver<bool>,
-) -> Result<Attempt> {
+) -> Result<SessionAttempt> {
     let session = tokio::select! {
-        _ = stop.changed() => return Ok(Attempt::Stopped),
+        _ = stop.changed() => return Ok(SessionAttempt::Stopped),
         prepared = start(config, board, memory) => prepared?,
     };
     let outcome = session.run(stop).await;
@@ -170,5 +170,5 @@ async fn attempt(
             "stopped before Kafka acknowledged all events; the remaining ones are published at the next start"
         );
     }
-    Ok(Attempt::Ended(Box::new(outcome)))
+    Ok(SessionAttempt::Ended(Box::new(outcome)))
 }
