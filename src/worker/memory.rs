@@ -8,7 +8,7 @@ use crate::core::{Diagnostic, EventPosition};
 use crate::error::Error;
 use crate::postgres::encoding::is_untranslatable;
 use crate::worker::reused_ids::ReusedIdsCheck;
-use crate::worker::session::Outcome;
+use crate::worker::session::SessionOutcome;
 use crate::worker::standby::Standby;
 
 /// The silence timeout is doubled at most this many times, which is about an hour with PostgreSQL's
@@ -54,8 +54,8 @@ impl CrossSessionState {
         }
     }
 
-    pub(crate) fn record_outcome(&mut self, outcome: &Outcome) {
-        let mut line = outcome.line;
+    pub(crate) fn record_outcome(&mut self, outcome: &SessionOutcome) {
+        let mut line = outcome.summary;
         if let Some((topic, bytes)) = &outcome.batch_limit {
             // Halving ends at batches that fit, or at one event that does not, and is much faster
             // than sending events singly.
@@ -64,14 +64,14 @@ impl CrossSessionState {
             line.batch_refused = false;
         }
         self.startup.ended(line);
-        self.suspects_until = outcome.last_sent.max(self.suspects_until).filter(|_| outcome.untaken);
-        self.blocked_reason = outcome.result.as_ref().err().filter(|_| outcome.untaken).map(Error::diagnostic);
-        self.witness_failed = outcome.unwitnessed;
+        self.suspects_until = outcome.last_sent.max(self.suspects_until).filter(|_| outcome.is_rejected);
+        self.blocked_reason = outcome.result.as_ref().err().filter(|_| outcome.is_rejected).map(Error::diagnostic);
+        self.witness_failed = outcome.witness_failed;
         self.published = outcome.published;
         self.uses_database_encoding |= outcome.result.as_ref().is_err_and(is_untranslatable);
         self.silences = match outcome {
-            Outcome { advanced: true, .. } => 0,
-            Outcome { server_silent: true, .. } => (self.silences + 1).min(SILENCES_MAX),
+            SessionOutcome { advanced: true, .. } => 0,
+            SessionOutcome { server_silent: true, .. } => (self.silences + 1).min(SILENCES_MAX),
             _ => self.silences,
         };
     }

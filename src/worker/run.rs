@@ -15,7 +15,7 @@ use crate::state::quarantine;
 use crate::worker::memory::CrossSessionState;
 use crate::worker::observe::{self, SharedStatus, WorkerState};
 use crate::worker::refused::{store_refusal, wait_for_decision};
-use crate::worker::session::Outcome;
+use crate::worker::session::SessionOutcome;
 use crate::worker::start::start;
 use crate::worker::task::AbortOnDrop;
 
@@ -46,7 +46,7 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
                 has_started = true;
                 // Each event that the broker rejects ends a session, and one transaction can have
                 // many, so do not back off.
-                if outcome.advanced || outcome.refused.is_some() {
+                if outcome.advanced || outcome.rejected_event.is_some() {
                     backoff = BACKOFF_MIN;
                 }
                 if outcome.advanced {
@@ -59,7 +59,7 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
                         memory.startup.changed = Some(error);
                         continue;
                     }
-                    Ok(()) if outcome.begins_anew => continue,
+                    Ok(()) if outcome.restart_requested => continue,
                     Ok(()) => return Ok(()),
                     Err(error) => error,
                 }
@@ -137,7 +137,7 @@ async fn heartbeat(board: Arc<SharedStatus>) -> Result<()> {
 enum SessionAttempt {
     /// The worker was asked to stop before streaming began.
     Stopped,
-    Ended(Box<Outcome>),
+    Ended(Box<SessionOutcome>),
 }
 
 async fn attempt(
@@ -152,7 +152,7 @@ async fn attempt(
     };
     let outcome = session.run(stop).await;
     memory.record_outcome(&outcome);
-    if let Some(poison) = &outcome.refused {
+    if let Some(poison) = &outcome.rejected_event {
         let sql = postgres::connect(&config.postgres).await?;
         quarantine::record_rejection(&sql.client, &config.postgres.slot, poison).await?;
     }

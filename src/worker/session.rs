@@ -36,31 +36,31 @@ use crate::worker::position_writer::{PositionWriter, WriterEvent, AdvanceRequest
 use crate::worker::new_topic::TopicResolver;
 use crate::worker::observe::{SharedStatus, EventCounts, WorkerState};
 use blocked::Unacknowledged;
-use transactions::Transactions;
+use transactions::TransactionState;
 
 /// When the server is this many WAL bytes ahead, the stream is read in large chunks.
 const BEHIND_BYTES: u64 = 1 << 20;
 /// How often a lagging session with a full window polls for delivery reports.
-const LOOK_INTERVAL: Duration = Duration::from_millis(2);
+const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 pub(crate) struct Session {
-    pub line: SessionState,
+    pub state: SessionState,
     pub producer: Producer,
     /// The result of the latest periodic Kafka health check.
     pub kafka: watch::Receiver<KafkaHealth>,
-    pub board: Arc<SharedStatus>,
+    pub shared_status: Arc<SharedStatus>,
     /// The last event that an earlier session of this process published.
     pub published_before: Option<EventPosition>,
     /// Why the broker rejected the previous session's records. Cleared when it accepts one.
-    pub untaken: Option<Diagnostic>,
+    pub rejection: Option<Diagnostic>,
     /// The last event that might have caused that rejection. Later events are batched again.
     pub suspects_until: Option<EventPosition>,
-    pub keeper: PositionWriter,
+    pub position_writer: PositionWriter,
     pub notes: SessionNotes,
-    pub meeting: TopicResolver,
+    pub topic_resolver: TopicResolver,
     /// `None` if there is no witness, or if Kafka transactions write its record.
-    pub notary: Option<WitnessWriter>,
-    pub transactions: Option<Transactions>,
+    pub witness_writer: Option<WitnessWriter>,
+    pub transactions: Option<TransactionState>,
     pub stream: ReplicationStream,
     /// Converts text to UTF-8 if the server sends it in the database's own encoding.
     pub encoding: Option<Utf8Converter>,
@@ -73,8 +73,8 @@ pub(crate) struct Session {
 
 /// The result of a streaming session, and what the next session needs to know.
 #[derive(Debug)]
-pub(crate) struct Outcome {
-    pub line: SessionSummary,
+pub(crate) struct SessionOutcome {
+    pub summary: SessionSummary,
     /// `Ok` after a graceful stop.
     pub result: Result<()>,
     /// Whether the position advanced during the session.
@@ -82,7 +82,7 @@ pub(crate) struct Outcome {
     /// The number of events that were sent to Kafka but not acknowledged.
     pub undelivered: usize,
     /// The broker rejects the oldest event for a reason outside the event, such as a missing ACL.
-    pub untaken: bool,
+    pub is_rejected: bool,
     /// The last event that was published.
     pub published: Option<EventPosition>,
     /// The last event that this session gave to the producer.
@@ -94,22 +94,22 @@ pub(crate) struct Outcome {
     /// The session ended because PostgreSQL stopped responding.
     pub server_silent: bool,
     /// The session ended because the witness record could not be written.
-    pub unwitnessed: bool,
+    pub witness_failed: bool,
     /// An event that the broker rejected, and that the next session must quarantine.
-    pub refused: Option<Box<UnpublishableEvent>>,
+    pub rejected_event: Option<Box<UnpublishableEvent>>,
     /// The session ended on purpose, so that the next one applies an operator's skip or retry.
-    pub begins_anew: bool,
+    pub restart_requested: bool,
 }
 
 /// What the session waits for when it has no action to perform.
-struct Rest {
+struct Idle {
     /// Whether to read more from the replication stream.
     reads: bool,
     until: Option<Instant>,
 }
 
 /// The counters and health observations of a running session.
-struct Course {
+struct SessionStats {
     began: Instant,
     counts: EventCounts,
     published: Option<EventPosition>,
@@ -123,40 +123,40 @@ struct Course {
     shown: usize,
     stuck: bool,
     /// Whether the missing acknowledgements were logged.
-    stuck_told: bool,
+    stuck_logged: bool,
     /// The session time at which Kafka last became reachable.
-    answers_since: Duration,
+    reachable_since: Duration,
     /// Why the position row cannot be updated at the moment.
     busy: Option<String>,
     busy_log: Throttle,
     /// The server may send the same notice thousands of times.
     notice_log: Throttle,
     /// The confirmed LSN and the time since which it has not advanced although events wait.
-    held_up: Option<(Lsn, Instant)>,
+    stalled: Option<(Lsn, Instant)>,
     /// Whether that stall was logged.
-    held_up_told: bool,
+    stall_logged: bool,
     server_silent: bool,
-    unwitnessed: bool,
-    refused: Option<Box<UnpublishableEvent>>,
-    begins_anew: bool,
+    witness_failed: bool,
+    rejected_event: Option<Box<UnpublishableEvent>>,
+    restart_requested: bool,
     /// The result that the session returns once its events in flight are settled.
-    why: Result<()>,
+    result: Result<()>,
 }
 
-impl Course {
+impl SessionStats {
     /// Returns the time since the session began, which is the clock of [`SessionState`].
     fn now(&self) -> Duration {
         self.began.elapsed()
     }
 
-    fn noticed(&mut self, text: &str) {
+    fn log_notice(&mut self, text: &str) {
         if self.notice_log.allows(text) {
             tracing::warn!("PostgreSQL sent a notice: {}", quote::text(text));
         }
     }
 
     fn fail(&mut self, error: Error) {
-        record_failure(&mut self.why, error);
+        record_failure(&mut self.result, error);
     }
 }
 
@@ -171,10 +171,10 @@ fn record_failure(result: &mut Result<()>, error: Error) {
 
 impl Session {
     /// Runs until the stream fails, an event cannot be published, or `stop` becomes true.
-    pub(crate) async fn run(mut self, stop: &mut watch::Receiver<bool>) -> Outcome {
+    pub(crate) async fn run(mut self, stop: &mut watch::Receiver<bool>) -> SessionOutcome {
         let now = Instant::now();
-        let before = self.line.flush.position();
-        let mut course = Course {
+        let before = self.state.flush.position();
+        let mut course = SessionStats {
             began: now,
             counts: EventCounts::default(),
             published: self.published_before,
@@ -185,31 +185,31 @@ impl Session {
             last_dispatch: Duration::ZERO,
             shown: 0,
             stuck: false,
-            stuck_told: false,
-            answers_since: Duration::ZERO,
+            stuck_logged: false,
+            reachable_since: Duration::ZERO,
             busy: None,
             busy_log: Throttle::default(),
             notice_log: Throttle::default(),
-            held_up: None,
-            held_up_told: false,
+            stalled: None,
+            stall_logged: false,
             server_silent: false,
-            unwitnessed: false,
-            refused: None,
-            begins_anew: false,
-            why: Ok(()),
+            witness_failed: false,
+            rejected_event: None,
+            restart_requested: false,
+            result: Ok(()),
         };
         if let Err(error) = self.serve(&mut course, stop).await {
             course.fail(error);
         }
-        let mut result = std::mem::replace(&mut course.why, Ok(()));
-        let blocked = self.line.untaken.then(|| self.oldest_unacknowledged(&course)).flatten();
+        let mut result = std::mem::replace(&mut course.result, Ok(()));
+        let blocked = self.state.untaken.then(|| self.oldest_unacknowledged(&course)).flatten();
         if let (Err(error), Some(event)) = (&mut result, &blocked)
             && error.kind == ErrorKind::Transient
         {
             *error = Error::transient(event.append_to(error.diagnostic()));
         }
         self.log_unexpanded();
-        let undelivered = self.line.progress().in_flight_events();
+        let undelivered = self.state.progress().in_flight_events();
         let in_transactions = self.transactions.is_some();
         let reads = self.stream.reads();
         self.stream.finish().await; // first, so that another worker can have the slot
@@ -217,15 +217,15 @@ impl Session {
             self.producer.purge();
             transactions::abort(self.transactions, &self.producer).await;
         }
-        let ignored = self.line.relay.ignored();
-        let set_aside = self.line.relay.quarantine().counts();
+        let ignored = self.state.relay.ignored();
+        let set_aside = self.state.relay.quarantine().counts();
         let some = |count: u64| (count > 0).then_some(count);
         tracing::info!(
             published = course.counts.published,
             acknowledged = course.counts.acknowledged,
             repeated = course.counts.duplicates,
             undelivered,
-            position = %self.line.flush.position(),
+            position = %self.state.flush.position(),
             ignored_updates = some(ignored.updates),
             ignored_deletes = some(ignored.deletes),
             ignored_truncates = some(ignored.truncates),
@@ -242,24 +242,24 @@ impl Session {
             reads_of_what_had_gathered = reads.coalesced,
             "replication socket read statistics"
         );
-        Outcome {
-            line: self.line.ended(),
+        SessionOutcome {
+            summary: self.state.ended(),
             result,
-            advanced: self.line.flush.position() > before,
+            advanced: self.state.flush.position() > before,
             undelivered,
-            untaken: self.line.untaken,
+            is_rejected: self.state.untaken,
             published: if in_transactions { course.committed } else { course.published },
             last_sent: course.last_sent,
             blocked,
             batch_limit: course.batch_limit,
             server_silent: course.server_silent,
-            unwitnessed: course.unwitnessed,
-            refused: course.refused,
-            begins_anew: course.begins_anew && !*stop.borrow(),
+            witness_failed: course.witness_failed,
+            rejected_event: course.rejected_event,
+            restart_requested: course.restart_requested && !*stop.borrow(),
         }
     }
 
-    async fn serve(&mut self, course: &mut Course, stop: &mut watch::Receiver<bool>) -> Result<()> {
+    async fn serve(&mut self, course: &mut SessionStats, stop: &mut watch::Receiver<bool>) -> Result<()> {
         let mut ticks = interval(self.tick_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut reports = Vec::new();
@@ -267,50 +267,50 @@ impl Session {
             self.take_reports(course, &mut reports);
             let more = self.publish(course, &mut reports).await?;
             let behind =
-                u64::from(self.server_end).saturating_sub(self.line.received().into()) > BEHIND_BYTES;
-            self.line.caught_up(!more && !behind && self.line.relay.waiting_for().is_none());
-            let Some(Rest { mut reads, until }) = self.act(course).await? else {
+                u64::from(self.server_end).saturating_sub(self.state.received().into()) > BEHIND_BYTES;
+            self.state.caught_up(!more && !behind && self.state.relay.waiting_for().is_none());
+            let Some(Idle { mut reads, until }) = self.perform_actions(course).await? else {
                 return Ok(());
             };
-            let is_full = self.keeper.is_full(self.line.relay.quarantine());
+            let is_full = self.position_writer.is_full(self.state.relay.quarantine());
             // Wait for Kafka first: if the session failed, the next one would stage the same rows
             // again.
-            if is_full && self.line.progress().in_flight_events() == 0 {
-                self.keeper.stage(self.line.relay.quarantine());
+            if is_full && self.state.progress().in_flight_events() == 0 {
+                self.position_writer.stage(self.state.relay.quarantine());
             }
             if self.is_paused() {
                 reads = false;
-                self.heard(course); // the server is not silent; the worker has stopped reading
+                self.reset_silence(course); // the server is not silent; the worker has stopped reading
             }
             if self.transactions.is_some() {
                 self.producer.dispatch(reads && (more || behind));
             }
             // A lagging session is awake anyway, and polling for reports costs less than a wakeup
             // for each.
-            let looks = behind && !course.stuck && !self.line.is_committing();
+            let looks = behind && !course.stuck && !self.state.is_committing();
             self.producer.set_caller_polls(looks);
-            self.tell(course, behind);
+            self.update_status(course, behind);
             tokio::select! {
                 biased;
-                _ = stop.changed(), if !self.line.is_ending() => self.stop(course),
-                moved = self.keeper.results.recv(), if self.line.moves_position() => self.moved(course, moved)?,
-                met = self.meeting.resolved() => self.met(course, met)?,
-                written = written(&mut self.notary) => {
-                    course.unwitnessed = written.is_err();
-                    self.line.witnessed(written?);
+                _ = stop.changed(), if !self.state.is_ending() => self.stop(course),
+                moved = self.position_writer.results.recv(), if self.state.moves_position() => self.on_position_result(course, moved)?,
+                met = self.topic_resolver.resolved() => self.on_topics_resolved(course, met)?,
+                written = witness_result(&mut self.witness_writer) => {
+                    course.witness_failed = written.is_err();
+                    self.state.witnessed(written?);
                 }
                 done = transactions::done(&mut self.transactions) => self.committed(course, done)?,
                 () = self.producer.reported(), if !looks => {}
-                () = sleep(LOOK_INTERVAL), if looks && !reads => {}
-                Ok(()) = self.kafka.changed() => self.kafka_answered(course),
+                () = sleep(REPORT_POLL_INTERVAL), if looks && !reads => {}
+                Ok(()) = self.kafka.changed() => self.on_kafka_health(course),
                 _ = ticks.tick() => self.tick(course).await?,
                 () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {}
                 () = yield_now(), if more => {}
                 filled = self.stream.fill(behind), if reads && !more => match filled {
-                    Err(_) if self.line.is_ending() => self.line.end(course.now(), true),
+                    Err(_) if self.state.is_ending() => self.state.end(course.now(), true),
                     filled => {
                         filled?;
-                        self.heard(course);
+                        self.reset_silence(course);
                     }
                 }
             }
@@ -319,24 +319,24 @@ impl Session {
 
     /// Performs the actions that the session state asks for. Returns `None` when the session is
     /// over.
-    async fn act(&mut self, course: &Course) -> Result<Option<Rest>> {
+    async fn perform_actions(&mut self, course: &SessionStats) -> Result<Option<Idle>> {
         loop {
-            match self.line.next_action(course.now()) {
+            match self.state.next_action(course.now()) {
                 // The writer is idle, so sending does not block. If it has ended, its result
                 // reports why.
                 SessionAction::Persist(advance) => {
-                    let asides = self.line.relay.quarantine().events_before(advance.position.lsn);
-                    let _ = self.keeper.requests.send(AdvanceRequest { advance, quarantined: asides }).await;
+                    let asides = self.state.relay.quarantine().events_before(advance.position.lsn);
+                    let _ = self.position_writer.requests.send(AdvanceRequest { advance, quarantined: asides }).await;
                 }
                 SessionAction::Witness(record) => {
-                    if let Some(notary) = &self.notary {
+                    if let Some(notary) = &self.witness_writer {
                         let _ = notary.requests.send(record).await;
                     }
                 }
                 SessionAction::Commit(record) => self.commit(*record)?,
-                SessionAction::Tell(status) => self.status(status).await?,
+                SessionAction::Tell(status) => self.send_status(status).await?,
                 SessionAction::Wait { reads, until } => {
-                    return Ok(Some(Rest { reads, until: until.map(|until| course.began + until) }));
+                    return Ok(Some(Idle { reads, until: until.map(|until| course.began + until) }));
                 }
                 SessionAction::End => return Ok(None),
             }
@@ -345,51 +345,51 @@ impl Session {
 
     /// Returns whether decoding has to wait, for topic metadata or until quarantined events are written to the database.
     fn is_paused(&self) -> bool {
-        self.meeting.is_resolving() || self.keeper.is_full(self.line.relay.quarantine())
+        self.topic_resolver.is_resolving() || self.position_writer.is_full(self.state.relay.quarantine())
     }
 
-    fn stop(&mut self, course: &Course) {
-        let in_flight = self.line.progress().in_flight_events();
+    fn stop(&mut self, course: &SessionStats) {
+        let in_flight = self.state.progress().in_flight_events();
         tracing::info!(in_flight, "stopping: waiting for Kafka to acknowledge the events in flight");
-        self.line.stop(course.now());
-        self.board.set_state(WorkerState::Stopping, "");
+        self.state.stop(course.now());
+        self.shared_status.set_state(WorkerState::Stopping, "");
     }
 
     /// Handles a result of the position writer. `None` means that its task has ended.
-    fn moved(&mut self, course: &mut Course, moved: Option<Result<WriterEvent>>) -> Result<()> {
+    fn on_position_result(&mut self, course: &mut SessionStats, moved: Option<Result<WriterEvent>>) -> Result<()> {
         match moved.unwrap_or_else(|| Err(Error::bug("the position writer task ended unexpectedly"))) {
             Ok(WriterEvent::Committed { lsn, wal_end }) => {
-                self.line.persisted(lsn, course.now());
+                self.state.persisted(lsn, course.now());
                 self.server_end = wal_end;
                 course.busy = None;
                 course.busy_log.reset();
             }
             Ok(WriterEvent::Busy(why)) => {
-                self.line.not_persisted(course.now());
+                self.state.not_persisted(course.now());
                 if course.busy_log.allows("") {
-                    tracing::warn!(position = %self.line.flush.position(), "the position row cannot be updated: {why}");
+                    tracing::warn!(position = %self.state.flush.position(), "the position row cannot be updated: {why}");
                 }
                 course.busy = Some(why);
             }
             Ok(WriterEvent::Staged(last)) => {
-                self.keeper.is_staging = false;
-                self.line.relay.quarantine_mut().mark_staged(last);
+                self.position_writer.is_staging = false;
+                self.state.relay.quarantine_mut().mark_staged(last);
             }
-            Ok(WriterEvent::ParkedRequest | WriterEvent::Skipped) if self.line.is_ending() => {}
+            Ok(WriterEvent::ParkedRequest | WriterEvent::Skipped) if self.state.is_ending() => {}
             Ok(WriterEvent::Skipped) => {
                 tracing::info!(
                     "an operator skipped the blocked event: restarting the stream without it"
                 );
-                course.begins_anew = true;
-                self.line.end(course.now(), false);
+                course.restart_requested = true;
+                self.state.end(course.now(), false);
             }
             Ok(WriterEvent::ParkedRequest) => {
                 tracing::info!("an operator requested a retry of parked events: restarting the stream to publish them first");
-                course.begins_anew = true;
-                self.line.stop(course.now());
+                course.restart_requested = true;
+                self.state.stop(course.now());
             }
             Err(error) if matches!(error.kind, ErrorKind::Refusal(_)) => {
-                self.line.end_without_position(course.now());
+                self.state.end_without_position(course.now());
                 self.refuse(course, error);
             }
             Err(error) => return Err(error),
@@ -397,44 +397,44 @@ impl Session {
         Ok(())
     }
 
-    fn kafka_answered(&mut self, course: &mut Course) {
+    fn on_kafka_health(&mut self, course: &mut SessionStats) {
         match &self.kafka.borrow_and_update().fault {
             None => {
-                course.answers_since = course.now();
+                course.reachable_since = course.now();
                 tracing::info!(ready = !course.stuck, "Kafka is reachable again");
             }
             Some(fault) => tracing::warn!(ready = false, "{fault}"),
         }
     }
 
-    fn heard(&mut self, course: &Course) {
-        self.line.reset_silence(course.now());
-        self.board.record_received();
+    fn reset_silence(&mut self, course: &SessionStats) {
+        self.state.reset_silence(course.now());
+        self.shared_status.record_received();
     }
 
     /// Records a refusal, which takes effect when the events in flight are settled.
-    fn refuse(&self, course: &mut Course, error: Error) {
-        let is_first = !matches!(course.why, Err(Error { kind: ErrorKind::Refusal(_), .. }));
-        if course.why.is_ok() || (is_first && error.kind != ErrorKind::Refusal(Refusal::Poison)) {
+    fn refuse(&self, course: &mut SessionStats, error: Error) {
+        let is_first = !matches!(course.result, Err(Error { kind: ErrorKind::Refusal(_), .. }));
+        if course.result.is_ok() || (is_first && error.kind != ErrorKind::Refusal(Refusal::Poison)) {
             match error.kind {
                 // Only the next startup check can determine whether the change has omitted a row.
                 ErrorKind::Refusal(Refusal::Publication) => {
-                    self.board.set_state(WorkerState::Starting, error.diagnostic().message())
+                    self.shared_status.set_state(WorkerState::Starting, error.diagnostic().message())
                 }
-                _ => self.board.set_state(WorkerState::Blocked, error.diagnostic()),
+                _ => self.shared_status.set_state(WorkerState::Blocked, error.diagnostic()),
             }
-            course.why = Err(error);
+            course.result = Err(error);
         }
     }
 
-    async fn status(&mut self, status: StatusUpdate) -> Result<()> {
+    async fn send_status(&mut self, status: StatusUpdate) -> Result<()> {
         self.stream.status(status.received, status.flushed, status.ask_reply).await
     }
 }
 
 /// Waits for the witness writer's next result. Never completes if there is no writer.
-async fn written(notary: &mut Option<WitnessWriter>) -> Result<Lsn> {
-    match notary {
+async fn witness_result(writer: &mut Option<WitnessWriter>) -> Result<Lsn> {
+    match writer {
         None => std::future::pending().await,
         Some(notary) => {
             let gone = || Err(Error::bug("the witness writer task ended unexpectedly"));

@@ -38,7 +38,7 @@ use crate::worker::memory::CrossSessionState;
 use crate::worker::new_topic::{ResolverContext, TopicResolver};
 use crate::worker::observe::{SharedStatus, WorkerState};
 use crate::worker::session::Session;
-use crate::worker::session::transactions::Transactions;
+use crate::worker::session::transactions::TransactionState;
 use crate::worker::{parked, publication, standby};
 
 /// The time limit for one startup step. It is generous, and only keeps a dead connection from
@@ -369,7 +369,7 @@ impl Start<'_> {
         let transactions = match &config.witness {
             WitnessConfig::Kafka { topic } if config.kafka.exactly_once => {
                 relay.track_last_published(system.timeline, taken.record.set_aside);
-                Some(Transactions { topic: topic.clone(), slot: slot.clone(), commit: None })
+                Some(TransactionState { topic: topic.clone(), slot: slot.clone(), commit: None })
             }
             _ => None,
         };
@@ -414,18 +414,18 @@ impl Start<'_> {
         }
         Ok(Session {
             kafka: producer.watch(&watched),
-            board: Arc::clone(board),
+            shared_status: Arc::clone(board),
             published_before: memory.published,
-            untaken: memory.blocked_reason.clone(),
+            rejection: memory.blocked_reason.clone(),
             suspects_until: memory.suspects_until,
             tick_interval: (bounds.status_interval / 2).min(TICK_INTERVAL_MAX),
             tables: config.tables.clone(),
-            line,
+            state: line,
             producer,
-            keeper,
+            position_writer: keeper,
             notes,
-            meeting,
-            notary,
+            topic_resolver: meeting,
+            witness_writer: notary,
             transactions,
             stream,
             encoding: found.encoding,

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use super::{Course, Session};
+use super::{SessionStats, Session};
 use crate::core::Diagnostic;
 use crate::core::progress::Seq;
 use crate::core::router::{Record, Unpublishable};
@@ -67,16 +67,16 @@ impl Unacknowledged {
 }
 
 impl Session {
-    pub(super) fn oldest_unacknowledged(&self, course: &Course) -> Option<BlockedEvent> {
+    pub(super) fn oldest_unacknowledged(&self, course: &SessionStats) -> Option<BlockedEvent> {
         let (seq, id, key) = course.unacknowledged.oldest()?;
-        let event = self.line.relay.driver.poison(seq, &id, key, Unpublishable::Refused(String::new()))?;
-        Some(BlockedEvent::new(&event, Some(self.line.progress().in_flight(seq)?.bytes)))
+        let event = self.state.relay.driver.poison(seq, &id, key, Unpublishable::Refused(String::new()))?;
+        Some(BlockedEvent::new(&event, Some(self.state.progress().in_flight(seq)?.bytes)))
     }
 
     /// Updates the event that an operator may skip: one that Kafka does not acknowledge, or one that waits for its topic.
-    pub(super) fn watch_blocked(&self, course: &Course) {
+    pub(super) fn watch_blocked(&self, course: &SessionStats) {
         let unacknowledged = course.stuck.then(|| self.oldest_unacknowledged(course)).flatten();
-        let without_topic = || self.meeting.wait_reason().and_then(|_| self.line.relay.event_without_topic());
+        let without_topic = || self.topic_resolver.wait_reason().and_then(|_| self.state.relay.event_without_topic());
         let blocked = unacknowledged.or_else(|| Some(BlockedEvent::new(&*without_topic()?, None)));
         if *self.notes.blocked.borrow() != blocked {
             blocked.iter().for_each(|event| tracing::info!("{}", event.describe()));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Course, Session};
+use super::{SessionStats, Session};
 use crate::core::session_state::SessionTimeout;
 use crate::error::{Error, Result};
 use crate::kafka::KafkaHealth;
@@ -16,18 +16,18 @@ const STUCK_AFTER: Duration = Duration::from_secs(8);
 /// A broker may report a topic as missing for a while, before it has caught up with the cluster's metadata.
 const MISSING_TOPIC_AFTER: Duration = Duration::from_secs(20);
 
-const UNWITNESSED: &str = "the position has not been written to the witness, so it is not confirmed to the slot; run `outbox-tailer check` to find the cause";
+const WITNESS_STALLED: &str = "the position has not been written to the witness, so it is not confirmed to the slot; run `outbox-tailer check` to find the cause";
 
 impl Session {
     /// Copies the session's figures and state into the shared status.
-    pub(super) fn tell(&self, course: &Course, behind: bool) {
-        let relay = &self.line.relay;
-        let progress = self.line.progress();
-        self.board.set_progress(StreamProgress {
-            received: self.line.received(),
+    pub(super) fn update_status(&self, course: &SessionStats, behind: bool) {
+        let relay = &self.state.relay;
+        let progress = self.state.progress();
+        self.shared_status.set_progress(StreamProgress {
+            received: self.state.received(),
             published: relay.published(),
-            acknowledged: progress.confirmable().map_or(self.line.flush.position(), |position| position.lsn),
-            confirmed: self.line.flush.confirmed_flush_lsn(),
+            acknowledged: progress.confirmable().map_or(self.state.flush.position(), |position| position.lsn),
+            confirmed: self.state.flush.confirmed_flush_lsn(),
             in_flight_events: progress.in_flight_events(),
             in_flight_bytes: progress.in_flight_bytes(),
             oldest_commit_micros: progress.front().map(|event| event.commit_time_micros),
@@ -39,39 +39,39 @@ impl Session {
                 ..course.counts
             },
         });
-        if self.line.is_ending() {
+        if self.state.is_ending() {
             return;
         }
         let kafka = self.kafka.borrow();
-        if let Some(why) = self.meeting.wait_reason() {
-            self.board.set_state(WorkerState::Blocked, self.with_blocked(&why));
+        if let Some(why) = self.topic_resolver.wait_reason() {
+            self.shared_status.set_state(WorkerState::Blocked, self.with_blocked(&why));
         } else if let Some(why) = &kafka.fault {
-            self.board.set_state(WorkerState::Blocked, self.with_blocked(why));
-        } else if let Some(why) = self.untaken.as_ref().filter(|_| !course.stuck) {
-            self.board.set_state(WorkerState::Blocked, why.clone());
+            self.shared_status.set_state(WorkerState::Blocked, self.with_blocked(why));
+        } else if let Some(why) = self.rejection.as_ref().filter(|_| !course.stuck) {
+            self.shared_status.set_state(WorkerState::Blocked, why.clone());
         } else if course.stuck {
-            let text = format!("Kafka has not acknowledged the oldest event{}", why(&kafka));
-            self.board.set_state(WorkerState::Blocked, self.with_blocked(&text));
-        } else if course.held_up.is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER) {
+            let text = format!("Kafka has not acknowledged the oldest event{}", likely_cause(&kafka));
+            self.shared_status.set_state(WorkerState::Blocked, self.with_blocked(&text));
+        } else if course.stalled.is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER) {
             let busy = course.busy.as_ref().map(|why| format!("the position row cannot be updated: {why}"));
-            self.board.set_state(WorkerState::Blocked, busy.as_deref().unwrap_or(UNWITNESSED));
+            self.shared_status.set_state(WorkerState::Blocked, busy.as_deref().unwrap_or(WITNESS_STALLED));
         } else {
-            self.board.set_state(if behind { WorkerState::CatchingUp } else { WorkerState::Streaming }, "");
+            self.shared_status.set_state(if behind { WorkerState::CatchingUp } else { WorkerState::Streaming }, "");
         }
     }
 
     /// Runs the periodic checks, about once a second. Fails if PostgreSQL or Kafka has not
     /// responded for too long.
-    pub(super) async fn tick(&mut self, course: &mut Course) -> Result<()> {
+    pub(super) async fn tick(&mut self, course: &mut SessionStats) -> Result<()> {
         self.producer.check()?;
-        if self.line.stuck(course.now()) >= MISSING_TOPIC_AFTER {
+        if self.state.stuck(course.now()) >= MISSING_TOPIC_AFTER {
             self.producer.check_topics(&self.kafka.borrow())?;
         }
-        self.meeting.tick();
-        if self.meeting.rejections_expired() {
-            self.line.relay.driver.router.forget_rejected_topics();
+        self.topic_resolver.tick();
+        if self.topic_resolver.rejections_expired() {
+            self.state.relay.driver.router.forget_rejected_topics();
         }
-        let status = self.line.tick(course.now()).map_err(|lost| match lost {
+        let status = self.state.tick(course.now()).map_err(|lost| match lost {
             SessionTimeout::Silent(silent) => {
                 course.server_silent = true;
                 let silent = silent.as_secs();
@@ -83,19 +83,19 @@ impl Session {
             }
         })?;
         if let Some(status) = status {
-            self.status(status).await?;
-            if !self.line.is_ending() && (self.is_paused() || !self.line.has_room(course.now())) {
+            self.send_status(status).await?;
+            if !self.state.is_ending() && (self.is_paused() || !self.state.has_room(course.now())) {
                 self.stream.read_while_paused().await?;
             }
         }
         course.shown = 0;
         self.log_unexpanded();
-        self.board.set_lost_topics(self.notes.lost.borrow().len());
-        self.board.set_kafka_metrics(self.producer.statistics());
+        self.shared_status.set_lost_topics(self.notes.lost.borrow().len());
+        self.shared_status.set_kafka_metrics(self.producer.statistics());
         for (topic, partitions) in &self.kafka.borrow().partitions {
-            self.board.set_partition_count(topic, *partitions);
+            self.shared_status.set_partition_count(topic, *partitions);
         }
-        self.watch_rights(course);
+        self.watch_rejection(course);
         self.watch_position(course);
         self.watch_kafka(course);
         self.watch_blocked(course);
@@ -104,67 +104,67 @@ impl Session {
 
     /// Logs the payloads that were published as a string since the previous call.
     pub(super) fn log_unexpanded(&mut self) {
-        for report in self.line.relay.driver.unexpanded.take_reports() {
+        for report in self.state.relay.driver.unexpanded.take_reports() {
             tracing::warn!("{report}");
         }
     }
 
     /// Logs when witness writes stall or resume. A stalled position row is logged elsewhere.
-    fn watch_position(&self, course: &mut Course) {
-        let (flush, acknowledged) = (&self.line.flush, self.line.progress().confirmable());
+    fn watch_position(&self, course: &mut SessionStats) {
+        let (flush, acknowledged) = (&self.state.flush, self.state.progress().confirmable());
         let (told, persisted) = (flush.confirmed_flush_lsn(), flush.position());
         let waits = told < persisted || acknowledged.is_some_and(|p| p.events_end > persisted);
-        let moved = course.held_up.is_none_or(|(was, _)| was != told);
-        course.held_up = match course.held_up {
+        let moved = course.stalled.is_none_or(|(was, _)| was != told);
+        course.stalled = match course.stalled {
             _ if !waits => None,
             Some(since) if !moved => Some(since),
             _ => Some((told, Instant::now())),
         };
         let is_held_up = course.busy.is_none()
             && told < persisted
-            && course.held_up.is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER);
-        if is_held_up && !course.held_up_told {
+            && course.stalled.is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER);
+        if is_held_up && !course.stall_logged {
             tracing::warn!(
                 ready = false,
                 position = %persisted,
-                "{UNWITNESSED}"
+                "{WITNESS_STALLED}"
             );
         }
-        if course.held_up_told && !is_held_up {
+        if course.stall_logged && !is_held_up {
             tracing::info!(ready = true, "writes to the witness succeed again");
         }
-        course.held_up_told = is_held_up;
+        course.stall_logged = is_held_up;
     }
 
     /// Clears the previous session's rejection once the broker accepts an event, or none is
     /// waiting.
-    fn watch_rights(&mut self, course: &Course) {
-        let is_idle = self.line.progress().in_flight_events() == 0 && course.now() >= STUCK_AFTER;
-        if self.untaken.is_some() && (course.counts.acknowledged > 0 || is_idle) {
-            self.untaken = None;
+    fn watch_rejection(&mut self, course: &SessionStats) {
+        let is_idle = self.state.progress().in_flight_events() == 0 && course.now() >= STUCK_AFTER;
+        if self.rejection.is_some() && (course.counts.acknowledged > 0 || is_idle) {
+            self.rejection = None;
             tracing::info!(ready = true, "streaming: Kafka accepts events again");
         }
     }
 
     /// Logs missing acknowledgements, unless a Kafka outage, which was already logged, explains
     /// them.
-    fn watch_kafka(&self, course: &mut Course) {
+    fn watch_kafka(&self, course: &mut SessionStats) {
         let now = course.now();
-        let is_stuck = self.line.stuck(now) >= STUCK_AFTER;
+        let is_stuck = self.state.stuck(now) >= STUCK_AFTER;
         let was_stuck = std::mem::replace(&mut course.stuck, is_stuck);
         let answers = self.kafka.borrow().fault.is_none();
         if was_stuck && !is_stuck {
-            course.stuck_told = false;
+            course.stuck_logged = false;
             tracing::info!(ready = answers, "Kafka acknowledges events again");
         }
-        if is_stuck && !course.stuck_told && answers && now - course.answers_since >= STUCK_AFTER {
-            course.stuck_told = true;
+        if is_stuck && !course.stuck_logged && answers && now - course.reachable_since >= STUCK_AFTER {
+            course.stuck_logged = true;
             tracing::warn!(
                 ready = false,
-                in_flight = self.line.progress().in_flight_events(),
+                in_flight = self.state.progress().in_flight_events(),
                 "Kafka has not acknowledged the oldest event for {} s{}; the slot does not advance and retains WAL",
                 STUCK_AFTER.as_secs(),
-                why(&self.kafka.borrow())
+                likely_cause(&self.kafka.borrow())
             );
         }
     }
@@ -172,7 +172,7 @@ impl Session {
 
 /// Returns the likely cause of missing acknowledgements, as a suffix for a message. librdkafka
 /// would report a deleted topic only half a minute later.
-fn why(kafka: &KafkaHealth) -> String {
+fn likely_cause(kafka: &KafkaHealth) -> String {
     match (&kafka.deleted[..], kafka.throttle_time) {
         ([], None) => String::new(),
         ([], Some(pause)) => format!(": {}", describe_throttling(pause)),

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 
-use super::{Course, Session};
+use super::{SessionStats, Session};
 use crate::config::stream_error;
 use crate::core::driver::{DeliveryFault, IgnoreReason, Outcome, Report};
 use crate::core::progress::Seq;
@@ -32,7 +32,7 @@ const DISPATCH_DELAY_MAX: Duration = Duration::from_millis(100);
 
 impl Session {
     /// Publishes the buffered events. Returns whether more are left for the next turn.
-    pub(super) async fn publish(&mut self, course: &mut Course, reports: &mut Vec<Report>) -> Result<bool> {
+    pub(super) async fn publish(&mut self, course: &mut SessionStats, reports: &mut Vec<Report>) -> Result<bool> {
         let published = self.publish_buffered(course).await;
         // Each dispatch costs a round trip to librdkafka's main thread, so it waits until no more can be decoded.
         let now = course.now();
@@ -44,35 +44,35 @@ impl Session {
         match published {
             Ok(more) => {
                 if more {
-                    self.heard(course); // a Unix socket is also read while publishing
+                    self.reset_silence(course); // a Unix socket is also read while publishing
                 }
                 return Ok(more);
             }
             // The events in flight before the refusal can still be delivered and confirmed.
             Err(error) if matches!(error.kind, ErrorKind::Refusal(_)) || is_untranslatable(&error) => {
-                self.line.end(course.now(), true);
+                self.state.end(course.now(), true);
                 self.refuse(course, error);
             }
             // The events in flight can still be acknowledged, and the position can advance.
-            Err(_) if self.line.is_ending() => self.line.end(course.now(), true),
+            Err(_) if self.state.is_ending() => self.state.end(course.now(), true),
             Err(error) => return Err(error),
         }
         Ok(false)
     }
 
     /// Passes the topic resolver's result to the router, so that the waiting event can continue.
-    pub(super) fn met(&mut self, course: &mut Course, met: Result<TopicResolution>) -> Result<()> {
+    pub(super) fn on_topics_resolved(&mut self, course: &mut SessionStats, met: Result<TopicResolution>) -> Result<()> {
         match met {
-            Ok(TopicResolution::Rejected { topic, why }) => self.line.relay.driver.router.reject_topic(topic, why),
+            Ok(TopicResolution::Rejected { topic, why }) => self.state.relay.driver.router.reject_topic(topic, why),
             Ok(TopicResolution::Topics(topics)) => {
                 for (topic, there) in topics {
-                    self.board.add_topic(&topic.name, PartitionCounts { current: there, used: topic.partitions });
+                    self.shared_status.add_topic(&topic.name, PartitionCounts { current: there, used: topic.partitions });
                     self.producer.add_topic(&topic);
-                    self.line.relay.driver.router.add_topic(topic);
+                    self.state.relay.driver.router.add_topic(topic);
                 }
             }
             Err(error) if matches!(error.kind, ErrorKind::Refusal(_)) => {
-                self.line.end(course.now(), true);
+                self.state.end(course.now(), true);
                 self.refuse(course, error);
             }
             Err(error) => return Err(error),
@@ -82,15 +82,15 @@ impl Session {
 
     /// Decodes buffered messages and passes their records to the producer while the window has
     /// room. Returns whether it stopped only to give other work a turn.
-    async fn publish_buffered(&mut self, course: &mut Course) -> Result<bool> {
+    async fn publish_buffered(&mut self, course: &mut SessionStats) -> Result<bool> {
         let now = course.now();
         for _ in 0..MESSAGES_AT_ONCE {
-            if !self.line.has_room(now) || self.is_paused() {
+            if !self.state.has_room(now) || self.is_paused() {
                 return Ok(false);
             }
             let message;
-            let outcome = if self.line.relay.waiting_for().is_some() {
-                self.line.relay.resume(now)
+            let outcome = if self.state.relay.waiting_for().is_some() {
+                self.state.relay.resume(now)
             } else {
                 let Some(received) = self.stream.take()? else { return Ok(false) };
                 let Some((lsn, data)) = self.wal_data(course, received)? else { continue };
@@ -98,7 +98,7 @@ impl Session {
                     Some(encoding) => encoding.utf8(data).await?,
                     None => data,
                 };
-                let read = self.line.read(lsn, &message, now);
+                let read = self.state.read(lsn, &message, now);
                 let Some(outcome) = read.map_err(|e| stream_error(&self.tables, e))? else { continue };
                 outcome
             };
@@ -110,12 +110,12 @@ impl Session {
                     });
                     course.unacknowledged.push(seq, &record);
                     self.producer.send(seq, &record);
-                    self.published(course, seq, shown);
+                    self.record_published(course, seq, shown);
                 }
                 Outcome::Ignored(IgnoreReason::Skipped(place)) => {
                     tracing::warn!(%place, "event skipped at an operator's request");
                 }
-                Outcome::NeedsTopic(topic) => self.meeting.request(topic)?,
+                Outcome::NeedsTopic(topic) => self.topic_resolver.request(topic)?,
                 Outcome::Unpublishable(poison) => return Err(from_relay_error(RelayError::Poison(poison))),
                 Outcome::Parked(_) | Outcome::Ignored(_) | Outcome::Blocked { .. } => {}
             }
@@ -124,27 +124,27 @@ impl Session {
     }
 
     /// Returns the LSN and payload of an XLogData message, and handles any other message itself.
-    fn wal_data(&mut self, course: &mut Course, received: StreamMessage) -> Result<Option<(Lsn, Bytes)>> {
+    fn wal_data(&mut self, course: &mut SessionStats, received: StreamMessage) -> Result<Option<(Lsn, Bytes)>> {
         match received {
             StreamMessage::Wal { lsn, data } => return Ok(Some((lsn, data))),
             StreamMessage::Keepalive { wal_end, reply_requested } => {
-                self.line.keepalive(wal_end, reply_requested).map_err(from_relay_error)?;
+                self.state.keepalive(wal_end, reply_requested).map_err(from_relay_error)?;
             }
             StreamMessage::Notice { rows_skipped: true, text } => {
                 return Err(publication_refusal(&format!("PostgreSQL is omitting rows from the replication stream: {text}")));
             }
-            StreamMessage::Notice { text, .. } => course.noticed(&text),
+            StreamMessage::Notice { text, .. } => course.log_notice(&text),
         }
         Ok(None)
     }
 
     /// Counts an event that was passed to the producer, and shows it on the status page.
-    fn published(&mut self, course: &mut Course, seq: Seq, shown: Option<(String, String)>) {
+    fn record_published(&mut self, course: &mut SessionStats, seq: Seq, shown: Option<(String, String)>) {
         course.counts.published += 1;
-        let Some(event) = self.line.progress().in_flight(seq) else { return };
+        let Some(event) = self.state.progress().in_flight(seq) else { return };
         course.last_sent = Some(event.place);
         if self.suspects_until.take_if(|last| event.place >= *last).is_some() {
-            self.line.relay.driver.window.resume_batching();
+            self.state.relay.driver.window.resume_batching();
         }
         if course.published.is_some_and(|last| event.place <= last) {
             course.counts.duplicates += 1;
@@ -153,19 +153,19 @@ impl Session {
         }
         if let Some((id, key)) = shown {
             course.shown += 1;
-            let table = self.line.relay.driver.router.table_name(event.table);
-            self.board.record_published(RecentEvent { at: SystemTime::now(), table, id, key });
+            let table = self.state.relay.driver.router.table_name(event.table);
+            self.shared_status.record_published(RecentEvent { at: SystemTime::now(), table, id, key });
         }
     }
 
-    pub(super) fn take_reports(&mut self, course: &mut Course, reports: &mut Vec<Report>) {
+    pub(super) fn take_reports(&mut self, course: &mut SessionStats, reports: &mut Vec<Report>) {
         self.producer.take_reports(reports);
         let now = course.now();
         if !reports.is_empty() && self.transactions.is_none() {
             // Measure latency first: applying a report removes the event from the window.
             let clock = postgres_micros(SystemTime::now());
             let acked = reports.iter().filter_map(|report| match report {
-                Report::Acked(seq) => self.line.progress().in_flight(*seq),
+                Report::Acked(seq) => self.state.progress().in_flight(*seq),
                 Report::Failed { .. } => None,
             });
             for event in acked {
@@ -179,19 +179,19 @@ impl Session {
     }
 
     /// Applies a delivery report. After a failed delivery the producer is purged.
-    fn report(&mut self, course: &mut Course, report: Report, now: Duration) {
+    fn report(&mut self, course: &mut SessionStats, report: Report, now: Duration) {
         if let Report::Acked(seq) = report {
             course.unacknowledged.acknowledged(seq);
         }
-        if let Err(fault) = self.line.report(report, now) {
+        if let Err(fault) = self.state.report(report, now) {
             if let (DeliveryFault::Batch(_), Some((topic, limit))) = (&fault, self.producer.rejected_size()) {
-                let rejected = limit.min(self.line.progress().in_flight_bytes());
+                let rejected = limit.min(self.state.progress().in_flight_bytes());
                 course.batch_limit = Some((topic.to_owned(), rejected / 2));
             }
             self.producer.purge();
             if let DeliveryFault::ToSetAside(poison) = &fault {
-                self.board.forget_event(&poison.event_id);
-                course.refused = Some(poison.clone());
+                self.shared_status.forget_event(&poison.event_id);
+                course.rejected_event = Some(poison.clone());
             }
             course.fail(fault_error(fault, &self.producer));
         }

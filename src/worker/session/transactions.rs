@@ -1,6 +1,6 @@
 //! Commits the Kafka transactions of `delivery = "exactly_once"`, each with a witness record.
 
-use super::{Course, Session};
+use super::{SessionStats, Session};
 use crate::core::start_check::Checkpoint;
 use crate::error::{Error, Result};
 use crate::kafka::Producer;
@@ -8,7 +8,7 @@ use crate::kafka::transactions::{PendingCommit, CommitOutcome, EncodedWitness};
 use crate::kafka::witness::WitnessRecord;
 use crate::postgres::time::postgres_micros;
 
-pub(crate) struct Transactions {
+pub(crate) struct TransactionState {
     /// The witness topic.
     pub topic: String,
     pub slot: String,
@@ -28,26 +28,26 @@ impl Session {
     }
 
     /// Handles the result of a Kafka commit. On success its events count as acknowledged.
-    pub(super) fn committed(&mut self, course: &mut Course, done: Result<CommitOutcome>) -> Result<()> {
+    pub(super) fn committed(&mut self, course: &mut SessionStats, done: Result<CommitOutcome>) -> Result<()> {
         if let Some(transactions) = &mut self.transactions {
             transactions.commit = None;
         }
         if done.is_err() {
             // A rejected event is a more useful error than the failure of its transaction.
             self.take_reports(course, &mut Vec::new());
-            return if course.why.is_err() { Ok(()) } else { done.map(drop) };
+            return if course.result.is_err() { Ok(()) } else { done.map(drop) };
         }
         let clock = postgres_micros(std::time::SystemTime::now());
-        for event in self.line.progress().all_in_flight() {
+        for event in self.state.progress().all_in_flight() {
             course.counts.acknowledged += 1;
             course.counts.latency.record(clock - event.commit_time_micros);
             course.committed = Some(event.place);
         }
-        self.line.committed();
+        self.state.committed();
         match done? {
             CommitOutcome::Continued => Ok(()),
             // The next session finds the position in the witness record.
-            CommitOutcome::NeedsNewEpoch => Err(std::mem::replace(&mut course.why, Ok(())).err().unwrap_or_else(|| {
+            CommitOutcome::NeedsNewEpoch => Err(std::mem::replace(&mut course.result, Ok(())).err().unwrap_or_else(|| {
                 Error::transient("the Kafka transaction was committed after a retry; restarting with a new producer epoch")
             })),
         }
@@ -55,14 +55,14 @@ impl Session {
 }
 
 /// Aborts the open Kafka transaction, which would otherwise block `read_committed` consumers.
-pub(super) async fn abort(transactions: Option<Transactions>, producer: &Producer) {
+pub(super) async fn abort(transactions: Option<TransactionState>, producer: &Producer) {
     if transactions.is_some_and(|transactions| transactions.commit.is_none()) {
         producer.abort().await;
     }
 }
 
 /// Waits for the result of the commit in progress. Never completes if there is none.
-pub(super) async fn done(transactions: &mut Option<Transactions>) -> Result<CommitOutcome> {
+pub(super) async fn done(transactions: &mut Option<TransactionState>) -> Result<CommitOutcome> {
     match transactions.as_mut().and_then(|transactions| transactions.commit.as_mut()) {
         None => std::future::pending().await,
         Some(commit) => commit.done().await,
