@@ -23,7 +23,7 @@ pub(crate) async fn check(
     let now = position::describe(&sql.client, config).await?;
     for problem in diagnosis::publication(config, row, &now) {
         let StartProblem::PublicationAltered(what) = problem else { return Err(problem.error()) };
-        let Some(settled) = missed_rows::settled(&sql.client, config, &accepted, &now).await? else {
+        let Some(settled) = missed_rows::accept_if_none_missed(&sql.client, config, &accepted, &now).await? else {
             return Err(StartProblem::PublicationChanged(what).error());
         };
         tracing::warn!(publication, "{what}; the WAL shows that no row was excluded from the stream, so the worker continues");

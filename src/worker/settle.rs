@@ -62,17 +62,17 @@ JOIN pg_locks own USING (virtualtransaction)
 WHERE own.locktype = 'transactionid' AND own.mode = 'ExclusiveLock' AND own.granted GROUP BY virtualtransaction";
 
 /// How long to wait for open writers to finish.
-const PATIENCE: Duration = Duration::from_secs(1);
+const WRITERS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Limits the time, and thereby the amount of WAL, that the check may take.
-const LOOK_LIMIT: &str = "SET statement_timeout = '120s'; SET client_encoding = 'SQL_ASCII'"; // the query returns no text
-const NO_LOOK_LIMIT: &str = "RESET statement_timeout; SET client_encoding = 'UTF8'";
+const SET_SCAN_LIMIT: &str = "SET statement_timeout = '120s'; SET client_encoding = 'SQL_ASCII'"; // the query returns no text
+const RESET_SCAN_LIMIT: &str = "RESET statement_timeout; SET client_encoding = 'UTF8'";
 
 /// Records and returns the new publication definition if the change excluded no row; otherwise
 /// returns `None`.
 ///
 /// Fails with a transient error if the slot is in use, or if an earlier writer to the outbox is
 /// still open, because its rows can be decoded only after it commits.
-pub(crate) async fn settled(
+pub(crate) async fn accept_if_none_missed(
     client: &Client,
     config: &Config,
     accepted: &Descriptor,
@@ -80,15 +80,15 @@ pub(crate) async fn settled(
 ) -> Result<Option<Descriptor>> {
     let slot = &config.postgres.slot;
     match missed(client, config, accepted, now).await {
-        Ok(Missed { rows: 0, open: 0 }) => {}
-        Ok(Missed { rows: 0, .. }) => {
+        Ok(MissedRows { rows: 0, open: 0 }) => {}
+        Ok(MissedRows { rows: 0, .. }) => {
             return Err(Error::transient(
                 "the publication was changed, and a transaction that wrote to the outbox table before the change is still open",
             ));
         }
         // Another worker has the slot.
         Err(e) if e.sqlstate() == Some(SqlState::OBJECT_IN_USE.code()) => return Err(e),
-        Ok(Missed { rows, .. }) => {
+        Ok(MissedRows { rows, .. }) => {
             tracing::warn!(rows, "the publication change excluded outbox rows from the replication stream");
             return Ok(None);
         }
@@ -107,14 +107,14 @@ pub(crate) async fn settled(
     Ok(Some(accepted))
 }
 
-struct Missed {
+struct MissedRows {
     /// The number of inserts that pgoutput did not return.
     rows: i64,
     /// The number of writers whose commit is not in the WAL yet.
     open: i64,
 }
 
-async fn missed(client: &Client, config: &Config, accepted: &Descriptor, now: &Descriptor) -> Result<Missed> {
+async fn missed(client: &Client, config: &Config, accepted: &Descriptor, now: &Descriptor) -> Result<MissedRows> {
     let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
     let tables: Vec<u32> = now.tables.values().flatten().map(|table| table.oid).collect();
     // A partition might have been detached since.
@@ -131,18 +131,18 @@ async fn missed(client: &Client, config: &Config, accepted: &Descriptor, now: &D
     let make =
         "SELECT pg_copy_logical_replication_slot($1::text::name, $2::text::name, true, 'test_decoding')";
     client.execute(make, &[slot, &copy]).await.map_err(failed)?;
-    client.batch_execute(LOOK_LIMIT).await.map_err(failed)?;
-    let looked = client.query_one(MISSED_SQL, &[slot, &copy, publication, &tables, &heaps, &writers]).await;
-    client.batch_execute(NO_LOOK_LIMIT).await.map_err(failed)?;
+    client.batch_execute(SET_SCAN_LIMIT).await.map_err(failed)?;
+    let scanned = client.query_one(MISSED_SQL, &[slot, &copy, publication, &tables, &heaps, &writers]).await;
+    client.batch_execute(RESET_SCAN_LIMIT).await.map_err(failed)?;
     // After an error, the server might already have dropped the copy.
     let drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1::text::name";
     let dropped = client.execute(drop, &[&copy]).await;
-    let looked = looked.map_err(failed)?;
+    let looked = scanned.map_err(failed)?;
     dropped.map_err(failed)?;
     if looked.get(1) {
         return Err(Error::transient("the WAL contains inserts into a table that has since been dropped or renamed"));
     }
-    Ok(Missed { rows: looked.get(0), open: looked.get(2) })
+    Ok(MissedRows { rows: looked.get(0), open: looked.get(2) })
 }
 
 /// Waits briefly for the outbox's current writers. Returns those that are still open, or are
@@ -154,7 +154,7 @@ async fn wait_for_writers(client: &Client, heaps: &[u32]) -> Result<Vec<String>>
         let found = client.query(WRITERS_SQL, &[&heaps]).await;
         Ok(found.map_err(|e| sql_error("could not read pg_locks", e))?.iter().map(|row| row.get(0)).collect())
     };
-    let (mut open, waiting) = (writers().await?, Waiter::new(PATIENCE));
+    let (mut open, waiting) = (writers().await?, Waiter::new(WRITERS_TIMEOUT));
     while !open.is_empty() && !waiting.has_timed_out() {
         sleep(Duration::from_millis(50)).await;
         open = open.intersection(&writers().await?).cloned().collect();
