@@ -9,7 +9,7 @@ use crate::error::Error;
 use crate::postgres::encoding::is_untranslatable;
 use crate::worker::reused_ids::ReusedIdsCheck;
 use crate::worker::session::SessionOutcome;
-use crate::worker::standby::Standby;
+use crate::worker::standby::StandbyCheck;
 
 /// The silence timeout is doubled at most this many times, which is about an hour with PostgreSQL's
 /// default settings.
@@ -33,7 +33,7 @@ pub(crate) struct CrossSessionState {
     /// Whether to stream text in the database's encoding, because the server failed to convert a
     /// value to UTF-8.
     pub uses_database_encoding: bool,
-    pub standby: Standby,
+    pub standby: StandbyCheck,
     pub reused_ids: ReusedIdsCheck,
 }
 
@@ -49,7 +49,7 @@ impl CrossSessionState {
             published: None,
             silences: 0,
             uses_database_encoding: false,
-            standby: Standby::default(),
+            standby: StandbyCheck::default(),
             reused_ids: ReusedIdsCheck::default(),
         }
     }

@@ -16,25 +16,25 @@ use crate::state::problem::StartProblem;
 use crate::state::snapshot::StateSnapshot;
 
 /// How long a successful check stays valid.
-const LOOK_INTERVAL: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The time of the last successful takeover check.
 #[derive(Debug, Default)]
-pub(crate) struct Standby(Option<Instant>);
+pub(crate) struct StandbyCheck(Option<Instant>);
 
-impl Standby {
-    pub(crate) fn is_sure(&self) -> bool {
-        self.0.is_some_and(|at| at.elapsed() < LOOK_INTERVAL)
+impl StandbyCheck {
+    pub(crate) fn is_fresh(&self) -> bool {
+        self.0.is_some_and(|at| at.elapsed() < CHECK_INTERVAL)
     }
 
     /// Returns `in_use` if this worker could take over, or else the error that would prevent it.
     /// `check` runs only if the last result has expired.
-    pub(crate) async fn judge(&mut self, in_use: Error, look: impl Future<Output = Result<()>>) -> Error {
-        if self.is_sure() {
+    pub(crate) async fn evaluate(&mut self, in_use: Error, check: impl Future<Output = Result<()>>) -> Error {
+        if self.is_fresh() {
             return in_use;
         }
         self.0 = None;
-        match look.await {
+        match check.await {
             Ok(()) => {
                 self.0 = Some(Instant::now());
                 in_use
@@ -50,7 +50,7 @@ impl Standby {
 }
 
 /// Runs the read-only startup checks, and fails with the error that a real start would get.
-pub(crate) async fn look(
+pub(crate) async fn check(
     config: &Config,
     sql: &SqlSession,
     replication: &mut ReplicationSession,

@@ -57,7 +57,7 @@ pub(crate) async fn start(config: &Config, board: &Arc<SharedStatus>, memory: &m
     // Creating the producer takes longest, so it overlaps with the queries. Exceptions: a standby
     // worker will probably not need a producer, and a transactional.id needs the server's system
     // identifier first.
-    let early = !memory.standby.is_sure() && !config.kafka.exactly_once;
+    let early = !memory.standby.is_fresh() && !config.kafka.exactly_once;
     let connecting = early.then(|| connect(config, None));
     let sql = postgres::connect(&config.postgres).await?;
     memory.startup.begin();
@@ -215,8 +215,8 @@ impl Start<'_> {
         let Start { config, memory, sql, connecting, found, .. } = self;
         let mut replication = brought(found.replication)?;
         let kafka = async { Ok(connecting.unwrap_or_else(|| connect(config, None)).result().await?.1) };
-        let look = standby::look(config, &sql, &mut replication, kafka);
-        Ok(memory.standby.judge(StartProblem::from(in_use).error(), look).await)
+        let look = standby::check(config, &sql, &mut replication, kafka);
+        Ok(memory.standby.evaluate(StartProblem::from(in_use).error(), look).await)
     }
 
     async fn publication(&mut self) -> Result<()> {
