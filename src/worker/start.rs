@@ -61,22 +61,22 @@ pub(crate) async fn start(config: &Config, board: &Arc<SharedStatus>, memory: &m
     let connecting = early.then(|| connect(config, None));
     let sql = postgres::connect(&config.postgres).await?;
     memory.startup.begin();
-    let mut start = Start { config, board, memory, sql, connecting, found: Found::default() };
+    let mut start = StartupDriver { config, board, memory, sql, connecting, results: StartupResults::default() };
     loop {
         match start.memory.startup.next_step() {
-            Ok(Step::Begin) => return bounded(start.session(board)).await?,
+            Ok(Step::Begin) => return with_step_timeout(start.into_session(board)).await?,
             Ok(step) => {
                 if step == Step::Take {
                     start.verify_consistency(board).await?;
                 }
-                bounded(start.go(step)).await??;
+                with_step_timeout(start.run_step(step)).await??;
             }
-            Err(in_use @ StartError::InUse(_)) => return Err(bounded(start.stand_by(in_use)).await??),
+            Err(in_use @ StartError::InUse(_)) => return Err(with_step_timeout(start.stand_by(in_use)).await??),
             Err(why) => {
                 if matches!(why, StartError::Gap(_) | StartError::Ahead(_) | StartError::Identity(_)) {
-                    bounded(start.check_reused_ids(matches!(why, StartError::Identity(_)))).await?;
+                    with_step_timeout(start.check_reused_ids(matches!(why, StartError::Identity(_)))).await?;
                 }
-                let Start { memory, found, .. } = start;
+                let StartupDriver { memory, results: found, .. } = start;
                 let (name, server) = (&config.postgres.slot, memory.startup.observed_server());
                 return Err(
                     diagnosis::classify(why, name, server, found.slot.as_ref(), found.row.is_some()).error()
@@ -86,24 +86,24 @@ pub(crate) async fn start(config: &Config, board: &Arc<SharedStatus>, memory: &m
     }
 }
 
-async fn bounded<T>(step: impl Future<Output = T>) -> Result<T> {
+async fn with_step_timeout<T>(step: impl Future<Output = T>) -> Result<T> {
     let timed_out =
         |_| Error::transient(format!("a startup step did not finish within {} s", STEP_TIMEOUT.as_secs()));
     tokio::time::timeout(STEP_TIMEOUT, step).await.map_err(timed_out)
 }
 
-struct Start<'a> {
+struct StartupDriver<'a> {
     config: &'a Config,
     board: &'a SharedStatus,
     memory: &'a mut CrossSessionState,
     sql: SqlSession,
     connecting: Option<PendingProducer>,
-    found: Found,
+    results: StartupResults,
 }
 
 /// The results of the startup steps so far.
 #[derive(Default)]
-struct Found {
+struct StartupResults {
     slot: Option<Slot>,
     row: Option<PositionRow>,
     ownership: Option<Ownership>,
@@ -119,12 +119,12 @@ struct Found {
 }
 
 /// Unwraps the result of an earlier startup step. A missing result is a bug.
-fn brought<T>(found: Option<T>) -> Result<T> {
+fn required<T>(found: Option<T>) -> Result<T> {
     found.ok_or_else(|| Error::bug("a startup step ran before a step that it depends on"))
 }
 
-impl Start<'_> {
-    async fn go(&mut self, step: Step) -> Result<()> {
+impl StartupDriver<'_> {
+    async fn run_step(&mut self, step: Step) -> Result<()> {
         let (client, slot) = (&self.sql.client, &self.config.postgres.slot);
         let opening = &mut self.memory.startup;
         match step {
@@ -136,23 +136,23 @@ impl Start<'_> {
                 }
             }
             Step::Slot => {
-                self.found.slot = read_slot(client, slot).await?;
-                opening.slot(self.found.slot.clone()).map_err(|why| StartProblem::from(why).error())?;
+                self.results.slot = read_slot(client, slot).await?;
+                opening.slot(self.results.slot.clone()).map_err(|why| StartProblem::from(why).error())?;
             }
             Step::Row => {
-                self.found.row = position::read(client, slot).await?;
+                self.results.row = position::read(client, slot).await?;
                 opening
-                    .row(self.found.row.as_ref().map(PositionRow::persisted))
+                    .row(self.results.row.as_ref().map(PositionRow::persisted))
                     .map_err(|why| StartProblem::from(why).error())?;
             }
-            Step::Allowed => self.allowed().await?,
-            Step::Server => self.server().await?,
-            Step::Publication => self.publication().await?,
-            Step::Kafka => self.kafka().await?,
+            Step::Allowed => self.check_allowed().await?,
+            Step::Server => self.identify_server().await?,
+            Step::Publication => self.check_publication().await?,
+            Step::Kafka => self.connect_kafka().await?,
             Step::Witness => {
                 let system = &opening.observed_server().system.identifier;
                 // With `exactly_once`, only the second read, after fencing, has to be exact.
-                let first = self.config.kafka.exactly_once && self.found.stream.is_none();
+                let first = self.config.kafka.exactly_once && self.results.stream.is_none();
                 let witness = if first {
                     witness::read(self.config, system).await?
                 } else {
@@ -161,30 +161,30 @@ impl Start<'_> {
                 opening.witness(witness.map(Checkpoint::from));
             }
             Step::System => {
-                opening.system(brought(self.found.replication.as_mut())?.identify_system().await?);
+                opening.system(required(self.results.replication.as_mut())?.identify_system().await?);
             }
-            Step::Stream => self.stream().await?,
+            Step::Stream => self.start_replication().await?,
             Step::Fence => self.fence().await?,
-            Step::Take => self.take().await?,
-            Step::Parked => self.parked().await?,
+            Step::Take => self.acquire_position().await?,
+            Step::Parked => self.retry_parked().await?,
             Step::SetAside => {
                 let asides = quarantine::read(client, slot, self.config.worker.quarantine_limit).await?;
-                brought(self.found.relay.as_mut())?.set_quarantine(asides);
+                required(self.results.relay.as_mut())?.set_quarantine(asides);
             }
             Step::Begin => {} // handled by `start`
         }
         Ok(())
     }
 
-    async fn allowed(&mut self) -> Result<()> {
+    async fn check_allowed(&mut self) -> Result<()> {
         let (client, slot) = (&self.sql.client, &self.config.postgres.slot);
-        let row = self.found.row.as_ref();
+        let row = self.results.row.as_ref();
         if let Some(sealed) = row.and_then(|row| diagnosis::seal(slot, row)) {
             return Err(sealed.error());
         }
         quarantine::check(client, self.config).await?;
-        self.found.ownership = Ownership::read(client, slot).await?;
-        if let Some(ownership) = &mut self.found.ownership {
+        self.results.ownership = Ownership::read(client, slot).await?;
+        if let Some(ownership) = &mut self.results.ownership {
             ownership.allows_stream(client).await?;
             if ownership.phase == OwnershipPhase::Returning {
                 tracing::warn!("{HELD_BACK}");
@@ -201,46 +201,46 @@ impl Start<'_> {
         Ok(())
     }
 
-    async fn server(&mut self) -> Result<()> {
+    async fn identify_server(&mut self) -> Result<()> {
         let database = database(&self.sql.client).await?;
         let (replication, server) = facts::connect(&self.config.postgres, &self.sql, database).await?;
         self.memory.startup.server(server);
-        self.found.replication = Some(replication);
+        self.results.replication = Some(replication);
         Ok(())
     }
 
     /// Returns why this standby worker waits: another worker has the slot, or something would
     /// prevent a takeover.
     async fn stand_by(self, in_use: StartError) -> Result<Error> {
-        let Start { config, memory, sql, connecting, found, .. } = self;
-        let mut replication = brought(found.replication)?;
+        let StartupDriver { config, memory, sql, connecting, results: found, .. } = self;
+        let mut replication = required(found.replication)?;
         let kafka = async { Ok(connecting.unwrap_or_else(|| connect(config, None)).result().await?.1) };
         let look = standby::check(config, &sql, &mut replication, kafka);
         Ok(memory.standby.evaluate(StartProblem::from(in_use).error(), look).await)
     }
 
-    async fn publication(&mut self) -> Result<()> {
+    async fn check_publication(&mut self) -> Result<()> {
         let (config, client) = (self.config, &self.sql.client);
-        let row = brought(self.found.row.as_ref())?;
+        let row = required(self.results.row.as_ref())?;
         let accepted = publication::check(&self.sql, config, row, &mut self.memory.startup.changed).await?;
-        self.found.accepted = Some(accepted);
+        self.results.accepted = Some(accepted);
         check_columns(client, &config.tables).await?;
         row_filters::check_keys(client, config).await?;
-        self.found.skips = audit::skips(client, &config.postgres.slot).await?;
+        self.results.skips = audit::skips(client, &config.postgres.slot).await?;
         Ok(())
     }
 
-    async fn kafka(&mut self) -> Result<()> {
-        let (config, found) = (self.config, &mut self.found);
+    async fn connect_kafka(&mut self) -> Result<()> {
+        let (config, found) = (self.config, &mut self.results);
         let system = &self.memory.startup.observed_server().system.identifier;
         let id = config.kafka.exactly_once.then(|| transactional_id(system, &config.postgres.slot));
         let connecting = self.connecting.take().unwrap_or_else(|| connect(config, id));
-        let row = brought(found.row.as_ref())?;
+        let row = required(found.row.as_ref())?;
         let destination = Destination::new(connecting, &self.sql.client, config, row).await?;
         if self.memory.uses_database_encoding {
             found.encoding = Utf8Converter::of(&config.postgres).await?;
         }
-        let (accepted, skips) = (brought(found.accepted.as_ref())?, std::mem::take(&mut found.skips));
+        let (accepted, skips) = (required(found.accepted.as_ref())?, std::mem::take(&mut found.skips));
         let texts = found.encoding.is_some();
         let ownership = found.ownership.as_ref();
         let relay = destination.relay(&self.sql.client, config, accepted, ownership, skips, texts).await?;
@@ -251,12 +251,12 @@ impl Start<'_> {
 
     async fn check_reused_ids(&mut self, is_older_copy: bool) {
         let CrossSessionState { startup: opening, reused_ids, .. } = &mut *self.memory;
-        if let Some(row) = &self.found.row {
+        if let Some(row) = &self.results.row {
             reused_ids.start(self.config, &self.sql.client, opening.observed_server(), row, is_older_copy).await;
         }
     }
 
-    async fn stream(&mut self) -> Result<()> {
+    async fn start_replication(&mut self) -> Result<()> {
         let start = self.memory.startup.start().clone();
         if let Some((from, to)) = start.phantom {
             tracing::error!(
@@ -266,16 +266,16 @@ impl Start<'_> {
             );
         }
         let is_promoted =
-            brought(self.found.row.as_ref())?.timeline < self.memory.startup.observed_server().system.timeline;
+            required(self.results.row.as_ref())?.timeline < self.memory.startup.observed_server().system.timeline;
         // Without a witness topic, a restored disk snapshot that includes the slot passes the start
         // check.
         if is_promoted || self.config.witness == WitnessConfig::None {
             self.check_reused_ids(start.phantom.is_some()).await;
         }
-        let mut replication = brought(self.found.replication.take())?;
-        self.found.sender_timeout = replication.wal_sender_timeout().await?;
+        let mut replication = required(self.results.replication.take())?;
+        self.results.sender_timeout = replication.wal_sender_timeout().await?;
         let walsender = replication.backend_pid;
-        if let Some(encoding) = &self.found.encoding {
+        if let Some(encoding) = &self.results.encoding {
             tracing::info!(
                 encoding = encoding.name(),
                 "reading text in the database's encoding, to find the value that cannot be converted to UTF-8"
@@ -284,7 +284,7 @@ impl Start<'_> {
         }
         let settings = &self.config.postgres;
         let stream = replication.start(&settings.slot, &settings.publication, start.from).await?;
-        self.found.stream = Some(stream);
+        self.results.stream = Some(stream);
         self.memory.startup.stream_started(walsender);
         Ok(())
     }
@@ -292,9 +292,9 @@ impl Start<'_> {
     /// Fences earlier transactional producers, and meanwhile sends status updates to keep the
     /// replication connection alive.
     async fn fence(&mut self) -> Result<()> {
-        let (found, nothing) = (&mut self.found, Lsn::from(0));
-        let stream = brought(found.stream.as_mut())?;
-        let producer = &brought(found.destination.as_ref())?.producer;
+        let (found, nothing) = (&mut self.results, Lsn::from(0));
+        let stream = required(found.stream.as_mut())?;
+        let producer = &required(found.destination.as_ref())?.producer;
         let mut fence = std::pin::pin!(producer.fence());
         let mut waiting_since = Some(Instant::now());
         loop {
@@ -313,54 +313,54 @@ impl Start<'_> {
     /// Checks the slot's consistent point. This must run once no other worker can move the
     /// position, and before the row records the server's timeline.
     async fn verify_consistency(&mut self, board: &SharedStatus) -> Result<()> {
-        let (opening, found) = (&self.memory.startup, &mut self.found);
-        let (from, row) = (opening.start().from, brought(found.row.as_ref())?);
+        let (opening, found) = (&self.memory.startup, &mut self.results);
+        let (from, row) = (opening.start().from, required(found.row.as_ref())?);
         let check = ConsistencyCheck::new(from, row.timeline, opening.observed_server().system.timeline);
-        let stream = brought(found.stream.take())?;
+        let stream = required(found.stream.take())?;
         found.stream =
             Some(consistency::verify(stream, &self.sql.client, self.config, board, check, from).await?);
         Ok(())
     }
 
-    async fn take(&mut self) -> Result<()> {
+    async fn acquire_position(&mut self) -> Result<()> {
         let (opening, slot) = (&mut self.memory.startup, &self.config.postgres.slot);
         // The random suffix is needed because containers can share a host name and a process id.
         let instance = format!("{}/{:08x}", self.config.worker.instance, fastrand::u32(..));
-        let row = brought(self.found.row.as_ref())?;
+        let row = required(self.results.row.as_ref())?;
         let (position, known, timeline) =
             (opening.start().from, opening.known_epoch(), opening.observed_server().system.timeline);
         // Reading this first is safe: more events are quarantined only with a new position, which
         // makes the takeover fail.
         let kept = quarantine::last_stored_lsn(&self.sql.client, slot, position).await?;
         let epoch = position::acquire(&self.sql.client, slot, row, position, known, timeline, &instance).await?;
-        self.found.taken = Some(opening.claimed(epoch, instance, kept));
+        self.results.taken = Some(opening.claimed(epoch, instance, kept));
         Ok(())
     }
 
-    async fn parked(&mut self) -> Result<()> {
-        let (config, client, found) = (self.config, &self.sql.client, &mut self.found);
+    async fn retry_parked(&mut self) -> Result<()> {
+        let (config, client, found) = (self.config, &self.sql.client, &mut self.results);
         if !parked::has_request(client, config).await? {
             return Ok(());
         }
         let (destination, accepted) =
-            (brought(found.destination.as_ref())?, brought(found.accepted.as_ref())?);
+            (required(found.destination.as_ref())?, required(found.accepted.as_ref())?);
         let sources = destination.sources(client, config, accepted).await?;
-        let epoch = brought(found.taken.as_ref())?.record.epoch;
+        let epoch = required(found.taken.as_ref())?.record.epoch;
         let store = crate::state::parked::ParkedStore { client, slot: &config.postgres.slot, epoch };
-        parked::deliver(store, config, sources, brought(found.stream.as_mut())?, self.board).await
+        parked::deliver(store, config, sources, required(found.stream.as_mut())?, self.board).await
     }
 
-    async fn session(self, board: &Arc<SharedStatus>) -> Result<Session> {
-        let Start { config, memory, sql, found, .. } = self;
+    async fn into_session(self, board: &Arc<SharedStatus>) -> Result<Session> {
+        let StartupDriver { config, memory, sql, results: found, .. } = self;
         let (opening, slot) = (&mut memory.startup, &config.postgres.slot);
         let (position, system) = (opening.start().from, opening.observed_server().system.clone());
-        let taken = brought(found.taken)?;
+        let taken = required(found.taken)?;
         let epoch = taken.record.epoch;
-        let row = brought(found.row.as_ref())?;
+        let row = required(found.row.as_ref())?;
 
-        let destination = brought(found.destination)?;
-        let (accepted, mut relay) = (brought(found.accepted)?, brought(found.relay)?);
-        let stream = brought(found.stream)?;
+        let destination = required(found.destination)?;
+        let (accepted, mut relay) = (required(found.accepted)?, required(found.relay)?);
+        let stream = required(found.stream)?;
 
         if let Some(passing) = &opening.start().passing {
             tracing::info!(event_id = passing.published.event_id, "skipping events that are already published, up to and including this one");
