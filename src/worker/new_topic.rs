@@ -152,7 +152,7 @@ impl TopicResolver {
     /// Fails with a refusal if the topic has fewer partitions than were recorded.
     pub(crate) async fn resolved(&mut self) -> Result<TopicResolution> {
         let Some(asking) = &mut self.task else { return std::future::pending().await };
-        let met = asking.ended().await;
+        let met = asking.join().await;
         self.task = None;
         let met = met.map(|(met, open)| {
             self.idle_connections = Some((open, Instant::now()));

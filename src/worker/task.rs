@@ -9,12 +9,12 @@ pub(crate) struct AbortOnDrop<T>(pub JoinHandle<Result<T>>);
 
 impl<T> AbortOnDrop<T> {
     pub(crate) async fn result(mut self) -> Result<T> {
-        self.ended().await
+        self.join().await
     }
 
     /// Waits for the task's result. This is cancel-safe, but must not be called again after it has
     /// returned.
-    pub(crate) async fn ended(&mut self) -> Result<T> {
+    pub(crate) async fn join(&mut self) -> Result<T> {
         (&mut self.0).await.map_err(|e| Error::bug("a background task panicked or was cancelled").with_source(e))?
     }
 }
