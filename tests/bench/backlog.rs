@@ -22,7 +22,7 @@ const BASE: &str = "base";
 #[derive(Debug, Clone, Copy)]
 pub struct Workload {
     pub name: &'static str,
-    pub says: &'static str,
+    pub description: &'static str,
     pub events: u64,
     pub transaction_events: u64,
     /// The bytes of random text in the payload. 214 bytes yield a 330-byte row in the stream.
@@ -111,7 +111,7 @@ impl Backlog {
         // read the rows.
         client.batch_execute("TRUNCATE outbox_event").unwrap();
         client.batch_execute("CHECKPOINT").unwrap();
-        println!("loaded {events} events ({}) in {:.0} s", workload.says, began.elapsed().as_secs_f64());
+        println!("loaded {events} events ({}) in {:.0} s", workload.description, began.elapsed().as_secs_f64());
         backlog
     }
 

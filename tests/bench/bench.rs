@@ -31,7 +31,7 @@ use std::time::Instant;
 use backlog::{Backlog, Workload};
 use contenders::{Contender, Transport};
 use figures::Figure;
-use site::Site;
+use site::BenchEnv;
 use support::servers;
 use support::tally::Counts;
 
@@ -94,7 +94,7 @@ impl Plan {
         let events = self.events;
         let small = |name, says, transaction_events| Workload {
             name,
-            says,
+            description: says,
             events,
             transaction_events,
             fill_bytes: 180,
@@ -105,7 +105,7 @@ impl Plan {
             small("batched", "transactions of 1,000", 1_000),
             Workload {
                 name: "large",
-                says: "10 KB, single-event transactions",
+                description: "10 KB, single-event transactions",
                 events: events / 20,
                 transaction_events: 1,
                 fill_bytes: 10_000,
@@ -118,7 +118,7 @@ impl Plan {
     }
 
     /// Returns the transports and contenders with which to drain this workload.
-    fn drains(&self, workload: &Workload, site: &Site) -> Vec<(Transport, Contender)> {
+    fn drains(&self, workload: &Workload, site: &BenchEnv) -> Vec<(Transport, Contender)> {
         use Contender::{Debezium, Floor, Tailer, TailerMock, TailerOnce, TailerScraped, TailerTopics};
         let of_small = ["single", "batched"].contains(&workload.name);
         let mut all = vec![(Transport::Tcp, Floor), (Transport::Tcp, Tailer)];
@@ -174,7 +174,7 @@ fn bench(plan: &Plan) -> ExitCode {
     let mut of_debezium = drained.chain(steady).chain(start).map(|p| format!("{p}/debezium"));
     let wants_connect = of_debezium.any(|path| plan.wants(&path));
     let wants_veth = plan.wants("drain/veth");
-    let site = Site::new(wants_veth, wants_connect);
+    let site = BenchEnv::new(wants_veth, wants_connect);
     let mut about = vec![processes::machine(), contenders::versions(&site), format!("`{}`", plan.command)];
     if let (true, Err(why)) = (wants_connect, &site.connect) {
         about.push(format!("without Debezium: {why}"));
@@ -209,7 +209,7 @@ fn bench(plan: &Plan) -> ExitCode {
     if plan.wants("drain/tcp/pending/reference-poller") {
         let events = plan.events.min(20_000);
         let workload =
-            Workload { name: "pending", says: "", events, transaction_events: 1, fill_bytes: 180, types: 1 };
+            Workload { name: "pending", description: "", events, transaction_events: 1, fill_bytes: 180, types: 1 };
         report.add(attempt("drain/tcp/pending/reference-poller", || poll::poll(workload, &site)));
     }
     let mut steady = vec![Contender::Tailer, Contender::TailerOnce];
@@ -249,7 +249,7 @@ fn bench(plan: &Plan) -> ExitCode {
         for (name, events) in [("batched-short", plan.events / 2), ("batched-long", plan.events * 5)] {
             let workload = Workload {
                 name,
-                says: "transactions of 1,000",
+                description: "transactions of 1,000",
                 events,
                 transaction_events: 1_000,
                 fill_bytes: 180,
@@ -267,7 +267,7 @@ fn rounds(
     report: &mut Report<'_>,
     drains: &[(Transport, Contender)],
     backlog: &mut Backlog,
-    site: &Site,
+    site: &BenchEnv,
     experiment: &str,
 ) {
     if !report.warm && !drains.is_empty() {
@@ -279,7 +279,7 @@ fn rounds(
         let mut round = Vec::new();
         for (transport, contender) in drains {
             let what = path(experiment, *transport, &backlog.workload, *contender);
-            let mut figure = calmest(report.plan, &what, &mut || {
+            let mut figure = least_disturbed(report.plan, &what, &mut || {
                 let mut figure = drain::drain(*contender, *transport, backlog, site);
                 experiment.clone_into(&mut figure.experiment);
                 figure.compare(&round);
@@ -304,7 +304,7 @@ fn rounds(
 
 /// Drains the backlog until the broker's JIT compiler is mostly idle. The compiler would otherwise
 /// take CPU time from the first contenders.
-fn warm_up(plan: &Plan, backlog: &mut Backlog, site: &Site) {
+fn warm_up(plan: &Plan, backlog: &mut Backlog, site: &BenchEnv) {
     let compiler_cpu_s = || processes::threads_cpu_s(site.kafka.pid(), "C2 CompilerThre");
     for _ in 0..if plan.quick { 1 } else { 10 } {
         let (began, before) = (Instant::now(), compiler_cpu_s());
@@ -322,7 +322,7 @@ fn warm_up(plan: &Plan, backlog: &mut Backlog, site: &Site) {
 const STOLEN_SHARE_MAX: f64 = 0.03;
 const TRIES: usize = 3;
 
-fn calmest(plan: &Plan, path: &str, run: &mut dyn FnMut() -> Figure) -> Figure {
+fn least_disturbed(plan: &Plan, path: &str, run: &mut dyn FnMut() -> Figure) -> Figure {
     let stolen = |figure: &Figure| figure.stolen_share.unwrap_or_default();
     let mut best = attempt(path, &mut *run);
     for _ in 1..if plan.quick { 1 } else { TRIES } {

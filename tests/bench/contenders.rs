@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::backlog::{Backlog, PUBLICATION};
 use crate::processes;
-use crate::site::Site;
+use crate::site::BenchEnv;
 use crate::support::debezium::Connect;
 use crate::support::servers::{self, Postgres};
 use crate::support::{within, worker};
@@ -74,7 +74,7 @@ impl Transport {
 
 /// The source slot and the destination topic of one run.
 pub struct Job<'a> {
-    pub site: &'a Site,
+    pub site: &'a BenchEnv,
     pub backlog: &'a Backlog,
     pub transport: Transport,
     pub slot: &'a str,
@@ -269,7 +269,7 @@ impl Running {
         let limit = Duration::from_secs(60);
         let status = within(limit, "the process ends", &mut || self.child.try_wait().unwrap());
         let terminated = status.signal() == Some(15) || status.code() == Some(128 + 15);
-        if status.success() || terminated { Ok(()) } else { Err(format!("{status}: {}", self.last_words())) }
+        if status.success() || terminated { Ok(()) } else { Err(format!("{status}: {}", self.last_log_line())) }
     }
 
     pub fn stop(&mut self) -> Result<(), String> {
@@ -284,7 +284,7 @@ impl Running {
         let _ = self.child.wait();
     }
 
-    pub fn last_words(&self) -> String {
+    pub fn last_log_line(&self) -> String {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
         log.lines().rev().find(|l| !l.trim().is_empty()).unwrap_or_default().chars().take(300).collect()
     }
@@ -297,7 +297,7 @@ impl Drop for Running {
 }
 
 /// Describes the versions of the measured programs.
-pub fn versions(site: &Site) -> String {
+pub fn versions(site: &BenchEnv) -> String {
     let first_line = |command: &mut Command| {
         let output = command.output().map(|o| o.stdout).unwrap_or_default();
         String::from_utf8_lossy(&output).lines().next().unwrap_or_default().to_owned()

@@ -9,7 +9,7 @@ use crate::figures::Figure;
 use crate::mock::MockBroker;
 use crate::processes::{self, Host};
 use crate::scrape::Scraper;
-use crate::site::Site;
+use crate::site::BenchEnv;
 use crate::support::kafka_proxy::KafkaProxy;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka};
@@ -17,12 +17,12 @@ use crate::support::tally::Tally;
 use crate::support::within;
 
 /// A drain fails if it makes no progress for this long.
-const PATIENCE: Duration = Duration::from_secs(120);
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 const REMOTE_ROUND_TRIP: Duration = Duration::from_millis(5);
 /// The number of initial events whose rate is reported separately, to show a cold start.
 const COLD_EVENTS: u64 = 100_000;
 
-pub fn drain(contender: Contender, transport: Transport, backlog: &mut Backlog, site: &Site) -> Figure {
+pub fn drain(contender: Contender, transport: Transport, backlog: &mut Backlog, site: &BenchEnv) -> Figure {
     let slot = backlog.copy_slot();
     let folder = servers::folder(contender.name());
     let mut figure = Figure::new("drain", contender.name(), transport.name(), backlog.workload.name);
@@ -53,7 +53,7 @@ pub fn drain(contender: Contender, transport: Transport, backlog: &mut Backlog, 
             });
             // The mock broker keeps only the newest records, so they can be counted but not read.
             let count = topic.count().cast_unsigned();
-            figure.events_per_s = Some(figure.events as f64 / streaming.all_there.as_secs_f64());
+            figure.events_per_s = Some(figure.events as f64 / streaming.until_complete.as_secs_f64());
             figure.lost = Some(figure.events.saturating_sub(count));
             figure.repeats = Some(count.saturating_sub(figure.events));
         }
@@ -149,16 +149,16 @@ pub fn publish(
     let (mut count, mut last_progress) = (0, Instant::now());
     while count < figure.events {
         assert!(
-            last_progress.elapsed() < PATIENCE,
+            last_progress.elapsed() < STALL_TIMEOUT,
             "no progress at {count} events: {}",
-            process.last_words()
+            process.last_log_line()
         );
         std::thread::sleep(Duration::from_millis(100)); // polls a condition
         if let Some(now) = counter.count().filter(|now| *now > count) {
             (count, last_progress) = (now, Instant::now());
         }
     }
-    streaming.all_there = streaming.since.elapsed();
+    streaming.until_complete = streaming.since.elapsed();
     figure.stolen_share = Some(streaming.host.stolen_since());
     figure.slot_after_ms = Some(streaming.after.as_secs_f64() * 1e3);
     let events = figure.events as f64;
@@ -172,7 +172,7 @@ pub fn publish(
     figure.rss_peak_bytes = processes::rss_peak_bytes(process.pid());
     if figure.contender == Contender::TailerOnce.name() {
         // Transaction markers have offsets too, so the count is reached early.
-        within(PATIENCE, "the rest is confirmed", &mut || {
+        within(STALL_TIMEOUT, "the rest is confirmed", &mut || {
             (backlog.confirmed(slot) >= backlog.end).then_some(())
         });
     }
@@ -184,7 +184,7 @@ pub fn publish(
 
 /// Stops the broker in the middle of a drain and restarts it. Measures the worker's memory, and
 /// checks that it resumes.
-pub fn outage(backlog: &mut Backlog, site: &Site, seconds: u64) -> Figure {
+pub fn outage(backlog: &mut Backlog, site: &BenchEnv, seconds: u64) -> Figure {
     let kafka = Kafka::start_for_load(&[]);
     let (contender, transport, slot) = (Contender::Tailer, Transport::Tcp, backlog.copy_slot());
     let mut figure = Figure::new("outage", contender.name(), transport.name(), backlog.workload.name);
@@ -205,7 +205,7 @@ pub fn outage(backlog: &mut Backlog, site: &Site, seconds: u64) -> Figure {
     let counter = Counter::new(&topics);
     let reaches = |process: &Running, events: u64| {
         within(Duration::from_secs(300), "the events arrive", &mut || {
-            assert!(!process.has_ended(), "{}", process.last_words());
+            assert!(!process.has_ended(), "{}", process.last_log_line());
             counter.count().filter(|count| *count >= events)
         });
     };
@@ -251,7 +251,7 @@ pub struct Streaming {
     /// The time from starting the process to acquiring the slot.
     after: Duration,
     /// The time from acquiring the slot until the topic has as many records as there are events.
-    pub all_there: Duration,
+    pub until_complete: Duration,
 }
 
 impl Streaming {
@@ -264,11 +264,11 @@ impl Streaming {
                     since_ms: now_ms(),
                     host: Host::now(),
                     after: began.elapsed(),
-                    all_there: Duration::ZERO,
+                    until_complete: Duration::ZERO,
                 };
             }
             let ended = process.has_ended();
-            assert!(!ended && began.elapsed() < PATIENCE, "did not take the slot: {}", process.last_words());
+            assert!(!ended && began.elapsed() < STALL_TIMEOUT, "did not take the slot: {}", process.last_log_line());
             std::thread::sleep(Duration::from_millis(1)); // polls a condition
         }
     }

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use crate::arrivals;
 use crate::contenders::{Contender, Transport};
 use crate::figures::{Figure, median};
-use crate::site::Site;
-use crate::steady::{Bench, KEYS, Timetable};
+use crate::site::BenchEnv;
+use crate::steady::{Bench, KEYS, Schedule};
 use crate::support::tally::Tally;
 
 /// The two kinds of successor: a worker started right after the kill, or a standby worker that
@@ -18,7 +18,7 @@ pub const NEXT: [(bool, &str); 2] = [(false, "next_start"), (true, "standby")];
 const RATE_PER_S: u64 = 1_000;
 const BETWEEN: Duration = Duration::from_secs(4);
 
-pub fn kills(contender: Contender, (standby, workload): (bool, &str), times: u32, site: &Site) -> Figure {
+pub fn kills(contender: Contender, (standby, workload): (bool, &str), times: u32, site: &BenchEnv) -> Figure {
     let events = RATE_PER_S * u64::from(times + 1) * BETWEEN.as_secs();
     let mut bench = Bench::new(events, site);
     let mut figure = Figure::new("kill", contender.name(), Transport::Tcp.name(), workload);
@@ -34,7 +34,7 @@ pub fn kills(contender: Contender, (standby, workload): (bool, &str), times: u32
     let mut tally = Tally::new(events, KEYS);
     let mut readable = vec![-1_i64; events as usize];
     let mut killed = Vec::new();
-    let times_of = Timetable::new(events, RATE_PER_S);
+    let times_of = Schedule::new(events, RATE_PER_S);
     std::thread::scope(|scope| {
         times_of.write(scope, &bench.backlog);
         let (mut open, mut last_progress) = (events, Instant::now());

@@ -12,8 +12,8 @@ use crate::arrivals;
 use crate::contenders::{Contender, Transport};
 use crate::figures::Figure;
 use crate::processes;
-use crate::site::Site;
-use crate::steady::{Bench, KEYS, Timetable, insert};
+use crate::site::BenchEnv;
+use crate::steady::{Bench, KEYS, Schedule, insert};
 use crate::support::tally::Tally;
 
 /// The workload name of the startup experiment.
@@ -25,7 +25,7 @@ pub fn latency(
     (rate_per_s, workload): (u64, &str),
     seconds: u64,
     warm_up_s: u64,
-    site: &Site,
+    site: &BenchEnv,
 ) -> Figure {
     let events = rate_per_s * (warm_up_s + seconds);
     let mut bench = Bench::new(events, site);
@@ -38,7 +38,7 @@ pub fn latency(
     let consumer = arrivals::consumer(std::slice::from_ref(&bench.topic));
     let mut tally = Tally::new(events, KEYS);
     let _ = consumer.poll(Duration::from_secs(1)); // lets the consumer fetch its metadata
-    let times = Timetable::new(events, rate_per_s);
+    let times = Schedule::new(events, rate_per_s);
     std::thread::scope(|scope| {
         times.write(scope, &bench.backlog);
         let (mut open, mut last_progress) = (events, Instant::now());
@@ -85,7 +85,7 @@ pub fn latency(
 
 /// Measures the time from process start until a connected consumer has an event that was already
 /// waiting.
-pub fn start_up(contender: Contender, times: u64, site: &Site) -> Figure {
+pub fn start_up(contender: Contender, times: u64, site: &BenchEnv) -> Figure {
     let mut figure = Figure::new("startup", contender.name(), Transport::Tcp.name(), FIRST_MESSAGE);
     figure.events = times;
     let mut bench = Bench::new(times, site);
@@ -99,7 +99,7 @@ pub fn start_up(contender: Contender, times: u64, site: &Site) -> Figure {
         let began = Instant::now();
         let process = bench.start(contender, site);
         loop {
-            assert!(began.elapsed() < Duration::from_secs(60), "no message: {}", process.last_words());
+            assert!(began.elapsed() < Duration::from_secs(60), "no message: {}", process.last_log_line());
             if let Some(Ok(message)) = consumer.poll(Duration::from_millis(100)) {
                 let elapsed = began.elapsed();
                 if arrivals::take(&mut tally, &message) == Some(n) {

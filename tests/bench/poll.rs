@@ -7,7 +7,7 @@ use crate::arrivals::{self, Arrivals, Counter};
 use crate::backlog::{self, Workload};
 use crate::contenders::Running;
 use crate::figures::Figure;
-use crate::site::Site;
+use crate::site::BenchEnv;
 use crate::support::poller::{Poller, TABLES};
 use crate::support::servers;
 use crate::support::tally::{NUMBERED, Tally};
@@ -23,7 +23,7 @@ pub fn work(url: &str, brokers: &str, topic: &str) {
     }
 }
 
-pub fn poll(workload: Workload, site: &Site) -> Figure {
+pub fn poll(workload: Workload, site: &BenchEnv) -> Figure {
     let mut figure = Figure::new("drain", "reference-poller", "tcp", workload.name);
     figure.events = workload.events;
     let server = backlog::server(None);
@@ -52,7 +52,7 @@ pub fn poll(workload: Workload, site: &Site) -> Figure {
     let deadline = Instant::now() + Duration::from_secs(600);
     let counter = Counter::new(&topics);
     while counter.count().is_none_or(|count| count < workload.events) {
-        assert!(Instant::now() < deadline && !process.has_ended(), "the poller: {}", process.last_words());
+        assert!(Instant::now() < deadline && !process.has_ended(), "the poller: {}", process.last_log_line());
         std::thread::sleep(Duration::from_millis(100)); // polls a condition
     }
     let events = workload.events as f64;

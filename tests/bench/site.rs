@@ -9,7 +9,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::support::debezium;
 use crate::support::servers::{self, Kafka};
 
-pub struct Site {
+pub struct BenchEnv {
     pub kafka: Kafka,
     /// The broker's address as seen from the other namespace.
     pub brokers_for_veth: Option<String>,
@@ -18,7 +18,7 @@ pub struct Site {
     pub connect: Result<PathBuf, String>,
 }
 
-impl Site {
+impl BenchEnv {
     pub fn new(wants_veth: bool, wants_connect: bool) -> Self {
         let unwanted = || "not requested".to_owned();
         let veth = if wants_veth { Veth::new() } else { Err(unwanted()) };
@@ -33,7 +33,7 @@ impl Site {
             Ok((listeners, _)) => Kafka::start_for_load(&[listeners, map]),
             Err(_) => Kafka::start_for_load(&[]),
         };
-        Site { kafka, brokers_for_veth: listeners.ok().map(|(_, far)| far), veth, connect }
+        BenchEnv { kafka, brokers_for_veth: listeners.ok().map(|(_, far)| far), veth, connect }
     }
 }
 

@@ -11,7 +11,7 @@ use crate::arrivals;
 use crate::backlog::{self, Backlog, Workload};
 use crate::contenders::{Contender, Job, Running, Transport};
 use crate::figures::Figure;
-use crate::site::Site;
+use crate::site::BenchEnv;
 use crate::support::oracle::Topic;
 use crate::support::servers;
 use crate::support::tally::NUMBERED;
@@ -32,19 +32,19 @@ pub fn insert() -> String {
 
 /// The send and commit time of each event, in microseconds since the first event was due, or -1 if
 /// it has not happened yet.
-pub struct Timetable {
+pub struct Schedule {
     began: Instant,
     rate_per_s: u64,
     pub sent: Vec<AtomicI64>,
     pub committed: Vec<AtomicI64>,
 }
 
-impl Timetable {
+impl Schedule {
     /// Creates a schedule that starts in 100 ms.
     pub fn new(events: u64, rate_per_s: u64) -> Self {
         let none = || (0..events).map(|_| AtomicI64::new(-1)).collect();
         let began = Instant::now() + Duration::from_millis(100);
-        Timetable { began, rate_per_s, sent: none(), committed: none() }
+        Schedule { began, rate_per_s, sent: none(), committed: none() }
     }
 
     pub fn micros(&self, at: Instant) -> i64 {
@@ -79,9 +79,9 @@ pub struct Bench {
 }
 
 impl Bench {
-    pub fn new(events: u64, site: &Site) -> Self {
+    pub fn new(events: u64, site: &BenchEnv) -> Self {
         let workload =
-            Workload { name: "steady", says: "", events, transaction_events: 1, fill_bytes: 180, types: 1 };
+            Workload { name: "steady", description: "", events, transaction_events: 1, fill_bytes: 180, types: 1 };
         let mut backlog = Backlog::empty(backlog::server(None), workload);
         let slot = backlog.copy_slot();
         let topic =
@@ -89,14 +89,14 @@ impl Bench {
         Bench { backlog, slot, topic, prepared_in: Duration::ZERO }
     }
 
-    pub fn start(&mut self, contender: Contender, site: &Site) -> Running {
+    pub fn start(&mut self, contender: Contender, site: &BenchEnv) -> Running {
         let began = Instant::now();
         let ready = self.prepare(contender, site);
         self.prepared_in = began.elapsed();
         ready.start()
     }
 
-    pub fn prepare(&self, contender: Contender, site: &Site) -> Ready {
+    pub fn prepare(&self, contender: Contender, site: &BenchEnv) -> Ready {
         let folder = servers::folder(contender.name());
         let job = Job {
             site,
@@ -112,7 +112,7 @@ impl Bench {
 
     pub fn wait_until_streaming(&mut self, process: &Running) {
         crate::support::eventually("it streams", || {
-            assert!(!process.has_ended(), "{}", process.last_words());
+            assert!(!process.has_ended(), "{}", process.last_log_line());
             self.backlog.walsender(&self.slot)
         });
     }
