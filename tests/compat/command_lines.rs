@@ -7,22 +7,22 @@ use outbox_tailer::internal::cli::Cli;
 use crate::released::{blocks, read};
 
 /// Returns the command on a line, without the prompt and any comment.
-fn typed(line: &str) -> Option<String> {
+fn command_line(line: &str) -> Option<String> {
     let line = line.trim_start_matches("$ ").split(" #").next().unwrap_or_default().trim();
     line.starts_with("outbox-tailer ").then(|| line.to_owned())
 }
 
-fn shown(file: &str) -> Vec<String> {
+fn documented_commands(file: &str) -> Vec<String> {
     let text = read(file);
     let in_blocks = blocks(&text, "").into_iter().flatten();
     let in_text = text.lines().flat_map(|line| line.split('`').skip(1).step_by(2)).map(str::to_owned);
-    in_blocks.chain(in_text).filter_map(|line| typed(&line)).collect()
+    in_blocks.chain(in_text).filter_map(|line| command_line(&line)).collect()
 }
 
 #[test]
 fn each_documented_command_line_parses() {
     let mut all: Vec<String> =
-        ["README.md", "docs/operations.md", "docs/migration.md"].into_iter().flat_map(shown).collect();
+        ["README.md", "docs/operations.md", "docs/migration.md"].into_iter().flat_map(documented_commands).collect();
     all.sort();
     all.dedup();
     for line in &all {
