@@ -16,7 +16,7 @@ pub fn read(path: &str) -> String {
 }
 
 /// Returns the text of a Markdown file from a heading to the next heading.
-pub fn stanza(path: &str, heading: &str) -> String {
+pub fn section_text(path: &str, heading: &str) -> String {
     let text = read(path);
     let rest = text.split_once(&format!("{heading}\n")).unwrap_or_else(|| panic!("{path}: {heading}")).1;
     rest.split("\n#").next().unwrap().to_owned()
@@ -41,7 +41,7 @@ pub fn version(text: &str) -> Vec<u32> {
 }
 
 /// Lists all files in a directory, recursively.
-pub fn below(folder: &Path) -> Vec<PathBuf> {
+pub fn files_under(folder: &Path) -> Vec<PathBuf> {
     let (mut found, mut folders) = (Vec::new(), vec![folder.to_owned()]);
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(folder).unwrap().map(|e| e.unwrap().path()) {

@@ -14,12 +14,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use clap::{CommandFactory, Parser};
-use files::{Compose, Dockerfile, Service, ignored, names, read, root, stanza};
+use files::{Compose, Dockerfile, Service, ignored, names, read, root, section_text};
 use outbox_tailer::internal::cli::{self, Cli};
 use outbox_tailer::internal::config::{self, Config, Overrides};
 
 /// The services that run the outbox-tailer image.
-const OURS: [&str; 2] = ["init", "worker"];
+const TAILER_SERVICES: [&str; 2] = ["init", "worker"];
 const CONFIG: &str = "docker/outbox-tailer.toml";
 
 fn arguments(service: &Service) -> Vec<String> {
@@ -137,7 +137,7 @@ fn cargo_accepts_the_build_command_with_the_copied_files() {
     }
     // Cargo does not check files that the sources include with `include_str!`.
     let mut included = 0;
-    for path in files::below(&place.join("src")) {
+    for path in files::files_under(&place.join("src")) {
         let text = std::fs::read_to_string(&path).unwrap();
         for rest in text.split("include_str!(\"").skip(1) {
             let path = path.parent().unwrap().join(rest.split('"').next().unwrap());
@@ -182,7 +182,7 @@ fn the_worker_runs_unprivileged() {
     let ids: Vec<u32> = user[0].split(':').map(|id| id.parse().expect("a number")).collect();
     assert!(ids.len() == 2 && ids.iter().all(|id| *id > 0), "{user:?}");
     let compose = Compose::read();
-    for name in OURS {
+    for name in TAILER_SERVICES {
         let service = &compose.services[name];
         assert!(service.user.is_none(), "{name}: the image's user");
         assert!(service.read_only, "{name}: read_only");
@@ -202,7 +202,7 @@ fn container_commands_parse() {
     assert!(matches!(parsed(arguments(&compose.services["worker"])), cli::Command::Run(_)));
     assert!(matches!(parsed(arguments(&compose.services["init"])), cli::Command::Init(_)));
     // The built binary must accept the same arguments as the library's parser.
-    for name in OURS {
+    for name in TAILER_SERVICES {
         let words = &arguments(&compose.services[name])[1..];
         let help =
             Command::new(env!("CARGO_BIN_EXE_outbox-tailer")).args(words).arg("--help").output().unwrap();
@@ -226,7 +226,7 @@ fn the_configuration_knows_every_variable_and_key() {
     let flags: BTreeSet<String> =
         command.get_arguments().filter_map(|a| Some(a.get_env()?.to_str()?.to_owned())).collect();
     let mut keys = 0;
-    for name in OURS {
+    for name in TAILER_SERVICES {
         let service = &compose.services[name];
         configuration(service);
         for (variable, value) in our_variables(service) {
@@ -286,7 +286,7 @@ fn addresses_ports_and_names_agree() {
 
     let postgres = &compose.services["postgres"];
     let database = postgres.environment["POSTGRES_DB"].text();
-    for name in OURS {
+    for name in TAILER_SERVICES {
         let config = configuration(&compose.services[name]);
         assert_eq!(config.kafka.brokers, brokers, "{name}");
         assert_eq!(config.tables[0].topic.to_string(), after(&topic, "--topic"), "{name}");
@@ -314,7 +314,7 @@ fn secrets_are_mounted_only_where_they_are_read() {
     let compose = Compose::read();
     let read_by = |name: &str, service: &Service| {
         let mut texts: Vec<String> = service.environment.values().map(files::Scalar::text).collect();
-        if OURS.contains(&name) {
+        if TAILER_SERVICES.contains(&name) {
             let config = configuration(service);
             // The secret does not exist here, so the error names the file that would be read.
             texts = vec![config.postgres.password().expect_err("no secret is here").line()];
@@ -331,7 +331,7 @@ fn secrets_are_mounted_only_where_they_are_read() {
     }
     let used: BTreeSet<String> = compose.services.values().flat_map(|s| s.secrets.iter().cloned()).collect();
     assert_eq!(names(compose.secrets.keys()), used);
-    let how = stanza("docs/setup.md", "### Containers");
+    let how = section_text("docs/setup.md", "### Containers");
     for (name, secret) in &compose.secrets {
         assert_eq!(secret.file, format!("./secrets/{name}"));
         assert!(ignored(&format!("docker/secrets/{name}")));
@@ -347,7 +347,7 @@ fn the_worker_is_granted_what_the_manual_says() {
         text.lines().filter(|line| line.starts_with("GRANT ")).map(str::to_owned).collect()
     };
     let given = grants(&read("docker/roles.sql"));
-    let manual = stanza("docs/setup.md", "### Worker privileges");
+    let manual = section_text("docs/setup.md", "### Worker privileges");
     assert_eq!(given, grants(manual.split("```").nth(1).unwrap()));
     assert!(!given.is_empty());
     let migrations = std::fs::read_dir(root("migrations/worker")).unwrap();

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use serde::Deserialize;
 
-use crate::files::{Compose, Service, anchor, below, headings, read, root};
+use crate::files::{Compose, Service, anchor, files_under, headings, read, root};
 use crate::rules::{self, Rule};
 
 const MANUAL: &str = "docs/operations.md";
@@ -52,7 +52,7 @@ fn mounted(service: &Service, path: &str) -> Option<String> {
 #[test]
 fn rules_and_dashboard_query_only_existing_metrics() {
     let known: BTreeSet<String> = rules::documented().union(&rules::exported()).cloned().collect();
-    let asked = rules::asked();
+    let asked = rules::queried();
     let unknown: Vec<_> = asked.difference(&known).collect();
     assert!(unknown.is_empty(), "unknown metrics: {unknown:?}");
     assert!(asked.len() > 20);
@@ -141,7 +141,7 @@ fn grafana_finds_prometheus_and_its_dashboard() {
     let url = sources["datasources"][0]["url"].as_str().unwrap();
     assert_eq!(url, "http://prometheus:9090", "the service, and the image's port");
     assert!(compose.services.contains_key("prometheus"));
-    assert_eq!(below(&root("docker/grafana")).len(), 3, "a file that this test does not know");
+    assert_eq!(files_under(&root("docker/grafana")).len(), 3, "a file that this test does not know");
 }
 
 #[test]
@@ -159,6 +159,6 @@ fn published_ports_are_bound_to_localhost() {
     let worker = worker_port();
     let expected = [("grafana", "3000"), ("prometheus", "9090"), ("worker", worker.as_str())];
     assert_eq!(published, expected.map(|(name, port)| (name, port.to_owned())).into());
-    let how = crate::files::stanza("docs/setup.md", "### Containers");
+    let how = crate::files::section_text("docs/setup.md", "### Containers");
     assert!(expected.iter().all(|(_, port)| how.contains(port)), "the page does not name the ports");
 }

@@ -31,10 +31,10 @@ fn row(arg: &Arg) -> String {
     let typed = format!("{}{values}", names.join(", "));
     let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
     // A default that is not a single value is part of the help text.
-    let (meaning, told) = help.split_once(" [default: ").unwrap_or((&help, ""));
+    let (meaning, described_default) = help.split_once(" [default: ").unwrap_or((&help, ""));
     let value = arg.get_default_values().first().filter(|value| !value.is_empty() && !values.is_empty());
     let default =
-        value.map_or(told.trim_end_matches(']').to_owned(), |value| format!("`{}`", value.to_string_lossy()));
+        value.map_or(described_default.trim_end_matches(']').to_owned(), |value| format!("`{}`", value.to_string_lossy()));
     format!("| `{}` | {default} | {meaning} |\n", typed.trim()).replace("|  |", "| |")
 }
 

@@ -95,7 +95,7 @@ pub fn family(sample: &str) -> String {
 }
 
 /// Returns all metrics that the rules and the dashboard query.
-pub fn asked() -> BTreeSet<String> {
+pub fn queried() -> BTreeSet<String> {
     let rules = alerts().into_iter().map(|rule| rule.expr);
     rules.chain(dashboard().into_iter().map(|(_, expr)| expr)).flat_map(|expr| metrics(&expr)).collect()
 }
