@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::mistakes::{Authority, server_with_tls};
-use crate::servers_fail::all_is_well;
+use crate::usage_errors::{TestCa, server_with_tls};
+use crate::servers_fail::wait_until_confirmed;
 use crate::support::bed::Bed;
 use crate::support::eventually;
 use crate::support::servers;
@@ -28,7 +28,7 @@ fn the_worker_retries_while_its_topic_acl_is_revoked() {
     );
     broker.deny("tailer", &bed.topic.name, false);
     worker.streams_again(2);
-    assert_eq!(all_is_well(&mut bed), 0);
+    assert_eq!(wait_until_confirmed(&mut bed), 0);
     worker.stop();
 }
 
@@ -36,7 +36,7 @@ fn the_worker_retries_while_its_topic_acl_is_revoked() {
 #[before_release]
 fn a_rotated_certificate_and_password_are_read_at_the_next_connection() {
     let folder = servers::folder("certificates");
-    let (old, new) = (Authority::new(&folder, "old"), Authority::new(&folder, "new"));
+    let (old, new) = (TestCa::new(&folder, "old"), TestCa::new(&folder, "new"));
     let mut bed = Bed::on(Arc::new(server_with_tls(&old)), servers::shared_kafka());
     let (port, database) = (bed.postgres.port, bed.database.clone());
     let (trusted, password) = (folder.join("trusted.crt"), folder.join("password"));
@@ -68,7 +68,7 @@ fn a_rotated_certificate_and_password_are_read_at_the_next_connection() {
     std::fs::write(&password, "after").unwrap();
     worker.streams_again(2);
     bed.insert(1, 10);
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     assert!(!format!("{:?}", worker.log()).contains("after\""), "a secret was printed");
     worker.stop();
 }

@@ -86,51 +86,51 @@ fn with_connector(bed: &mut Bed) -> String {
 }
 
 /// A running `adopt` process and its standard output.
-struct Adopting {
+struct AdoptProcess {
     process: Child,
     output: BufReader<ChildStdout>,
 }
 
-impl Adopting {
+impl AdoptProcess {
     fn start(bed: &Bed, connector: &str) -> Self {
         let mut process = worker::spawn(&bed.config, &["adopt", connector, "--wait", "300"]);
         let output = BufReader::new(process.stdout.take().unwrap());
-        Adopting { process, output }
+        AdoptProcess { process, output }
     }
 
     /// Reads standard output until it contains `text`.
-    fn says(&mut self, text: &str) {
+    fn wait_for_output(&mut self, text: &str) {
         let mut all = String::new();
         while !all.contains(text) {
             let read = self.output.read_line(&mut all).unwrap();
-            assert!(read > 0, "it ended without {text:?}: {all}{}", self.last_words());
+            assert!(read > 0, "it ended without {text:?}: {all}{}", self.stderr());
         }
     }
 
     fn kill_after(mut self, text: &str) {
-        self.says(text);
+        self.wait_for_output(text);
         self.process.kill().unwrap();
         self.process.wait().unwrap();
     }
 
-    fn last_words(&mut self) -> String {
+    fn stderr(&mut self) -> String {
         std::io::read_to_string(self.process.stderr.take().unwrap()).unwrap()
     }
 
-    fn ends_well(mut self) {
-        self.says("start the worker");
+    fn assert_succeeds(mut self) {
+        self.wait_for_output("start the worker");
         let status = self.process.wait().unwrap();
-        assert!(status.success(), "{}", self.last_words());
+        assert!(status.success(), "{}", self.stderr());
     }
 }
 
 /// Runs a complete takeover without any events.
 fn take_over(bed: &mut Bed, connector: &str) {
     let stand_in = StandIn::start(bed);
-    let mut adopting = Adopting::start(bed, connector);
-    adopting.says("connector shop now");
+    let mut adopting = AdoptProcess::start(bed, connector);
+    adopting.wait_for_output("connector shop now");
     drop(stand_in);
-    adopting.ends_well();
+    adopting.assert_succeeds();
 }
 
 /// A `pg_recvlogical` process that stands in for Debezium: it holds the slot and confirms the WAL
@@ -166,14 +166,14 @@ impl Drop for StandIn {
 }
 
 /// Runs `adopt` on a connector file with this content, without a configuration file.
-fn becomes(connector: &str) -> Ended {
+fn translate(connector: &str) -> Ended {
     let file = servers::folder("connector").join("connector");
     std::fs::write(&file, connector).unwrap();
     worker::run_in(&[], &["--brokers", "kafka:9092", "adopt", file.to_str().unwrap()])
 }
 
 /// Translates a connector whose topic depends on the event, with one setting added or replaced.
-fn changed(name: &str, value: &str) -> Ended {
+fn translate_with(name: &str, value: &str) -> Ended {
     let mut settings = json!({
         "connector.class": "io.debezium.connector.postgresql.PostgresConnector", "plugin.name": "pgoutput",
         "database.hostname": "127.0.0.1", "database.port": 1, "database.user": "debezium", "database.dbname": "shop's",
@@ -186,7 +186,7 @@ fn changed(name: &str, value: &str) -> Ended {
         "transforms.outbox.route.topic.replacement": "events.${routedByValue}.v1",
     });
     settings[name] = value.into();
-    becomes(&settings.to_string())
+    translate(&settings.to_string())
 }
 
 #[apply(test)]
@@ -195,7 +195,7 @@ fn unsupported_settings_that_change_records_are_marked() {
         let marked = printed.stdout.lines().filter_map(|line| line.strip_prefix("! "));
         marked.map(|line| line.split(':').next().unwrap().to_owned()).collect()
     };
-    let same = changed("name", "shop");
+    let same = translate_with("name", "shop");
     assert_eq!((same.code, names(&same)), (Some(0), Vec::new()), "{}{}", same.stdout, same.stderr);
     assert!(!same.stdout.contains("S3cr3t"));
     for line in [
@@ -214,7 +214,7 @@ fn unsupported_settings_that_change_records_are_marked() {
         ("column.mask.with.4.chars", ".*payload", "column.mask.with.4.chars"),
         ("transforms.outbox.route.topic.regex", "(?=x).*", "transforms.outbox.route.topic.regex"),
     ] {
-        let printed = changed(name, value);
+        let printed = translate_with(name, value);
         assert_eq!(names(&printed), [marked], "{}{}", printed.stdout, printed.stderr);
     }
 }
@@ -228,7 +228,7 @@ fn an_unsupported_connector_is_a_configuration_error() {
         ("table.include.list", "public.*", "replace the pattern"),
         ("connector.class", "io.debezium.connector.mysql.MySqlConnector", "connector.class is not"),
     ] {
-        let refused = changed(name, value);
+        let refused = translate_with(name, value);
         assert_eq!(refused.code, Some(2), "{name} = {value}: {}", refused.stdout);
         assert!(refused.line().contains(says), "{}", refused.line());
     }
@@ -236,7 +236,7 @@ fn an_unsupported_connector_is_a_configuration_error() {
 
 #[apply(test)]
 fn properties_are_parsed_as_in_java() {
-    let printed = becomes(
+    let printed = translate(
         "# a comment\n! another\nname=shop\nconnector.class = io.debezium.connector.postgresql.PostgresConnector\n\
          plugin.name : pgoutput\nslot.name shop_\\\n    outbox\ntable.include.list=public.outbox_event\ntransforms=o\n\
          transforms.o.type=io.debezium.transforms.outbox.EventRouter\ntransforms.o.route.topic.replacement=a\\=b\n",
@@ -512,7 +512,7 @@ fn adopt_can_be_rerun_after_a_kill_at_any_step() {
     bed.insert(1, 5);
     let publication = format!("publication {}", bed.publication);
     for step in ["created schema outbox_tailer", &publication, "an idle outbox needs two more"] {
-        Adopting::start(&bed, &connector).kill_after(step);
+        AdoptProcess::start(&bed, &connector).kill_after(step);
     }
     stand_in.signal("CONT");
     let delivered = bed.committed();
@@ -523,13 +523,13 @@ fn adopt_can_be_rerun_after_a_kill_at_any_step() {
     );
     eventually("they are confirmed", || bed.value::<bool>(&confirmed).then_some(()));
     bed.given_up.extend(delivered.ids().cloned());
-    Adopting::start(&bed, &connector).kill_after("connector shop now");
+    AdoptProcess::start(&bed, &connector).kill_after("connector shop now");
     drop(stand_in);
     // Debezium never publishes these events, so `adopt` must not wait for them.
     bed.insert(2, 5);
     let mut worker = bed.start();
     assert!(worker.refuses("gap").contains("if it belongs to a Debezium connector"));
-    Adopting::start(&bed, &connector).kill_after("adopted replication slot");
+    AdoptProcess::start(&bed, &connector).kill_after("adopted replication slot");
     worker.streams();
     let again = bed.run(&["adopt", &connector]);
     assert!(again.stdout.contains("is already adopted"), "{again:#?}");
@@ -544,14 +544,14 @@ fn a_slot_is_adopted_only_once_debezium_has_confirmed() {
     let mut bed = calm();
     let connector = with_connector(&mut bed);
     // The slot is inactive and has no pending changes, as it is during Debezium's first snapshot.
-    Adopting::start(&bed, &connector).kill_after("the slot is inactive");
+    AdoptProcess::start(&bed, &connector).kill_after("the slot is inactive");
     let stand_in = StandIn::start(&mut bed);
-    let mut adopting = Adopting::start(&bed, &connector);
-    adopting.says("connector shop now");
+    let mut adopting = AdoptProcess::start(&bed, &connector);
+    adopting.wait_for_output("connector shop now");
     stand_in.signal("STOP"); // otherwise it would confirm the next events
     bed.insert(1, 5);
     drop(stand_in);
-    adopting.ends_well();
+    adopting.assert_succeeds();
     let mut worker = bed.streaming();
     bed.insert(1, 5);
     let (messages, _) = bed.arrived();
@@ -591,20 +591,20 @@ fn a_slot_recreated_between_two_runs_is_not_adopted_during_its_snapshot() {
     let connector = with_connector(&mut bed);
     let stand_in = StandIn::start(&mut bed);
     bed.insert(1, 5);
-    Adopting::start(&bed, &connector).kill_after("connector shop now");
+    AdoptProcess::start(&bed, &connector).kill_after("connector shop now");
     drop(stand_in);
     bed.released();
     let slot = bed.slot.clone();
     bed.sql(&format!("SELECT pg_drop_replication_slot('{slot}')"));
     bed.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"));
     // Debezium would now take a snapshot, whose rows the slot does not cover.
-    Adopting::start(&bed, &connector).kill_after("the slot is inactive");
+    AdoptProcess::start(&bed, &connector).kill_after("the slot is inactive");
     let stand_in = StandIn::start(&mut bed);
     bed.insert(1, 5);
-    let mut adopting = Adopting::start(&bed, &connector);
-    adopting.says("connector shop now");
+    let mut adopting = AdoptProcess::start(&bed, &connector);
+    adopting.wait_for_output("connector shop now");
     drop(stand_in);
-    adopting.ends_well();
+    adopting.assert_succeeds();
 }
 
 #[apply(test)]
@@ -619,12 +619,12 @@ fn adopt_waits_for_transactions_that_are_older_than_its_publication() {
         transaction
     });
     let stand_in = StandIn::start(&mut bed);
-    let mut adopting = Adopting::start(&bed, &connector);
-    adopting.says("waiting for transactions that are older than publication");
+    let mut adopting = AdoptProcess::start(&bed, &connector);
+    adopting.wait_for_output("waiting for transactions that are older than publication");
     open.into_iter().for_each(|transaction| transaction.commit().unwrap());
-    adopting.says("connector shop now");
+    adopting.wait_for_output("connector shop now");
     drop(stand_in);
-    adopting.ends_well();
+    adopting.assert_succeeds();
     let mut worker = bed.streaming();
     bed.insert(1, 5);
     assert_eq!(bed.arrived().0.len(), 5);
@@ -786,18 +786,18 @@ fn debezium_is_taken_over_under_load_and_gets_its_slot_back() {
     bed.insert(1, 5);
     eventually("Debezium publishes", || (bed.topic.count() == 5).then_some(()));
     // On an idle outbox, Debezium confirms after two more events.
-    let mut adopting = Adopting::start(&bed, &connector);
-    adopting.says("waiting until Debezium has confirmed");
+    let mut adopting = AdoptProcess::start(&bed, &connector);
+    adopting.wait_for_output("waiting until Debezium has confirmed");
     for count in 6..=7 {
         bed.insert(1, 1);
         eventually("Debezium publishes one more", || (bed.topic.count() == count).then_some(()));
     }
-    adopting.says("connector shop now");
+    adopting.wait_for_output("connector shop now");
     let load = Load::start(&bed, 3, Duration::from_millis(10));
     eventually("Debezium is busy", || (bed.topic.count() > 200).then_some(()));
     debezium.stop();
     let stopped_at: String = bed.value("SELECT pg_current_wal_lsn()::text");
-    adopting.ends_well();
+    adopting.assert_succeeds();
     let before = bed.topic.count();
     let mut worker = bed.streaming();
     eventually("the worker publishes", || (bed.topic.count() > before + 200).then_some(()));

@@ -312,7 +312,7 @@ fn exporter(bed: &Bed) -> Server {
 }
 
 /// Runs the exporter's slot query. NULL becomes NaN, as in the exporter.
-fn figures(client: &mut Client) -> Option<BTreeMap<String, f64>> {
+fn slot_metrics(client: &mut Client) -> Option<BTreeMap<String, f64>> {
     let query = &rules::slot_queries()["outbox_slot"];
     let row = client.query_opt(&query.query, &[]).unwrap()?;
     let names: BTreeSet<String> = row.columns().iter().map(|column| column.name().to_owned()).collect();
@@ -339,7 +339,7 @@ fn the_slot_query_is_correct_on_every_version() {
         // The query needs no privileges.
         let mut watcher = server.connect("postgres");
         watcher.batch_execute("CREATE ROLE watcher; SET ROLE watcher").unwrap();
-        let mut look = || figures(&mut watcher).unwrap();
+        let mut look = || slot_metrics(&mut watcher).unwrap();
         let missing = look();
         assert_eq!(
             (missing["lost"], missing["active"], missing["headroom_bytes"]),
@@ -383,8 +383,8 @@ fn the_slot_query_is_correct_on_every_version() {
 fn the_slot_query_returns_no_row_on_a_standby() {
     let primary = Postgres::start(&[]);
     let standby = Postgres::standby_of(&primary, &[]);
-    assert!(figures(&mut primary.connect("postgres")).is_some());
-    assert!(figures(&mut standby.connect("postgres")).is_none(), "a row would report the slot as missing");
+    assert!(slot_metrics(&mut primary.connect("postgres")).is_some());
+    assert!(slot_metrics(&mut standby.connect("postgres")).is_none(), "a row would report the slot as missing");
 }
 
 #[apply(test)]

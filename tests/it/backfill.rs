@@ -11,25 +11,25 @@ use crate::support::oracle::{self, Committed, Event, Message, Topic};
 use crate::support::servers::{self, Postgres};
 use crate::support::worker::{self, Ended};
 
-fn backfills(bed: &Bed, arguments: &[&str]) -> Ended {
+fn backfill_ok(bed: &Bed, arguments: &[&str]) -> Ended {
     bed.does(&[&["backfill"], arguments].concat())
 }
 
 /// Returns a test environment whose worker advances its position promptly when idle.
-fn bed_on(server: Arc<Postgres>) -> Bed {
+fn env_on(server: Arc<Postgres>) -> Bed {
     let mut bed = Bed::on(server, servers::shared_kafka());
     bed.settings.worker = "idle_interval_ms = 200".to_owned();
     bed.write_config();
     bed
 }
 
-fn bed() -> Bed {
-    bed_on(servers::shared_postgres())
+fn new_env() -> Bed {
+    env_on(servers::shared_postgres())
 }
 
 /// Splits messages into streamed and backfilled ones, and removes the `backfill` header from the
 /// latter.
-fn apart(messages: Vec<Message>) -> (Vec<Message>, Vec<Message>) {
+fn split_backfilled(messages: Vec<Message>) -> (Vec<Message>, Vec<Message>) {
     let (mut marked, streamed): (Vec<_>, Vec<_>) =
         messages.into_iter().partition(|message| message.header("backfill").is_some());
     marked.iter_mut().for_each(|message| message.headers.retain(|(name, _)| name != "backfill"));
@@ -75,9 +75,9 @@ fn backfilled_records_are_identical_to_streamed_ones() {
         );
         let streamed = bed.topic.wait_for_count(3);
         assert_eq!(streamed[0].headers.len(), columns.len() + 1);
-        let ended = backfills(&bed, &[]);
+        let ended = backfill_ok(&bed, &[]);
         assert!(ended.stdout.contains("published 3 events"), "{}", ended.stdout);
-        let (again, mut stored) = apart(bed.topic.read());
+        let (again, mut stored) = split_backfilled(bed.topic.read());
         assert_eq!(again.len(), 3);
         assert_eq!(stored.len(), 3);
         for message in &again {
@@ -105,14 +105,14 @@ fn stored(bed: &mut Bed, condition: &str) -> Committed {
 
 #[apply(test)]
 fn a_backfill_to_another_topic_is_complete_and_ordered_under_load() {
-    let mut bed = bed();
+    let mut bed = new_env();
     bed.init();
     let mut worker = bed.streaming();
     let load = Load::start(&bed, 3, Duration::from_millis(1));
     eventually("events flow", || (bed.topic.count() > 1000).then_some(()));
     let other = Topic::create(&bed.brokers, &format!("{}.other", bed.topic.name), 3, &[]);
     let before = stored(&mut bed, "true");
-    backfills(&bed, &["--topic", &other.name]);
+    backfill_ok(&bed, &["--topic", &other.name]);
     load.stop();
     let messages = other.read();
     assert!(messages.iter().all(|message| message.header("backfill").is_some()));
@@ -129,14 +129,14 @@ fn a_backfill_to_another_topic_is_complete_and_ordered_under_load() {
 #[apply(test)]
 #[before_release]
 fn a_backfill_to_the_same_topic_keeps_key_order_under_load() {
-    let mut bed = bed();
+    let mut bed = new_env();
     bed.init();
     let mut worker = bed.streaming();
     let load = Load::start(&bed, 3, Duration::from_millis(1));
     eventually("events flow", || (bed.topic.count() > 500).then_some(()));
     // With partial selections, a revision that is not streamed yet could overtake older ones.
     for round in 0..5 {
-        backfills(&bed, &["--from-revision", &(round * 100).to_string()]);
+        backfill_ok(&bed, &["--from-revision", &(round * 100).to_string()]);
     }
     load.stop();
     // Every backfilled message is a duplicate.
@@ -149,17 +149,17 @@ fn a_backfill_to_the_same_topic_keeps_key_order_under_load() {
 /// Without the wait, the last revisions would be published before the first ones.
 #[apply(test)]
 fn backfill_waits_until_the_worker_has_published_the_selected_events() {
-    let mut bed = bed();
+    let mut bed = new_env();
     bed.init();
     let mut worker = bed.delivering(1);
     worker.signal("STOP");
     bed.insert(1, 9);
     let backfill = worker::spawn(&bed.config, &["backfill", "--from-revision", "6"]);
-    let looks = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()
+    let polls = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()
                  AND application_name = 'outbox-tailer' AND query LIKE 'SELECT confirmed_lsn FROM %'";
     let mut seen = 0;
     eventually("backfill polls the position", || {
-        seen += bed.value::<i64>(looks);
+        seen += bed.value::<i64>(polls);
         (seen > 20).then_some(())
     });
     assert_eq!(bed.topic.count(), 1);
@@ -173,7 +173,7 @@ fn backfill_waits_until_the_worker_has_published_the_selected_events() {
 
 #[apply(test)]
 fn only_the_selected_events_are_published() {
-    let mut bed = bed();
+    let mut bed = new_env();
     bed.init();
     let mut worker = bed.streaming();
     (1..12).for_each(|key| bed.insert(key, 10));
@@ -194,11 +194,11 @@ fn only_the_selected_events_are_published() {
     for (arguments, condition) in cases {
         let expected = stored(&mut bed, condition);
         let before = bed.topic.count();
-        let dry = backfills(&bed, &[&["--dry-run"], arguments].concat());
+        let dry = backfill_ok(&bed, &[&["--dry-run"], arguments].concat());
         let plural = if expected.events.len() == 1 { "" } else { "s" };
         assert_eq!(dry.stdout, format!("would publish {} event{plural}\n", expected.events.len()), "{arguments:?}");
         assert_eq!(bed.topic.count(), before);
-        backfills(&bed, arguments);
+        backfill_ok(&bed, arguments);
         let run: String =
             bed.value("SELECT max(id)::text FROM outbox_tailer.audit WHERE action = 'backfill'");
         let mut found = bed.topic.read();
@@ -213,7 +213,7 @@ fn only_the_selected_events_are_published() {
 #[apply(test)]
 #[before_release]
 fn a_time_interval_needs_commit_times_or_a_column() {
-    let mut bed = bed_on(Arc::new(Postgres::start(&["track_commit_timestamp=on"])));
+    let mut bed = env_on(Arc::new(Postgres::start(&["track_commit_timestamp=on"])));
     bed.sql("ALTER TABLE outbox_event ADD written timestamptz DEFAULT clock_timestamp()");
     bed.init();
     let mut worker = bed.streaming();
@@ -222,40 +222,40 @@ fn a_time_interval_needs_commit_times_or_a_column() {
     bed.insert(1, 4);
     bed.arrived();
     for arguments in [&["--since", &between][..], &["--since", &between, "--time-column", "written"]] {
-        let ended = backfills(&bed, arguments);
+        let ended = backfill_ok(&bed, arguments);
         assert!(ended.stdout.contains("published 4 events"), "{arguments:?}: {}", ended.stdout);
     }
-    let ended = backfills(&bed, &["--until", &between]);
+    let ended = backfill_ok(&bed, &["--until", &between]);
     assert!(ended.stdout.contains("published 3 events"), "{}", ended.stdout);
     worker.stop();
 
-    let mut bed = self::bed();
+    let mut bed = self::new_env();
     bed.init();
     bed.mistakes(&["backfill", "--since", "2024-01-01"], &["track_commit_timestamp", "--time-column"]);
 }
 
 #[apply(test)]
 fn not_streamed_rows_are_published_and_removed_from_not_streamed() {
-    let mut bed = bed();
+    let mut bed = new_env();
     bed.exempt(&[Rule::Topic], "the first events are older than the test's own slot");
     (1..4).for_each(|key| bed.insert(key, 5));
     bed.init_with(&["--from-now"]);
     let mut worker = bed.streaming();
     bed.insert(4, 5);
     bed.topic.wait_for_count(5);
-    let ended = backfills(&bed, &["--not-streamed"]);
+    let ended = backfill_ok(&bed, &["--not-streamed"]);
     assert!(ended.stdout.contains("published 15 events"), "{}", ended.stdout);
     let all = stored(&mut bed, "true");
     assert_eq!(oracle::check(&all, &bed.topic.read()).repeats, 0);
     assert_eq!(bed.value::<i64>("SELECT count(*) FROM outbox_tailer.not_streamed"), 0);
-    let ended = backfills(&bed, &["--not-streamed"]);
+    let ended = backfill_ok(&bed, &["--not-streamed"]);
     assert!(ended.stdout.contains("published 0 events"), "{}", ended.stdout);
     worker.stop();
 }
 
 #[apply(test)]
 fn a_killed_backfill_resumes_where_it_stopped() {
-    let mut bed = bed();
+    let mut bed = new_env();
     bed.init();
     let mut worker = bed.streaming();
     (1..51).for_each(|key| bed.insert(key, 20));
@@ -268,7 +268,7 @@ fn a_killed_backfill_resumes_where_it_stopped() {
     killed.wait().unwrap();
     let published = usize::try_from(other.count()).unwrap();
     let arguments = ["--topic", &other.name];
-    let ended = backfills(&bed, &arguments);
+    let ended = backfill_ok(&bed, &arguments);
     assert!(ended.stderr.contains("resuming from key "), "{}", ended.stderr);
     let messages = other.read();
     let verdict = oracle::check(&stored(&mut bed, "true"), &messages);
@@ -276,14 +276,14 @@ fn a_killed_backfill_resumes_where_it_stopped() {
     let runs: HashSet<_> = messages.iter().map(|message| message.header("backfill")).collect();
     assert_eq!(runs.len(), 1);
     // After a finished backfill, the same command starts from the beginning.
-    let ended = backfills(&bed, &arguments);
+    let ended = backfill_ok(&bed, &arguments);
     assert!(ended.stdout.contains("published 1000 events"), "{}", ended.stdout);
     worker.stop();
 }
 
 #[apply(test)]
 fn a_killed_backfill_resumes_among_events_without_a_key() {
-    let mut bed = bed();
+    let mut bed = new_env();
     bed.sql("ALTER TABLE outbox_event ALTER order_id DROP NOT NULL");
     let topic = &bed.topic.name;
     bed.settings.outbox =
@@ -301,7 +301,7 @@ fn a_killed_backfill_resumes_among_events_without_a_key() {
     killed.kill().unwrap();
     killed.wait().unwrap();
     let published = other.count();
-    let ended = backfills(&bed, &["--topic", &other.name]);
+    let ended = backfill_ok(&bed, &["--topic", &other.name]);
     assert!(ended.stderr.contains("resuming from event "), "{}", ended.stderr);
     let messages = other.read();
     let ids: HashSet<String> = messages.iter().map(Message::id).collect();
@@ -313,7 +313,7 @@ fn a_killed_backfill_resumes_among_events_without_a_key() {
 
 #[apply(test)]
 fn prune_refuses_while_a_backfill_is_running() {
-    let mut bed = bed();
+    let mut bed = new_env();
     bed.init();
     let mut worker = bed.streaming();
     bed.insert(1, 4000); // at 20 events a second, the backfill outlasts every timeout in this test
@@ -330,13 +330,13 @@ fn prune_refuses_while_a_backfill_is_running() {
 
 #[apply(test)]
 fn the_rate_limit_is_respected() {
-    let mut bed = bed();
+    let mut bed = new_env();
     bed.init();
     let mut worker = bed.streaming();
     bed.insert(1, 300);
     bed.arrived();
     let began = Instant::now();
-    backfills(&bed, &["--rate", "100"]);
+    backfill_ok(&bed, &["--rate", "100"]);
     let took = began.elapsed();
     assert!(took > Duration::from_millis(2900), "300 events at 100 a second took {took:?}");
     worker.stop();
@@ -344,12 +344,12 @@ fn the_rate_limit_is_respected() {
 
 #[apply(test)]
 fn backfill_waits_for_an_idle_worker_and_times_out_without_one() {
-    let mut bed = bed();
+    let mut bed = new_env();
     bed.init();
     let mut worker = bed.delivering(5);
     // An idle worker does not advance its position for a few small writes to other tables.
     bed.sql("CREATE TABLE noise AS SELECT 1 AS n");
-    backfills(&bed, &[]);
+    backfill_ok(&bed, &[]);
     worker.stop();
     bed.insert(1, 5);
     let before = bed.topic.count();
@@ -358,7 +358,7 @@ fn backfill_waits_for_an_idle_worker_and_times_out_without_one() {
     assert!(ended.stderr.contains("has not published all events"), "{}", ended.stderr);
     assert_eq!(bed.topic.count(), before);
     let mut worker = bed.streaming();
-    backfills(&bed, &["--wait", "60"]);
+    backfill_ok(&bed, &["--wait", "60"]);
     bed.arrived();
     worker.stop();
 }
@@ -383,10 +383,10 @@ fn backfill_refuses_if_the_order_of_a_key_is_unknown() {
     let mut bed = debezium("uuid", "DEFAULT gen_random_uuid()");
     bed.sql("INSERT INTO outbox_event (aggregateid, type) VALUES ('a', 'x'), ('b', 'x'), ('a', 'x')");
     bed.mistakes(&["backfill"], &["set order in", "1 key has several", "(a)"]);
-    backfills(&bed, &["--dry-run", "--key", "b"]);
+    backfill_ok(&bed, &["--dry-run", "--key", "b"]);
     bed.settings.outbox.push_str("order = 'id'\n");
     bed.write_config();
-    backfills(&bed, &["--dry-run"]);
+    backfill_ok(&bed, &["--dry-run"]);
 }
 
 #[apply(test)]
@@ -395,8 +395,8 @@ fn the_primary_key_orders_where_no_column_is_configured() {
     let mut worker = bed.streaming();
     bed.sql("INSERT INTO outbox_event (aggregateid, type, payload) SELECT n % 7, 'x', to_jsonb(n) FROM generate_series(1, 200) n");
     bed.arrived();
-    backfills(&bed, &[]);
-    let (_, stored) = apart(bed.topic.read());
+    backfill_ok(&bed, &[]);
+    let (_, stored) = split_backfilled(bed.topic.read());
     assert_eq!(stored.len(), 200);
     let mut last: HashMap<String, i64> = HashMap::new();
     for message in stored {
@@ -464,18 +464,18 @@ fn a_large_table_takes_little_memory_and_does_not_block_writers() {
     let (alone, ()) = commit_times(&bed, 1, || std::thread::sleep(Duration::from_secs(pause)));
     for (key, arguments) in (2..).zip(runs) {
         let began = Instant::now();
-        let (beside, (peak, said)) = commit_times(&bed, key, || measured(&bed, arguments));
+        let (concurrent, (peak, stdout)) = commit_times(&bed, key, || measured(&bed, arguments));
         let per_second = rows as f64 / began.elapsed().as_secs_f64();
         eprintln!(
-            "rows={rows} peak_kb={} per_second={per_second:.0} commit p50, p99: {alone:?} alone, {beside:?} during {arguments:?}: {said}",
+            "rows={rows} peak_kb={} per_second={per_second:.0} commit p50, p99: {alone:?} alone, {concurrent:?} during {arguments:?}: {stdout}",
             peak >> 10
         );
         assert!(peak < limit, "the backfill took {peak} bytes");
     }
     bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot));
     let began = Instant::now();
-    let (peak, said) = measured(&bed, &["recover"]);
-    eprintln!("rows={rows} peak_kb={} took={:?}: {said}", peak >> 10, began.elapsed());
+    let (peak, stdout) = measured(&bed, &["recover"]);
+    eprintln!("rows={rows} peak_kb={} took={:?}: {stdout}", peak >> 10, began.elapsed());
     assert!(peak < limit, "recover took {peak} bytes");
     assert!(bed.topic.count() >= rows);
 }

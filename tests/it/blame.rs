@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::check::{findings, names};
-use crate::set_aside::sets_aside;
+use crate::quarantine::configure_on_poison;
 use crate::support::bed::{Bed, EVENTS, unique};
 use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, KafkaProxy, POLICY_VIOLATION};
@@ -56,7 +56,7 @@ fn throttling_is_waited_out(on_poison: &str, delivery: &str) {
     let mut bed = observed(Bed::new());
     let proxy = KafkaProxy::start(&bed.brokers);
     (bed.brokers, bed.settings.kafka) = (proxy.brokers(), format!("delivery = '{delivery}'"));
-    sets_aside(&mut bed, on_poison);
+    configure_on_poison(&mut bed, on_poison);
     bed.init();
     bed.log_in_as_tailer();
     let mut worker = bed.delivering(5);
@@ -108,7 +108,7 @@ fn a_broker_that_closes_the_connection_or_has_no_transaction_topic_is_named() {
     std::thread::scope(|scope| {
         scope.spawn(|| no_transaction_topic(Arc::clone(&kafka)));
         let mut bed = observed(Bed::on(servers::shared_postgres(), Arc::clone(&kafka)));
-        sets_aside(&mut bed, "park_key");
+        configure_on_poison(&mut bed, "park_key");
         bed.init();
         bed.log_in_as_tailer();
         let mut worker = bed.delivering(3);

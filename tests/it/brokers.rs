@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::servers_fail::{all_is_well, flows};
+use crate::servers_fail::{wait_until_confirmed, wait_for_more_events};
 use crate::support::bed::{Bed, Load, Rule};
 use crate::support::servers::{self, Kafka};
 use crate::support::{eventually, number, oracle};
@@ -17,13 +17,13 @@ fn cluster() -> (Vec<Arc<Kafka>>, Bed) {
 }
 
 /// Waits until the partition with the fewest in-sync replicas has `replicas` of them.
-fn in_sync(bed: &Bed, replicas: usize) {
+fn wait_for_isr(bed: &Bed, replicas: usize) {
     eventually("the replicas are in sync", || {
         oracle::replicas_in_sync(&bed.topic).filter(|least| *least == replicas)
     });
 }
 
-fn leads(bed: &Bed, broker: &Kafka, expected: bool) {
+fn wait_for_leadership(bed: &Bed, broker: &Kafka, expected: bool) {
     eventually("the leaders have moved", || {
         (oracle::led_by(&bed.topic, broker.port)?.is_empty() != expected).then_some(())
     });
@@ -48,24 +48,24 @@ fn leaders_killed_frozen_and_restarted_in_turn_lose_and_duplicate_nothing() {
     // After nine rounds, every broker has had every fault.
     for round in 0..usize::try_from(number("OUTBOX_BROKER_FAULTS", 3)).unwrap() {
         let (broker, fault) = (&brokers[round % 3], (round + round / 3) % 3);
-        leads(&bed, broker, true);
-        flows(&bed, 100);
+        wait_for_leadership(&bed, broker, true);
+        wait_for_more_events(&bed, 100);
         match fault {
             TERM => broker.stop("TERM"),
             KILL => broker.stop("KILL"),
             _ => broker.signal("STOP"),
         }
-        leads(&bed, broker, false);
-        flows(&bed, 100);
+        wait_for_leadership(&bed, broker, false);
+        wait_for_more_events(&bed, 100);
         match fault {
             TERM | KILL => broker.start_again(),
             _ => broker.signal("CONT"),
         }
-        in_sync(&bed, 3);
+        wait_for_isr(&bed, 3);
     }
-    flows(&bed, 100);
+    wait_for_more_events(&bed, 100);
     load.stop();
-    let repeats = all_is_well(&mut bed);
+    let repeats = wait_until_confirmed(&mut bed);
     assert!(worker.logged("session ended").is_empty(), "{:#?}", worker.logged("session ended"));
     // After an epoch bump, librdkafka resends unacknowledged records as new ones
     // (`rd_kafka_toppar_pid_change`).
@@ -82,7 +82,7 @@ fn without_enough_replicas_nothing_is_acknowledged_or_confirmed() {
     bed.topic.set("min.insync.replicas", "3");
     let mut worker = bed.delivering(10);
     brokers[2].stop("KILL");
-    in_sync(&bed, 2);
+    wait_for_isr(&bed, 2);
     // The missing acknowledgement must be reported even if it began during a complete outage.
     let rest = &brokers[..2];
     rest.iter().for_each(|broker| broker.signal("STOP"));
@@ -104,6 +104,6 @@ fn without_enough_replicas_nothing_is_acknowledged_or_confirmed() {
     brokers[2].start_again();
     worker.says("Kafka acknowledges events again");
     eventually("it is ready", || (worker.get("/readyz").0 == 200).then_some(()));
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     worker.stop();
 }

@@ -47,7 +47,7 @@ const NOT_SET: &[&str] = &["key.converter", "value.converter"];
 
 const PARTITIONS: i32 = 6;
 /// More concurrent cases are no faster on two cores.
-const AT_ONCE: usize = 5;
+const CONCURRENCY: usize = 5;
 
 #[apply(test)]
 fn every_connector_becomes_a_configuration_that_publishes_the_same() {
@@ -68,7 +68,7 @@ fn every_connector_becomes_a_configuration_that_publishes_the_same() {
             }
         }
     };
-    together([&some; AT_ONCE]);
+    together([&some; CONCURRENCY]);
     let differ = differ.into_inner().unwrap();
     assert!(differ.is_empty(), "{} of {} differ:\n{}", differ.len(), CASES.len(), differ.join("\n"));
 }
@@ -113,14 +113,14 @@ impl<'a> Case<'a> {
         if adopted.code != Some(0) {
             return Err(adopted.stderr);
         }
-        let told = adopted.stdout.lines().filter_map(|line| line.strip_prefix("! ")?.split(':').next());
-        let told: Vec<&str> = told.collect();
+        let reported = adopted.stdout.lines().filter_map(|line| line.strip_prefix("! ")?.split(':').next());
+        let told: Vec<&str> = reported.collect();
         if told != named {
             return Err(format!("adopt names {told:?}: {}", adopted.stdout));
         }
-        let made = worker::run(&config, &["init"]);
-        if made.code != Some(0) {
-            return Err(format!("{}{}", made.stderr, std::fs::read_to_string(&config).unwrap()));
+        let init = worker::run(&config, &["init"]);
+        if init.code != Some(0) {
+            return Err(format!("{}{}", init.stderr, std::fs::read_to_string(&config).unwrap()));
         }
         let environment =
             [("OUTBOX_TAILER_OBSERVE_LISTEN", "off"), ("OUTBOX_TAILER_WORKER_IDLE_INTERVAL_MS", "200")];

@@ -49,7 +49,7 @@ pub fn names(findings: &[Value]) -> BTreeSet<&str> {
 
 /// Asserts that the set of finding names is exactly `expected`, and returns the findings.
 #[track_caller]
-pub fn finds(bed: &Bed, arguments: &[&str], expected: &[&str]) -> Vec<Value> {
+pub fn assert_findings(bed: &Bed, arguments: &[&str], expected: &[&str]) -> Vec<Value> {
     // These findings can be caused by `check`'s short timeouts on a busy machine, so retry if they
     // are unexpected.
     const LATE: &[&str] = &[
@@ -78,7 +78,7 @@ pub fn finds(bed: &Bed, arguments: &[&str], expected: &[&str]) -> Vec<Value> {
 }
 
 /// Runs the fixes of the named findings in psql, as an operator would.
-pub fn mend(url: &str, findings: &[Value], names: &[&str]) {
+pub fn apply_fixes(url: &str, findings: &[Value], names: &[&str]) {
     let meant = findings.iter().filter(|finding| names.contains(&finding["name"].as_str().unwrap()));
     let fixes: Vec<&str> = meant.map(|finding| finding["fix"].as_str().unwrap()).collect();
     let mut psql = Command::new(Postgres::programs().join("psql"))
@@ -101,23 +101,23 @@ fn a_correct_setup_has_no_findings() {
     let server = Postgres::start(&["max_slot_wal_keep_size=10GB"]);
     let mut bed = Bed::on(Arc::new(server), Arc::clone(&brokers[0]));
     let before = bed.inventory();
-    finds(&bed, &[], &["not_set_up"]);
+    assert_findings(&bed, &[], &["not_set_up"]);
     assert_eq!(bed.inventory(), before);
     bed.init();
     let before = bed.inventory();
-    finds(&bed, &[], &[]);
+    assert_findings(&bed, &[], &[]);
     assert_eq!(bed.inventory(), before);
     // A running worker causes no finding, however fast its position advances.
     let mut worker = bed.streaming();
     let waits = worker.logged("waiting: ").len();
     let load = Load::start(&bed, 2, Duration::from_millis(20));
     for _ in 0..3 {
-        finds(&bed, &[], &[]);
+        assert_findings(&bed, &[], &[]);
     }
     load.stop();
     worker.stop();
     bed.insert(1, 10);
-    finds(&bed, &[], &[]);
+    assert_findings(&bed, &[], &[]);
     assert!(worker.logged("waiting: ").len() == waits && worker.logged("session ended").len() == 1);
 }
 
@@ -207,7 +207,7 @@ fn faults_of_server_and_tables_are_found_and_gone_after_their_fix() {
         "wal_senders",
         "wal_unlimited",
     ];
-    let mut found = finds(&bed, &arguments, &[&remain[..], &mended].concat());
+    let mut found = assert_findings(&bed, &arguments, &[&remain[..], &mended].concat());
     // The finding must also appear for a role without pg_read_all_stats, which cannot see
     // sync_state.
     let role = format!("sees_little_{}", bed.database);
@@ -221,19 +221,19 @@ fn faults_of_server_and_tables_are_found_and_gone_after_their_fix() {
             finding["fix"] = fix.into(); // fill in the fix's placeholder
         }
     }
-    mend(&server.url(&bed.database), &found, &mended);
+    apply_fixes(&server.url(&bed.database), &found, &mended);
     server.stop("fast");
     server.start_again();
     // The formerly unlogged table can now be added to the publication.
-    let found = finds(&bed, &arguments, &[&remain[..], &["publication_without_table"]].concat());
-    mend(&server.url(&bed.database), &found, &mended);
-    finds(&bed, &arguments, &remain);
+    let found = assert_findings(&bed, &arguments, &[&remain[..], &["publication_without_table"]].concat());
+    apply_fixes(&server.url(&bed.database), &found, &mended);
+    assert_findings(&bed, &arguments, &remain);
 
     // The remaining findings need a configuration change and `init --from-now`.
     configure(&mut bed, &tables[..7]);
     let made = bed.run(&["init", "--from-now", "--wait", "100"]);
     assert_eq!(made.code, Some(0), "{}", made.stderr);
-    finds(&bed, &arguments, &["replication_factor"]);
+    assert_findings(&bed, &arguments, &["replication_factor"]);
 }
 
 /// A fault in the objects that `init` creates: the finding's name, the SQL that causes it, and the
@@ -330,19 +330,19 @@ fn faults_of_slot_and_position_are_found() {
     sql(&mut bed, "CREATE TABLE kept_position AS SELECT * FROM outbox_tailer.position");
     // The shared test servers always cause these warnings.
     let always = ["replication_factor", "wal_unlimited"];
-    finds(&bed, &[], &always);
+    assert_findings(&bed, &[], &always);
     // A copied slot does not have the failover option.
     sql(&mut bed, "SELECT pg_drop_replication_slot('{slot}')");
     sql(&mut bed, COPY_BACK);
-    let found = finds(&bed, &[], &[&always[..], &["slot_failover"]].concat());
-    mend(&format!("{}?replication=database", bed.settings.url), &found, &["slot_failover"]);
-    finds(&bed, &[], &always);
+    let found = assert_findings(&bed, &[], &[&always[..], &["slot_failover"]].concat());
+    apply_fixes(&format!("{}?replication=database", bed.settings.url), &found, &["slot_failover"]);
+    assert_findings(&bed, &[], &always);
 
     bed.settings.postgres = "failover = false".to_owned();
     bed.write_config();
     for Fault { name, seed, undo } in FAULTS {
         sql(&mut bed, seed);
-        let found = finds(&bed, &[], &[&always[..], &[name]].concat());
+        let found = assert_findings(&bed, &[], &[&always[..], &[name]].concat());
         assert!(!found.iter().any(|f| f["fix"].as_str().unwrap().contains("{")), "{found:#?}");
         sql(&mut bed, undo);
     }
@@ -360,10 +360,10 @@ fn faults_of_slot_and_position_are_found() {
     assert_eq!(again.code, Some(0), "{}", again.stderr);
     bed.settings.witness = "topic = 'none'".to_owned();
     bed.write_config();
-    finds(&bed, &[], &[&always[..], &["witness_topic"]].concat());
+    assert_findings(&bed, &[], &[&always[..], &["witness_topic"]].concat());
     bed.settings.witness = "kind = 'file'\nfile = '/no/folder/witness'".to_owned();
     bed.write_config();
-    finds(&bed, &[], &[&always[..], &["witness"]].concat());
+    assert_findings(&bed, &[], &[&always[..], &["witness"]].concat());
 }
 
 #[apply(test)]
@@ -373,14 +373,14 @@ fn an_unreserved_slot_and_a_lost_slot_have_different_findings() {
     let mut bed = Bed::on(server, servers::shared_kafka());
     assert_eq!(bed.run(&["init", "--wait", "100"]).code, Some(0));
     let always = ["replication_factor", "wal_limit"];
-    finds(&bed, &[], &always);
+    assert_findings(&bed, &[], &always);
     for _ in 0..4 {
         bed.insert(1, 1);
         bed.sql("SELECT pg_switch_wal()");
     }
-    finds(&bed, &[], &[&always[..], &["slot_unreserved"]].concat());
+    assert_findings(&bed, &[], &[&always[..], &["slot_unreserved"]].concat());
     bed.sql("CHECKPOINT");
-    finds(&bed, &[], &[&always[..], &["slot_lost"]].concat());
+    assert_findings(&bed, &[], &[&always[..], &["slot_lost"]].concat());
 }
 
 /// Produces a record in the wrong partition for its key, as a different partitioner would.
@@ -478,19 +478,19 @@ fn missing_privileges_are_reported_for_each_command() {
     let always = ["replication_factor", "wal_unlimited"];
     bed.sql(&format!("ALTER TABLE outbox_event OWNER TO {role}"));
     let lacks = ["privileges", "role_replication"];
-    let found = finds(&bed, &[], &[&always[..], &["not_set_up"], &lacks].concat());
-    mend(&superuser, &found, &lacks);
-    finds(&bed, &[], &[&always[..], &["not_set_up"]].concat());
+    let found = assert_findings(&bed, &[], &[&always[..], &["not_set_up"], &lacks].concat());
+    apply_fixes(&superuser, &found, &lacks);
+    assert_findings(&bed, &[], &[&always[..], &["not_set_up"]].concat());
     bed.init();
-    finds(&bed, &[], &always);
+    assert_findings(&bed, &[], &always);
 
     let worker = format!("w_{}", bed.database);
     bed.sql(&format!("CREATE ROLE {worker} LOGIN REPLICATION"));
     bed.log_in_as(&worker);
     for command in ["run", "skip", "prune", "backfill", "recover", "init"] {
-        let found = finds(&bed, &["--for", command], &[&always[..], &["privileges"]].concat());
-        mend(&superuser, &found, &["privileges"]);
-        finds(&bed, &["--for", command], &always);
+        let found = assert_findings(&bed, &["--for", command], &[&always[..], &["privileges"]].concat());
+        apply_fixes(&superuser, &found, &["privileges"]);
+        assert_findings(&bed, &["--for", command], &always);
     }
     let mut worker = bed.streaming();
     worker.stop();
@@ -502,7 +502,7 @@ fn missing_kafka_acls_are_reported() {
     let mut bed = Bed::on(servers::shared_postgres(), Arc::clone(&broker.kafka));
     broker.log_in(&mut bed, "tailer");
     let found =
-        finds(&bed, &[], &["kafka_write", "not_set_up", "topic_denied", "wal_unlimited", "witness_topic"]);
+        assert_findings(&bed, &[], &["kafka_write", "not_set_up", "topic_denied", "wal_unlimited", "witness_topic"]);
     let allow = format!(
         "'User:tailer' --operation Write --operation Describe --operation DescribeConfigs --topic {}",
         bed.topic.name
@@ -516,7 +516,7 @@ fn missing_kafka_acls_are_reported() {
     );
     bed.settings.kafka = "sasl_password = 'wr0ng'".to_owned();
     bed.write_config();
-    let found = finds(&bed, &[], &["kafka_refused", "not_set_up", "wal_unlimited"]);
+    let found = assert_findings(&bed, &[], &["kafka_refused", "not_set_up", "wal_unlimited"]);
     assert!(!format!("{found:?}").contains("wr0ng"), "{found:#?}");
 }
 
@@ -554,17 +554,17 @@ fn an_unreachable_server_is_reported_and_the_other_is_still_checked() {
     bed.settings.postgres = "connect_timeout_ms = 1000".to_owned();
     bed.write_config();
     let began = Instant::now();
-    finds(&bed, &[], &["postgres_unreachable", "replication_factor"]);
+    assert_findings(&bed, &[], &["postgres_unreachable", "replication_factor"]);
     bed.settings.url = good.clone();
     bed.settings.postgres.clear();
     bed.brokers = format!("127.0.0.1:{silent}");
     bed.write_config();
-    finds(&bed, &[], &["kafka_unreachable", "wal_unlimited"]);
+    assert_findings(&bed, &[], &["kafka_unreachable", "wal_unlimited"]);
     in_time(began.elapsed(), Duration::from_secs(100));
     bed.brokers = bed.kafka.brokers();
     bed.settings.url = good.replace(&bed.database, "no_such_database");
     bed.write_config();
-    finds(&bed, &[], &["postgres_refused", "replication_factor"]);
+    assert_findings(&bed, &[], &["postgres_refused", "replication_factor"]);
 }
 
 #[apply(test)]

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::alerts::unpacked;
-use crate::servers_fail::{all_is_well, flows};
+use crate::servers_fail::{wait_until_confirmed, wait_for_more_events};
 use crate::support::bed::{Bed, Load};
 use crate::support::worker::Worker;
 
@@ -75,12 +75,12 @@ fn a_clock_that_jumps_by_an_hour_has_no_effect() {
     let mut worker = with_clock(&bed, &clock);
     let load = Load::start(&bed, 2, Duration::from_millis(2));
     for time in ["+3600", "-3600", "+0"] {
-        flows(&bed, 200);
+        wait_for_more_events(&bed, 200);
         jump(time);
     }
-    flows(&bed, 200);
+    wait_for_more_events(&bed, 200);
     load.stop();
-    assert_eq!(all_is_well(&mut bed), 0);
+    assert_eq!(wait_until_confirmed(&mut bed), 0);
     assert_eq!(worker.logged("streaming").len(), 1, "{:#?}", worker.log());
     let of_the_future = |ms: i64| ms > now_ms() + 3_000_000;
     let jumped = bed.topic.read().iter().any(|m| m.timestamp_ms.is_some_and(of_the_future));

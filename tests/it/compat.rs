@@ -79,7 +79,7 @@ fn send(bed: &mut Bed, parcel: &str, payload: &str) -> String {
 const TOO_LARGE: usize = 6_000;
 
 /// Creates the fixture: runs a typical day, which ends with a halted worker and unpublished events.
-fn a_day(bed: &mut Bed) {
+fn record_first_day(bed: &mut Bed) {
     bed.does(&["cutover", "--wait", "100"]);
     let mut worker = bed.start();
     worker.streams();
@@ -118,7 +118,7 @@ fn a_day(bed: &mut Bed) {
     worker.stop();
 
     stored::save_database(bed, surface::file);
-    the_last_events(bed);
+    insert_last_events(bed);
     let mut worker = bed.start();
     worker.refuses("poison");
     worker.stop();
@@ -126,7 +126,7 @@ fn a_day(bed: &mut Bed) {
 }
 
 /// Commits an unpublishable event and two later events.
-fn the_last_events(bed: &mut Bed) {
+fn insert_last_events(bed: &mut Bed) {
     pay(bed, 2, 3, TOO_LARGE);
     pay(bed, 2, 4, 10);
     send(bed, "second", "NULL");
@@ -136,43 +136,43 @@ fn the_last_events(bed: &mut Bed) {
 const BACKFILL: &[&str] = &["backfill", "--table", "outbox_event", "--from-key", "1", "--to-key", "4"];
 
 /// Returns the events of the first day that are still stored.
-fn left(bed: &mut Bed) -> Vec<String> {
+fn remaining_events(bed: &mut Bed) -> Vec<String> {
     let events = "SELECT order_id || '/' || revision FROM outbox_event WHERE (order_id, revision) NOT IN ((2, 3), (2, 4), (3, 3))
                   UNION ALL SELECT parcel FROM parcel_event WHERE parcel = 'first' ORDER BY 1";
     bed.client.query(events, &[]).unwrap().iter().map(|row| row.get(0)).collect()
 }
 
 /// Continues from the fixture, and compares everything that users can observe with the recording.
-fn the_next_day(bed: &mut Bed) {
-    let mut seen = surface::Seen::default();
+fn check_next_day(bed: &mut Bed) {
+    let mut seen = surface::Observations::default();
     let before = bed.topic.ends();
     let refused = id(bed, 2, 3);
-    seen.runs(bed, &["status", "--json"]);
-    seen.runs(bed, &["check", "--json"]);
-    seen.runs(bed, &["check", "--json", "--for", "run"]);
-    seen.runs(bed, &["skip", "another"]);
-    seen.runs(bed, &["backfill", "--not-streamed", "--dry-run", "--json"]);
+    seen.run_command(bed, &["status", "--json"]);
+    seen.run_command(bed, &["check", "--json"]);
+    seen.run_command(bed, &["check", "--json", "--for", "run"]);
+    seen.run_command(bed, &["skip", "another"]);
+    seen.run_command(bed, &["backfill", "--not-streamed", "--dry-run", "--json"]);
 
     let mut worker = bed.start();
     worker.refuses("poison");
-    seen.asks(&mut worker, "refused");
-    seen.runs(bed, &["status", "--json"]);
-    seen.runs(bed, &["skip", &refused]);
+    seen.query_endpoints(&mut worker, "refused");
+    seen.run_command(bed, &["status", "--json"]);
+    seen.run_command(bed, &["skip", &refused]);
     worker.streams();
     let behind = [id(bed, 2, 4), bed.value("SELECT md5('second')::uuid::text")];
     bed.topic.wait_for(&behind);
     let new = [pay(bed, 3, 3, 10), send(bed, "third", "'ü'")];
     bed.topic.wait_for(&new);
-    seen.asks(&mut worker, "streaming");
-    seen.runs(bed, &["status", "--json"]);
-    seen.runs(bed, BACKFILL);
-    seen.runs(bed, &["backfill", "--not-streamed", "--json"]);
-    seen.runs(bed, &["prune", "--retention", "1s", "--json"]);
-    let kept = left(bed);
-    seen.runs(bed, &["accept-gap", "--dry-run"]);
-    seen.runs(bed, &["recover", "--dry-run", "--json"]);
-    seen.runs(bed, &["drop", "--dry-run"]);
-    seen.runs(bed, &["handback", "--wait", "100"]);
+    seen.query_endpoints(&mut worker, "streaming");
+    seen.run_command(bed, &["status", "--json"]);
+    seen.run_command(bed, BACKFILL);
+    seen.run_command(bed, &["backfill", "--not-streamed", "--json"]);
+    seen.run_command(bed, &["prune", "--retention", "1s", "--json"]);
+    let kept = remaining_events(bed);
+    seen.run_command(bed, &["accept-gap", "--dry-run"]);
+    seen.run_command(bed, &["recover", "--dry-run", "--json"]);
+    seen.run_command(bed, &["drop", "--dry-run"]);
+    seen.run_command(bed, &["handback", "--wait", "100"]);
     worker.stop();
 
     surface::keys("witness", &serde_json::from_str(&stored::record(bed)).unwrap(), &mut seen.documents);
@@ -189,19 +189,19 @@ fn the_worker_resumes_from_the_state_that_the_release_stored() {
     let mut bed = shop(if surface::is_recording() { TABLES } else { "" });
     if surface::is_recording() {
         bed.exempt(POSITIONS, "the slot is advanced by hand");
-        a_day(&mut bed);
+        record_first_day(&mut bed);
     } else {
-        stored::restore(&mut bed, surface::file, the_last_events);
+        stored::restore(&mut bed, surface::file, insert_last_events);
     }
-    the_next_day(&mut bed);
+    check_next_day(&mut bed);
     stored::remove_witness(&bed);
 }
 
 #[apply(test)]
 fn init_creates_the_same_schema_as_the_release() {
     let mut bed = Bed::with(servers::calm_postgres(), servers::shared_kafka(), OUTBOX, &[]);
-    let mut seen = surface::Seen::default();
-    seen.runs(&bed, &["check", "--json"]);
+    let mut seen = surface::Observations::default();
+    seen.run_command(&bed, &["check", "--json"]);
     expect_at_least("findings-before-init.txt", &seen.documents);
     bed.init();
     expect("schema.sql", &stored::schema(&bed));

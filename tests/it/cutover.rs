@@ -20,14 +20,14 @@ use crate::handover::restored;
 use crate::prune::{eager, watermark_passed};
 use crate::recover::stored;
 use crate::refusals::insert_large;
-use crate::set_aside::sets_aside;
+use crate::quarantine::configure_on_poison;
 use crate::support::bed::{Bed, EVENTS, POSITIONS, Rule};
 use crate::support::oracle::{self, Topic};
 use crate::support::poller::{self, Poller};
 use crate::support::servers::Postgres;
 use crate::support::worker::{self, Worker};
 use crate::support::{eventually, servers};
-use crate::watched::{is_ready, shows};
+use crate::monitoring::{wait_for_readyz, wait_for_metric};
 
 const ORDERS: i64 = 100;
 
@@ -384,10 +384,10 @@ fn count(bed: &mut Bed, condition: &str) -> i64 {
     bed.value(&format!("SELECT count(*) FROM outbox_event WHERE {condition}"))
 }
 
-const OURS: &str = "published_at = '9000-01-01 00:00:00+00'";
+const STREAM_OWNED: &str = "published_at = '9000-01-01 00:00:00+00'";
 
 /// Runs `write` with the cutover trigger disabled.
-fn unstamped(bed: &mut Bed, write: impl Fn(&mut Bed)) {
+fn bypassing_trigger(bed: &mut Bed, write: impl Fn(&mut Bed)) {
     bed.sql("ALTER TABLE outbox_event DISABLE TRIGGER \"~outbox_tailer\"");
     write(bed);
     bed.sql("ALTER TABLE outbox_event ENABLE ALWAYS TRIGGER \"~outbox_tailer\"");
@@ -433,7 +433,7 @@ fn new_rows_are_stream_owned_whatever_the_application_writes() {
     let mut copy = bed.client.copy_in(&format!("COPY outbox_event ({row}) FROM STDIN")).unwrap();
     writeln!(copy, "11\t4\tx\t{{}}\t\\N").unwrap();
     copy.finish().unwrap();
-    assert_eq!((count(&mut bed, OURS), count(&mut bed, "published_at <= now()")), (6, 30));
+    assert_eq!((count(&mut bed, STREAM_OWNED), count(&mut bed, "published_at <= now()")), (6, 30));
     let (messages, verdict) = bed.arrived();
     assert_eq!((messages.len(), verdict.repeats), (36, 0));
     bed.confirmed();
@@ -448,7 +448,7 @@ fn new_rows_are_stream_owned_whatever_the_application_writes() {
     // prune keeps pending rows, even one that was reset to pending manually.
     worker = bed.streaming();
     let pending = "UPDATE outbox_event SET published_at = NULL WHERE order_id = 5 AND revision = 1";
-    unstamped(&mut bed, |bed| bed.sql(pending));
+    bypassing_trigger(&mut bed, |bed| bed.sql(pending));
     eventually("everything delivered is pruned", || {
         pay(&mut bed.client, 6); // moves position and watermark
         bed.does(&["prune", "--retention", "0s"]);
@@ -466,7 +466,7 @@ fn an_event_that_bypassed_the_trigger_halts_the_worker_until_another_cutover() {
     let mut worker = bed.streaming();
     pay_all(&mut bed, 1..11);
     bed.arrived();
-    unstamped(&mut bed, |bed| pay_all(bed, 1..4));
+    bypassing_trigger(&mut bed, |bed| pay_all(bed, 1..4));
     pay_all(&mut bed, 1..4);
     let said = worker.refuses("fence");
     assert!(said.contains("run `outbox-tailer cutover` again"), "{said}");
@@ -482,7 +482,7 @@ fn an_event_that_bypassed_the_trigger_halts_the_worker_until_another_cutover() {
     bed.confirmed();
 
     // A leftover poller can deliver the row before the cutover is repeated.
-    unstamped(&mut bed, |bed| pay(&mut bed.client, 1));
+    bypassing_trigger(&mut bed, |bed| pay(&mut bed.client, 1));
     worker.refuses("fence");
     let forgotten = pollers(&bed);
     eventually("they deliver it", || (count(&mut bed, "published_at IS NULL") == 0).then_some(()));
@@ -628,7 +628,7 @@ fn in_transaction(bed: &Bed, statement: &str) -> (Client, String) {
     (client, format!("by PID {pid} (postgres, idle in transaction, open for "))
 }
 
-fn says_that_events_are_held(bed: &Bed) {
+fn assert_events_are_reported_as_held(bed: &Bed) {
     let status = bed.run(&["status"]);
     assert!(
         status.code == Some(6) && status.stdout.starts_with("LAGGING: new events are held"),
@@ -649,7 +649,7 @@ fn an_interrupted_handback_is_reported_until_it_is_finished() {
     worker = bed.streaming();
     assert_eq!(worker.logged("new events are held back until").len(), 1);
     pay_all(&mut bed, 1..11);
-    says_that_events_are_held(&bed);
+    assert_events_are_reported_as_held(&bed);
     bed.does(&["handback"]);
     assert_eq!(count(&mut bed, "published_at IS NULL"), 10);
     assert!(bed.run(&["status"]).stdout.starts_with("FINE: pollers deliver the outbox"));
@@ -689,7 +689,7 @@ fn a_handback_reports_blocking_sessions_and_can_be_resumed() {
     assert!(last.contains("new events are held back") && last.contains("`outbox-tailer handback`"), "{last}");
     bed.released();
     bed.mistakes(&["drop"], &["has not finished", "outbox-tailer handback"]);
-    says_that_events_are_held(&bed);
+    assert_events_are_reported_as_held(&bed);
 
     // The next handback waits without a limit while events are held. Afterwards, --wait applies to
     // a blocking reader.
@@ -729,10 +729,10 @@ fn a_handback_reports_blocking_sessions_and_can_be_resumed() {
 fn after_a_handback_no_slot_is_reported_missing_and_only_cutover_creates_one() {
     let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
     bed.exempt(POSITIONS, "there are several slots, one after the other");
-    shows(&mut worker, "slot_wal_status{wal_status=\"reserved\"}", |reserved| reserved == 1.0);
+    wait_for_metric(&mut worker, "slot_wal_status{wal_status=\"reserved\"}", |reserved| reserved == 1.0);
     bed.does(&["handback"]);
-    is_ready(&mut worker, 503, "standby: the outbox was returned to the pollers");
-    let all = shows(&mut worker, "slot_retained_bytes", f64::is_nan);
+    wait_for_readyz(&mut worker, 503, "standby: the outbox was returned to the pollers");
+    let all = wait_for_metric(&mut worker, "slot_retained_bytes", f64::is_nan);
     let told = all.iter().filter(|(name, value)| name.starts_with("slot_wal_status") && **value != 0.0);
     assert_eq!(told.count(), 0, "{all:#?}");
     assert!(all["slot_sampled_timestamp_seconds"] > 0.0, "{all:#?}");
@@ -779,13 +779,13 @@ fn rerunning_a_cutover_does_not_move_the_cutover_lsn() {
     let fence: String = bed.value(FENCE);
     assert!(bed.does(&["cutover"]).stdout.starts_with("nothing to do: "));
     // A row that was reset to pending is not drained while a worker might have events in flight.
-    unstamped(&mut bed, |bed| bed.sql("UPDATE outbox_event SET published_at = NULL WHERE order_id = 1"));
+    bypassing_trigger(&mut bed, |bed| bed.sql("UPDATE outbox_event SET published_at = NULL WHERE order_id = 1"));
     let ended = bed.run(&["cutover", "--drain"]);
     assert!(ended.code == Some(2) && ended.line().contains("stop the worker"), "{ended:?}");
     assert_eq!(bed.value::<String>(FENCE), fence);
-    unstamped(&mut bed, |bed| bed.sql(&format!("UPDATE outbox_event SET {OURS} WHERE order_id = 1")));
+    bypassing_trigger(&mut bed, |bed| bed.sql(&format!("UPDATE outbox_event SET {STREAM_OWNED} WHERE order_id = 1")));
 
-    unstamped(&mut bed, |bed| pay_all(bed, 1..4));
+    bypassing_trigger(&mut bed, |bed| pay_all(bed, 1..4));
     worker.refuses("fence");
     eventually("the refusal is recorded", || {
         bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
@@ -823,12 +823,12 @@ fn a_drain_that_is_killed_is_finished_by_the_next() {
     cutover.wait().unwrap();
     for arrive in [1, BATCH] {
         let before = bed.topic.count();
-        let (nobody_marks, _) = in_transaction(&bed, "LOCK TABLE outbox_event IN SHARE MODE");
+        let (update_blocker, _) = in_transaction(&bed, "LOCK TABLE outbox_event IN SHARE MODE");
         let mut drain = worker::spawn(&bed.config, &["cutover", "--drain"]);
         eventually("events arrive", || (bed.topic.count() >= before + arrive).then_some(()));
         drain.kill().unwrap();
         drain.wait().unwrap();
-        drop(nobody_marks);
+        drop(update_blocker);
         assert_eq!(count(&mut bed, "published_at IS NULL"), 2500);
     }
     // The drain reports a session that holds a row lock, and waits for it.
@@ -855,7 +855,7 @@ fn an_event_that_bypassed_the_trigger_within_a_gap_is_recovered() {
     worker.stop();
     bed.released();
     pay_all(&mut bed, 1..4);
-    unstamped(&mut bed, |bed| pay_all(bed, 1..4));
+    bypassing_trigger(&mut bed, |bed| pay_all(bed, 1..4));
     pay_all(&mut bed, 1..4);
     let advance = format!("SELECT pg_replication_slot_advance('{}', pg_current_wal_lsn())", bed.slot);
     bed.sql(&advance);
@@ -877,7 +877,7 @@ fn events_in_the_slot_are_published_before_those_that_bypassed_the_trigger() {
     worker.stop();
     bed.released();
     pay_all(&mut bed, 1..4);
-    unstamped(&mut bed, |bed| pay_all(bed, 1..4));
+    bypassing_trigger(&mut bed, |bed| pay_all(bed, 1..4));
     bed.mistakes(&["cutover", "--drain"], &["still holds 6 events", "start the worker"]);
     let mut worker = bed.start();
     worker.refuses("fence");
@@ -894,7 +894,7 @@ fn events_in_the_slot_are_published_before_those_that_bypassed_the_trigger() {
 #[apply(test)]
 fn parked_events_are_not_handed_back() {
     let mut bed = shop(poller::TABLES);
-    sets_aside(&mut bed, "park_key");
+    configure_on_poison(&mut bed, "park_key");
     let (mut bed, mut worker) = taken_over(bed);
     bed.topic.set("max.message.bytes", "100000");
     worker.stop();
@@ -1066,7 +1066,7 @@ fn a_table_unsuitable_for_the_trigger_is_reported_before_any_change() {
 fn a_restored_outbox_keeps_its_cutover_state_and_can_be_handed_back() {
     // On the new server the table has a different OID, and the LSNs are lower.
     let old = Arc::new(Postgres::start(&["autovacuum=off"]));
-    old.connect("postgres").batch_execute(LONG_LIFE).unwrap();
+    old.connect("postgres").batch_execute(ADVANCE_COUNTERS).unwrap();
     let mut bed = Bed::with(old, servers::shared_kafka(), poller::TABLES, &[]);
     bed.exempt(EVENTS, "the test compares the topic with the table at the end");
     bed.exempt(POSITIONS, "the two servers have unrelated LSNs");
@@ -1121,7 +1121,7 @@ fn a_restored_outbox_keeps_its_cutover_state_and_can_be_handed_back() {
 }
 
 /// Consumes OIDs and WAL segments, so that the server's counters are ahead of a new server's.
-const LONG_LIFE: &str = "
+const ADVANCE_COUNTERS: &str = "
     SELECT count(lo_unlink(lo_create(0))) FROM generate_series(1, 1000);
     CREATE TABLE noise (t text);
     DO $do$ BEGIN FOR i IN 1..5 LOOP INSERT INTO noise VALUES ('x'); PERFORM pg_switch_wal(); END LOOP; END $do$";
@@ -1183,9 +1183,9 @@ fn cutover_after_id_works_after_a_handback() {
 fn events_interleaved_with_those_that_bypassed_the_trigger_are_recovered_in_order() {
     let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
     bed.exempt(&[Rule::SlotBehindPosition], "the new slot is created before the new position is stored");
-    unstamped(&mut bed, |bed| pay_all(bed, 1..4));
+    bypassing_trigger(&mut bed, |bed| pay_all(bed, 1..4));
     pay_all(&mut bed, 1..4);
-    unstamped(&mut bed, |bed| pay_all(bed, 1..4));
+    bypassing_trigger(&mut bed, |bed| pay_all(bed, 1..4));
     worker.refuses("fence");
     eventually("the refusal is recorded", || {
         bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())

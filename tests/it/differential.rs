@@ -16,7 +16,7 @@ use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use connectors::{Connector, Row};
-use records::{Difference, Found, Record};
+use records::{Difference, RecordIndex, Record};
 
 use crate::support::bed::unique;
 use crate::support::debezium::{self, Connect};
@@ -27,9 +27,9 @@ use crate::support::servers::{self, Postgres};
 use crate::support::worker;
 
 /// More concurrent workers are no faster on two cores.
-const AT_ONCE: usize = 4;
+const CONCURRENCY: usize = 4;
 /// The settings that `adopt` may report as differences, each with the affected part of the record.
-const NAMED: &[(&str, &str)] = &[
+const KNOWN_DIFFERENCES: &[(&str, &str)] = &[
     ("transforms.outbox.table.fields.additional.placement", "headers"), // a second header named id
     ("transforms.returns.table.fields.additional.placement", "headers"),
     ("transforms.source", "headers"), // a constant that is a date
@@ -92,7 +92,7 @@ fn every_record_is_what_debezium_publishes_for_the_same_row_and_connector() {
         .map(|(connector, file)| Pair::new(connector, file, &postgres, &brokers))
         .collect();
     pairs.iter().for_each(Pair::create);
-    let mut failed = at_once(&pairs, &|pair| pair.adopt(&connect.worker_file()));
+    let mut failed = for_each_concurrently(&pairs, &|pair| pair.adopt(&connect.worker_file()));
     let (mut number, count) = (0, rows.div_ceil(pairs.len()));
     let written: Vec<Vec<Row>> =
         pairs.iter().map(|pair| pair.write_rows(&mut random, count, &mut number)).collect();
@@ -101,7 +101,7 @@ fn every_record_is_what_debezium_publishes_for_the_same_row_and_connector() {
     let last: Vec<&str> = last.map(|row| &*row.id).collect();
 
     let theirs = publish(command, &folder, &brokers, &run, &last);
-    failed.extend(at_once(&pairs, &|pair| if pair.config.exists() { pair.deliver() } else { Ok(()) }));
+    failed.extend(for_each_concurrently(&pairs, &|pair| if pair.config.exists() { pair.deliver() } else { Ok(()) }));
     let ours = records::read(&brokers, &run, &theirs);
 
     let mut compared = Compared { differences: failed, ..Compared::default() };
@@ -123,17 +123,17 @@ fn write(folder: &Path, connector: &Connector) -> PathBuf {
 }
 
 /// Calls `run` for every pair, several at a time, and returns the failures.
-fn at_once(pairs: &[Pair<'_>], run: &(dyn Fn(&Pair<'_>) -> Result<(), String> + Sync)) -> Vec<String> {
+fn for_each_concurrently(pairs: &[Pair<'_>], run: &(dyn Fn(&Pair<'_>) -> Result<(), String> + Sync)) -> Vec<String> {
     let (left, failed) = (Mutex::new(pairs.iter()), Mutex::new(Vec::new()));
     let some = || {
         loop {
             let Some(pair) = left.lock().unwrap().next() else { break };
             if let Err(why) = run(pair) {
-                failed.lock().unwrap().push(format!("{why}{}", pair.told()));
+                failed.lock().unwrap().push(format!("{why}{}", pair.describe()));
             }
         }
     };
-    together([&some; AT_ONCE]);
+    together([&some; CONCURRENCY]);
     failed.into_inner().unwrap()
 }
 
@@ -182,7 +182,7 @@ impl<'a> Pair<'a> {
         let adopted = worker::run_in(&[], &arguments);
         let named = adopted.stdout.lines().filter_map(|line| line.strip_prefix("! ")?.split(": ").next());
         let named: Vec<String> = named.map(str::to_owned).collect();
-        let is_known = |name: &String| NAMED.iter().any(|(known, _)| known == name);
+        let is_known = |name: &String| KNOWN_DIFFERENCES.iter().any(|(known, _)| known == name);
         if adopted.code != Some(0) || !named.iter().all(is_known) {
             return Err(format!("adopt: {} {named:?}", adopted.stderr));
         }
@@ -197,7 +197,7 @@ impl<'a> Pair<'a> {
     /// Returns the setting for which `adopt` reported a difference in this part of the record.
     fn named(&self, part: &str) -> Option<&'static str> {
         let named = self.named.get()?;
-        let found = NAMED.iter().find(|(name, of)| *of == part && named.iter().any(|told| told == name));
+        let found = KNOWN_DIFFERENCES.iter().find(|(name, of)| *of == part && named.iter().any(|told| told == name));
         found.map(|(name, _)| *name)
     }
 
@@ -256,7 +256,7 @@ impl<'a> Pair<'a> {
     }
 
     /// Returns the connector, the tables and the configuration, for a failure message.
-    fn told(&self) -> String {
+    fn describe(&self) -> String {
         let tables: Vec<String> = self.connector.tables.iter().map(|table| table.create()).collect();
         let config = std::fs::read_to_string(&self.config).unwrap_or_default();
         format!("\n{}\n{}\n{config}", self.connector.file().0, tables.join("\n"))
@@ -312,7 +312,7 @@ struct Compared {
 
 impl Compared {
     fn add(&mut self, pair: &Pair<'_>, rows: &[Row], theirs: &[Record], ours: &[Record]) {
-        let (theirs, ours) = (Found::new(pair.connector, theirs), Found::new(pair.connector, ours));
+        let (theirs, ours) = (RecordIndex::new(pair.connector, theirs), RecordIndex::new(pair.connector, ours));
         let mut differ = Vec::new();
         for row in rows {
             let (their, our) = (theirs.get(&row.id), ours.get(&row.id));
@@ -342,7 +342,7 @@ impl Compared {
         differ.extend(theirs.other_order(&ours).map(|partition| format!("another order in {partition}")));
         if !differ.is_empty() {
             let (count, shown) = (differ.len(), differ.iter().take(SHOWN).cloned().collect::<Vec<_>>());
-            self.differences.push(format!("{count} differ:\n{}{}", shown.join("\n"), pair.told()));
+            self.differences.push(format!("{count} differ:\n{}{}", shown.join("\n"), pair.describe()));
         }
     }
 

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::servers_fail::{all_is_well, flows};
+use crate::servers_fail::{wait_until_confirmed, wait_for_more_events};
 use crate::support::bed::{Bed, EVENTS, Load, Rule};
 use crate::support::eventually;
 use crate::support::oracle;
@@ -64,7 +64,7 @@ fn the_worker_survives_a_full_postgresql_disk() {
     bed.init();
     let mut worker = bed.streaming();
     let load = Load::start(&bed, 2, Duration::from_millis(2));
-    flows(&bed, 100);
+    wait_for_more_events(&bed, 100);
     disk.fill();
     let mut writer = bed.connect();
     let grow = "CREATE TABLE IF NOT EXISTS noise (t text); INSERT INTO noise SELECT repeat('x', 900) FROM generate_series(1, 20000)";
@@ -77,7 +77,7 @@ fn the_worker_survives_a_full_postgresql_disk() {
     bed.client = bed.connect();
     worker.streams_again(2);
     bed.insert(1, 10);
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     assert!(worker.logged("refused: ").is_empty());
     worker.stop();
 }
@@ -100,7 +100,7 @@ fn the_worker_survives_a_full_kafka_disk() {
     assert!(bed.positions().1 < end && bed.positions() >= before);
     disk.free();
     bed.kafka.start_again();
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     worker.stop();
 }
 
@@ -121,7 +121,7 @@ fn a_full_witness_disk_delays_only_the_confirmation() {
     assert_eq!(said["ready"], false);
     assert!(bed.positions().0 < end, "the slot was confirmed before the witness was written");
     disk.free();
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     worker.stop();
 }
 

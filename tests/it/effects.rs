@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use postgres::{Client, NoTls};
 
-use crate::exactly_once::SHOWN_LATER;
-use crate::servers_fail::all_is_well;
+use crate::exactly_once::VISIBLE_LATER;
+use crate::servers_fail::wait_until_confirmed;
 use crate::support::bed::{Bed, OUTBOX, Rule};
 use crate::support::servers::{self, Kafka};
 use crate::support::{eventually, number};
@@ -107,7 +107,7 @@ impl Consumer {
     }
 
     /// Waits until the consumer applies further effects.
-    fn goes_on(&mut self) {
+    fn wait_for_progress(&mut self) {
         let amount = |totals: Vec<(i64, i64, i64)>| totals.iter().map(|(_, _, amount)| amount).sum::<i64>();
         let before = amount(self.totals());
         eventually("effects are applied", || (amount(self.totals()) > before).then_some(()));
@@ -172,16 +172,16 @@ impl Orders {
 #[apply(test)]
 #[before_release]
 fn each_effect_is_applied_once_despite_kills_of_worker_consumer_and_broker() {
-    each_effect_is_there_once(ONCE, "at_least_once");
+    check_effects_are_applied_once(ONCE, "at_least_once");
 }
 
 #[apply(test)]
 #[before_release]
 fn with_exactly_once_a_consumer_needs_no_ids() {
-    each_effect_is_there_once(WITH_OFFSET, "exactly_once");
+    check_effects_are_applied_once(WITH_OFFSET, "exactly_once");
 }
 
-fn each_effect_is_there_once(example: &'static str, delivery: &str) {
+fn check_effects_are_applied_once(example: &'static str, delivery: &str) {
     let (kills, seed) = (number("OUTBOX_EFFECT_KILLS", 8), number("OUTBOX_SEED", fastrand::u64(..)));
     eprintln!("OUTBOX_SEED={seed}");
     let mut random = fastrand::Rng::with_seed(seed);
@@ -190,12 +190,12 @@ fn each_effect_is_there_once(example: &'static str, delivery: &str) {
     bed.settings.kafka = format!("delivery = '{delivery}'");
     bed.write_config();
     if delivery == "exactly_once" {
-        bed.exempt(&[Rule::PositionBehindTopic], SHOWN_LATER);
+        bed.exempt(&[Rule::PositionBehindTopic], VISIBLE_LATER);
     }
     bed.init();
     let orders = Orders::start(&bed, &mut random);
     let (mut worker, mut consumer) = (bed.streaming(), Consumer::start(&mut bed, example));
-    consumer.goes_on();
+    consumer.wait_for_progress();
     let mut victims = Vec::new();
     for _ in 0..kills {
         if victims.is_empty() {
@@ -216,13 +216,13 @@ fn each_effect_is_there_once(example: &'static str, delivery: &str) {
         }
         // Some kills happen while the previous victim is still recovering.
         if random.u8(0..4) > 0 {
-            consumer.goes_on();
+            consumer.wait_for_progress();
         }
     }
     orders.stop();
     let expected = totals(&mut bed.client, "sales_order");
     eventually("every effect is applied once", || (consumer.totals() == expected).then_some(()));
-    let repeats = all_is_well(&mut bed);
+    let repeats = wait_until_confirmed(&mut bed);
     eprintln!("kills={kills} events={} repeats={repeats}", bed.committed().events.len());
     // The totals must also match after the last duplicate has been consumed.
     assert_eq!(consumer.totals(), expected);
@@ -242,7 +242,7 @@ fn the_consumer_logs_a_missing_or_late_revision() {
     }
     eventually("all are applied", || (consumer.totals() == [(7, 5, 4)]).then_some(()));
     let log = consumer.log();
-    let told: Vec<&str> = log.lines().filter(|line| line.contains("came after")).collect();
-    assert_eq!(told, ["order 7: revision 5 came after 2", "order 7: revision 4 came after 5"]);
+    let warnings: Vec<&str> = log.lines().filter(|line| line.contains("came after")).collect();
+    assert_eq!(warnings, ["order 7: revision 5 came after 2", "order 7: revision 4 came after 5"]);
     worker.stop();
 }

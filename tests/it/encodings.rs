@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::set_aside::sets_aside;
+use crate::quarantine::configure_on_poison;
 use crate::support::bed::{Bed, EVENTS, POSITIONS};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
@@ -12,7 +12,7 @@ const TABLE: &str =
     revision bigserial, event_type text NOT NULL DEFAULT 'E', payload text, note text)";
 
 /// Returns a test environment whose outbox is in a database with this encoding.
-fn bed(encoding: &str) -> Bed {
+fn env_with_encoding(encoding: &str) -> Bed {
     let mut bed = Bed::new();
     let database = format!("{}_{}", bed.database, encoding.to_lowercase());
     bed.sql(&format!(
@@ -53,7 +53,7 @@ const ENCODINGS: [(&str, &str, &str, &str); 3] = [
 #[apply(test)]
 fn an_event_that_cannot_be_converted_to_utf8_halts_the_worker_and_can_be_skipped() {
     for (encoding, good, text, odd) in ENCODINGS {
-        let mut bed = bed(encoding);
+        let mut bed = env_with_encoding(encoding);
         let mut worker = bed.streaming();
         let mut ids = vec![insert(&mut bed, 1, good, "")];
         let refused = insert(&mut bed, 2, odd, "");
@@ -75,7 +75,7 @@ fn an_event_that_cannot_be_converted_to_utf8_halts_the_worker_and_can_be_skipped
 #[apply(test)]
 fn unconvertible_bytes_in_an_unpublished_column_are_harmless() {
     for (encoding, good, text, odd) in ENCODINGS {
-        let mut bed = bed(encoding);
+        let mut bed = env_with_encoding(encoding);
         let mut worker = bed.streaming();
         insert(&mut bed, 1, good, odd);
         insert(&mut bed, 2, good, good);
@@ -89,7 +89,7 @@ fn unconvertible_bytes_in_an_unpublished_column_are_harmless() {
 #[before_release]
 fn peek_and_recover_name_the_event_that_cannot_be_converted_to_utf8() {
     for (encoding, good, text, odd) in ENCODINGS {
-        let mut bed = bed(encoding);
+        let mut bed = env_with_encoding(encoding);
         bed.exempt(POSITIONS, "recover creates a slot, and then writes the position");
         insert(&mut bed, 1, good, odd);
         let refused = insert(&mut bed, 2, odd, "");
@@ -99,8 +99,8 @@ fn peek_and_recover_name_the_event_that_cannot_be_converted_to_utf8() {
         let drop = format!("SELECT pg_drop_replication_slot('{}')", bed.slot);
         bed.sql(&drop);
         let named = bed.run(&["recover", "--wait", "100"]);
-        let way = format!("add --skip {refused}");
-        assert!(named.code == Some(3) && named.line().contains(&way), "{encoding}: {named:?}");
+        let hint = format!("add --skip {refused}");
+        assert!(named.code == Some(3) && named.line().contains(&hint), "{encoding}: {named:?}");
         bed.does(&["recover", "--wait", "100", "--skip", &refused]);
         let values: Vec<_> = bed.topic.wait_for_count(2).iter().map(|message| message.value()).collect();
         assert_eq!(values, [text, text], "{encoding}");
@@ -112,10 +112,10 @@ fn peek_and_recover_name_the_event_that_cannot_be_converted_to_utf8() {
 }
 
 /// Returns a test environment with text ids and the given `on_poison` setting.
-fn setting_aside(encoding: &str, on_poison: &str) -> Bed {
-    let mut bed = bed(encoding);
+fn env_with_on_poison(encoding: &str, on_poison: &str) -> Bed {
+    let mut bed = env_with_encoding(encoding);
     bed.sql("ALTER TABLE outbox_event ALTER event_id DROP DEFAULT, ALTER event_id TYPE text");
-    sets_aside(&mut bed, on_poison);
+    configure_on_poison(&mut bed, on_poison);
     bed.does(&["init", "--wait", "100"]);
     bed
 }
@@ -142,7 +142,7 @@ fn parked(bed: &mut Bed, count: i64) -> Vec<String> {
 #[apply(test)]
 fn parked_events_that_are_not_utf8_are_listed_stay_parked_and_can_be_given_up() {
     for encoding in ["SQL_ASCII", "WIN1252"] {
-        let mut bed = setting_aside(encoding, "park_key");
+        let mut bed = env_with_on_poison(encoding, "park_key");
         let mut worker = bed.streaming();
         insert_bytes(&mut bed, ["31", "61", "45", "6381"]);
         assert_eq!(parked(&mut bed, 1), ["1 a"]);
@@ -168,7 +168,7 @@ fn parked_events_that_are_not_utf8_are_listed_stay_parked_and_can_be_given_up() 
 
 #[apply(test)]
 fn a_dead_letter_has_exactly_the_bytes_of_its_row() {
-    let mut bed = setting_aside("SQL_ASCII", "dead_letter");
+    let mut bed = env_with_on_poison("SQL_ASCII", "dead_letter");
     let mut worker = bed.streaming();
     // The key's own first byte equals the internal marker.
     insert_bytes(&mut bed, ["3181", "ff6181", "4581", "7881"]);
@@ -185,7 +185,7 @@ fn a_dead_letter_has_exactly_the_bytes_of_its_row() {
 #[apply(test)]
 #[before_release]
 fn an_event_whose_key_is_not_utf8_can_be_skipped() {
-    let mut bed = setting_aside("WIN1252", "stop");
+    let mut bed = env_with_on_poison("WIN1252", "stop");
     let mut worker = bed.streaming();
     insert_bytes(&mut bed, ["31", "6181", "45", "78"]);
     insert_bytes(&mut bed, ["32", "62", "45", "78"]);
@@ -200,7 +200,7 @@ fn an_event_whose_key_is_not_utf8_can_be_skipped() {
 #[before_release]
 fn recover_gets_past_keys_and_ids_that_are_not_utf8() {
     for encoding in ["SQL_ASCII", "WIN1252"] {
-        let mut bed = setting_aside(encoding, "park_key");
+        let mut bed = env_with_on_poison(encoding, "park_key");
         bed.exempt(POSITIONS, "recover creates a slot, and then writes the position");
         let mut worker = bed.streaming();
         insert_bytes(&mut bed, ["3181", "6181", "45", "78"]);

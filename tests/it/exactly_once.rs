@@ -5,7 +5,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::set_aside::sets_aside;
+use crate::quarantine::configure_on_poison;
 use crate::support::bed::{Bed, EVENTS, Load, POSITIONS, Rule};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
@@ -14,20 +14,20 @@ use crate::support::worker::Worker;
 
 /// The reason to exempt `Rule::PositionBehindTopic`: Kafka confirms a commit before its records
 /// become visible.
-pub const SHOWN_LATER: &str = "committed records become visible after a short delay";
+pub const VISIBLE_LATER: &str = "committed records become visible after a short delay";
 
-fn deliver(bed: &mut Bed, delivery: &str) {
+fn set_delivery(bed: &mut Bed, delivery: &str) {
     bed.settings.kafka = format!("delivery = '{delivery}'");
     bed.write_config();
 }
 
-fn bed() -> Bed {
-    on(Bed::new())
+fn new_env() -> Bed {
+    init_exactly_once(Bed::new())
 }
 
-fn on(mut bed: Bed) -> Bed {
-    deliver(&mut bed, "exactly_once");
-    bed.exempt(&[Rule::PositionBehindTopic], SHOWN_LATER);
+fn init_exactly_once(mut bed: Bed) -> Bed {
+    set_delivery(&mut bed, "exactly_once");
+    bed.exempt(&[Rule::PositionBehindTopic], VISIBLE_LATER);
     bed.init();
     bed
 }
@@ -37,11 +37,11 @@ fn on(mut bed: Bed) -> Bed {
 fn with_small_transactions() -> Bed {
     let mut bed = Bed::new();
     bed.settings.worker = "window_events = 1000".to_owned();
-    on(bed)
+    init_exactly_once(bed)
 }
 
 /// Waits until every event is in the topic and confirmed, and asserts that there are no duplicates.
-fn once(bed: &mut Bed) {
+fn assert_delivered_once(bed: &mut Bed) {
     let (messages, verdict) = bed.arrived();
     assert_eq!(verdict.repeats, 0, "of {} messages", messages.len());
     bed.confirmed();
@@ -50,7 +50,7 @@ fn once(bed: &mut Bed) {
 /// The next worker skips the events that Kafka already has, although the position row is behind.
 #[apply(test)]
 fn a_kill_before_the_position_is_written_causes_no_duplicates() {
-    let mut bed = bed();
+    let mut bed = new_env();
     let mut worker = bed.delivering(10);
     let mut other = bed.connect();
     let mut lock = other.transaction().unwrap();
@@ -67,13 +67,13 @@ fn a_kill_before_the_position_is_written_causes_no_duplicates() {
     let mut next = bed.streaming();
     next.says("skipping events that are already published");
     bed.insert(1, 5);
-    once(&mut bed);
+    assert_delivered_once(&mut bed);
     next.stop();
 }
 
 #[apply(test)]
 fn kills_under_load_cause_no_duplicates() {
-    let mut bed = bed();
+    let mut bed = new_env();
     let load = Load::start(&bed, 3, Duration::from_millis(1));
     for kill in 0..6_u64 {
         let mut worker = bed.streaming();
@@ -84,7 +84,7 @@ fn kills_under_load_cause_no_duplicates() {
     }
     let mut worker = bed.streaming();
     load.stop();
-    once(&mut bed);
+    assert_delivered_once(&mut bed);
     worker.stop();
 }
 
@@ -98,7 +98,7 @@ fn a_kill_during_a_large_transaction_causes_no_duplicates() {
     worker.kill();
     assert!(bed.topic.read().len() < 30_000, "all events were published in one Kafka transaction");
     let mut next = bed.streaming();
-    once(&mut bed);
+    assert_delivered_once(&mut bed);
     next.stop();
 }
 
@@ -131,7 +131,7 @@ fn a_table_added_during_a_large_transaction_does_not_shift_event_positions() {
     bed.write_config();
     bed.does(&["init", "--from-now"]);
     let mut next = bed.streaming();
-    once(&mut bed);
+    assert_delivered_once(&mut bed);
     bed.exempt(EVENTS, "from here on, some are in a topic of their own");
     bed.sql(&insert_other(21));
     others.wait_for_count(1000);
@@ -142,28 +142,28 @@ fn a_table_added_during_a_large_transaction_does_not_shift_event_positions() {
 /// The first worker is presumed dead, and then resumes with events still buffered.
 #[apply(test)]
 fn a_replaced_worker_publishes_nothing_more() {
-    let mut bed = bed();
+    let mut bed = new_env();
     let mut first = bed.delivering(10);
     bed.insert_many(1, 20_000);
     first.signal("STOP");
     bed.terminate("walsender");
     let mut second = bed.streaming();
     bed.insert(2, 10);
-    once(&mut bed);
+    assert_delivered_once(&mut bed);
     first.signal("CONT");
     first.says("waiting: ");
     bed.insert(2, 10);
-    once(&mut bed);
+    assert_delivered_once(&mut bed);
     first.kill();
     second.stop();
 }
 
 #[apply(test)]
 fn delivery_can_be_switched_back_and_forth_under_load() {
-    let mut bed = bed();
+    let mut bed = new_env();
     let load = Load::start(&bed, 2, Duration::from_millis(2));
     for delivery in ["exactly_once", "at_least_once", "exactly_once", "at_least_once", "exactly_once"] {
-        deliver(&mut bed, delivery);
+        set_delivery(&mut bed, delivery);
         let mut worker = bed.streaming();
         let before = bed.topic.read().len();
         eventually("events flow", || (bed.topic.read().len() > before + 20).then_some(()));
@@ -172,13 +172,13 @@ fn delivery_can_be_switched_back_and_forth_under_load() {
     }
     let mut worker = bed.streaming();
     load.stop();
-    once(&mut bed); // a clean stop causes no duplicates in either mode
+    assert_delivered_once(&mut bed); // a clean stop causes no duplicates in either mode
     worker.stop();
 }
 
 #[apply(test)]
 fn exactly_once_requires_a_kafka_witness() {
-    let mut bed = bed();
+    let mut bed = new_env();
     bed.settings.witness = "kind = 'none'".to_owned();
     bed.write_config();
     bed.mistakes(&["run"], &["exactly_once", "witness.kind = \"kafka\""]);
@@ -207,7 +207,7 @@ fn snapshot(server: &Postgres) -> Postgres {
 #[apply(test)]
 #[before_release]
 fn a_copy_that_lacks_the_last_event_halts_the_worker_and_no_event_is_skipped() {
-    let mut bed = on(Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka()));
+    let mut bed = init_exactly_once(Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka()));
     bed.exempt(POSITIONS, "the copy's positions are older");
     bed.exempt(EVENTS, "the copy lacks events");
     let mut worker = bed.delivering(10);
@@ -242,7 +242,7 @@ fn a_copy_that_lacks_the_last_event_halts_the_worker_and_no_event_is_skipped() {
 fn a_parked_event_survives_a_kill_and_is_delivered_once() {
     let mut bed = crate::refusals::small_limit("");
     bed.settings.kafka = "delivery = 'exactly_once'".to_owned();
-    sets_aside(&mut bed, "park_key");
+    configure_on_poison(&mut bed, "park_key");
     bed.exempt(&[Rule::PositionBehindTopic], "the position passes quarantined events");
     bed.init();
     bed.log_in_as_tailer();
@@ -258,7 +258,7 @@ fn a_parked_event_survives_a_kill_and_is_delivered_once() {
         bed.run(&["parked", "--retry"]).stdout.contains("no events are parked or dead-lettered").then_some(())
     });
     bed.insert(2, 2);
-    once(&mut bed);
+    assert_delivered_once(&mut bed);
     worker.stop();
 }
 
@@ -270,12 +270,12 @@ fn an_open_transaction_ends_with_the_next_start() {
     let mut bed = Bed::new();
     // The broker must not abort the transaction during the test.
     bed.settings.properties = "'transaction.timeout.ms' = 900000".to_owned();
-    let mut bed = on(bed);
+    let mut bed = init_exactly_once(bed);
     let mut worker: Worker = bed.delivering(1);
     bed.insert_many(1, 30_000);
     eventually("a part is there", || (bed.topic.read().len() > 1).then_some(()));
     worker.kill();
     let mut next = bed.streaming();
-    once(&mut bed);
+    assert_delivered_once(&mut bed);
     next.stop();
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::kills::postgres_through_a_proxy;
-use crate::servers_fail::flows;
+use crate::servers_fail::wait_for_more_events;
 use crate::support::bed::{Bed, EVENTS, Load, POSITIONS};
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event};
@@ -48,7 +48,7 @@ fn a_promoted_standby_that_has_the_slot_loses_nothing_behind_the_same_address() 
     let mut worker = bed.streaming();
     bed.slot_is_on(&standby);
     let load = Load::start(&bed, 3, Duration::from_millis(2));
-    flows(&bed, 300);
+    wait_for_more_events(&bed, 300);
     proxy.repoint(standby.port);
     promote(&mut bed, standby);
     load.stop();

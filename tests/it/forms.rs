@@ -15,7 +15,7 @@ use crate::support::oracle::{Message, Topic};
 use crate::support::patience::together;
 
 /// An outbox table and its `[[outbox]]` section.
-struct Form {
+struct FormatCase {
     name: &'static str,
     preset: &'static str,
     /// The format of keys, payloads and headers.
@@ -27,7 +27,7 @@ struct Form {
 }
 
 /// The default values for the entries of the case list.
-const PLAIN: Form = Form {
+const PLAIN: FormatCase = FormatCase {
     name: "",
     preset: "debezium",
     format: "text",
@@ -39,61 +39,61 @@ const PLAIN: Form = Form {
     more: "",
 };
 
-const FORMS: &[Form] = &[
-    Form { name: "orders", preset: "order", ..PLAIN },
-    Form { name: "debezium", ..PLAIN },
-    Form { name: "router", preset: "debezium-router", ..PLAIN },
-    Form { name: "quarkus", preset: "quarkus", ..PLAIN },
-    Form { name: "cloudevents", preset: "cloudevents", ..PLAIN },
-    Form { name: "bytes", payload: ("bytea", "decode('00ff0' || n, 'hex')"), ..PLAIN },
-    Form {
+const CASES: &[FormatCase] = &[
+    FormatCase { name: "orders", preset: "order", ..PLAIN },
+    FormatCase { name: "debezium", ..PLAIN },
+    FormatCase { name: "router", preset: "debezium-router", ..PLAIN },
+    FormatCase { name: "quarkus", preset: "quarkus", ..PLAIN },
+    FormatCase { name: "cloudevents", preset: "cloudevents", ..PLAIN },
+    FormatCase { name: "bytes", payload: ("bytea", "decode('00ff0' || n, 'hex')"), ..PLAIN },
+    FormatCase {
         name: "connect",
         format: "connect",
         key: ("timestamptz", "timestamptz '2001-02-03 04:05:06.789+01' + k * interval '1 s'"),
         ..PLAIN
     },
-    Form {
+    FormatCase {
         name: "java",
         format: "java",
         key: ("timestamp(3)", "timestamp '2001-02-03 04:05:06.789' + k * interval '1 s'"),
         ..PLAIN
     },
-    Form { name: "json", format: "json", key: ("numeric(6,2)", "k + 0.5"), ..PLAIN },
-    Form { name: "json_schema", format: "json-schema", ..PLAIN },
-    Form { name: "expanded", format: "json", more: "payload_format = 'expanded'", ..PLAIN },
-    Form {
+    FormatCase { name: "json", format: "json", key: ("numeric(6,2)", "k + 0.5"), ..PLAIN },
+    FormatCase { name: "json_schema", format: "json-schema", ..PLAIN },
+    FormatCase { name: "expanded", format: "json", more: "payload_format = 'expanded'", ..PLAIN },
+    FormatCase {
         name: "expanded_schema",
         format: "json-schema",
         more: "payload_format = 'expanded-schema'",
         ..PLAIN
     },
-    Form { name: "expanded_java", format: "java", more: "payload_format = 'expanded-java'", ..PLAIN },
-    Form {
+    FormatCase { name: "expanded_java", format: "java", more: "payload_format = 'expanded-java'", ..PLAIN },
+    FormatCase {
         name: "envelope",
         format: "json-schema",
         more: "envelope = [{ name = 'eventType', column = 'type' }]",
         ..PLAIN
     },
-    Form {
+    FormatCase {
         name: "tombstones",
         payload: ("text", "CASE n WHEN 1 THEN ' ' END"),
         more: "empty_payload = 'tombstone'",
         ..PLAIN
     },
-    Form { name: "keyless", key: ("text", "NULL"), more: "null_key = 'spread'", ..PLAIN },
-    Form { name: "dated", more: "timestamp_column = 'at'", ..PLAIN },
-    Form { name: "placed", more: "partition = 'place'", ..PLAIN },
+    FormatCase { name: "keyless", key: ("text", "NULL"), more: "null_key = 'spread'", ..PLAIN },
+    FormatCase { name: "dated", more: "timestamp_column = 'at'", ..PLAIN },
+    FormatCase { name: "placed", more: "partition = 'place'", ..PLAIN },
 ];
 
 const PARTITIONS: i32 = 2;
 /// The number of rows per table in one round: two for each of three keys.
 const ROWS: usize = 6;
 
-impl Form {
+impl FormatCase {
     /// Returns the DDL. All tables have the same ids and, where possible, the same keys, to show
     /// that their events are not confused.
     fn table(&self) -> String {
-        let Form { name, key: (key, _), payload: (payload, _), preset, .. } = self;
+        let FormatCase { name, key: (key, _), payload: (payload, _), preset, .. } = self;
         let table = format!(
             "CREATE TABLE {name} (id uuid PRIMARY KEY, aggregatetype text NOT NULL, aggregateid {key}, payload {payload}, revision bigint NOT NULL,
                type text NOT NULL DEFAULT 'Changed', at timestamptz NOT NULL DEFAULT '2001-02-03 04:05:06Z',
@@ -122,7 +122,7 @@ impl Form {
     }
 
     fn outbox(&self, prefix: &str) -> String {
-        let Form { name, preset, format, more, .. } = self;
+        let FormatCase { name, preset, format, more, .. } = self;
         let formats = ["key", "payload", "header"].map(|part| {
             let is_given = more.contains(&format!("{part}_format"));
             if is_given { String::new() } else { format!("{part}_format = '{format}'\n") }
@@ -137,7 +137,7 @@ impl Form {
     /// Returns the INSERT for one round. The last key's events have a new aggregate type in each
     /// round.
     fn insert(&self, round: i64) -> String {
-        let Form { name, key: (_, key), payload: (_, payload), .. } = self;
+        let FormatCase { name, key: (_, key), payload: (_, payload), .. } = self;
         format!(
             "INSERT INTO {name} SELECT md5(concat_ws('-', {round}, k, n))::uuid, CASE k WHEN 3 THEN 'Late{round}' ELSE 'Order' END,
                {key}, {payload}, {round} * 2 + n FROM generate_series(1, 3) k, generate_series(1, 2) n ORDER BY n;"
@@ -157,17 +157,17 @@ impl Form {
 }
 
 /// A database with some of the format cases, whose topics share a unique prefix.
-struct Site {
+struct FormatEnv {
     bed: Bed,
-    forms: Vec<&'static Form>,
+    forms: Vec<&'static FormatCase>,
     prefix: String,
     rounds: i64,
 }
 
-impl Site {
+impl FormatEnv {
     fn new(names: &[&str]) -> Self {
-        let is_wanted = |form: &&Form| names.is_empty() || names.contains(&form.name);
-        let forms: Vec<&Form> = FORMS.iter().filter(is_wanted).collect();
+        let is_wanted = |form: &&FormatCase| names.is_empty() || names.contains(&form.name);
+        let forms: Vec<&FormatCase> = CASES.iter().filter(is_wanted).collect();
         let (mut bed, prefix) = (Bed::new(), unique());
         bed.exempt(EVENTS, "the events go to other topics");
         bed.exempt(POSITIONS, "the new slot is created before the new position is written");
@@ -178,7 +178,7 @@ impl Site {
         bed.write_config();
         let fixed = forms.iter().filter(|form| !form.is_by_column()).map(|form| form.topic(&prefix));
         Topic::create_all(&bed.brokers, &fixed.collect::<Vec<_>>(), PARTITIONS, &[]);
-        Site { bed, forms, prefix, rounds: 0 }
+        FormatEnv { bed, forms, prefix, rounds: 0 }
     }
 
     /// Returns the number of events in one round, over all tables.
@@ -206,7 +206,7 @@ impl Site {
     }
 
     /// Returns the records of each case, with their topics.
-    fn records(&self) -> Vec<(&'static Form, Vec<(String, Message)>)> {
+    fn records(&self) -> Vec<(&'static FormatCase, Vec<(String, Message)>)> {
         let (brokers, prefix, rounds) = (&*self.bed.brokers, &*self.prefix, self.rounds);
         // Read concurrently, because a consumer spends most of its time waiting.
         together(self.forms.iter().map(|form| move || (*form, form.records(brokers, prefix, rounds))))
@@ -236,7 +236,7 @@ fn id(message: &Message) -> Vec<u8> {
 #[apply(test)]
 #[before_release]
 fn in_every_format_a_lost_slot_is_recovered_once_and_a_backfill_repeats_the_same_bytes() {
-    let mut site = Site::new(&[]);
+    let mut site = FormatEnv::new(&[]);
     site.insert(); // never streamed, and the only events for some topics
     site.bed.init_with(&["--from-now"]);
     let mut worker = site.bed.streaming();
@@ -283,7 +283,7 @@ fn in_every_format_a_lost_slot_is_recovered_once_and_a_backfill_repeats_the_same
 
 #[apply(test)]
 fn cutover_and_handover_work_with_topics_that_come_from_a_column() {
-    let mut site = Site::new(&["router", "quarkus", "keyless"]);
+    let mut site = FormatEnv::new(&["router", "quarkus", "keyless"]);
     for form in &site.forms {
         site.bed.sql(&format!("ALTER TABLE {} ADD published_at timestamptz", form.name));
     }

@@ -27,7 +27,7 @@ fn of_key(bed: &mut Bed, key: i64) -> BTreeSet<String> {
     rows.iter().map(|row| row.get(0)).collect()
 }
 
-fn on_record(bed: &mut Bed) -> BTreeSet<String> {
+fn not_streamed(bed: &mut Bed) -> BTreeSet<String> {
     let rows = bed.client.query("SELECT event_id FROM outbox_tailer.not_streamed", &[]).unwrap();
     rows.iter().map(|row| row.get(0)).collect()
 }
@@ -41,8 +41,8 @@ fn accept(bed: &mut Bed, arguments: &[&str]) -> Ended {
 
 /// Asserts that exactly the events in `left_out` are recorded as not streamed, and that all others
 /// are published and pruned.
-fn goes_on_without(bed: &mut Bed, worker: &mut Worker, left_out: &BTreeSet<String>) {
-    assert_eq!(&on_record(bed), left_out);
+fn assert_resumes_without(bed: &mut Bed, worker: &mut Worker, left_out: &BTreeSet<String>) {
+    assert_eq!(&not_streamed(bed), left_out);
     crate::refusals::streams_on(worker);
     bed.insert(9, 5);
     let mut committed = bed.committed();
@@ -56,13 +56,13 @@ fn goes_on_without(bed: &mut Bed, worker: &mut Worker, left_out: &BTreeSet<Strin
     worker.stop();
 }
 
-fn behind_a_gap(bed: &mut Bed, tear: &str) {
+fn check_gap(bed: &mut Bed, make_gap: &str) {
     bed.exempt(&[Rule::SlotBehindPosition], "the slot is moved by hand");
     let mut worker = delivered(bed);
     worker.stop();
     bed.released();
     bed.insert(2, 4);
-    let tear = tear.replace("$S", &bed.slot);
+    let tear = make_gap.replace("$S", &bed.slot);
     bed.sql(&tear);
     bed.insert(3, 3);
     let between = of_key(bed, 2);
@@ -76,25 +76,25 @@ fn behind_a_gap(bed: &mut Bed, tear: &str) {
         "{}",
         dry.stdout
     );
-    assert_eq!((bed.value::<String>(row), on_record(bed).len()), (before, 0));
+    assert_eq!((bed.value::<String>(row), not_streamed(bed).len()), (before, 0));
     let accepted = accept(bed, &["--reason", "a test", "--json"]);
     let report: serde_json::Value = serde_json::from_str(&accepted.stdout).unwrap();
     assert_eq!(report["rows_not_streamed"], 4, "{report}");
     let audit = "SELECT detail->>'reason' FROM outbox_tailer.audit WHERE action = 'accept-gap'";
     assert_eq!(bed.value::<String>(audit), "a test");
-    goes_on_without(bed, &mut worker, &between);
+    assert_resumes_without(bed, &mut worker, &between);
 }
 
 #[apply(test)]
 fn an_advanced_slot_records_exactly_the_skipped_events() {
-    behind_a_gap(&mut calm(), "SELECT pg_replication_slot_advance('$S', pg_current_wal_lsn())");
+    check_gap(&mut calm(), "SELECT pg_replication_slot_advance('$S', pg_current_wal_lsn())");
 }
 
 #[apply(test)]
 fn a_recreated_slot_records_exactly_the_skipped_events() {
     let again =
         "SELECT pg_drop_replication_slot('$S'); SELECT pg_create_logical_replication_slot('$S', 'pgoutput')";
-    behind_a_gap(&mut calm(), again);
+    check_gap(&mut calm(), again);
 }
 
 #[apply(test)]
@@ -119,7 +119,7 @@ fn an_externally_advanced_position_is_moved_back_without_loss() {
             "{}",
             accepted.stdout
         );
-        goes_on_without(&mut bed, &mut worker, &BTreeSet::new());
+        assert_resumes_without(&mut bed, &mut worker, &BTreeSet::new());
     }
 }
 
@@ -144,7 +144,7 @@ fn events_written_during_a_publication_change_are_recorded() {
     worker.refuses("publication");
     accept(&mut bed, &[]);
     let missed = of_key(&mut bed, 3);
-    goes_on_without(&mut bed, &mut worker, &missed);
+    assert_resumes_without(&mut bed, &mut worker, &missed);
 }
 
 /// Rows are decoded with the catalogs of their time, so the events that are already in the slot
@@ -161,7 +161,7 @@ fn a_recreated_publication_records_all_undelivered_events() {
     bed.insert(3, 3);
     accept(&mut bed, &[]);
     let missed = &of_key(&mut bed, 2) | &of_key(&mut bed, 3);
-    goes_on_without(&mut bed, &mut worker, &missed);
+    assert_resumes_without(&mut bed, &mut worker, &missed);
 }
 
 #[apply(test)]
@@ -184,7 +184,7 @@ fn accept_gap_waits_for_writers_that_started_before_the_repair() {
     let missed = of_key(&mut bed, 2);
     assert_eq!(missed.len(), 1);
     let mut worker = bed.streaming();
-    goes_on_without(&mut bed, &mut worker, &missed);
+    assert_resumes_without(&mut bed, &mut worker, &missed);
 }
 
 #[apply(test)]
@@ -236,7 +236,7 @@ fn a_killed_accept_gap_can_be_run_again() {
     let last: BTreeSet<String> = bed.client.query(last, &[]).unwrap().iter().map(|row| row.get(0)).collect();
     let missed = &(&of_key(&mut bed, 2) | &of_key(&mut bed, 3)) - &last;
     let mut worker = bed.streaming();
-    goes_on_without(&mut bed, &mut worker, &missed);
+    assert_resumes_without(&mut bed, &mut worker, &missed);
 }
 
 #[apply(test)]

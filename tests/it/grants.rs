@@ -3,7 +3,7 @@
 
 use std::io::{BufRead, BufReader};
 
-use crate::check::{findings, mend, names};
+use crate::check::{findings, apply_fixes, names};
 use crate::prune::{EAGER, prune, watermark_passed};
 use crate::support::bed::{Bed, EVENTS, OUTBOX, POSITIONS};
 use crate::support::eventually;
@@ -11,12 +11,12 @@ use crate::support::servers;
 use crate::support::worker::{self, Ended};
 
 /// The names of all findings about privileges.
-const RIGHTS: &[&str] =
+const PRIVILEGE_FINDINGS: &[&str] =
     &["privileges", "privileges_after_init", "ownership", "row_security", "role_replication"];
 
 /// Returns a locked-down environment: the outbox is in its own schema, its owner is not a
 /// superuser, and TEMPORARY is revoked from PUBLIC.
-fn careful(columns: &str, topic: &[(&str, &str)]) -> Bed {
+fn locked_down(columns: &str, topic: &[(&str, &str)]) -> Bed {
     let mut bed = Bed::with(servers::calm_postgres(), servers::shared_kafka(), OUTBOX, topic);
     let (name, topic) = (bed.database.clone(), bed.topic.name.clone());
     bed.sql(&format!(
@@ -40,7 +40,7 @@ fn role(bed: &mut Bed, name: &str) -> String {
 }
 
 /// Creates a role and applies the fixes that a single run of `check --for command` suggests.
-fn given(bed: &mut Bed, name: &str, command: &str) -> String {
+fn role_granted_for(bed: &mut Bed, name: &str, command: &str) -> String {
     let role = role(bed, name);
     let found = findings(bed, &["--for", command]);
     let lacks = found.iter().find(|found| found["name"] == "privileges");
@@ -50,7 +50,7 @@ fn given(bed: &mut Bed, name: &str, command: &str) -> String {
         names(&found).contains("ownership"),
         "{fix}"
     );
-    mend(&bed.postgres.url(&bed.database), &found, RIGHTS);
+    apply_fixes(&bed.postgres.url(&bed.database), &found, PRIVILEGE_FINDINGS);
     assert!(!bed.value::<bool>(&format!("SELECT rolsuper FROM pg_roles WHERE rolname = '{role}'")));
     role
 }
@@ -69,31 +69,31 @@ fn drop_slot(bed: &mut Bed) {
 
 #[apply(test)]
 fn the_suggested_grants_suffice_to_set_up_publish_and_clean_up() {
-    let mut bed = careful("", &[("max.message.bytes", "10000")]);
+    let mut bed = locked_down("", &[("max.message.bytes", "10000")]);
     bed.exempt(EVENTS, "an event from before the slot is published, too");
     bed.insert(1, 1);
-    let maker = given(&mut bed, "makes", "init");
+    let maker = role_granted_for(&mut bed, "makes", "init");
     does(&bed, &["init", "--from-now", "--wait", "100"], "created replication slot");
 
-    given(&mut bed, "works", "run");
+    role_granted_for(&mut bed, "works", "run");
     let mut worker = bed.streaming();
     bed.insert(2, 100);
     bed.topic.wait_for_count(100);
     watermark_passed(&mut bed);
 
-    given(&mut bed, "fills", "backfill");
+    role_granted_for(&mut bed, "fills", "backfill");
     does(&bed, &["backfill", "--key", "2"], "100");
     does(&bed, &["backfill", "--not-streamed"], "1");
     bed.topic.wait_for_count(201);
 
-    given(&mut bed, "prunes", "prune");
+    role_granted_for(&mut bed, "prunes", "prune");
     assert!(prune(&bed, &[]).stdout.starts_with("deleted 10"));
 
     let large = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
                  VALUES (7, 1, 'x', to_jsonb(repeat('x', 20000))) RETURNING event_id::text";
     let id: String = bed.value(large);
     worker.refuses("poison");
-    given(&mut bed, "skips", "skip");
+    role_granted_for(&mut bed, "skips", "skip");
     eventually("the refusal is on record", || (bed.run(&["skip", &id]).code == Some(0)).then_some(()));
     worker.streams_again(2);
     worker.stop();
@@ -101,7 +101,7 @@ fn the_suggested_grants_suffice_to_set_up_publish_and_clean_up() {
     // A worker that prunes needs additional privileges.
     bed.settings.outbox.insert_str(0, "[prune]\nretention = '1s'\n");
     bed.insert(3, 50);
-    given(&mut bed, "works_and_prunes", "run");
+    role_granted_for(&mut bed, "works_and_prunes", "run");
     let mut worker = bed.streaming();
     watermark_passed(&mut bed);
     eventually("it prunes", || {
@@ -116,25 +116,25 @@ fn the_suggested_grants_suffice_to_set_up_publish_and_clean_up() {
 
 #[apply(test)]
 fn the_suggested_grants_suffice_to_resume_after_a_gap() {
-    let mut bed = careful("", &[]);
+    let mut bed = locked_down("", &[]);
     bed.exempt(POSITIONS, "the slot is recreated and advanced manually");
     bed.exempt(EVENTS, "some events are abandoned");
-    given(&mut bed, "makes", "init");
+    role_granted_for(&mut bed, "makes", "init");
     does(&bed, &["init", "--wait", "100"], "created replication slot");
     bed.insert(1, 10);
     drop_slot(&mut bed);
-    given(&mut bed, "recovers", "recover");
+    role_granted_for(&mut bed, "recovers", "recover");
     does(&bed, &["recover"], "published 10 events");
 
     let publication = bed.publication.clone();
     bed.sql(&format!("DROP PUBLICATION {publication}"));
-    given(&mut bed, "recovers_more", "recover");
+    role_granted_for(&mut bed, "recovers_more", "recover");
     does(&bed, &["recover"], "created replication slot");
 
     bed.insert(1, 3);
     let advance = format!("SELECT pg_replication_slot_advance('{}', pg_current_wal_lsn())", bed.slot);
     bed.sql(&advance);
-    given(&mut bed, "accepts", "cutover");
+    role_granted_for(&mut bed, "accepts", "cutover");
     does(&bed, &["accept-gap"], "accepted");
     let mut worker = bed.streaming();
     bed.insert(1, 3);
@@ -146,18 +146,18 @@ fn the_suggested_grants_suffice_to_resume_after_a_gap() {
 
 #[apply(test)]
 fn the_suggested_grants_suffice_for_cutover_and_handback() {
-    let mut bed = careful("ADD published_at timestamptz,", &[]);
+    let mut bed = locked_down("ADD published_at timestamptz,", &[]);
     bed.exempt(POSITIONS, "the slot is recreated");
     bed.exempt(EVENTS, "the slot begins before the last events of the pollers");
     bed.insert(1, 20);
-    given(&mut bed, "takes", "cutover");
+    role_granted_for(&mut bed, "takes", "cutover");
     does(&bed, &["cutover", "--drain", "--wait", "100"], "delivered 20 events");
     bed.insert(1, 5);
     drop_slot(&mut bed);
-    given(&mut bed, "recovers", "recover");
+    role_granted_for(&mut bed, "recovers", "recover");
     does(&bed, &["recover"], "published 5 events");
     // This role is not the one that created the trigger.
-    given(&mut bed, "returns", "cutover");
+    role_granted_for(&mut bed, "returns", "cutover");
     let mut worker = bed.streaming();
     does(&bed, &["handback", "--wait", "100"], "");
     worker.stop();
@@ -165,7 +165,7 @@ fn the_suggested_grants_suffice_for_cutover_and_handback() {
 
 #[apply(test)]
 fn a_missing_privilege_on_the_ownership_column_is_reported() {
-    let mut bed = careful("ADD published_at timestamptz,", &[]);
+    let mut bed = locked_down("ADD published_at timestamptz,", &[]);
     bed.exempt(POSITIONS, "nothing is streamed");
     bed.exempt(EVENTS, "the pollers have not delivered them");
     bed.insert(1, 5);
@@ -174,17 +174,17 @@ fn a_missing_privilege_on_the_ownership_column_is_reported() {
     assert!(said.any(|line| line.starts_with("5 events are still to be delivered")));
     cutover.kill().unwrap();
     cutover.wait().unwrap();
-    given(&mut bed, "works", "run");
+    role_granted_for(&mut bed, "works", "run");
     let found = findings(&bed, &["--for", "run"]);
     assert!(names(&found).contains("unseen_pollers"), "{found:#?}");
-    mend(&bed.postgres.url(&bed.database), &found, &["unseen_pollers"]);
+    apply_fixes(&bed.postgres.url(&bed.database), &found, &["unseen_pollers"]);
     let found = findings(&bed, &["--for", "run"]);
     assert!(!names(&found).contains("unseen_pollers"), "{found:#?}");
 }
 
 #[apply(test)]
 fn before_init_the_grants_for_afterwards_are_listed() {
-    let mut bed = careful("", &[]);
+    let mut bed = locked_down("", &[]);
     role(&mut bed, "works");
     let found = findings(&bed, &["--for", "run"]);
     let later = found.iter().find(|finding| finding["name"] == "privileges_after_init").unwrap().clone();
@@ -197,7 +197,7 @@ fn before_init_the_grants_for_afterwards_are_listed() {
     bed.settings.url = bed.postgres.url(&bed.database);
     bed.write_config();
     bed.init();
-    mend(&bed.postgres.url(&bed.database), &found, RIGHTS);
+    apply_fixes(&bed.postgres.url(&bed.database), &found, PRIVILEGE_FINDINGS);
     let worker = format!("works_{}", bed.database);
     bed.log_in_as(&worker);
     let mut worker = bed.streaming();
@@ -206,7 +206,7 @@ fn before_init_the_grants_for_afterwards_are_listed() {
 
 #[apply(test)]
 fn role_attributes_and_ownership_have_their_own_fixes() {
-    let mut bed = careful("ENABLE ROW LEVEL SECURITY,", &[]);
+    let mut bed = locked_down("ENABLE ROW LEVEL SECURITY,", &[]);
     let role = role(&mut bed, "tries");
     bed.sql("ALTER TABLE outbox_event OWNER TO postgres");
     let found = findings(&bed, &["--for", "init"]);

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use crate::cutover::sessions_started;
 use crate::prune::{partitioned, watermark_passed};
-use crate::recover::{PARTITIONED, forget_messages, stored};
+use crate::recover::{PARTITIONED, delete_records, stored};
 use crate::refusals::insert_large;
-use crate::set_aside::sets_aside;
+use crate::quarantine::configure_on_poison;
 use crate::support::bed::{Bed, EVENTS, Load, OUTBOX, POSITIONS};
 use crate::support::eventually;
 use crate::support::oracle;
@@ -48,7 +48,7 @@ fn seals(bed: &Bed, worker: &mut Worker) {
 
 /// Accepts the handover while the application is already writing to the new server, and checks that
 /// the worker resumes by itself.
-fn goes_on(bed: &mut Bed, worker: &mut Worker, says: &str) {
+fn accept_and_resume(bed: &mut Bed, worker: &mut Worker, says: &str) {
     let (before, streams) = (bed.topic.count(), sessions_started(worker) + 1);
     let load = Load::start_writers(bed, 3..6, Duration::from_millis(2));
     let rows = "SELECT count(*) FROM outbox_event WHERE order_id >= 300";
@@ -111,7 +111,7 @@ fn a_logical_replica_is_accepted_once_its_subscription_is_disabled() {
     bed.sql("ALTER SUBSCRIPTION copy DISABLE"); // its server is gone
     let mut worker = bed.start();
     worker.refuses("sealed");
-    goes_on(&mut bed, &mut worker, "created replication slot ");
+    accept_and_resume(&mut bed, &mut worker, "created replication slot ");
 }
 
 #[apply(test)]
@@ -120,7 +120,7 @@ fn an_upgrade_that_keeps_the_slot_resumes_from_it() {
     seals(&bed, &mut worker);
     let upgraded = Postgres::upgraded(&bed.postgres, &["autovacuum=off"]);
     bed.move_to(Arc::new(upgraded));
-    goes_on(&mut bed, &mut worker, "holds every event written since the seal");
+    accept_and_resume(&mut bed, &mut worker, "holds every event written since the seal");
 }
 
 #[apply(test)]
@@ -130,7 +130,7 @@ fn an_upgrade_from_17_keeps_the_slot_too() {
     seals(&bed, &mut worker);
     let upgraded = Postgres::upgraded(&bed.postgres, &["autovacuum=off"]);
     bed.move_to(Arc::new(upgraded));
-    goes_on(&mut bed, &mut worker, "holds every event written since the seal");
+    accept_and_resume(&mut bed, &mut worker, "holds every event written since the seal");
 }
 
 #[apply(test)]
@@ -140,7 +140,7 @@ fn an_upgrade_from_15_resumes_with_a_new_slot() {
     seals(&bed, &mut worker);
     let upgraded = Postgres::upgraded(&bed.postgres, &[]);
     bed.move_to(Arc::new(upgraded));
-    goes_on(&mut bed, &mut worker, "created replication slot ");
+    accept_and_resume(&mut bed, &mut worker, "created replication slot ");
 }
 
 #[apply(test)]
@@ -157,7 +157,7 @@ fn a_restored_dump_of_15_resumes_with_a_new_slot() {
     worker.refuses("sealed");
     // The topic no longer proves that these events were published. The seal does, as long as no row
     // is missing.
-    forget_messages(&bed, 1);
+    delete_records(&bed, 1);
     let left: Vec<String> = bed.topic.read().iter().map(|message| message.id()).collect();
     bed.given_up = stored(&mut bed).ids().filter(|id| !left.contains(id)).cloned().collect();
     bed.sql(
@@ -168,7 +168,7 @@ fn a_restored_dump_of_15_resumes_with_a_new_slot() {
     bed.sql("INSERT INTO outbox_event SELECT * FROM taken; DROP TABLE taken");
     let dry = hands_over(&bed, &["--accept", "--dry-run"]);
     assert!(dry.stdout.contains("would publish 0 events"), "{}", dry.stdout);
-    goes_on(&mut bed, &mut worker, "created replication slot ");
+    accept_and_resume(&mut bed, &mut worker, "created replication slot ");
 }
 
 #[apply(test)]
@@ -199,7 +199,7 @@ fn late_events_remove_the_seal_and_the_same_server_can_accept_it() {
     worker.streams_again(3);
 
     worker.signal("STOP");
-    kill_behind_the_seal(&mut bed, |_| worker.signal("CONT"));
+    kill_before_seal_completes(&mut bed, |_| worker.signal("CONT"));
     // An UPDATE gives a published row a new xmin.
     bed.sql("UPDATE outbox_event SET payload = '[]' WHERE order_id = 900");
     let mistaken = bed.run(&["recover"]);
@@ -217,7 +217,7 @@ fn late_events_remove_the_seal_and_the_same_server_can_accept_it() {
 fn an_incomplete_seal_is_refused_on_another_server() {
     let (mut bed, mut worker) = streaming("18", OUTBOX);
     worker.stop();
-    kill_behind_the_seal(&mut bed, |bed| {
+    kill_before_seal_completes(&mut bed, |bed| {
         // The position reaches exactly the LSN that the seal waits for, and one more event follows.
         let mut other = bed.connect();
         let delivered: String =
@@ -271,7 +271,7 @@ fn sealing_records_the_rows_that_were_never_streamed() {
 
 /// Kills `handover --seal` before its last step. `deliver` must advance the position to the LSN
 /// that the command waits for.
-fn kill_behind_the_seal(bed: &mut Bed, deliver: impl FnOnce(&Bed)) {
+fn kill_before_seal_completes(bed: &mut Bed, deliver: impl FnOnce(&Bed)) {
     let mut sealing = worker::spawn(&bed.config, &["handover", "--seal"]);
     let mut notes = BufReader::new(sealing.stderr.take().unwrap()).lines().map_while(Result::ok);
     assert!(notes.any(|note| note.contains("waiting for the worker to publish")));
@@ -285,13 +285,13 @@ fn kill_behind_the_seal(bed: &mut Bed, deliver: impl FnOnce(&Bed)) {
 
 /// Checks that parked events, which are stored in the database, move to the new server and are
 /// delivered there.
-fn delivers_what_was_parked(moved: impl FnOnce(&Bed) -> Postgres) {
+fn parked_events_survive(moved: impl FnOnce(&Bed) -> Postgres) {
     let server = Arc::new(Postgres::start(&["autovacuum=off"]));
     let limit = [("max.message.bytes", "100000")];
     let mut bed = Bed::with(server, servers::shared_kafka(), OUTBOX, &limit);
     bed.exempt(EVENTS, "the test compares the topic with the table at the end");
     bed.exempt(POSITIONS, "the two servers have unrelated LSNs");
-    sets_aside(&mut bed, "park_key");
+    configure_on_poison(&mut bed, "park_key");
     assert_eq!(bed.run(&["init"]).code, Some(0));
     let mut worker = bed.streaming();
     bed.insert(1, 5);
@@ -324,7 +324,7 @@ fn delivers_what_was_parked(moved: impl FnOnce(&Bed) -> Postgres) {
 #[apply(test)]
 #[before_release]
 fn parked_events_survive_an_upgrade() {
-    delivers_what_was_parked(|bed| {
+    parked_events_survive(|bed| {
         bed.postgres.stop("fast");
         Postgres::upgraded(&bed.postgres, &["autovacuum=off"])
     });
@@ -333,7 +333,7 @@ fn parked_events_survive_an_upgrade() {
 #[apply(test)]
 #[before_release]
 fn parked_events_survive_a_dump() {
-    delivers_what_was_parked(|bed| {
+    parked_events_survive(|bed| {
         let new = restored(bed, "--create");
         bed.postgres.stop("fast");
         new

@@ -1,7 +1,7 @@
 //! Kills the worker at each point between a commit and its confirmation. A proxy holds back the
 //! next message, so that the kill happens exactly at that point.
 
-use crate::servers_fail::{all_is_well, sent};
+use crate::servers_fail::{wait_until_confirmed, wait_until_sent};
 use crate::support::bed::Bed;
 use crate::support::eventually;
 use crate::support::proxy::Fault::{Cut, Hold};
@@ -37,7 +37,7 @@ pub fn kafka_through_a_proxy() -> (Bed, Proxy) {
     (bed, proxy)
 }
 
-pub fn insert_saying(bed: &mut Bed, key: i64, text: &str) {
+pub fn insert_with_payload(bed: &mut Bed, key: i64, text: &str) {
     let sql = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
                VALUES ($1, (SELECT coalesce(max(revision), 0) + 1 FROM outbox_event WHERE order_id = $1), 'OrderPaid', to_jsonb($2::text))";
     bed.client.execute(sql, &[&key, &text]).unwrap();
@@ -50,13 +50,13 @@ fn delivering(bed: &mut Bed) -> Worker {
 
 /// Kills the worker and discards the bytes that the proxy holds. Asserts that the next worker
 /// publishes `repeats` duplicates.
-fn killed(bed: &mut Bed, proxy: &Proxy, worker: &mut Worker, repeats: usize) {
+fn kill_and_restart(bed: &mut Bed, proxy: &Proxy, worker: &mut Worker, repeats: usize) {
     worker.kill();
     proxy.cut_all();
     proxy.heal();
     let mut next = bed.streaming();
     bed.insert(2, 1);
-    assert_eq!(all_is_well(bed), repeats);
+    assert_eq!(wait_until_confirmed(bed), repeats);
     next.stop();
 }
 
@@ -75,10 +75,10 @@ fn a_kill_before_the_append_causes_no_duplicates() {
     let mut worker = delivering(&mut bed);
     proxy.spoil("", Hold(ToServer));
     bed.insert(1, 100);
-    sent(&mut bed);
+    wait_until_sent(&mut bed);
     proxy.happened(1);
     assert_eq!(bed.topic.count(), 10);
-    killed(&mut bed, &proxy, &mut worker, 0);
+    kill_and_restart(&mut bed, &proxy, &mut worker, 0);
 }
 
 #[apply(test)]
@@ -86,11 +86,11 @@ fn a_kill_between_the_append_and_its_acknowledgement_duplicates_that_event() {
     let (mut bed, proxy) = kafka_through_a_proxy();
     let mut worker = delivering(&mut bed);
     proxy.when(ToServer, "a marked event", Hold(ToClient));
-    insert_saying(&mut bed, 1, "a marked event");
+    insert_with_payload(&mut bed, 1, "a marked event");
     bed.topic.wait_for_count(11);
     proxy.happened(1);
     assert!(bed.positions().1 < last_end(&mut bed));
-    killed(&mut bed, &proxy, &mut worker, 1);
+    kill_and_restart(&mut bed, &proxy, &mut worker, 1);
 }
 
 /// The first event of each partition is acknowledged before the next event is sent.
@@ -101,12 +101,12 @@ fn a_kill_after_some_acknowledgements_of_a_transaction_duplicates_all_of_it() {
     proxy.when(ToServer, "a marked event", Hold(ToClient));
     bed.sql("BEGIN");
     bed.insert(1, 1);
-    insert_saying(&mut bed, 2, "a marked event");
+    insert_with_payload(&mut bed, 2, "a marked event");
     bed.sql("COMMIT");
     bed.topic.wait_for_count(2);
     proxy.happened(1);
     assert!(bed.positions().1 < last_end(&mut bed));
-    killed(&mut bed, &proxy, &mut worker, 2);
+    kill_and_restart(&mut bed, &proxy, &mut worker, 2);
 }
 
 #[apply(test)]
@@ -131,7 +131,7 @@ fn a_kill_before_the_position_is_written_duplicates_the_acknowledged_events() {
     eventually("the write is cancelled", || (bed.value::<i64>(&waits) == 0).then_some(()));
     lock.rollback().unwrap();
     let mut next = bed.streaming();
-    assert_eq!(all_is_well(&mut bed), 50);
+    assert_eq!(wait_until_confirmed(&mut bed), 50);
     next.stop();
 }
 
@@ -145,7 +145,7 @@ fn a_kill_while_the_position_write_is_in_transit_duplicates_its_events() {
     bed.insert(1, 10);
     bed.arrived();
     proxy.happened(1);
-    killed(&mut bed, &proxy, &mut worker, 10);
+    kill_and_restart(&mut bed, &proxy, &mut worker, 10);
 }
 
 #[apply(test)]
@@ -160,7 +160,7 @@ fn a_kill_before_the_position_write_is_answered_causes_no_duplicates() {
     eventually("the position is written", || (bed.positions().1 >= end).then_some(()));
     proxy.happened(1);
     assert!(bed.positions().0 < end, "the slot was confirmed before the worker saw the result of the write");
-    killed(&mut bed, &proxy, &mut worker, 0);
+    kill_and_restart(&mut bed, &proxy, &mut worker, 0);
 }
 
 #[apply(test)]
@@ -182,7 +182,7 @@ fn position_write_cut_off(cut: crate::support::proxy::Fault, repeats: usize) {
     bed.insert(1, 10);
     proxy.happened(1);
     worker.streams_again(2);
-    assert_eq!(all_is_well(&mut bed), repeats);
+    assert_eq!(wait_until_confirmed(&mut bed), repeats);
     worker.stop();
 }
 
@@ -198,7 +198,7 @@ fn a_kill_between_the_position_write_and_the_confirmation_causes_no_duplicates()
     eventually("the position is written", || (bed.positions().1 >= end).then_some(()));
     proxy.happened(1);
     assert!(bed.positions().0 < end);
-    killed(&mut bed, &proxy, &mut worker, 0);
+    kill_and_restart(&mut bed, &proxy, &mut worker, 0);
 }
 
 #[apply(test)]
@@ -210,6 +210,6 @@ fn a_kill_after_the_confirmation_causes_no_duplicates() {
     }
     let mut worker = bed.streaming();
     bed.insert(1, 1);
-    assert_eq!(all_is_well(&mut bed), 0);
+    assert_eq!(wait_until_confirmed(&mut bed), 0);
     worker.stop();
 }

@@ -36,11 +36,11 @@ fn a_slot_is_created_despite_the_timeouts_of_the_role() {
     let mut older = bed.connect();
     older.batch_execute("BEGIN; SELECT pg_current_xact_id()").unwrap();
     let mut init = worker::spawn(&bed.config, &["init", "--from-now", "--wait", "100"]);
-    let mut told = BufReader::new(init.stderr.take().unwrap()).lines();
-    let waits = told.next().unwrap().unwrap();
+    let stderr = BufReader::new(init.stderr.take().unwrap()).lines();
+    let waits = stderr.next().unwrap().unwrap();
     assert!(waits.starts_with("waiting for older transactions"), "{waits}");
     older.batch_execute("COMMIT").unwrap();
-    let rest: Vec<String> = told.map_while(Result::ok).collect();
+    let rest: Vec<String> = stderr.map_while(Result::ok).collect();
     assert_eq!(init.wait().unwrap().code(), Some(0), "{rest:#?}");
     let recorded: i64 = bed.value("SELECT count(*) FROM outbox_tailer.not_streamed");
     assert_eq!(recorded, 60_000);
@@ -71,13 +71,13 @@ fn a_transaction_that_takes_longer_than_the_limit_is_published_once() {
 }
 
 /// A table whose column output depends on session settings.
-const TELLTALE: &str = "CREATE TABLE outbox_event (
+const SETTING_DEPENDENT_TABLE: &str = "CREATE TABLE outbox_event (
     event_id uuid PRIMARY KEY DEFAULT gen_random_uuid(), order_id bigint NOT NULL, revision bigint NOT NULL, event_type text NOT NULL,
     payload jsonb, at timestamptz, took interval, amount money, ratio float8, bytes bytea[], source regclass, kind regtype)";
 
 #[apply(test)]
 fn what_is_published_does_not_depend_on_settings() {
-    let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), TELLTALE, &[]);
+    let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), SETTING_DEPENDENT_TABLE, &[]);
     let columns = ["at", "took", "amount", "ratio", "bytes", "source", "kind"];
     let headers = columns.map(|column| format!("{{ name = '{column}', column = '{column}' }}")).join(", ");
     bed.settings.outbox = format!(

@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex, Weak};
 
-use crate::mistakes::Authority;
-use crate::servers_fail::all_is_well;
+use crate::usage_errors::TestCa;
+use crate::servers_fail::wait_until_confirmed;
 use crate::support::bed::Bed;
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka, ROOT};
 
-struct Guarded {
+struct AuthenticatingBroker {
     kafka: Arc<Kafka>,
     folder: PathBuf,
     scram: u16,
@@ -24,7 +24,7 @@ struct Guarded {
 
 /// Formats a log directory with a SCRAM user, using Kafka's storage tool. Returns the `log.dirs`
 /// setting.
-fn formatted(folder: &Path) -> String {
+fn format_log_dir(folder: &Path) -> String {
     let data = folder.join("data");
     let settings = format!(
         "node.id=1\nprocess.roles=broker,controller\ncontroller.quorum.voters=1@127.0.0.1:1\ncontroller.listener.names=CONTROLLER\nlisteners=PLAINTEXT://127.0.0.1:2,CONTROLLER://127.0.0.1:1\nlog.dirs={}\n",
@@ -45,14 +45,14 @@ fn formatted(folder: &Path) -> String {
 }
 
 /// Returns the broker that all concurrently running tests of this file share.
-fn guarded_broker() -> Arc<Guarded> {
-    static BROKER: Mutex<Weak<Guarded>> = Mutex::new(Weak::new());
+fn authenticating_broker() -> Arc<AuthenticatingBroker> {
+    static BROKER: Mutex<Weak<AuthenticatingBroker>> = Mutex::new(Weak::new());
     let mut broker = BROKER.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     if let Some(broker) = broker.upgrade() {
         return broker;
     }
     let folder = servers::folder("logins");
-    let authority = Authority::new(&folder, "ca");
+    let authority = TestCa::new(&folder, "ca");
     let (chain, key) = authority.certify("127.0.0.1");
     let (client_chain, client_key) = authority.certify("tailer");
     std::fs::write(folder.join("client.crt"), client_chain).unwrap();
@@ -62,7 +62,7 @@ fn guarded_broker() -> Arc<Guarded> {
     let [scram, certificate, bearer] = [(); 3].map(|()| servers::free_port());
     let module = "org.apache.kafka.common.security";
     let kafka = Kafka::start(&[
-        &formatted(&folder),
+        &format_log_dir(&folder),
         "listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,SCRAM:SASL_PLAINTEXT,BEARER:SASL_PLAINTEXT,CERTIFICATE:SSL",
         &format!(
             "listeners=PLAINTEXT://127.0.0.1:{{port}},SCRAM://127.0.0.1:{scram},BEARER://127.0.0.1:{bearer},CERTIFICATE://127.0.0.1:{certificate}"
@@ -86,7 +86,7 @@ fn guarded_broker() -> Arc<Guarded> {
         &format!("listener.name.certificate.ssl.truststore.certificates={}", line(&trusted)),
     ]);
     std::fs::write(folder.join("token.sh"), TOKEN).unwrap();
-    let started = Arc::new(Guarded { kafka: Arc::new(kafka), folder, scram, certificate, bearer });
+    let started = Arc::new(AuthenticatingBroker { kafka: Arc::new(kafka), folder, scram, certificate, bearer });
     *broker = Arc::downgrade(&started);
     started
 }
@@ -100,7 +100,7 @@ now=$(date +%s)
 echo "$(encode '{"alg":"none"}').$(encode "{\"sub\":\"tailer\",\"iat\":$now,\"exp\":$((now + $1))}")."
 "#;
 
-impl Guarded {
+impl AuthenticatingBroker {
     fn bed(&self, port: u16, protocol: &str, properties: &str) -> Bed {
         let mut bed = Bed::on(servers::shared_postgres(), Arc::clone(&self.kafka));
         bed.settings.properties = format!("'security.protocol' = '{protocol}'\n{properties}");
@@ -122,13 +122,13 @@ fn witness(bed: &Bed) -> String {
 
 /// Exercises every Kafka client: `init` creates the witness topic, a worker publishes and writes
 /// the witness record, the next worker reads it, and `check` inspects the cluster.
-fn everybody_is_let_in(bed: &mut Bed) {
+fn assert_all_clients_authenticate(bed: &mut Bed) {
     bed.write_config();
     bed.init();
     for _ in 0..2 {
         let mut worker = bed.streaming();
         bed.insert(1, 10);
-        all_is_well(bed);
+        wait_until_confirmed(bed);
         worker.stop();
     }
     let ended = bed.run(&["check", "--json"]);
@@ -138,20 +138,20 @@ fn everybody_is_let_in(bed: &mut Bed) {
 #[apply(test)]
 #[before_release]
 fn scram_authentication_works() {
-    let broker = guarded_broker();
+    let broker = authenticating_broker();
     let mut bed = broker.bed(
         broker.scram,
         "SASL_PLAINTEXT",
         "'sasl.mechanism' = 'SCRAM-SHA-512'\n'sasl.username' = 'tailer'",
     );
     bed.settings.kafka = "sasl_password = 'S3cr3t'".to_owned();
-    everybody_is_let_in(&mut bed);
+    assert_all_clients_authenticate(&mut bed);
 }
 
 #[apply(test)]
 #[before_release]
 fn client_certificate_authentication_works() {
-    let broker = guarded_broker();
+    let broker = authenticating_broker();
     let file = |name: &str| broker.folder.join(name).display().to_string();
     let (ca, certificate, key) = (file("ca.crt"), file("client.crt"), file("client.key"));
     let trusted = format!("'ssl.ca.location' = '{ca}'");
@@ -162,7 +162,7 @@ fn client_certificate_authentication_works() {
     let ended = bed.run(&["init"]);
     assert!(ended.code == Some(4) && ended.line().contains("correct ssl.*"), "{ended:#?}");
     bed.settings.properties = format!("'security.protocol' = 'SSL'\n{shown}");
-    everybody_is_let_in(&mut bed);
+    assert_all_clients_authenticate(&mut bed);
 }
 
 /// Answers every request with a token, as an authorization server does (RFC 6749, 5.1).
@@ -194,36 +194,36 @@ fn token_endpoint(token: String) -> u16 {
 #[apply(test)]
 #[before_release]
 fn every_client_fetches_tokens_from_an_oidc_server() {
-    let broker = guarded_broker();
+    let broker = authenticating_broker();
     let endpoint = token_endpoint(broker.token());
     let properties = format!(
         "'sasl.mechanism' = 'OAUTHBEARER'\n'sasl.oauthbearer.method' = 'oidc'\n'sasl.oauthbearer.client.id' = 'tailer'\n'sasl.oauthbearer.client.secret' = 'S3cr3t'\n'sasl.oauthbearer.token.endpoint.url' = 'http://127.0.0.1:{endpoint}/token'"
     );
     let mut bed = broker.bed(broker.bearer, "SASL_PLAINTEXT", &properties);
     if cfg!(feature = "oidc") {
-        everybody_is_let_in(&mut bed);
+        assert_all_clients_authenticate(&mut bed);
     } else {
         bed.write_config();
         bed.mistakes(&["init"], &["--features oidc", "kafka.oauth_token_command"]);
     }
 }
 
-fn witness_by_hand(bed: &Bed) -> Topic {
+fn create_witness_topic(bed: &Bed) -> Topic {
     Topic::create(&bed.kafka.brokers(), &witness(bed), 1, &[("cleanup.policy", "compact")])
 }
 
 #[apply(test)]
 #[before_release]
 fn tokens_from_a_command_are_refreshed_before_they_expire() {
-    let broker = guarded_broker();
+    let broker = authenticating_broker();
     let mut bed = broker.bed(broker.bearer, "SASL_PLAINTEXT", "");
     let (script, runs) = (broker.folder.join("token.sh"), broker.folder.join(&bed.database));
     bed.settings.kafka = format!("oauth_token_command = ['sh', {script:?}, '14', {runs:?}]");
     bed.write_config();
     let ended = bed.run(&["init"]);
     assert!(ended.code == Some(2) && ended.line().contains("create it manually"), "{ended:#?}");
-    let _witness = witness_by_hand(&bed);
-    everybody_is_let_in(&mut bed);
+    let _witness = create_witness_topic(&bed);
+    assert_all_clients_authenticate(&mut bed);
     // The broker closes the connection when a token expires, so the next token must be there before
     // that.
     let mut worker = bed.streaming();
@@ -233,7 +233,7 @@ fn tokens_from_a_command_are_refreshed_before_they_expire() {
         bed.insert(1, 1);
         (count() >= before + 2).then_some(())
     });
-    assert_eq!(all_is_well(&mut bed), 0);
+    assert_eq!(wait_until_confirmed(&mut bed), 0);
     assert_eq!(worker.logged("streaming").len(), 1, "{:#?}", worker.log());
     worker.stop();
     assert!(!format!("{:?}", worker.log()).contains("eyJ"), "a token was printed");
@@ -242,15 +242,15 @@ fn tokens_from_a_command_are_refreshed_before_they_expire() {
 #[apply(test)]
 #[before_release]
 fn a_token_from_a_file_is_reread() {
-    let broker = guarded_broker();
+    let broker = authenticating_broker();
     let mut bed = broker.bed(broker.bearer, "SASL_PLAINTEXT", "");
     let file = broker.folder.join(format!("{}.token", bed.database));
     std::fs::write(&file, "e30.eyJleHAiOjF9.").unwrap(); // expired in 1970
     bed.settings.kafka = format!("oauth_token_file = {file:?}");
     bed.write_config();
-    let _witness = witness_by_hand(&bed);
+    let _witness = create_witness_topic(&bed);
     let ended = bed.run(&["init"]);
     assert!(ended.code == Some(4) && ended.line().contains("an expired token"), "{ended:#?}");
     std::fs::write(&file, broker.token() + "\n").unwrap();
-    everybody_is_let_in(&mut bed);
+    assert_all_clients_authenticate(&mut bed);
 }

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::check::{findings, names};
 use crate::prune::{calm, prune, stored, watermark_passed};
-use crate::set_aside::sets_aside;
+use crate::quarantine::configure_on_poison;
 use crate::support::bed::{Bed, EVENTS, unique};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
@@ -137,7 +137,7 @@ fn a_loss_that_is_accepted_before_the_worker_notices_it_stays_accepted() {
 fn lost_dead_letters_are_counted_by_backfill_and_named_as_the_last_copy() {
     let mut bed = calm();
     bed.exempt(EVENTS, "the dead letters are lost");
-    sets_aside(&mut bed, "dead_letter");
+    configure_on_poison(&mut bed, "dead_letter");
     bed.init();
     let mut worker = bed.streaming();
     bed.insert(1, 5);

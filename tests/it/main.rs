@@ -60,9 +60,9 @@ mod adopt;
 mod agreement;
 mod alerts;
 mod backfill;
-mod blame;
+mod error_causes;
 mod brokers;
-mod brokers_say;
+mod broker_errors;
 mod cases;
 mod check;
 mod clock;
@@ -76,19 +76,19 @@ mod effects;
 mod encodings;
 mod exactly_once;
 mod failovers;
-mod forms;
+mod formats;
 mod gaps;
 mod grants;
 mod handover;
 mod inputs;
 mod kills;
-mod left_out;
+mod not_streamed;
 mod limits;
 mod logins;
 mod lost_topics;
 mod manual;
 mod messages;
-mod mistakes;
+mod usage_errors;
 mod open_transactions;
 mod operations;
 mod oracles;
@@ -103,13 +103,13 @@ mod quoting;
 mod recover;
 mod refusals;
 mod reused_ids;
-mod rights;
+mod privileges;
 mod servers_fail;
-mod set_aside;
+mod quarantine;
 mod settings;
-mod settled;
+mod publication_changes;
 mod setup;
-mod shares;
+mod sharding;
 mod standbys;
 mod status;
 mod steady;
@@ -118,8 +118,8 @@ mod suggestions;
 mod tls;
 mod topics;
 mod transactions;
-mod watched;
-mod wires;
+mod monitoring;
+mod network_faults;
 mod witness;
 
 use std::collections::HashMap;
@@ -169,14 +169,14 @@ fn main() {
         (!trial.name().starts_with("manual::"), hasher.finish())
     });
     let beside_others = libtest_mimic::run(&arguments, trials);
-    let late = std::mem::take(&mut *LATE.lock().unwrap());
+    let late = std::mem::take(&mut *TIMED_OUT.lock().unwrap());
     let alone = (!late.is_empty()).then(|| {
         eprintln!("{} tests timed out in the parallel run and are retried alone:", late.len());
         arguments.test_threads = Some(1);
         libtest_mimic::run(&arguments, late.into_iter().map(|test| trial(test, false)).collect())
     });
     support::servers::stop_shared();
-    tell_the_slowest();
+    print_slowest();
     if [&beside_others].into_iter().chain(&alone).any(libtest_mimic::Conclusion::has_failed) {
         support::panics::tell();
     }
@@ -186,19 +186,19 @@ fn main() {
 
 /// Tests that timed out, and are retried alone. A few are normal on a busy machine; more fail the
 /// run.
-static LATE: Mutex<Vec<&Test>> = Mutex::new(Vec::new());
-const LATE_AT_MOST: usize = 8;
+static TIMED_OUT: Mutex<Vec<&Test>> = Mutex::new(Vec::new());
+const RETRIES_MAX: usize = 8;
 
 fn try_again(test: &'static Test) -> bool {
-    let mut late = LATE.lock().unwrap();
-    let are_few = late.len() < LATE_AT_MOST;
+    let mut late = TIMED_OUT.lock().unwrap();
+    let are_few = late.len() < RETRIES_MAX;
     if are_few {
         late.push(test);
     }
     are_few
 }
 
-fn trial(test: &'static Test, beside_others: bool) -> Trial {
+fn trial(test: &'static Test, is_parallel: bool) -> Trial {
     let group = test.module.split_once("::").unwrap().1;
     let name = format!("{group}::{}", test.name);
     let of = name.clone();
@@ -206,9 +206,9 @@ fn trial(test: &'static Test, beside_others: bool) -> Trial {
         let began = Instant::now();
         support::patience::was_late(); // clears the flag of the previous test
         let ended = catch_unwind(test.run);
-        TOOK.lock().unwrap().push((began.elapsed(), of));
+        DURATIONS.lock().unwrap().push((began.elapsed(), of));
         if let Err(why) = ended {
-            if !(beside_others && support::patience::was_late() && try_again(test)) {
+            if !(is_parallel && support::patience::was_late() && try_again(test)) {
                 resume_unwind(why);
             }
             return Ok(Completion::ignored_with(
@@ -220,10 +220,10 @@ fn trial(test: &'static Test, beside_others: bool) -> Trial {
 }
 
 /// The duration of each finished test.
-static TOOK: Mutex<Vec<(Duration, String)>> = Mutex::new(Vec::new());
+static DURATIONS: Mutex<Vec<(Duration, String)>> = Mutex::new(Vec::new());
 
-fn tell_the_slowest() {
-    let mut took = std::mem::take(&mut *TOOK.lock().unwrap());
+fn print_slowest() {
+    let mut took = std::mem::take(&mut *DURATIONS.lock().unwrap());
     took.sort_unstable();
     let all: Duration = took.iter().map(|(time, _)| *time).sum();
     eprintln!("the slowest of {} tests, which took {} s one by one:", took.len(), all.as_secs());

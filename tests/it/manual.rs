@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 
 use outbox_tailer::internal::config::{self, Overrides};
 
-use self::blocks::{Part, parts};
-use self::stage::{Cue, Stage, TABLE};
+use self::blocks::{PagePart, parts};
+use self::stage::{OutputTrigger, ManualEnv, TABLE};
 use crate::support::eventually;
 use crate::support::servers::{Postgres, ROOT};
 
 /// The commands that this test does not run, as (page, program, count).
-const ELSEWHERE: &[(&str, &str, usize)] = &[
+const NOT_RUN: &[(&str, &str, usize)] = &[
     ("README.md", "cargo", 1), // run by scripts/check-install.sh
     ("docs/setup.md", "alias", 1),
     ("docs/setup.md", "docker", 2),
@@ -38,7 +38,7 @@ const MARK: &str = "UPDATE outbox SET published_at = now() WHERE published_at IS
 #[apply(test)]
 fn every_command_in_the_manual_prints_what_the_page_shows() {
     let began = Instant::now();
-    let mut stage = Stage::new();
+    let mut stage = ManualEnv::new();
     println!("{:5.1} s  until the servers are there", began.elapsed().as_secs_f64());
     let mut elsewhere: BTreeMap<(String, String), usize> = BTreeMap::new();
     let mut run = 0;
@@ -48,28 +48,28 @@ fn every_command_in_the_manual_prints_what_the_page_shows() {
         let mut debezium = None;
         for part in parts(&text) {
             match part {
-                Part::Heading(heading) => {
+                PagePart::Heading(heading) => {
                     let began = Instant::now();
-                    set(&mut stage, page, &heading, &mut debezium);
+                    prepare_section(&mut stage, page, &heading, &mut debezium);
                     if began.elapsed() > Duration::from_secs(3) {
                         println!("{:5.1} s  until {page} is at {heading}", began.elapsed().as_secs_f64());
                     }
                 }
-                Part::Sql(sql) => {
+                PagePart::Sql(sql) => {
                     if sql.contains("pg_replication_slot_advance") {
                         stage.stop(); // the page tells the reader to stop the worker
                     }
                     psql(&stage, &sql);
                     run += 1;
                 }
-                Part::Toml(file, text) if text.contains("[postgres]") => {
+                PagePart::Toml(file, text) if text.contains("[postgres]") => {
                     if page == "docs/setup.md" {
-                        is_the_packages(&text);
+                        assert_matches_packaged_config(&text);
                     }
                     stage.write(&file, &text);
                 }
-                Part::Toml(_, text) => loads(&text),
-                Part::Console(steps) => {
+                PagePart::Toml(_, text) => assert_config_loads(&text),
+                PagePart::Console(steps) => {
                     for step in steps {
                         let began = Instant::now();
                         if ["--for-good", "drop"].iter().any(|word| step.command.contains(word)) {
@@ -77,16 +77,16 @@ fn every_command_in_the_manual_prints_what_the_page_shows() {
                         }
                         let mut polls = |client: &mut postgres::Client| client.batch_execute(MARK).unwrap();
                         let mut stops = |_: &mut postgres::Client| drop(debezium.take());
-                        let cues: &mut [Cue<'_>] = &mut [
+                        let cues: &mut [OutputTrigger<'_>] = &mut [
                             ("still to be delivered by the pollers", &mut polls),
                             ("stop the Debezium connector", &mut stops),
                         ];
-                        stage.play(&step, cues);
+                        stage.run_and_compare(&step, cues);
                         println!("{:5.1} s  {page}: {}", began.elapsed().as_secs_f64(), step.command);
                         run += 1;
                     }
                 }
-                Part::Elsewhere(lines) => {
+                PagePart::NotRun(lines) => {
                     for line in lines.iter().filter(|line| !line.starts_with(' ')) {
                         let program = line.split(' ').next().unwrap().to_owned();
                         *elsewhere.entry((page.clone(), program)).or_default() += 1;
@@ -98,7 +98,7 @@ fn every_command_in_the_manual_prints_what_the_page_shows() {
     stage.stop();
     assert!(stage.mismatches.is_empty(), "{}", stage.mismatches.join("\n"));
     println!("{run} commands and scripts were run, and not: {elsewhere:?}");
-    let of_pages = ELSEWHERE.iter().filter(|(page, ..)| pages.iter().any(|name| name == page));
+    let of_pages = NOT_RUN.iter().filter(|(page, ..)| pages.iter().any(|name| name == page));
     let known = of_pages.map(|(page, program, count)| (((*page).to_owned(), (*program).to_owned()), *count));
     assert_eq!(elsewhere, known.collect());
 }
@@ -116,25 +116,25 @@ fn pages() -> Vec<String> {
 }
 
 /// Creates the state that the section under this heading assumes.
-fn set(stage: &mut Stage, page: &str, heading: &str, debezium: &mut Option<StandIn>) {
+fn prepare_section(stage: &mut ManualEnv, page: &str, heading: &str, debezium: &mut Option<FakeDebezium>) {
     if page == "docs/commands.md" {
         *debezium = None; // the sections of this page are independent
     }
     match (page, heading) {
-        ("README.md", "outbox-tailer") => stage.set(TABLE),
+        ("README.md", "outbox-tailer") => stage.reset(TABLE),
         ("docs/setup.md", "Setup") => {
-            stage.set(TABLE);
+            stage.reset(TABLE);
             stage.sql("ALTER SYSTEM RESET max_slot_wal_keep_size"); // the runbook's example changed it
             stage.sql("SELECT pg_reload_conf()");
         }
         ("docs/commands.md", "init" | "check") => {
-            stage.set(TABLE);
+            stage.reset(TABLE);
             stage.topic();
         }
         ("docs/commands.md", "run" | "handover" | "drop") => stage.set_up(TABLE),
         ("docs/commands.md", "status") => {
             stage.set_up(TABLE);
-            stage.work();
+            stage.start_worker();
         }
         ("docs/commands.md", "peek") => {
             stage.set_up(TABLE);
@@ -148,19 +148,19 @@ fn set(stage: &mut Stage, page: &str, heading: &str, debezium: &mut Option<Stand
         }
         ("docs/commands.md", "skip") => {
             stage.set_up(TABLE);
-            stage.work();
+            stage.start_worker();
             stage.sql("INSERT INTO outbox (order_id, type, payload) VALUES (1, 'Large', to_jsonb(repeat('x', 2000000)))");
-            stage.refuses();
+            stage.wait_for_refusal();
         }
         ("docs/commands.md", "parked") => {
-            stage.set(TABLE);
+            stage.reset(TABLE);
             stage.topic();
             let parks = "[[outbox]]\non_poison = \"park_key\"\n";
             stage.copy("outbox-tailer.toml", "outbox-tailer.toml", &[("[[outbox]]\n", parks)]);
             stage.run("outbox-tailer init");
-            stage.work();
+            stage.start_worker();
             stage.sql("INSERT INTO outbox (order_id, type, payload) VALUES (42, 'Large', to_jsonb(repeat('x', 2000000))), (42, 'OrderPaid', '1'), (42, 'OrderSent', '2'), (43, 'Large', to_jsonb(repeat('x', 2000000)))");
-            stage.parks(4);
+            stage.wait_for_parked(4);
         }
         ("docs/commands.md", "recover") => {
             stage.set_up(TABLE);
@@ -174,53 +174,53 @@ fn set(stage: &mut Stage, page: &str, heading: &str, debezium: &mut Option<Stand
         }
         ("docs/commands.md", "backfill") => {
             stage.set_up(TABLE);
-            stage.work();
+            stage.start_worker();
             stage.insert(3);
         }
         ("docs/commands.md", "prune") => {
             stage.set_up(TABLE);
-            stage.work();
+            stage.start_worker();
             stage.insert(3);
-            stage.a_week_passes();
+            stage.backdate_watermarks();
         }
         ("docs/commands.md", "cutover") | ("docs/migration.md", "From pollers") => {
-            stage.set(&format!("{TABLE}; {POLLED}"));
+            stage.reset(&format!("{TABLE}; {POLLED}"));
             stage.topic();
         }
         ("docs/commands.md", "handback") => {
-            stage.set(&format!("{TABLE}; {POLLED}; {MARK}"));
+            stage.reset(&format!("{TABLE}; {POLLED}; {MARK}"));
             stage.topic();
             stage.run("outbox-tailer cutover");
-            stage.work();
+            stage.start_worker();
         }
         ("docs/commands.md", "adopt") | ("docs/migration.md", "From Debezium") => {
-            stage.set(DEBEZIUM);
+            stage.reset(DEBEZIUM);
             stage.write("connector.json", &CONNECTOR.replace("PORT", &stage.postgres.port.to_string()));
             stage.remove("outbox-tailer.toml");
             stage.sql("SELECT pg_create_logical_replication_slot('debezium', 'pgoutput')");
-            *debezium = Some(StandIn::start(stage));
+            *debezium = Some(FakeDebezium::start(stage));
         }
         ("docs/migration.md", "Back to the pollers") => stage.insert(20),
         ("docs/migration.md", "Make the cutover permanent") => {
             stage.run("outbox-tailer cutover");
             stage.insert(1); // on an idle server the position would advance much later
-            stage.passes_the_pollers();
+            stage.wait_past_cutover();
         }
         ("docs/migration.md", "Pollers that track the highest id") => {
-            stage.set(TABLE);
+            stage.reset(TABLE);
             stage.topic();
             stage.insert(30);
         }
         ("docs/migration.md", "To another server") | ("docs/scaling.md", "Scaling") => {
             stage.set_up(TABLE);
-            stage.work();
+            stage.start_worker();
             stage.insert(3);
         }
         ("docs/scaling.md", "Migrating from a single worker") => {
             stage.copy("outbox_1.toml", "outbox_0.toml", &[("_1", "_0"), ("9465", "9464")])
         }
         ("docs/operations.md", "Operations") => {
-            stage.set(PARTITIONED);
+            stage.reset(PARTITIONED);
             stage.sql("SELECT pg_create_logical_replication_slot('outbox_tailer', 'pgoutput')");
         }
         _ => {}
@@ -246,10 +246,10 @@ const CONNECTOR: &str = r#"{ "name": "shop-outbox", "config": {
     "transforms": "outbox", "transforms.outbox.type": "io.debezium.transforms.outbox.EventRouter" } }"#;
 
 /// A `pg_recvlogical` process that holds Debezium's slot and confirms what it reads.
-struct StandIn(Child);
+struct FakeDebezium(Child);
 
-impl StandIn {
-    fn start(stage: &Stage) -> Self {
+impl FakeDebezium {
+    fn start(stage: &ManualEnv) -> Self {
         let child = Command::new(Postgres::programs().join("pg_recvlogical"))
             .args([
                 "--start",
@@ -272,18 +272,18 @@ impl StandIn {
         let mut client = stage.connect();
         let active = "SELECT FROM pg_replication_slots WHERE slot_name = 'debezium' AND active";
         eventually("pg_recvlogical holds the slot", || client.query_opt(active, &[]).unwrap());
-        StandIn(child)
+        FakeDebezium(child)
     }
 }
 
-impl Drop for StandIn {
+impl Drop for FakeDebezium {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-fn psql(stage: &Stage, sql: &str) {
+fn psql(stage: &ManualEnv, sql: &str) {
     let mut psql = Command::new(Postgres::programs().join("psql"));
     psql.args(["-X", "-q", "-v", "ON_ERROR_STOP=1", "-d", &stage.postgres.url("shop")]);
     // With a script file, psql runs each statement separately, as it does interactively.
@@ -295,14 +295,14 @@ fn psql(stage: &Stage, sql: &str) {
 }
 
 /// Asserts that the packages ship the configuration that the page shows.
-fn is_the_packages(shown: &str) {
+fn assert_matches_packaged_config(shown: &str) {
     let text = std::fs::read_to_string(format!("{ROOT}/packaging/outbox-tailer.toml")).unwrap();
     let (_, configuration) = text.split_once("\n\n").unwrap();
     assert_eq!(configuration.trim_end(), shown, "packaging/outbox-tailer.toml");
 }
 
 /// Asserts that a configuration fragment is valid.
-fn loads(text: &str) {
+fn assert_config_loads(text: &str) {
     let flags = Overrides {
         url: Some("postgres://tailer@localhost/shop".to_owned()),
         brokers: Some("localhost:9092".to_owned()),

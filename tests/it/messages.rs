@@ -21,7 +21,7 @@ fn case_table(payload: &str) -> String {
 
 /// Returns a test environment with these tables and `[[outbox]]` sections, in which TOPIC is
 /// replaced by the test's topic.
-fn bed_with(tables: &str, outbox: &str, topic_settings: &[(&str, &str)]) -> Bed {
+fn env_with(tables: &str, outbox: &str, topic_settings: &[(&str, &str)]) -> Bed {
     let mut bed = Bed::with(shared_postgres(), shared_kafka(), tables, topic_settings);
     bed.settings.outbox = outbox.replace("TOPIC", &bed.topic.name);
     bed.write_config();
@@ -36,8 +36,8 @@ key = 'order_id'
 headers = [{ name = 'eventType', column = 'event_type' }]
 ";
 
-fn case_bed(payload: &str) -> (Bed, Worker) {
-    started(bed_with(&case_table(payload), CASE_OUTBOX, &[]))
+fn case_env(payload: &str) -> (Bed, Worker) {
+    started(env_with(&case_table(payload), CASE_OUTBOX, &[]))
 }
 
 fn started(mut bed: Bed) -> (Bed, Worker) {
@@ -82,7 +82,7 @@ fn values(messages: &[Message]) -> Vec<String> {
 }
 
 /// Stops the worker, and asserts that it logged no halts or retries.
-fn ends_without_trouble(mut worker: Worker) {
+fn stop_and_assert_no_warnings(mut worker: Worker) {
     worker.stop();
     // Lines with a facility or a reason come from librdkafka, which logs them while a new broker
     // starts. The worker also logs a broker that is silent for three seconds, which can happen on a
@@ -134,7 +134,7 @@ fn an_order_event_has_exactly_these_bytes() {
         );
     }
     assert!(messages.iter().map(|m| m.partition).collect::<BTreeSet<_>>().len() > 2, "keys are spread");
-    ends_without_trouble(worker);
+    stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
@@ -143,7 +143,7 @@ fn the_timestamp_is_the_time_of_producing_or_of_the_commit() {
     let outbox =
         |name: &str, timestamp: &str| format!("{}{timestamp}\n", CASE_OUTBOX.replace("outbox_event", name));
     let tables = format!("{};{}", table("produced"), table("committed"));
-    let mut bed = bed_with(
+    let mut bed = env_with(
         &tables,
         &format!("{}{}", outbox("produced", ""), outbox("committed", "timestamp = 'commit'")),
         &[],
@@ -160,7 +160,7 @@ fn the_timestamp_is_the_time_of_producing_or_of_the_commit() {
     let timestamp = |key: &str| messages.iter().find(|m| m.key() == key).unwrap().timestamp_ms.unwrap();
     assert!((started..=now_ms()).contains(&timestamp("p")), "{} from {started}", timestamp("p"));
     assert!((before..=after).contains(&timestamp("c")), "{} in {before} to {after}", timestamp("c"));
-    ends_without_trouble(worker);
+    stop_and_assert_no_warnings(worker);
 }
 
 /// The expected value is what Debezium publishes for this row with `StringConverter`
@@ -172,7 +172,7 @@ fn the_example_of_debeziums_documentation_has_the_same_bytes() {
     let table = "CREATE TABLE outbox (id uuid PRIMARY KEY, aggregatetype varchar(255) NOT NULL, aggregateid varchar(255) NOT NULL,
                    type varchar(255) NOT NULL, payload jsonb)";
     let outbox = "[[outbox]]\ntable = 'outbox'\npreset = 'debezium'\ntopic = 'TOPIC'\n";
-    let (mut bed, worker) = started(bed_with(table, outbox, &[]));
+    let (mut bed, worker) = started(env_with(table, outbox, &[]));
     // This is the document as the application writes it; jsonb normalizes key order and whitespace.
     let written = r#"{"id":1,"lineItems":[{"id":1,"item":"Debezium in Action","status":"ENTERED","quantity":2,"totalPrice":39.98},
         {"id":2,"item":"Debezium for Dummies","status":"ENTERED","quantity":1,"totalPrice":29.99}],"orderDate":"2019-01-31T12:13:01","customerId":123}"#;
@@ -184,43 +184,43 @@ fn the_example_of_debeziums_documentation_has_the_same_bytes() {
     let header = |name: &str, value: &str| (name.to_owned(), Some(value.as_bytes().to_vec()));
     let id = header("id", "4d47e190-0402-4048-bc2c-89dd54343cdc");
     assert_eq!(message.headers, [id, header("eventType", "OrderCreated")]);
-    ends_without_trouble(worker);
+    stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
 fn a_null_payload_becomes_a_null_value() {
-    let (mut bed, worker) = case_bed("jsonb");
+    let (mut bed, worker) = case_env("jsonb");
     bed.sql("INSERT INTO outbox_event (order_id, payload) VALUES ('k', NULL), ('k', 'null')");
     let messages = verbatim(&mut bed);
     assert_eq!(messages[0].value, None);
     assert_eq!(messages[1].value.as_deref(), Some(&b"null"[..]));
-    ends_without_trouble(worker);
+    stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
 fn empty_containers_arrive_as_they_are() {
-    let (mut bed, worker) = case_bed("jsonb");
+    let (mut bed, worker) = case_env("jsonb");
     insert_payloads(&mut bed, &[r#"{"lines":[],"meta":{},"a":[[],[1]]}"#, "{}", "[]"]);
     let messages = verbatim(&mut bed);
     assert_eq!(values(&messages), [r#"{"a": [[], [1]], "meta": {}, "lines": []}"#, "{}", "[]"]);
-    ends_without_trouble(worker);
+    stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
 fn arrays_of_mixed_types_arrive_as_they_are() {
-    let (mut bed, worker) = case_bed("jsonb");
+    let (mut bed, worker) = case_env("jsonb");
     insert_payloads(&mut bed, &[r#"{"a":[null,1,"x",{"k":1},{"k":"s","j":[]}]}"#, r#"{"ok":true}"#]);
     let messages = verbatim(&mut bed);
     assert_eq!(
         values(&messages),
         [r#"{"a": [null, 1, "x", {"k": 1}, {"j": [], "k": "s"}]}"#, r#"{"ok": true}"#]
     );
-    ends_without_trouble(worker);
+    stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
 fn json_is_encoded_once() {
-    let (mut bed, worker) = case_bed("jsonb");
+    let (mut bed, worker) = case_env("jsonb");
     insert_payloads(&mut bed, &[r#"{"a":"q\"uote"}"#, "[1,2]", r#""plain""#, "true", "7"]);
     let messages = verbatim(&mut bed);
     let parsed = |m: &Message| serde_json::from_slice(m.value.as_deref().unwrap()).unwrap();
@@ -229,12 +229,12 @@ fn json_is_encoded_once() {
         serde_json::Value::from(parsed),
         serde_json::json!([{"a": "q\"uote"}, [1, 2], "plain", true, 7])
     );
-    ends_without_trouble(worker);
+    stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
 fn unicode_escapes_of_jsonb_are_not_touched() {
-    let (mut bed, worker) = case_bed("jsonb");
+    let (mut bed, worker) = case_env("jsonb");
     insert_payloads(&mut bed, &[r#"{"a":"\u00e9\ud83d\ude00","b":"\\u0000","c":"tab\tend","d":"\u2028"}"#]);
     let messages = verbatim(&mut bed);
     // jsonb decodes escapes, but keeps an escaped backslash before u0000.
@@ -242,23 +242,23 @@ fn unicode_escapes_of_jsonb_are_not_touched() {
         values(&messages),
         ["{\"a\": \"é😀\", \"b\": \"\\\\u0000\", \"c\": \"tab\\tend\", \"d\": \"\u{2028}\"}"]
     );
-    ends_without_trouble(worker);
+    stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
 fn unicode_escapes_of_json_are_not_touched() {
-    let (mut bed, worker) = case_bed("json");
+    let (mut bed, worker) = case_env("json");
     let typed = r#"{"x":"\u0000","a":"\u00e9\ud83d\ude00"}"#;
     insert_payloads(&mut bed, &[typed]);
     assert_eq!(values(&verbatim(&mut bed)), [typed]);
-    ends_without_trouble(worker);
+    stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
 fn values_stored_out_of_line_arrive_whole() {
     let table =
         format!("{}; ALTER TABLE outbox_event ALTER payload SET STORAGE EXTERNAL", case_table("text"));
-    let (mut bed, worker) = started(bed_with(&table, CASE_OUTBOX, &[("max.message.bytes", "2097152")]));
+    let (mut bed, worker) = started(env_with(&table, CASE_OUTBOX, &[("max.message.bytes", "2097152")]));
     for kilobytes in [300, 900] {
         bed.sql(&format!(
             "INSERT INTO outbox_event (order_id, payload)
@@ -270,13 +270,13 @@ fn values_stored_out_of_line_arrive_whole() {
     // The updated rows have unchanged TOAST values, and an UPDATE is not an event.
     bed.sql("UPDATE outbox_event SET event_type = 'X'; INSERT INTO outbox_event (order_id) VALUES ('after')");
     assert_eq!(bed.topic.wait_for_count(3).len(), 3);
-    ends_without_trouble(worker);
+    stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
 #[before_release]
 fn batches_stay_below_the_topics_limit() {
-    let mut bed = bed_with(&case_table("text"), CASE_OUTBOX, &[("max.message.bytes", "262144")]);
+    let mut bed = env_with(&case_table("text"), CASE_OUTBOX, &[("max.message.bytes", "262144")]);
     bed.settings.properties = "'linger.ms' = 200".to_owned();
     bed.write_config();
     let (mut bed, worker) = started(bed);
@@ -287,19 +287,19 @@ fn batches_stay_below_the_topics_limit() {
     // This also checks the order within each key.
     assert_eq!(verbatim(&mut bed).len(), 5000);
     bed.confirmed();
-    ends_without_trouble(worker);
+    stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
 fn deep_nesting_is_no_problem() {
-    let (mut bed, worker) = case_bed("jsonb");
+    let (mut bed, worker) = case_env("jsonb");
     bed.sql(
         r#"INSERT INTO outbox_event (order_id, payload) VALUES ('d', (repeat('[', 6000) || repeat(']', 6000))::jsonb),
              ('d', (repeat('{"k":', 500) || '1' || repeat('}', 500))::jsonb)"#,
     );
     let messages = verbatim(&mut bed);
     assert_eq!(messages[0].value().len(), 12_000);
-    ends_without_trouble(worker);
+    stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
@@ -315,7 +315,7 @@ fn a_bytea_payload_arrives_unchanged_with_every_kind_of_header() {
         headers = [{ name = 'at', column = 'at' }, { name = 'source', value = 'shop' }, { column = 'more', spread = true }]
         header_format = 'connect'
         timestamp_column = 'at'";
-    let (mut bed, worker) = started(bed_with(table, outbox, &[]));
+    let (mut bed, worker) = started(env_with(table, outbox, &[]));
     bed.sql(r#"INSERT INTO outbox_event VALUES (1, 5, 'x', '\x00ff10', '2025-03-01 08:00:01.5+00', '{"tenant": "north", "n": 7}'), (2, 5, 'x', '', NULL, NULL)"#);
     let messages = bed.topic.wait_for_count(2);
     let [first, second] = &messages[..] else { panic!("{messages:?}") };
@@ -324,17 +324,17 @@ fn a_bytea_payload_arrives_unchanged_with_every_kind_of_header() {
     assert_eq!(first.timestamp_ms, Some(1_740_816_001_500));
     let headers: Vec<_> = first.headers.iter().map(|(name, _)| name.as_str()).collect();
     assert_eq!(headers, ["id", "at", "source", "n", "tenant"]);
-    ends_without_trouble(worker);
+    stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
 fn json_and_text_arrive_byte_for_byte() {
     let typed = ["{ \"b\" : 1,  \"a\":2 , \"b\":3 }", "\n[ 1.10, 19.999999999999999999 ]\t"];
     for kind in ["json", "text"] {
-        let (mut bed, worker) = case_bed(kind);
+        let (mut bed, worker) = case_env(kind);
         insert_payloads(&mut bed, &typed);
         assert_eq!(values(&verbatim(&mut bed)), typed);
-        ends_without_trouble(worker);
+        stop_and_assert_no_warnings(worker);
     }
 }
 
@@ -358,7 +358,7 @@ fn keys_of_every_type_are_the_servers_text() {
     };
     let tables: Vec<String> = cases.iter().enumerate().map(table).collect();
     let outbox: String = (0..cases.len()).map(|n| CASE_OUTBOX.replace("outbox_event", &name(n))).collect();
-    let (mut bed, worker) = started(bed_with(&tables.join(";"), &outbox, &[]));
+    let (mut bed, worker) = started(env_with(&tables.join(";"), &outbox, &[]));
     for (n, (_, literal, key)) in cases.iter().enumerate() {
         let id: String =
             bed.value(&format!("INSERT INTO {} (order_id) VALUES ({literal}) RETURNING id::text", name(n)));
@@ -367,23 +367,23 @@ fn keys_of_every_type_are_the_servers_text() {
         assert_eq!(message.key.as_deref(), Some(key.as_bytes()));
         assert_eq!(message.partition, partition(key.as_bytes(), 6));
     }
-    ends_without_trouble(worker);
+    stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
 fn an_empty_key_is_a_key_and_a_null_key_halts_the_worker() {
-    let (mut bed, mut worker) = case_bed("jsonb");
+    let (mut bed, mut worker) = case_env("jsonb");
     bed.sql(
         "INSERT INTO outbox_event (order_id) SELECT k FROM unnest(ARRAY['', 'a']) k, generate_series(1, 50)",
     );
     let messages = verbatim(&mut bed);
-    let places = |key: &[u8]| {
+    let partitions_of = |key: &[u8]| {
         let of_key: Vec<&Message> = messages.iter().filter(|m| m.key.as_deref() == Some(key)).collect();
         assert_eq!(of_key.len(), 50);
         of_key.iter().map(|m| m.partition).collect::<BTreeSet<_>>()
     };
-    assert_eq!(places(b""), BTreeSet::from([partition(b"", 6)]));
-    assert_eq!(places(b"a"), BTreeSet::from([partition(b"a", 6)]));
+    assert_eq!(partitions_of(b""), BTreeSet::from([partition(b"", 6)]));
+    assert_eq!(partitions_of(b"a"), BTreeSet::from([partition(b"a", 6)]));
     bed.confirmed();
     let id: String = bed.value("INSERT INTO outbox_event (order_id) VALUES (NULL) RETURNING id::text");
     bed.sql("INSERT INTO outbox_event (order_id) VALUES ('after')");
@@ -405,7 +405,7 @@ id = 'id'
 key = 'order_id'
 headers = [{ name = 'traceId', column = 'trace_id' }, { name = 'eventType', column = 'event_type' }]
 ";
-    let (mut bed, worker) = started(bed_with(&table, outbox, &[]));
+    let (mut bed, worker) = started(env_with(&table, outbox, &[]));
     bed.sql("INSERT INTO outbox_event (order_id, trace_id) VALUES ('k', NULL), ('k', ''), ('k', 't-1')");
     let (messages, _) = bed.arrived();
     for (id, trace) in [("1", None), ("2", Some("")), ("3", Some("t-1"))] {
@@ -416,12 +416,12 @@ headers = [{ name = 'traceId', column = 'trace_id' }, { name = 'eventType', colu
             [header("id", Some(id)), header("traceId", trace), header("eventType", Some("OrderPlaced"))];
         assert_eq!(message.headers, expected);
     }
-    ends_without_trouble(worker);
+    stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
 fn topic_and_headers_are_used_exactly() {
-    let mut bed = bed_with(&case_table("jsonb"), "", &[]);
+    let mut bed = env_with(&case_table("jsonb"), "", &[]);
     let name = format!("Orders.V1-{}_X", bed.database);
     bed.topic = Topic::create(&bed.kafka.brokers(), &name, 6, &[]);
     bed.settings.outbox = CASE_OUTBOX.replace("TOPIC", &name);
@@ -442,13 +442,13 @@ fn topic_and_headers_are_used_exactly() {
     let of_that_name = |topic: &&str| topic.eq_ignore_ascii_case(&name);
     let topics: Vec<&str> = metadata.topics().iter().map(|t| t.name()).filter(of_that_name).collect();
     assert_eq!(topics, [name.as_str()]);
-    ends_without_trouble(worker);
+    stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
 fn times_in_headers_do_not_depend_on_the_time_zone() {
     let outbox = CASE_OUTBOX.replace("event_type", "created_at");
-    let mut bed = bed_with(&case_table("jsonb"), &outbox, &[]);
+    let mut bed = env_with(&case_table("jsonb"), &outbox, &[]);
     bed.init();
     let zones = ["UTC", "Asia/Kolkata", "America/St_Johns", "Europe/Amsterdam"];
     for zone in zones {
@@ -460,7 +460,7 @@ fn times_in_headers_do_not_depend_on_the_time_zone() {
                ('k', '2019-03-24 20:52:59.123456+00'), ('k', '1900-01-01 12:00:00 Europe/Amsterdam')",
         );
         bed.arrived();
-        ends_without_trouble(worker);
+        stop_and_assert_no_warnings(worker);
         bed.released();
     }
     let messages = bed.topic.wait_for_count(12);
@@ -487,15 +487,15 @@ key = 'clé'
 payload = 'données'
 headers = [{ name = 'eventType', column = '類型' }]
 ";
-    let mut bed = bed_with(table, outbox, &[]);
-    let made = bed.does(&["init", "--wait", "100"]);
-    assert!(made.stdout.contains("commande_événement_表🎉"), "{}", made.stdout);
+    let mut bed = env_with(table, outbox, &[]);
+    let init = bed.does(&["init", "--wait", "100"]);
+    assert!(init.stdout.contains("commande_événement_表🎉"), "{}", init.stdout);
     let worker = bed.streaming();
     bed.sql(r#"INSERT INTO "commande_événement_表🎉" ("clé", "données") VALUES ('é', '{"ü": "表"}')"#);
     let [message] = bed.topic.wait_for_count(1).try_into().unwrap();
     assert_eq!((message.key(), message.value()), ("é".to_owned(), r#"{"ü": "表"}"#.to_owned()));
     assert_eq!(message.header("eventType").as_deref(), Some("créée"));
-    ends_without_trouble(worker);
+    stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
@@ -510,7 +510,7 @@ payload = 'pay"load'
 headers = []
 "#;
     for publication in ["a\"b", "x'; DROP TABLE t; --"] {
-        let mut bed = bed_with(table, outbox, &[]);
+        let mut bed = env_with(table, outbox, &[]);
         bed.publication = publication.to_owned();
         bed.observed = publication.to_owned();
         bed.write_config();
@@ -524,7 +524,7 @@ headers = []
         assert!(bed.value::<bool>("SELECT to_regclass('t') IS NOT NULL"));
         let published = "SELECT EXISTS (SELECT FROM pg_publication WHERE pubname = $1)";
         assert!(bed.client.query_one(published, &[&publication]).unwrap().get::<_, bool>(0));
-        ends_without_trouble(worker);
+        stop_and_assert_no_warnings(worker);
     }
 }
 
@@ -534,10 +534,10 @@ fn columns_that_differ_by_case_are_distinguished() {
         r#"{}; ALTER TABLE outbox_event ADD "Payload" text DEFAULT 'wrong', ADD "Order_Id" text DEFAULT 'wrong'"#,
         case_table("jsonb")
     );
-    let (mut bed, worker) = started(bed_with(&table, CASE_OUTBOX, &[]));
+    let (mut bed, worker) = started(env_with(&table, CASE_OUTBOX, &[]));
     insert_payloads(&mut bed, &[r#"{"right": true}"#]);
     assert_eq!(values(&verbatim(&mut bed)), [r#"{"right": true}"#]);
-    ends_without_trouble(worker);
+    stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
@@ -545,7 +545,7 @@ fn the_same_table_in_two_schemas_is_distinguished() {
     let table = case_table("jsonb");
     let tables =
         format!("{table}; CREATE SCHEMA tenant2; {}", table.replace("outbox_event", "tenant2.outbox_event"));
-    let mut bed = bed_with(&tables, &CASE_OUTBOX.replace("public.", "tenant2."), &[]);
+    let mut bed = env_with(&tables, &CASE_OUTBOX.replace("public.", "tenant2."), &[]);
     let publication = bed.publication.clone();
     bed.sql(&format!(
         "CREATE PUBLICATION {publication} FOR ALL TABLES WITH (publish_via_partition_root = true)"
@@ -572,7 +572,7 @@ fn the_same_table_in_two_schemas_is_distinguished() {
 fn enums_and_domains_arrive_as_text() {
     let table = "CREATE TYPE st AS ENUM ('new'); CREATE DOMAIN oid_ AS uuid; CREATE DOMAIN doc AS jsonb;
                  CREATE TABLE outbox_event (id bigserial PRIMARY KEY, order_id oid_, event_type st NOT NULL, payload doc)";
-    let (mut bed, worker) = started(bed_with(table, CASE_OUTBOX, &[]));
+    let (mut bed, worker) = started(env_with(table, CASE_OUTBOX, &[]));
     let insert = |kind: &str| {
         format!(
             "INSERT INTO outbox_event (order_id, event_type, payload) VALUES ('10711fa5-0000-4000-8000-000000000001', '{kind}', '{{}}')"
@@ -584,12 +584,12 @@ fn enums_and_domains_arrive_as_text() {
     bed.sql(&insert("paid"));
     assert_eq!(verbatim(&mut bed)[1].header("eventType").as_deref(), Some("paid"));
     assert_eq!(worker.logged("streaming").len(), 1);
-    ends_without_trouble(worker);
+    stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
 fn the_order_is_that_of_the_commits() {
-    let (mut bed, worker) = case_bed("jsonb");
+    let (mut bed, worker) = case_env("jsonb");
     let mut slow = bed.connect();
     slow.batch_execute("BEGIN; INSERT INTO outbox_event (id, order_id) VALUES (101, '7')").unwrap();
     bed.sql("INSERT INTO outbox_event (id, order_id) VALUES (102, '7')");
@@ -603,7 +603,7 @@ fn the_order_is_that_of_the_commits() {
     let ids: Vec<String> = messages.iter().map(Message::id).collect();
     assert_eq!(ids, ["102", "101", "105", "103", "104"]);
     assert!(messages.iter().all(|m| m.partition == partition(b"7", 6)));
-    ends_without_trouble(worker);
+    stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
@@ -612,7 +612,7 @@ fn several_outbox_tables_have_their_own_topics_and_columns() {
         CREATE TABLE outbox_event (event_id uuid PRIMARY KEY DEFAULT gen_random_uuid(), order_id bigint, revision int, event_type text, payload jsonb);
         CREATE TABLE billing.invoice_outbox (id bigserial PRIMARY KEY, invoice text, body text, amount numeric(10,2));
         CREATE TABLE billing.outbox (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), aggregatetype text, aggregateid text, type text, payload json)";
-    let mut bed = bed_with(tables, "", &[]);
+    let mut bed = env_with(tables, "", &[]);
     let topic =
         |suffix: &str| Topic::create(&bed.kafka.brokers(), &format!("{}-{suffix}", bed.database), 3, &[]);
     let (invoices, others) = (topic("invoices"), topic("others"));
@@ -661,14 +661,14 @@ topic = '{}'
         seen(&others),
         ("o-1".into(), "[ ]".into(), vec![header("eventType", "Made")], partition(b"o-1", 3))
     );
-    ends_without_trouble(worker);
+    stop_and_assert_no_warnings(worker);
     [&invoices, &others].into_iter().for_each(Topic::delete);
 }
 
 #[apply(test)]
 fn a_renamed_column_is_found_under_both_names() {
     let outbox = format!("{CASE_OUTBOX}payload = ['payload', 'body']\n");
-    let mut bed = bed_with(&case_table("jsonb"), &outbox, &[]);
+    let mut bed = env_with(&case_table("jsonb"), &outbox, &[]);
     bed.init();
     // Build a backlog with rows under both column names while no worker runs.
     bed.sql("INSERT INTO outbox_event (order_id, payload) VALUES ('k', '1')");
@@ -682,5 +682,5 @@ fn a_renamed_column_is_found_under_both_names() {
     let (messages, _) = bed.arrived();
     let by_id: BTreeMap<String, String> = messages.iter().map(|m| (m.id(), m.value())).collect();
     assert_eq!(by_id.into_values().collect::<Vec<_>>(), ["1", "2", "3"]);
-    ends_without_trouble(worker);
+    stop_and_assert_no_warnings(worker);
 }

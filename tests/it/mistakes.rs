@@ -28,22 +28,22 @@ fn a_server_without_logical_replication_is_named_with_every_setting_that_is_wron
         ],
     );
     // Fix the settings one at a time, as an operator would.
-    let cure = |bed: &mut Bed, setting: &str| {
+    let fix = |bed: &mut Bed, setting: &str| {
         bed.sql(&format!("ALTER SYSTEM SET {setting}"));
         bed.postgres.stop("fast");
         bed.postgres.start_again();
         bed.client = bed.connect();
     };
-    cure(&mut bed, "max_replication_slots = 5");
+    fix(&mut bed, "max_replication_slots = 5");
     let ended = bed.mistakes(&["init"], &["wal_level is replica", "max_wal_senders is 0"]);
     assert!(!ended.line().contains("max_replication_slots"), "{}", ended.line());
-    cure(&mut bed, "max_wal_senders = 5");
+    fix(&mut bed, "max_wal_senders = 5");
     let ended = bed.mistakes(&["init"], &["wal_level is replica"]);
     assert!(!ended.line().contains("max_"), "{}", ended.line());
-    cure(&mut bed, "wal_level = logical");
-    cure(&mut bed, "max_replication_slots = 1");
+    fix(&mut bed, "wal_level = logical");
+    fix(&mut bed, "max_replication_slots = 1");
     bed.mistakes(&["init"], &["max_replication_slots is 1, and 0 slots"]);
-    cure(&mut bed, "max_replication_slots = 2");
+    fix(&mut bed, "max_replication_slots = 2");
     assert_eq!(bed.run(&["init"]).code, Some(0));
 }
 
@@ -328,8 +328,8 @@ fn only_exact_names_are_used() {
     bed.slot = format!("{database}_1_x");
     bed.publication = "p_ub".to_owned();
     outbox(&mut bed, "a_b.outbox_event", "");
-    let made = bed.run(&["init", "--wait", "100"]);
-    assert_eq!(made.code, Some(0), "{}", made.stderr);
+    let init = bed.run(&["init", "--wait", "100"]);
+    assert_eq!(init.code, Some(0), "{}", init.stderr);
     let mut worker = bed.streaming();
     let insert = |schema: &str, key: i64| {
         format!(
@@ -598,12 +598,12 @@ fn an_unusable_kind_of_slot_is_rejected_and_not_modified() {
 }
 
 /// A CA that issues test certificates in PEM format.
-pub struct Authority {
+pub struct TestCa {
     pub file: PathBuf,
     issuer: rcgen::CertifiedIssuer<'static, rcgen::KeyPair>,
 }
 
-impl Authority {
+impl TestCa {
     pub fn new(folder: &Path, name: &str) -> Self {
         let mut params = rcgen::CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -612,7 +612,7 @@ impl Authority {
             rcgen::CertifiedIssuer::self_signed(params, rcgen::KeyPair::generate().unwrap()).unwrap();
         let file = folder.join(format!("{name}.crt"));
         std::fs::write(&file, issuer.pem()).unwrap();
-        Authority { file, issuer }
+        TestCa { file, issuer }
     }
 
     /// Returns a certificate and its key for a host name.
@@ -624,7 +624,7 @@ impl Authority {
 }
 
 /// Starts a server with TLS and passwords, whose certificate is for `localhost`.
-pub fn server_with_tls(authority: &Authority) -> Postgres {
+pub fn server_with_tls(authority: &TestCa) -> Postgres {
     use std::os::unix::fs::PermissionsExt as _;
     let server = server_with_passwords("17", &["ssl=on"]);
     let (certificate, key) = authority.certify("localhost");
@@ -641,12 +641,12 @@ pub fn server_with_tls(authority: &Authority) -> Postgres {
 #[before_release]
 fn tls_modes_mean_what_they_mean_in_libpq() {
     let folder = servers::folder("certificates");
-    let (right, wrong) = (Authority::new(&folder, "right"), Authority::new(&folder, "wrong"));
+    let (right, wrong) = (TestCa::new(&folder, "right"), TestCa::new(&folder, "wrong"));
     let mut bed = Bed::on(Arc::new(server_with_tls(&right)), shared_kafka());
     bed.settings.observe = "listen = 'off'".to_owned(); // the monitoring session would connect at an unpredictable time
     let user = owner_with_password(&mut bed, PASSWORD);
     let (port, database) = (bed.postgres.port, bed.database.clone());
-    let set = |bed: &mut Bed, mode: &str, ca: Option<&Authority>, host: &str| {
+    let set = |bed: &mut Bed, mode: &str, ca: Option<&TestCa>, host: &str| {
         bed.settings.url =
             format!("postgres://{user}:{}@{host}:{port}/{database}", percent_encoded(PASSWORD));
         let ca = ca.map_or(String::new(), |ca| format!("tls_ca_file = '{}'", ca.file.display()));
@@ -727,7 +727,7 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
 #[before_release]
 fn scram_is_bound_to_the_tls_channel() {
     let folder = servers::folder("certificates");
-    let (right, wrong) = (Authority::new(&folder, "right"), Authority::new(&folder, "wrong"));
+    let (right, wrong) = (TestCa::new(&folder, "right"), TestCa::new(&folder, "wrong"));
     let mut bed = Bed::on(Arc::new(server_with_tls(&right)), shared_kafka());
     let user = owner_with_password(&mut bed, PASSWORD);
     let database = bed.database.clone();

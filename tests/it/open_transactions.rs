@@ -9,7 +9,7 @@ use rdkafka::config::ClientConfig;
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 
-use crate::recover::forget_messages;
+use crate::recover::delete_records;
 use crate::support::bed::{Bed, EVENTS, POSITIONS};
 use crate::support::{eventually, worker};
 
@@ -116,7 +116,7 @@ fn a_reader_continues_at_the_oldest_record_that_retention_has_left() {
     let (mut deleted, mut survivors) = (false, 0);
     let is_whole = read_topic(&kafka, &bed.topic.name, ReadStart::Beginning, |message| {
         if !std::mem::replace(&mut deleted, true) {
-            forget_messages(&bed, 1);
+            delete_records(&bed, 1);
         }
         survivors += i32::from(rdkafka::Message::offset(message) == 99);
     });

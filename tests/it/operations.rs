@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::servers_fail::{all_is_well, flows};
+use crate::servers_fail::{wait_until_confirmed, wait_for_more_events};
 use crate::support::bed::{Bed, Load, Rule};
 use crate::support::eventually;
 use crate::support::servers::{self, Postgres};
@@ -24,16 +24,16 @@ fn other_binaries_of_the_same_major_version_lose_nothing() {
     let mut worker = bed.streaming();
     let load = Load::start(&bed, 2, Duration::from_millis(2));
     for (version, session) in [("18.4", 2), ("18", 3)] {
-        flows(&bed, 200);
+        wait_for_more_events(&bed, 200);
         bed.postgres.stop("fast");
         Arc::get_mut(&mut bed.postgres).expect("the server is not shared").version = version.to_owned();
         bed.postgres.start_again();
         worker.streams_again(session);
     }
-    flows(&bed, 200);
+    wait_for_more_events(&bed, 200);
     load.stop();
     bed.client = bed.connect();
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
     worker.stop();
 }
@@ -55,13 +55,13 @@ fn rewrites_and_new_indexes_of_the_outbox_under_load_disturb_nothing() {
         "VACUUM FREEZE outbox_event",
     ] {
         bed.sql(statement);
-        flows(&bed, 50);
+        wait_for_more_events(&bed, 50);
     }
     load.stop();
     // The key has the same text representation after the type change.
     bed.sql("ALTER TABLE outbox_event ALTER order_id TYPE text");
     bed.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES ('9999', 7, 'OrderPaid', '{}')");
-    assert_eq!(all_is_well(&mut bed), 0);
+    assert_eq!(wait_until_confirmed(&mut bed), 0);
     assert_eq!(worker.logged("streaming").len(), 1, "{:#?}", worker.log());
     worker.stop();
 }
@@ -88,7 +88,7 @@ fn swapping_files_as_pg_repack_does_is_not_a_table_change() {
     bed.insert(1, 100);
     bed.sql(LARGE);
     assert_eq!(bed.value::<i64>("SELECT count(*) FROM outbox_event"), 202);
-    assert_eq!(all_is_well(&mut bed), 0);
+    assert_eq!(wait_until_confirmed(&mut bed), 0);
     assert_eq!(worker.logged("streaming").len(), 1, "{:#?}", worker.log());
     worker.stop();
 }
@@ -144,7 +144,7 @@ fn following_the_hint_resumes_after_the_outbox_is_replaced_by_a_copy() {
     follow(&mut bed, &said);
     worker.streams_again(2);
     bed.insert(1, 5);
-    assert_eq!(all_is_well(&mut bed), 0);
+    assert_eq!(wait_until_confirmed(&mut bed), 0);
     worker.stop();
 }
 
@@ -167,7 +167,7 @@ fn following_the_hint_resumes_after_the_outbox_is_renamed() {
     follow(&mut bed, &said);
     worker.streams();
     insert(&mut bed, 7);
-    assert_eq!(all_is_well(&mut bed), 0);
+    assert_eq!(wait_until_confirmed(&mut bed), 0);
     worker.stop();
 }
 
@@ -187,7 +187,7 @@ fn an_outbox_renamed_while_no_worker_runs_is_recognized_as_the_same_table() {
     assert_eq!(bed.inventory(), before);
     follow(&mut bed, &ended.stderr);
     let mut worker = bed.streaming();
-    assert_eq!(all_is_well(&mut bed), 0);
+    assert_eq!(wait_until_confirmed(&mut bed), 0);
     worker.stop();
 }
 
@@ -210,7 +210,7 @@ fn following_the_hint_resumes_after_a_publication_change() {
         follow(&mut bed, &said);
         worker.streams_again(session);
         bed.insert(1, 5);
-        assert_eq!(all_is_well(&mut bed), 0);
+        assert_eq!(wait_until_confirmed(&mut bed), 0);
     }
     worker.stop();
 }
@@ -236,7 +236,7 @@ fn following_the_hint_resumes_after_the_key_column_is_dropped() {
     bed.write_config();
     let mut worker = bed.streaming();
     insert(&mut bed, "payload", 7);
-    assert_eq!(all_is_well(&mut bed), 0);
+    assert_eq!(wait_until_confirmed(&mut bed), 0);
 
     // Follow the hint's other option. Rows written during the rename lack the column in the WAL
     // permanently, so they need `recover`.
@@ -249,6 +249,6 @@ fn following_the_hint_resumes_after_the_key_column_is_dropped() {
     follow(&mut bed, &said);
     worker.streams_again(2);
     insert(&mut bed, "payload", 10);
-    assert_eq!(all_is_well(&mut bed), 0);
+    assert_eq!(wait_until_confirmed(&mut bed), 0);
     worker.stop();
 }

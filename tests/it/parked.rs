@@ -7,7 +7,7 @@ use outbox_tailer::core::router::partition;
 
 use crate::quoting::{insert, insert_too_large, text_outbox};
 use crate::refusals::{insert_large, small_limit};
-use crate::set_aside::sets_aside;
+use crate::quarantine::configure_on_poison;
 use crate::support::bed::{Bed, EVENTS};
 use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, KafkaProxy, NOT_LEADER_OR_FOLLOWER, POLICY_VIOLATION};
@@ -17,7 +17,7 @@ use crate::support::worker::Worker;
 const MIB: u64 = 1 << 20;
 
 fn start(bed: &mut Bed) -> Worker {
-    sets_aside(bed, "park_key");
+    configure_on_poison(bed, "park_key");
     bed.init();
     bed.log_in_as_tailer();
     bed.delivering(2)

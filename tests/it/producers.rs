@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use outbox_tailer::core::router::partition;
 
-use crate::exactly_once::SHOWN_LATER;
+use crate::exactly_once::VISIBLE_LATER;
 use crate::support::bed::{Bed, EVENTS, Load, Rule, unique};
 use crate::support::eventually;
 use crate::support::kafka_proxy::{
@@ -43,7 +43,7 @@ fn behind_proxy(mut bed: Bed, exactly_once: bool) -> (Bed, KafkaProxy) {
     bed.brokers = proxy.brokers();
     if exactly_once {
         bed.settings.kafka = "delivery = 'exactly_once'".to_owned();
-        bed.exempt(&[Rule::PositionBehindTopic], SHOWN_LATER);
+        bed.exempt(&[Rule::PositionBehindTopic], VISIBLE_LATER);
     }
     bed.write_config();
     bed.init();
@@ -114,9 +114,9 @@ fn a_forgotten_producer_loses_and_reorders_nothing_whatever_max_in_flight_is() {
         let mut worker = bed.delivering(1);
         let other_key = bumps_epoch.then(|| {
             let led = || cluster.iter().filter_map(|broker| oracle::led_by(&bed.topic, broker.port));
-            let beside =
+            let colocated =
                 eventually("key 1 has a leader", || led().find(|led| led.contains(&partition(b"1", 6))));
-            (2..).find(|key: &i64| !beside.contains(&partition(key.to_string().as_bytes(), 6))).unwrap()
+            (2..).find(|key: &i64| !colocated.contains(&partition(key.to_string().as_bytes(), 6))).unwrap()
         });
         reject_first_of_two_batches(&mut bed, &proxy, &mut worker, other_key);
         let committed = bed.committed();

@@ -33,7 +33,7 @@ fn a_row_is_deleted_only_if_its_event_is_in_the_topic() {
     eprintln!("OUTBOX_SEED={first}");
     for n in 0..histories {
         let seed = first.wrapping_add(n);
-        let _told = Defer(|| {
+        let _print_seed = Defer(|| {
             if std::thread::panicking() {
                 eprintln!("OUTBOX_SEED={seed} OUTBOX_PRUNE_HISTORIES=1 repeats this history");
             }
@@ -43,7 +43,7 @@ fn a_row_is_deleted_only_if_its_event_is_in_the_topic() {
 }
 
 /// An open transaction, and the ids that it has inserted since each of its savepoints.
-struct Open {
+struct OpenTransaction {
     client: Client,
     frames: Vec<Vec<String>>,
 }
@@ -54,7 +54,7 @@ struct History {
     seed: u64,
     is_partitioned: bool,
     worker: Option<Worker>,
-    open: Vec<Open>,
+    open: Vec<OpenTransaction>,
     /// The number of events inserted so far.
     events: u64,
     /// The ids of committed rows that have not been seen to be deleted.
@@ -65,7 +65,7 @@ struct History {
     pruned: usize,
     /// The numbers of successful and unsuccessful prune runs.
     prunes: (u32, u32),
-    told: Vec<String>,
+    steps: Vec<String>,
 }
 
 impl History {
@@ -99,7 +99,7 @@ impl History {
             parts: (0..PARTS).map(|part| (part, true)).collect(),
             pruned: 0,
             prunes: (0, 0),
-            told: Vec::new(),
+            steps: Vec::new(),
         };
         history.insert();
         let made = history.bed.run(&["init", "--from-now"]);
@@ -115,20 +115,20 @@ impl History {
         self.end();
     }
 
-    fn tell(&mut self, what: impl Into<String>) {
-        self.told.push(what.into());
+    fn log_step(&mut self, what: impl Into<String>) {
+        self.steps.push(what.into());
     }
 
     fn step(&mut self) {
         match self.random.u32(0..100) {
             0..20 => self.insert(),
             20..30 => self.begin_transaction(),
-            30..42 => self.go_on_with_a_transaction(),
+            30..42 => self.continue_a_transaction(),
             42..50 => self.end_a_transaction(),
             50..58 => self.change_rows(),
             58..68 => self.noise(),
             68..76 => self.change_a_partition(),
-            76..78 => self.tear_the_stream(),
+            76..78 => self.cause_a_gap(),
             78..79 => self.insert_poison(),
             79..88 => self.let_the_worker_run(),
             _ => self.prune(),
@@ -159,14 +159,14 @@ impl History {
     fn attempt(&mut self, sql: &str) -> bool {
         let done = self.bed.client.batch_execute(sql);
         let outcome = done.as_ref().err().and_then(|e| e.as_db_error()).map(|e| e.message().to_owned());
-        self.tell(format!("{sql}: {}", outcome.as_deref().unwrap_or("done")));
+        self.log_step(format!("{sql}: {}", outcome.as_deref().unwrap_or("done")));
         assert!(done.is_ok() || outcome.is_some(), "{done:?}");
         done.is_ok()
     }
 
     /// Retries a statement until it succeeds, because other sessions may briefly hold a lock.
     fn succeed(&mut self, sql: &str) {
-        self.tell(sql.to_owned());
+        self.log_step(sql.to_owned());
         eventually(sql, || self.bed.client.batch_execute(sql).ok());
     }
 
@@ -192,13 +192,13 @@ impl History {
         if self.open.len() < 3 {
             let mut client = self.bed.connect();
             client.batch_execute("SET lock_timeout = '300ms'; BEGIN").unwrap();
-            self.open.push(Open { client, frames: vec![Vec::new()] });
-            self.tell("BEGIN");
-            self.go_on_with_a_transaction();
+            self.open.push(OpenTransaction { client, frames: vec![Vec::new()] });
+            self.log_step("BEGIN");
+            self.continue_a_transaction();
         }
     }
 
-    fn go_on_with_a_transaction(&mut self) {
+    fn continue_a_transaction(&mut self) {
         if self.open.is_empty() {
             return;
         }
@@ -222,7 +222,7 @@ impl History {
             2 => open.frames.last_mut().unwrap().push(id),
             _ => drop(open.frames.pop()),
         }
-        self.tell(format!("transaction {at}: {sql}: {done}"));
+        self.log_step(format!("transaction {at}: {sql}: {done}"));
     }
 
     fn end_a_transaction(&mut self) {
@@ -237,7 +237,7 @@ impl History {
         if commits {
             self.present.extend(open.frames.into_iter().flatten());
         }
-        self.tell(format!("transaction {at}: {sql}"));
+        self.log_step(format!("transaction {at}: {sql}"));
     }
 
     /// Gives existing rows new xmins and ctids.
@@ -308,13 +308,13 @@ impl History {
             let mut worker = self.bed.start();
             worker.says("outbox-tailer is starting"); // it handles stop signals from then on
             self.worker = Some(worker);
-            self.tell("the worker starts");
+            self.log_step("the worker starts");
         }
-        self.decide();
+        self.resolve_refusal();
         // Rows in not_streamed can be published later, and are then prunable like any other.
         if self.random.u32(0..6) == 0 {
             let ended = self.bed.run(&["backfill", "--not-streamed", "--wait", "1"]);
-            self.tell(format!("backfill: {:?} {}{}", ended.code, ended.stdout, ended.stderr));
+            self.log_step(format!("backfill: {:?} {}{}", ended.code, ended.stdout, ended.stderr));
         }
         for _ in 0..self.random.u32(0..10) {
             self.noise();
@@ -326,14 +326,14 @@ impl History {
         let Some(mut worker) = self.worker.take() else { return };
         if self.random.bool() {
             worker.stop();
-            self.tell("the worker stops");
+            self.log_step("the worker stops");
         } else {
             worker.kill();
-            self.tell("the worker is killed");
+            self.log_step("the worker is killed");
         }
     }
 
-    fn tear_the_stream(&mut self) {
+    fn cause_a_gap(&mut self) {
         let (slot, publication) = (self.bed.slot.clone(), self.bed.publication.clone());
         match self.random.u32(0..3) {
             0 => {
@@ -358,7 +358,7 @@ impl History {
     }
 
     /// Runs the command that clears the worker's refusal. Returns whether there was a refusal.
-    fn decide(&mut self) -> bool {
+    fn resolve_refusal(&mut self) -> bool {
         let refusal = "SELECT coalesce(refusal->>'kind', ''), coalesce(refusal->'detail'->>'event_id', '') FROM outbox_tailer.position";
         let row = self.bed.client.query_one(refusal, &[]).unwrap();
         let (kind, event): (String, String) = (row.get(0), row.get(1));
@@ -368,7 +368,7 @@ impl History {
             _ => vec!["accept-gap", "--wait", "1"],
         };
         let ended = self.bed.run(&arguments);
-        self.tell(format!("{kind}: {arguments:?}: {:?} {}{}", ended.code, ended.stdout, ended.stderr));
+        self.log_step(format!("{kind}: {arguments:?}: {:?} {}{}", ended.code, ended.stdout, ended.stderr));
         // Exit code 4: an open writer blocks the command. Exit code 2: the worker has already
         // resumed.
         assert!([Some(0), Some(2), Some(4)].contains(&ended.code), "{ended:#?}");
@@ -387,7 +387,7 @@ impl History {
         let batch = self.random.u32(1..20).to_string();
         let arguments = ["prune", "--retention", "0s", "--pause-ms", "0", "--batch-rows", &batch];
         let mut pruning = worker::spawn(&self.bed.config, &arguments);
-        self.tell("prune begins");
+        self.log_step("prune begins");
         if self.random.bool() {
             for _ in 0..self.random.u32(1..6) {
                 match self.random.u32(0..5) {
@@ -404,7 +404,7 @@ impl History {
         }
         let output = pruning.wait_with_output().unwrap();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        self.tell(format!(
+        self.log_step(format!(
             "prune: {:?} {}{}",
             output.status.code(),
             text(&output.stdout),
@@ -418,11 +418,11 @@ impl History {
         } else {
             self.prunes.1 += 1;
         }
-        self.look();
+        self.check_deleted_rows();
     }
 
     /// Asserts that every row deleted since the last check is in the topic.
-    fn look(&mut self) {
+    fn check_deleted_rows(&mut self) {
         let now = self.stored();
         let gone: BTreeSet<String> = self.present.difference(&now).cloned().collect();
         if !gone.is_empty() {
@@ -437,7 +437,7 @@ impl History {
     }
 
     fn last(&self) -> &[String] {
-        &self.told[self.told.len().saturating_sub(60)..]
+        &self.steps[self.steps.len().saturating_sub(60)..]
     }
 
     fn stored(&mut self) -> BTreeSet<String> {
@@ -480,7 +480,7 @@ impl History {
             };
             let streams = last_line(|m| m == "streaming" || m.starts_with("streaming: "));
             let refuses = last_line(|m| m.contains("refused: "));
-            if self.decide() || streams <= refuses {
+            if self.resolve_refusal() || streams <= refuses {
                 return None;
             }
             // Every commit so far precedes this LSN.
@@ -491,7 +491,7 @@ impl History {
             (self.bed.positions().0 >= last.into()).then_some(())
         });
         watermark_passed(&mut self.bed);
-        self.look();
+        self.check_deleted_rows();
         let known = "SELECT event_id FROM outbox_tailer.not_streamed
              UNION SELECT detail->>'event_id' FROM outbox_tailer.audit WHERE action = 'skip'
              UNION SELECT e.event_id::text FROM outbox_event e, outbox_tailer.position p, jsonb_each(p.descriptor->'leaves') leaf
@@ -507,7 +507,7 @@ impl History {
         );
         let ended = self.bed.run(&["prune", "--retention", "0s", "--pause-ms", "0"]);
         assert_eq!(ended.code, Some(0), "{ended:#?}");
-        self.look();
+        self.check_deleted_rows();
         let idle: Vec<&String> = self.present.difference(&known).collect();
         assert!(idle.is_empty(), "delivered and not deleted: {idle:?}\n{ended:#?}\n{:#?}", self.last());
         let (done, refused) = self.prunes;

@@ -13,12 +13,12 @@ use crate::support::worker::Worker;
 
 /// Disables periodic position updates on an idle stream, so that only a waiting commit can trigger
 /// one.
-const NEVER_BY_ITSELF: &str = "idle_interval_ms = 600000";
+const NO_IDLE_UPDATES: &str = "idle_interval_ms = 600000";
 
 /// Starts a worker with the documented role on a server that has no other writers.
 fn quiet(server: &Arc<Postgres>, tables: &str, outbox: &str) -> (Bed, Worker) {
     let mut bed = Bed::with(Arc::clone(server), servers::shared_kafka(), tables, &[]);
-    bed.settings.worker = NEVER_BY_ITSELF.to_owned();
+    bed.settings.worker = NO_IDLE_UPDATES.to_owned();
     bed.settings.outbox = outbox.replace("$T", &bed.topic.name);
     bed.write_config();
     bed.init();
@@ -28,7 +28,7 @@ fn quiet(server: &Arc<Postgres>, tables: &str, outbox: &str) -> (Bed, Worker) {
 }
 
 /// Waits until no WAL is written during two of the worker's catalog checks.
-fn stands_still(bed: &mut Bed) {
+fn wait_for_idle_wal(bed: &mut Bed) {
     let look = "SELECT max(query_start) FROM pg_stat_activity WHERE datname = current_database()
                 AND application_name = 'outbox-tailer' AND query LIKE 'WITH now AS%'";
     eventually("no WAL is written", || {
@@ -91,7 +91,7 @@ fn an_idle_database_stays_idle() {
     bed.insert(1, 10);
     bed.arrived();
     bed.confirmed();
-    stands_still(&mut bed);
+    wait_for_idle_wal(&mut bed);
     worker.stop();
 }
 
@@ -148,7 +148,7 @@ fn commits_wait_only_briefly_for_a_worker_that_is_a_synchronous_standby() {
     bed.insert(1, 10);
     bed.arrived();
     // The worker's own position writes must not trigger further writes.
-    stands_still(&mut bed);
+    wait_for_idle_wal(&mut bed);
     bed.sql("SET synchronous_commit = local");
     bed.reload("RESET synchronous_standby_names");
     worker.stop();

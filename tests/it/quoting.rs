@@ -5,7 +5,7 @@ use std::process::Command;
 use outbox_tailer::core::quote;
 use serde_json::Value;
 
-use crate::check::{findings, mend};
+use crate::check::{findings, apply_fixes};
 use crate::support::bed::{Bed, EVENTS, OUTBOX};
 use crate::support::servers::{free_port, shared_kafka, shared_postgres};
 use crate::support::{eventually, worker};
@@ -140,16 +140,16 @@ fn the_sql_that_check_and_init_print_works_for_any_name() {
         |found: &[Value]| found.iter().filter(|f| names.iter().any(|name| f["name"] == *name)).count();
     let found = findings(&bed, &["--for", "init"]);
     assert_eq!(count(&found), names.len(), "{found:#?}");
-    mend(&bed.postgres.url(&bed.database), &found, &names);
+    apply_fixes(&bed.postgres.url(&bed.database), &found, &names);
     assert_eq!(count(&findings(&bed, &["--for", "init"])), 0);
 
     let script = bed.does(&["init", "--dry-run"]).stdout;
     assert_printable(&script);
     let create = script.lines().find(|line| line.starts_with("CREATE PUBLICATION")).unwrap();
     bed.sql(&format!("BEGIN; {create} ROLLBACK"));
-    let made = bed.does(&["init", "--wait", "100"]).stdout;
-    assert!(made.contains("created publication"), "{made}");
-    assert_printable(&made);
+    let created = bed.does(&["init", "--wait", "100"]).stdout;
+    assert!(created.contains("created publication"), "{created}");
+    assert_printable(&created);
 }
 
 #[apply(test)]

@@ -52,7 +52,7 @@ fn recovers(bed: &Bed, arguments: &[&str]) -> Ended {
 
 /// Checks that the worker publishes new events in order, and returns the number of duplicates in
 /// the topic.
-fn goes_on(bed: &mut Bed, worker: &mut Worker) -> usize {
+fn assert_resumes(bed: &mut Bed, worker: &mut Worker) -> usize {
     worker.streams();
     (1..10).for_each(|key| bed.insert(key, 2));
     let (_, verdict) = bed.arrived();
@@ -87,7 +87,7 @@ fn a_dropped_slot_is_recovered_without_loss_or_duplicates() {
     let cause = ended.stderr.lines().find(|line| line.contains("recovering: ")).expect("the cause is printed");
     assert!(cause.contains("does not exist") && !cause.contains("outbox-tailer recover"), "{cause}");
     // The halted worker resumes without a restart.
-    assert_eq!(goes_on(&mut bed, &mut worker), 0);
+    assert_eq!(assert_resumes(&mut bed, &mut worker), 0);
     let audit = "SELECT detail->>'published' FROM outbox_tailer.audit WHERE action = 'recover'";
     assert_eq!(bed.value::<String>(audit), "75");
 }
@@ -182,7 +182,7 @@ fn events_committed_while_the_new_slot_waits_are_published() {
     assert!(said.contains("published 71 events"), "{ended:?}");
     third.batch_execute("COMMIT").unwrap();
     let mut worker = bed.start();
-    assert_eq!(goes_on(&mut bed, &mut worker), 0);
+    assert_eq!(assert_resumes(&mut bed, &mut worker), 0);
 }
 
 #[apply(test)]
@@ -194,7 +194,7 @@ fn a_slot_advanced_by_hand_is_recovered() {
     let mut worker = bed.start();
     worker.refuses("gap");
     recovers(&bed, &[]);
-    assert_eq!(goes_on(&mut bed, &mut worker), 0);
+    assert_eq!(assert_resumes(&mut bed, &mut worker), 0);
 }
 
 /// Events that the publication excluded are unavoidably published after later ones, and the report
@@ -236,7 +236,7 @@ fn a_deleted_position_row_is_recovered_from_the_topic_alone() {
     let mut worker = bed.start();
     worker.refuses("gap");
     recovers(&bed, &[]);
-    assert_eq!(goes_on(&mut bed, &mut worker), 0);
+    assert_eq!(assert_resumes(&mut bed, &mut worker), 0);
 }
 
 #[apply(test)]
@@ -317,7 +317,7 @@ fn an_unpublishable_event_is_reported_and_skipped_on_request() {
 }
 
 /// Deletes the topic's records as retention would, except for the last `left` of each partition.
-pub fn forget_messages(bed: &Bed, left: i64) {
+pub fn delete_records(bed: &Bed, left: i64) {
     let mut offsets = TopicPartitionList::new();
     for (partition, end) in (0..).zip(bed.topic.ends()) {
         offsets.add_partition_offset(&bed.topic.name, partition, Offset::Offset(end - left)).unwrap();
@@ -352,7 +352,7 @@ fn events_before_a_watermark_are_not_republished_after_retention_deleted_them() 
     });
     bed.confirmed();
     worker.stop();
-    forget_messages(&bed, 0);
+    delete_records(&bed, 0);
     bed.insert(1, 5);
     drop_slot(&mut bed);
     let report = recovers(&bed, &["--json"]).stdout;
@@ -370,7 +370,7 @@ fn unproven_events_are_republished_only_on_request() {
     half_delivered(&mut bed);
     bed.exempt(EVENTS, "the topic is emptied");
     bed.sql("DELETE FROM outbox_tailer.watermark");
-    forget_messages(&bed, 0);
+    delete_records(&bed, 0);
     drop_slot(&mut bed);
     let before = bed.topic.count();
     bed.mistakes(&["recover"], &["120 events are not in the topic", "--repeat-unproven"]);
@@ -390,7 +390,7 @@ fn rows_recorded_as_not_streamed_are_not_published() {
     let ended = recovers(&bed, &[]);
     assert!(ended.stdout.contains("published 5 events"), "{}", ended.stdout);
     let mut worker = bed.start();
-    assert_eq!(goes_on(&mut bed, &mut worker), 0);
+    assert_eq!(assert_resumes(&mut bed, &mut worker), 0);
 }
 
 #[apply(test)]
@@ -418,7 +418,7 @@ fn a_kill_while_publishing_duplicates_only_events_in_flight() {
     assert!(String::from_utf8_lossy(&interrupted.stderr).contains("again to resume"));
     recovers(&bed, &[]);
     let mut worker = bed.start();
-    let repeats = goes_on(&mut bed, &mut worker);
+    let repeats = assert_resumes(&mut bed, &mut worker);
     assert!(repeats <= 6, "{repeats} duplicates after 3 kills at 50 events a second");
 }
 
@@ -449,7 +449,7 @@ fn a_kill_between_the_new_slot_and_the_new_position_is_recovered() {
     worker.refuses("gap");
     let ended = recovers(&bed, &[]);
     assert!(ended.stdout.contains("published 5 events"), "{}", ended.stdout);
-    assert_eq!(goes_on(&mut bed, &mut worker), 0);
+    assert_eq!(assert_resumes(&mut bed, &mut worker), 0);
 }
 
 #[apply(test)]
@@ -514,7 +514,7 @@ fn a_partitioned_outbox_is_recovered() {
     let ended = recovers(&bed, &[]);
     assert!(ended.stdout.contains("published 70 events"), "{}", ended.stdout);
     let mut worker = bed.start();
-    assert_eq!(goes_on(&mut bed, &mut worker), 0);
+    assert_eq!(assert_resumes(&mut bed, &mut worker), 0);
 }
 
 #[apply(test)]
@@ -744,5 +744,5 @@ fn recover_works_on_postgresql_14() {
     drop_slot(&mut bed);
     recovers(&bed, &[]);
     let mut worker = bed.start();
-    assert_eq!(goes_on(&mut bed, &mut worker), 0);
+    assert_eq!(assert_resumes(&mut bed, &mut worker), 0);
 }

@@ -12,7 +12,7 @@ use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Topic};
 use crate::support::servers::{self, Kafka, Postgres};
 use crate::support::worker::Worker;
-use crate::watched::{figures, shows};
+use crate::monitoring::{scrape, wait_for_metric};
 
 /// Starts a worker and waits until it has published ten events of two keys.
 fn streaming(bed: &mut Bed) -> Worker {
@@ -36,14 +36,14 @@ fn slot_row(bed: &mut Bed) -> String {
 
 /// Waits until the worker halts, and checks that it then publishes and confirms nothing, and that a
 /// new process halts too. Returns the running worker and its message.
-fn stays_refused(bed: &mut Bed, mut worker: Worker, reason: &str) -> (Worker, String) {
+fn assert_stays_halted(bed: &mut Bed, mut worker: Worker, reason: &str) -> (Worker, String) {
     let said = worker.refuses(reason);
     let line = worker.logged("refused: ").remove(0);
     assert_eq!(line["ready"], false, "{line}");
     let (ready, says) = worker.get("/readyz");
     assert!(ready == 503 && says.starts_with("refused: ") && says.contains(&said[9..]), "{says}: {said}");
     assert_eq!(worker.get("/healthz").0, 200, "a restart would not help");
-    assert_eq!(figures(&mut worker)[&format!("refusal{{refusal=\"{reason}\"}}")], 1.0);
+    assert_eq!(scrape(&mut worker)[&format!("refusal{{refusal=\"{reason}\"}}")], 1.0);
     // The worker's last status update might still be in transit.
     let sql =
         format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{}' AND active", bed.slot);
@@ -69,7 +69,7 @@ fn stays_refused(bed: &mut Bed, mut worker: Worker, reason: &str) -> (Worker, St
 
 /// Asserts that the topic has only committed events, in order, including all events before the
 /// position.
-fn holds(bed: &mut Bed) {
+fn assert_topic_is_consistent(bed: &mut Bed) {
     let committed = bed.committed();
     let persisted: Option<postgres::types::PgLsn> = bed
         .client
@@ -90,11 +90,11 @@ fn holds(bed: &mut Bed) {
 /// Runs `init --start-over --from-now`, and checks that the running worker then publishes new
 /// events.
 fn starts_over(bed: &mut Bed, worker: &mut Worker) {
-    holds(bed);
+    assert_topic_is_consistent(bed);
     let before: HashSet<String> = bed.topic.read().iter().map(|m| m.id()).collect();
     bed.does(&["init", "--start-over", "--from-now", "--wait", "100"]);
     streams_on(worker);
-    goes_on(bed, worker, &before);
+    assert_new_events_arrive(bed, worker, &before);
 }
 
 /// Returns whether a log line announces the start of a streaming session.
@@ -117,7 +117,7 @@ pub fn streams_on(worker: &mut Worker) {
     });
 }
 
-fn goes_on(bed: &mut Bed, worker: &mut Worker, before: &HashSet<String>) {
+fn assert_new_events_arrive(bed: &mut Bed, worker: &mut Worker, before: &HashSet<String>) {
     let from: postgres::types::PgLsn = bed.value("SELECT pg_current_wal_insert_lsn()");
     bed.insert(1, 5);
     bed.insert(3, 5);
@@ -156,11 +156,11 @@ fn a_dropped_slot_halts_the_worker() {
     bed.confirmed();
     drop_slot(&mut bed);
     bed.insert(1, 3);
-    let (worker, said) = stays_refused(&mut bed, worker, "gap");
+    let (worker, said) = assert_stays_halted(&mut bed, worker, "gap");
     assert!(said.contains("does not exist") && said.contains("run `outbox-tailer recover`"), "{said}");
     // Recreating the slot resolves nothing, for the running worker or for a new one.
     make_slot(&mut bed);
-    let (mut worker, said) = stays_refused(&mut bed, worker, "gap");
+    let (mut worker, said) = assert_stays_halted(&mut bed, worker, "gap");
     assert!(said.contains("does not exist"), "{said}");
     starts_over(&mut bed, &mut worker);
 }
@@ -175,7 +175,7 @@ fn a_recreated_slot_halts_the_worker() {
     bed.insert(1, 3); // never streamed
     make_slot(&mut bed);
     let worker = bed.start();
-    let (mut worker, said) = stays_refused(&mut bed, worker, "gap");
+    let (mut worker, said) = assert_stays_halted(&mut bed, worker, "gap");
     assert!(said.contains("recreated"), "{said}");
     starts_over(&mut bed, &mut worker);
 }
@@ -194,7 +194,7 @@ fn a_slot_advanced_by_hand_halts_the_worker() {
         format!("SELECT end_lsn FROM pg_replication_slot_advance('{}', pg_current_wal_lsn())", bed.slot);
     let advanced: postgres::types::PgLsn = bed.value(&advance);
     let worker = bed.start();
-    let (mut worker, said) = stays_refused(&mut bed, worker, "gap");
+    let (mut worker, said) = assert_stays_halted(&mut bed, worker, "gap");
     assert!(said.contains(&format!("({position}, {advanced}]")), "{said}");
     starts_over(&mut bed, &mut worker);
 }
@@ -292,10 +292,10 @@ fn a_lost_slot_halts_the_worker() {
     let delivered = bed.topic.read();
     bed.lose_slot();
     let worker = bed.start();
-    let (mut worker, said) = stays_refused(&mut bed, worker, "gap");
+    let (mut worker, said) = assert_stays_halted(&mut bed, worker, "gap");
     assert!(said.contains("is lost (wal_removed)"), "{said}");
     crate::prune::refused(&bed, "is lost (wal_removed)");
-    let all = shows(&mut worker, "slot_wal_status{wal_status=\"lost\"}", |lost| lost == 1.0);
+    let all = wait_for_metric(&mut worker, "slot_wal_status{wal_status=\"lost\"}", |lost| lost == 1.0);
     assert!(all["slot_retained_bytes"].is_nan() && all["slot_headroom_bytes"] == 0.0, "{all:#?}");
     // The test's own slot must be recreated together with the worker's.
     bed.sql("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE NOT active");
@@ -365,7 +365,7 @@ fn a_publication_recreated_under_load_halts_the_worker() {
     let mut worker = worker;
     worker.refuses("publication");
     load.stop();
-    let (mut worker, _) = stays_refused(&mut bed, worker, "publication");
+    let (mut worker, _) = assert_stays_halted(&mut bed, worker, "publication");
     starts_over(&mut bed, &mut worker);
 }
 
@@ -385,8 +385,8 @@ fn changed_and_back(there: &str, back: &str) {
     assert_eq!(bed.topic.count(), 15, "the events between the changes are not streamed");
     bed.terminate("walsender"); // the next session checks the publication
     worker.refuses("publication");
-    holds(&mut bed);
-    let (mut worker, said) = stays_refused(&mut bed, worker, "publication");
+    assert_topic_is_consistent(&mut bed);
+    let (mut worker, said) = assert_stays_halted(&mut bed, worker, "publication");
     assert!(said.contains(&name), "{said}");
     bed.settings.worker.clear();
     bed.write_config();
@@ -421,7 +421,7 @@ fn a_row_filter_halts_the_worker_and_start_over_does_not_accept_it() {
     bed.sql(&format!("ALTER PUBLICATION {name} SET TABLE outbox_event WHERE (order_id < 2)"));
     bed.insert(2, 1); // filtered out
     bed.insert(1, 1);
-    let (mut worker, said) = stays_refused(&mut bed, worker, "publication");
+    let (mut worker, said) = assert_stays_halted(&mut bed, worker, "publication");
     assert!(said.contains("outbox_event"), "{said}");
     let before = slot_row(&mut bed);
     let ended = bed.run(&["init", "--start-over", "--from-now"]);
@@ -444,7 +444,7 @@ fn a_table_swapped_with_a_copy_halts_the_worker() {
     bed.sql(
         "INSERT INTO old_outbox (order_id, revision, event_type, payload) VALUES (5, 1, 'OrderPaid', '{}')",
     );
-    let (mut worker, said) = stays_refused(&mut bed, worker, "publication");
+    let (mut worker, said) = assert_stays_halted(&mut bed, worker, "publication");
     assert!(said.contains("replaced by another table"), "{said}");
     for publication in [&bed.publication.clone(), &bed.observed.clone()] {
         bed.sql(&format!("ALTER PUBLICATION {publication} SET TABLE outbox_event, old_outbox"));
@@ -464,7 +464,7 @@ fn a_dropped_table_halts_the_worker() {
     worker.refuses("publication");
     // A new table with the same name is still a different table.
     bed.sql(OUTBOX);
-    let (mut worker, said) = stays_refused(&mut bed, worker, "publication");
+    let (mut worker, said) = assert_stays_halted(&mut bed, worker, "publication");
     assert!(said.contains("no longer exists"), "{said}");
     for publication in [&bed.publication.clone(), &bed.observed.clone()] {
         bed.sql(&format!("ALTER PUBLICATION {publication} ADD TABLE outbox_event"));
@@ -484,7 +484,7 @@ fn a_renamed_key_column_halts_the_worker_and_loses_nothing() {
     bed.sql("ALTER TABLE outbox_event RENAME aggregateid TO order_id");
     bed.insert(1, 1);
     // The WAL has the row with the other column name, so the configuration must list both.
-    let (mut worker, _) = stays_refused(&mut bed, worker, "columns");
+    let (mut worker, _) = assert_stays_halted(&mut bed, worker, "columns");
     worker.stop();
     bed.settings.outbox = format!(
         "[[outbox]]\ntable = 'public.outbox_event'\ntopic = {:?}\nkey = ['order_id', 'aggregateid']",
@@ -504,7 +504,7 @@ fn a_deleted_position_row_halts_the_worker() {
     bed.confirmed();
     bed.sql("DELETE FROM outbox_tailer.position");
     bed.insert(1, 5);
-    let (mut worker, said) = stays_refused(&mut bed, worker, "gap");
+    let (mut worker, said) = assert_stays_halted(&mut bed, worker, "gap");
     assert!(said.contains("position row") && said.contains("deleted"), "{said}");
     starts_over(&mut bed, &mut worker);
 }
@@ -562,7 +562,7 @@ fn a_position_raised_by_hand_past_the_end_of_the_wal_halts_the_worker() {
     raise_position(&mut bed, "'FFFFFFFF/0'");
     bed.insert(1, 3);
     let worker = bed.start();
-    let (_worker, said) = stays_refused(&mut bed, worker, "gap");
+    let (_worker, said) = assert_stays_halted(&mut bed, worker, "gap");
     assert!(said.contains("beyond the end of the server's WAL"), "{said}");
 }
 
@@ -598,7 +598,7 @@ fn another_server_behind_the_url_halts_the_worker() {
     let load = ["--single-transaction", "-q", "-v", "ON_ERROR_STOP=1", "-d", &bed.database];
     run("psql", bed.postgres.port, &load, Some(std::fs::File::open(&dump).unwrap()));
     bed.observe();
-    let (mut worker, said) = stays_refused(&mut bed, worker, "identity");
+    let (mut worker, said) = assert_stays_halted(&mut bed, worker, "identity");
     assert!(said.contains("system identifier"), "{said}");
     // Everything that the topic holds now came from the first server.
     let before = bed.topic.read().len();
@@ -619,8 +619,8 @@ fn another_server_behind_the_url_halts_the_worker() {
 
 /// Checks that the worker halts at event `id`, and that all other events arrive after an operator
 /// skips it.
-fn poison(bed: &mut Bed, worker: Worker, id: &str, says: &[&str]) {
-    let (worker, said) = stays_refused(bed, worker, "poison");
+fn assert_halts_then_skip(bed: &mut Bed, worker: Worker, id: &str, says: &[&str]) {
+    let (worker, said) = assert_stays_halted(bed, worker, "poison");
     for text in ["public.outbox_event", id, &format!("skip {id}")].iter().chain(says) {
         assert!(said.contains(text), "{text:?} is not in {said}");
     }
@@ -686,7 +686,7 @@ fn an_oversized_payload_halts_the_worker_until_it_is_skipped() {
     bed.insert(1, 5);
     bed.insert(2, 5);
     let says = ["key 2", "max.message.bytes is 100000", "message.max.bytes is 1004096", "too large (200"];
-    poison(&mut bed, worker, &id, &says);
+    assert_halts_then_skip(&mut bed, worker, &id, &says);
 }
 
 /// With compression, only the broker can determine whether the record fits. The position covers the
@@ -713,7 +713,7 @@ fn a_payload_that_only_the_broker_rejects_halts_the_worker_until_it_is_skipped()
     bed.refusal_is_recorded();
     let found = findings(&bed, &[]);
     assert!(found.iter().any(|found| found["commands"][0] == skip), "{found:#?}");
-    holds(&mut bed);
+    assert_topic_is_consistent(&mut bed);
     assert_eq!(bed.topic.read().len(), published, "the restart duplicated events");
     let committed = bed.committed();
     let poisoned = committed.events.iter().find(|e| e.id == id).unwrap();
@@ -763,7 +763,7 @@ fn a_null_key_halts_the_worker_until_it_is_skipped() {
         "INSERT INTO outbox_event (revision, event_type, payload) VALUES (1, 'OrderPaid', '{}') RETURNING event_id::text",
     );
     bed.insert(1, 5);
-    poison(&mut bed, worker, &id, &["key NULL", "key is NULL"]);
+    assert_halts_then_skip(&mut bed, worker, &id, &["key NULL", "key is NULL"]);
 }
 
 /// Two tables share a topic, and one uses the commit time as the timestamp, which the broker finds
@@ -830,7 +830,7 @@ fn a_refusal_that_could_not_be_recorded_is_recorded_later() {
 }
 
 /// Checks that a new topic receives new events, and none of the `known` ones.
-fn only_what_is_new(bed: &mut Bed, worker: &mut Worker, known: &HashMap<String, ()>) {
+fn assert_only_new_events_arrive(bed: &mut Bed, worker: &mut Worker, known: &HashMap<String, ()>) {
     bed.insert(1, 5);
     bed.insert(3, 5);
     let mut committed = bed.committed();
@@ -861,13 +861,13 @@ fn another_kafka_cluster_halts_the_worker_until_it_is_accepted() {
     bed.topic = Topic::create(&bed.kafka.brokers(), &bed.topic.name, 6, &[]);
     bed.write_config();
     let worker = bed.start();
-    let (mut worker, said) = stays_refused(&mut bed, worker, "kafka");
+    let (mut worker, said) = assert_stays_halted(&mut bed, worker, "kafka");
     assert!(said.contains("init --accept-kafka"), "{said}");
     worker.stop();
     let ended = bed.run(&["init", "--accept-kafka"]);
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
     let mut worker = bed.streaming();
-    only_what_is_new(&mut bed, &mut worker, &known);
+    assert_only_new_events_arrive(&mut bed, &mut worker, &known);
 }
 
 #[apply(test)]
@@ -882,13 +882,13 @@ fn a_topic_recreated_with_fewer_partitions_halts_the_worker() {
     eventually("the topic is gone", || (!bed.topic.exists()).then_some(()));
     bed.topic = Topic::create(&bed.topic.brokers, &bed.topic.name, 3, &[]);
     let worker = bed.start();
-    let (mut worker, said) = stays_refused(&mut bed, worker, "kafka");
+    let (mut worker, said) = assert_stays_halted(&mut bed, worker, "kafka");
     assert!(said.contains("3 partitions") && said.contains("recorded 6"), "{said}");
     worker.stop();
     let ended = bed.run(&["init", "--accept-kafka"]);
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
     let mut worker = bed.streaming();
-    only_what_is_new(&mut bed, &mut worker, &known);
+    assert_only_new_events_arrive(&mut bed, &mut worker, &known);
 }
 
 #[apply(test)]

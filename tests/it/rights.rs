@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, Weak};
 use serde_json::Value;
 
 use crate::check::findings;
-use crate::servers_fail::all_is_well;
+use crate::servers_fail::wait_until_confirmed;
 use crate::support::bed::{Bed, EVENTS, OUTBOX};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
@@ -59,7 +59,7 @@ fn the_documented_acls_suffice_for_every_command() {
     let ended = bed.run(&["check", "--json"]);
     assert!(!ended.stdout.contains("kafka_") && !ended.stdout.contains("topic_denied"), "{}", ended.stdout);
     assert!(!ended.stdout.contains("is not compacted"), "{}", ended.stdout);
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
 }
 
 #[apply(test)]
@@ -84,7 +84,7 @@ fn with_exactly_once_check_reports_a_missing_transactional_id_acl() {
     let found = bed.run(&["check", "--json"]).stdout;
     assert!(!found.contains("transactions_"), "{found}");
     bed.insert(1, 10);
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     assert_eq!(worker.logged("streaming").len(), 1, "check has fenced the worker");
     worker.stop();
 }
@@ -148,7 +148,7 @@ fn init_needs_no_create_acl_for_an_existing_witness_topic() {
     init(&bed);
     let mut worker = bed.streaming();
     bed.insert(1, 10);
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     worker.stop();
 }
 

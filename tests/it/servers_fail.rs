@@ -15,7 +15,7 @@ use crate::support::patience::in_time;
 use crate::support::servers::{self, Kafka, Postgres};
 use crate::support::worker::Worker;
 use crate::support::{eventually, number};
-use crate::watched::shows;
+use crate::monitoring::wait_for_metric;
 
 /// The time after which a shutdown counts as hung. A normal shutdown takes far less.
 const HANG: Duration = Duration::from_secs(30);
@@ -30,13 +30,13 @@ fn own_kafka() -> Bed {
 }
 
 /// Waits until all events are published and confirmed, and returns the number of duplicates.
-pub fn all_is_well(bed: &mut Bed) -> usize {
+pub fn wait_until_confirmed(bed: &mut Bed) -> usize {
     let (_, verdict) = bed.arrived();
     bed.confirmed();
     verdict.repeats
 }
 
-pub fn flows(bed: &Bed, events: i64) {
+pub fn wait_for_more_events(bed: &Bed, events: i64) {
     let before = bed.topic.count();
     eventually("events flow", || (bed.topic.count() >= before + events).then_some(()));
 }
@@ -59,14 +59,14 @@ fn kills_at_random_moments_lose_and_reorder_nothing() {
             worker.streams();
         }
         if kill % 2 == 1 {
-            flows(&bed, 20); // these kills happen while events are in flight
+            wait_for_more_events(&bed, 20); // these kills happen while events are in flight
         }
         std::thread::sleep(Duration::from_millis(random.u64(0..400))); // the random moment
         worker.kill();
     }
     load.stop();
     let mut worker = bed.streaming();
-    let repeats = all_is_well(&mut bed);
+    let repeats = wait_until_confirmed(&mut bed);
     eprintln!("kills={kills} events={} lost=0 inverted=0 repeats={repeats}", bed.committed().events.len());
     assert!(repeats > 0, "no kill came while events were in flight");
     worker.stop();
@@ -82,7 +82,7 @@ fn sigterm_while_idle_causes_no_duplicates() {
     }
     let mut worker = bed.streaming();
     bed.insert(1, 1);
-    assert_eq!(all_is_well(&mut bed), 0);
+    assert_eq!(wait_until_confirmed(&mut bed), 0);
     worker.stop();
 }
 
@@ -93,18 +93,18 @@ fn sigterm_under_load_loses_nothing() {
     let load = Load::start(&bed, 3, Duration::from_millis(1));
     for _ in 0..3 {
         let mut worker = bed.streaming();
-        flows(&bed, 200);
+        wait_for_more_events(&bed, 200);
         worker.stop();
         assert!(worker.logged("stopped before").is_empty(), "Kafka was available to acknowledge everything");
     }
     load.stop();
     let mut worker = bed.streaming();
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     worker.stop();
 }
 
 /// Waits until the server has sent everything that is committed to the worker.
-pub fn sent(bed: &mut Bed) {
+pub fn wait_until_sent(bed: &mut Bed) {
     let end = bed.committed().events.last().unwrap().end_lsn;
     let sql = format!(
         "SELECT coalesce((SELECT sent_lsn >= '0/0'::pg_lsn + {end} FROM pg_stat_replication JOIN pg_replication_slots
@@ -125,7 +125,7 @@ fn sigterm_while_kafka_is_down_ends_in_time_and_reports_undelivered_events() {
     let mut worker = bed.delivering(10);
     bed.kafka.stop("KILL");
     bed.insert(1, 100);
-    shows(&mut worker, "in_flight_events", |n| n == 100.0);
+    wait_for_metric(&mut worker, "in_flight_events", |n| n == 100.0);
     worker.signal("TERM");
     let status = worker.wait_for(HANG);
     assert_eq!(status.code(), Some(0), "{:#?}", worker.log());
@@ -136,7 +136,7 @@ fn sigterm_while_kafka_is_down_ends_in_time_and_reports_undelivered_events() {
     assert!(bed.positions().1 < end, "the position does not pass undelivered events");
     bed.kafka.start_again();
     let mut worker = bed.streaming();
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     worker.stop();
 }
 
@@ -150,7 +150,7 @@ fn a_second_signal_forces_the_exit() {
     let mut worker = bed.streaming();
     bed.kafka.stop("KILL");
     bed.insert(1, 100);
-    shows(&mut worker, "in_flight_events", |n| n > 0.0);
+    wait_for_metric(&mut worker, "in_flight_events", |n| n > 0.0);
     worker.signal("TERM");
     worker.says("stopping");
     worker.signal("INT");
@@ -170,15 +170,15 @@ fn an_immediate_shutdown_of_postgresql_under_load_loses_nothing() {
     let mut worker = bed.streaming();
     let load = Load::start(&bed, 3, Duration::from_millis(1));
     for round in 2..=4 {
-        flows(&bed, 200);
+        wait_for_more_events(&bed, 200);
         bed.postgres.stop("immediate");
         bed.postgres.start_again();
         worker.streams_again(round);
     }
     bed.client = bed.connect();
-    flows(&bed, 100);
+    wait_for_more_events(&bed, 100);
     load.stop();
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     assert!(worker.logged("refused: ").is_empty());
     worker.stop();
 }
@@ -190,12 +190,12 @@ fn terminated_sessions_are_reopened() {
     let mut worker = bed.streaming();
     let load = Load::start(&bed, 3, Duration::from_millis(1));
     for (round, kind) in (2..).zip(["walsender", "client backend", "walsender", "client backend"]) {
-        flows(&bed, 100);
+        wait_for_more_events(&bed, 100);
         bed.terminate(kind);
         worker.streams_again(round);
     }
     load.stop();
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     worker.stop();
 }
 
@@ -218,7 +218,7 @@ fn a_fast_shutdown_does_not_wait_for_an_idle_worker() {
     fast_restart(&mut bed, &mut worker);
     worker.streams_again(2);
     bed.insert(1, 10);
-    assert_eq!(all_is_well(&mut bed), 0);
+    assert_eq!(wait_until_confirmed(&mut bed), 0);
     worker.stop();
 }
 
@@ -237,7 +237,7 @@ fn a_fast_shutdown_does_not_wait_for_a_backlog() {
     fast_restart(&mut bed, &mut worker);
     let published = worker.says("session ended")["published"].as_i64().unwrap();
     assert!(published < 20_000, "the shutdown came after the backlog");
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     worker.stop();
 }
 
@@ -251,10 +251,10 @@ fn a_fast_shutdown_does_not_wait_while_kafka_is_down() {
     bed.arrived();
     bed.kafka.stop("KILL");
     bed.insert(1, 1000);
-    sent(&mut bed);
+    wait_until_sent(&mut bed);
     fast_restart(&mut bed, &mut worker);
     bed.kafka.start_again();
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     worker.stop();
 }
 
@@ -281,7 +281,7 @@ fn outage(signal: &str) {
     bed.init();
     let mut worker = bed.streaming();
     let load = Load::start(&bed, 2, Duration::from_millis(2));
-    flows(&bed, 200);
+    wait_for_more_events(&bed, 200);
     bed.kafka.stop(signal);
     let stopped = Instant::now();
     bed.insert_in_transactions(1, 30_000, 1000);
@@ -289,7 +289,7 @@ fn outage(signal: &str) {
     bed.kafka.start_again();
     let back = Instant::now();
     load.stop();
-    let repeats = all_is_well(&mut bed);
+    let repeats = wait_until_confirmed(&mut bed);
     let caught_up = back.elapsed();
     let peak = worker.peak_rss_bytes();
     eprintln!(
@@ -315,13 +315,13 @@ fn the_worker_survives_a_frozen_broker() {
     bed.init();
     let mut worker = bed.streaming();
     let load = Load::start(&bed, 2, Duration::from_millis(2));
-    flows(&bed, 200);
+    wait_for_more_events(&bed, 200);
     bed.kafka.signal("STOP");
     std::thread::sleep(Duration::from_secs(11)); // longer than both time-outs
     bed.kafka.signal("CONT");
-    flows(&bed, 200);
+    wait_for_more_events(&bed, 200);
     load.stop();
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     let log = bed.postgres.log();
     assert!(!log.contains("replication timeout"), "{log}");
     worker.stop();
@@ -341,16 +341,16 @@ fn the_worker_survives_a_fenced_broker() {
     bed.init();
     let mut worker = bed.streaming();
     let load = Load::start(&bed, 2, Duration::from_millis(2));
-    flows(&bed, 100);
+    wait_for_more_events(&bed, 100);
     bed.kafka.stop("TERM"); // after a clean shutdown the broker can register again immediately
     start_fenced(&bed.kafka);
     worker.says("lost all its brokers");
-    the_witness_is_given_up(&bed);
+    assert_witness_write_fails(&bed);
     bed.kafka.stop("TERM");
     bed.kafka.start_again();
-    flows(&bed, 100);
+    wait_for_more_events(&bed, 100);
     load.stop();
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     worker.stop();
 }
 
@@ -359,7 +359,7 @@ fn the_worker_survives_a_fenced_broker() {
 #[before_release]
 fn a_transactional_client_that_has_lost_its_brokers_is_replaced() {
     let mut bed = own_kafka();
-    bed.exempt(EVENTS, crate::exactly_once::SHOWN_LATER);
+    bed.exempt(EVENTS, crate::exactly_once::VISIBLE_LATER);
     bed.settings.kafka = "delivery = 'exactly_once'".to_owned();
     bed.settings.properties =
         "'metadata.recovery.strategy' = 'none'\n'statistics.interval.ms' = 500".to_owned();
@@ -367,7 +367,7 @@ fn a_transactional_client_that_has_lost_its_brokers_is_replaced() {
     bed.init();
     let mut worker = bed.streaming();
     let load = Load::start(&bed, 2, Duration::from_millis(20));
-    flows(&bed, 20);
+    wait_for_more_events(&bed, 20);
     bed.kafka.stop("TERM");
     start_fenced(&bed.kafka);
     eventually("the client loses its brokers", || {
@@ -376,15 +376,15 @@ fn a_transactional_client_that_has_lost_its_brokers_is_replaced() {
     });
     bed.kafka.stop("TERM");
     bed.kafka.start_again();
-    flows(&bed, 20);
+    wait_for_more_events(&bed, 20);
     load.stop();
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     worker.stop();
 }
 
 /// Asserts that the witness writer detects the lost brokers too. It has its own client, which the
 /// session does not monitor.
-fn the_witness_is_given_up(bed: &Bed) {
+fn assert_witness_write_fails(bed: &Bed) {
     let config = config::load(Some(&bed.config), [].into_iter(), &config::Overrides::default()).unwrap();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let mut notary = WitnessWriter::start(WitnessSink::new(&config).unwrap().unwrap(), "another".to_owned());
@@ -444,7 +444,7 @@ fn a_second_worker_waits_and_takes_over() {
         let sql = format!("SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{}'", bed.slot);
         let pid: i32 = bed.value(&sql);
         assert!(said["message"].as_str().unwrap().contains(&format!("PID {pid}")), "{said}");
-        flows(&bed, 100);
+        wait_for_more_events(&bed, 100);
         assert!(waiting.logged("streaming").is_empty());
         if round % 2 == 0 {
             active.kill()
@@ -452,11 +452,11 @@ fn a_second_worker_waits_and_takes_over() {
             active.stop()
         }
         waiting.streams();
-        flows(&bed, 100);
+        wait_for_more_events(&bed, 100);
         active = waiting;
     }
     load.stop();
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     active.stop();
 }
 
@@ -477,7 +477,7 @@ fn a_standby_worker_survives_a_login_failure_that_is_fatal_at_startup() {
     active.stop();
     second.streams();
     bed.insert(1, 5);
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     second.stop();
 }
 
@@ -491,15 +491,15 @@ fn a_frozen_worker_that_resumes_after_a_takeover_changes_neither_epoch_nor_order
     let load = Load::start(&bed, 4, Duration::ZERO);
     let mut first = bed.streaming();
     for _ in 0..3 {
-        flows(&bed, 200);
+        wait_for_more_events(&bed, 200);
         first.signal("STOP");
         bed.terminate("walsender");
         let second = bed.streaming();
-        flows(&bed, 200);
+        wait_for_more_events(&bed, 200);
         let epoch: i64 = bed.value("SELECT epoch FROM outbox_tailer.position");
         first.signal("CONT");
         first.says("waiting: ");
-        flows(&bed, 200);
+        wait_for_more_events(&bed, 200);
         assert_eq!(bed.value::<i64>("SELECT epoch FROM outbox_tailer.position"), epoch);
         assert_eq!(first.logged("streaming").len(), 1);
         let is_fine = |said: &str| said.contains("in use") || said.contains("no answer from Kafka");
@@ -508,7 +508,7 @@ fn a_frozen_worker_that_resumes_after_a_takeover_changes_neither_epoch_nor_order
         first = second;
     }
     load.stop();
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     first.stop();
 }
 
@@ -530,7 +530,7 @@ fn a_read_only_default_does_not_stop_the_confirmation() {
     bed.terminate("client backend");
     worker.streams_again(2);
     bed.insert(1, 20);
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     worker.stop();
 }
 
@@ -554,7 +554,7 @@ fn a_wildcard_in_synchronous_standby_names_causes_no_deadlock() {
     }
     bed.sql("SET synchronous_commit = local");
     bed.insert(1, 10);
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     bed.reload("RESET synchronous_standby_names");
     worker.stop();
 }
@@ -571,7 +571,7 @@ fn init_and_startup_do_not_block_on_a_wildcard_in_synchronous_standby_names() {
     bed.insert(1, 10); // a blocked commit would hit the statement timeout
     bed.insert(1, 10);
     worker.says("treats it as a synchronous standby");
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     bed.sql("SET synchronous_commit = local");
     worker.stop();
     bed.reload("RESET synchronous_standby_names");
@@ -628,7 +628,7 @@ fn a_locked_position_row_delays_only_the_confirmation() {
     bed.insert(1, 100);
     bed.arrived();
     lock.rollback().unwrap();
-    assert_eq!(all_is_well(&mut bed), 0);
+    assert_eq!(wait_until_confirmed(&mut bed), 0);
     worker.stop();
 }
 
@@ -648,7 +648,7 @@ fn the_worker_waits_while_a_privilege_on_the_position_table_is_revoked() {
     assert_eq!(bed.positions(), before);
     bed.sql(&format!("GRANT UPDATE ON outbox_tailer.position TO {role}"));
     bed.insert(1, 10);
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     worker.stop();
     bed.sql(&format!("DROP OWNED BY {role}; DROP ROLE {role}"));
 }
@@ -675,7 +675,7 @@ fn a_small_producer_queue_and_an_unavailable_broker_only_delay_the_stream() {
     eventually("some of it arrives", || (bed.topic.count() > 1000).then_some(()));
     bed.kafka.stop("KILL");
     bed.kafka.start_again();
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     assert!(worker.peak_rss_bytes() < RSS_LIMIT);
     worker.stop();
 }

@@ -11,9 +11,9 @@ use crate::support::worker::Worker;
 
 /// Starts a worker whose topic accepts 100,000 bytes. If `properties` enables compression, only the
 /// broker can detect an oversized record.
-fn bed(on_poison: &str, properties: &str) -> (Bed, Worker) {
+fn start_worker(on_poison: &str, properties: &str) -> (Bed, Worker) {
     let mut bed = small_limit(properties);
-    sets_aside(&mut bed, on_poison);
+    configure_on_poison(&mut bed, on_poison);
     bed.init();
     bed.log_in_as_tailer();
     let worker = bed.delivering(2);
@@ -21,7 +21,7 @@ fn bed(on_poison: &str, properties: &str) -> (Bed, Worker) {
 }
 
 /// Configures `on_poison`, without running `init`.
-pub fn sets_aside(bed: &mut Bed, on_poison: &str) {
+pub fn configure_on_poison(bed: &mut Bed, on_poison: &str) {
     let topic = &bed.topic.name;
     bed.settings.outbox =
         format!("[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\non_poison = '{on_poison}'\n");
@@ -48,7 +48,7 @@ fn of_key(bed: &Bed, key: &str) -> usize {
 }
 
 fn parks_and_delivers(properties: &str) {
-    let (mut bed, mut worker) = bed("park_key", properties);
+    let (mut bed, mut worker) = start_worker("park_key", properties);
     bed.insert(2, 1);
     let id = insert_large(&mut bed);
     bed.insert(2, 2);
@@ -93,7 +93,7 @@ fn an_event_that_only_the_broker_rejects_is_parked() {
 /// The queue spans several batches, and a kill during the retry must not reorder it.
 #[apply(test)]
 fn a_long_queue_behind_a_parked_event_is_delivered_in_order() {
-    let (mut bed, mut worker) = bed("park_key", "");
+    let (mut bed, mut worker) = start_worker("park_key", "");
     insert_large(&mut bed);
     for _ in 0..6 {
         bed.insert(2, 500);
@@ -117,7 +117,7 @@ fn a_long_queue_behind_a_parked_event_is_delivered_in_order() {
 
 #[apply(test)]
 fn giving_up_a_parked_event_releases_its_key() {
-    let (mut bed, mut worker) = bed("park_key", "");
+    let (mut bed, mut worker) = start_worker("park_key", "");
     let id = insert_large(&mut bed);
     bed.insert(2, 3);
     eventually("they are parked", || (listed(&bed).len() == 4).then_some(()));
@@ -135,7 +135,7 @@ fn giving_up_a_parked_event_releases_its_key() {
 }
 
 fn becomes_a_dead_letter(properties: &str) {
-    let (mut bed, mut worker) = bed("dead_letter", properties);
+    let (mut bed, mut worker) = start_worker("dead_letter", properties);
     let id = insert_large(&mut bed);
     bed.given_up.insert(id.clone());
     bed.insert(2, 3);
@@ -169,7 +169,7 @@ fn a_dead_letter_that_is_too_large_itself_says_where_its_value_is() {
     let mut bed = small_limit("\"compression.type\" = \"lz4\"");
     let letters = format!("{}.dead", bed.topic.name);
     let letters = Topic::create(&bed.brokers, &letters, 1, &[("max.message.bytes", "100000")]);
-    sets_aside(&mut bed, "dead_letter");
+    configure_on_poison(&mut bed, "dead_letter");
     bed.init();
     let mut worker = bed.delivering(2);
     let id = insert_large(&mut bed);
@@ -188,7 +188,7 @@ fn a_dead_letter_that_is_too_large_itself_says_where_its_value_is() {
 
 #[apply(test)]
 fn exceeding_the_quarantine_limit_halts_the_worker() {
-    let (mut bed, mut worker) = bed("park_key", "");
+    let (mut bed, mut worker) = start_worker("park_key", "");
     worker.stop();
     bed.settings.worker = "set_aside_max_events = 1".to_owned();
     bed.write_config();
@@ -206,7 +206,7 @@ fn exceeding_the_quarantine_limit_halts_the_worker() {
 
 /// Parks two events of key 2 and stops the worker.
 fn with_parked() -> Bed {
-    let (mut bed, mut worker) = bed("park_key", "");
+    let (mut bed, mut worker) = start_worker("park_key", "");
     insert_large(&mut bed);
     bed.insert(2, 1);
     eventually("they are parked", || (listed(&bed).len() == 2).then_some(()));
@@ -244,7 +244,7 @@ fn recover_keeps_parked_events_and_parks_later_events_of_their_keys() {
 
 #[apply(test)]
 fn recover_parks_a_new_event_that_cannot_be_published() {
-    let (mut bed, mut worker) = bed("park_key", "");
+    let (mut bed, mut worker) = start_worker("park_key", "");
     bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");
     worker.stop();
     bed.released();

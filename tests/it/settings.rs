@@ -26,7 +26,7 @@ fn run_at(folder: &Path, environment: &[(&str, &str)], arguments: &[&str]) -> En
 
 /// Copies the test's configuration into a new directory under the default file name, and returns
 /// that directory.
-fn beside(bed: &Bed) -> std::path::PathBuf {
+fn directory_with_config(bed: &Bed) -> std::path::PathBuf {
     let folder = servers::folder("beside");
     std::fs::copy(&bed.config, folder.join("outbox-tailer.toml")).unwrap();
     folder
@@ -36,7 +36,7 @@ fn beside(bed: &Bed) -> std::path::PathBuf {
 fn the_file_in_the_working_directory_is_used_and_reported() {
     let mut bed = Bed::new();
     bed.init();
-    let folder = beside(&bed);
+    let folder = directory_with_config(&bed);
     let ended = run_at(&folder, &[], &["status"]);
     assert!(ended.stdout.contains(&bed.slot), "{ended:#?}");
     assert!(ended.stderr.contains("using configuration file outbox-tailer.toml"));
@@ -167,8 +167,8 @@ fn a_topic_that_is_new_to_the_slot_is_logged() {
     bed.released();
     for is_new in [true, false] {
         let mut worker = bed.streaming();
-        let told = worker.logged("has not published to this topic before");
-        assert_eq!(told.len(), usize::from(is_new), "{:#?}", worker.log());
+        let logged = worker.logged("has not published to this topic before");
+        assert_eq!(logged.len(), usize::from(is_new), "{:#?}", worker.log());
         worker.stop();
         bed.released();
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::check;
-use crate::mistakes::server_with_passwords;
+use crate::usage_errors::server_with_passwords;
 use crate::prune::{EAGER, prune, watermark_passed};
 use crate::support::bed::{Bed, EVENTS, OUTBOX};
 use crate::support::oracle::Message;
@@ -809,7 +809,7 @@ fn works_on(version: &str) {
     let server = Postgres::start_version(version, &[]);
     let mut bed = Bed::on(Arc::new(server), shared_kafka());
     bed.init();
-    check::finds(&bed, &[], &["replication_factor", "wal_unlimited"]);
+    check::assert_findings(&bed, &[], &["replication_factor", "wal_unlimited"]);
     for _ in 0..2 {
         let mut worker = bed.streaming();
         bed.insert(1, 10);

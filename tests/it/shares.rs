@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::prune::{calm, stored, watermark_passed};
-use crate::servers_fail::flows;
+use crate::servers_fail::wait_for_more_events;
 use crate::support::bed::{Bed, Load};
 use crate::support::eventually;
 use crate::support::servers::ROOT;
@@ -71,7 +71,7 @@ fn two_workers_take_over_from_one_under_load_as_the_manual_says() {
     bed.init();
     let mut alone = bed.streaming();
     let load = Load::start(&bed, 3, Duration::from_millis(4));
-    flows(&bed, 100);
+    wait_for_more_events(&bed, 100);
     let [publications, wait, copy, record] = &statements(&bed)[..] else { panic!("the manual has four") };
     eventually("the outbox can be locked", || {
         let done = bed.client.batch_execute(publications);
@@ -89,7 +89,7 @@ fn two_workers_take_over_from_one_under_load_as_the_manual_says() {
     let one = bed.slot.clone();
     let dropped = bed.run(&["drop", "--give-up-undelivered", &one]);
     assert_eq!(dropped.code, Some(0), "{}{}", dropped.stdout, dropped.stderr);
-    flows(&bed, 200);
+    wait_for_more_events(&bed, 200);
     load.stop();
     assert_eq!(bed.arrived().1.repeats, 0);
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use crate::check::{findings, mend, names};
+use crate::check::{findings, apply_fixes, names};
 use crate::support::bed::{Bed, EVENTS, POSITIONS};
 use crate::support::eventually;
 use crate::support::servers::{self, Postgres};
@@ -20,7 +20,7 @@ fn host_of(bed: &Bed, servers: &[&Postgres]) -> String {
 }
 
 /// Returns the `standby_slot` findings of `check`.
-fn of_standbys(bed: &Bed) -> Vec<Value> {
+fn standby_findings(bed: &Bed) -> Vec<Value> {
     findings(bed, &[]).into_iter().filter(|finding| finding["name"] == "standby_slot").collect()
 }
 
@@ -30,11 +30,11 @@ fn status(bed: &Bed) -> Value {
 
 /// Waits until the standby has synchronized the slot, which it does only once the slot needs no
 /// catalog rows that the standby has removed.
-fn until_it_is_kept(bed: &mut Bed) {
+fn wait_for_slot_sync(bed: &mut Bed) {
     eventually("the standby keeps the slot", || {
         bed.insert(1, 1);
         bed.sql("CHECKPOINT");
-        of_standbys(bed).is_empty().then_some(())
+        standby_findings(bed).is_empty().then_some(())
     });
 }
 
@@ -54,11 +54,11 @@ fn after_a_switchover_the_old_primarys_leftover_slot_is_reported_and_fixed() {
 
     // `sync_replication_slots` is still off on the standby.
     let found = eventually("the standby is found without the slot", || {
-        of_standbys(&bed).into_iter().find(|f| f["found"].as_str().unwrap().contains("does not exist"))
+        standby_findings(&bed).into_iter().find(|f| f["found"].as_str().unwrap().contains("does not exist"))
     });
     assert!(found["fix"].as_str().unwrap().starts_with("ALTER SYSTEM SET sync_replication_slots = on;"));
-    mend(&standby.url("postgres"), &[found], &["standby_slot"]);
-    until_it_is_kept(&mut bed);
+    apply_fixes(&standby.url("postgres"), &[found], &["standby_slot"]);
+    wait_for_slot_sync(&mut bed);
     assert_eq!(status(&bed)["standbys"], serde_json::json!([]));
     worker.stop();
 
@@ -78,14 +78,14 @@ fn after_a_switchover_the_old_primarys_leftover_slot_is_reported_and_fixed() {
     old.start_again();
 
     let mut worker = bed.streaming();
-    let found = of_standbys(&bed);
+    let found = standby_findings(&bed);
     let says = format!("standby 127.0.0.1:{}: replication slot {} on this standby is left over", old.port, bed.slot);
     assert!(found.len() == 1 && found[0]["found"].as_str().unwrap().starts_with(&says), "{found:#?}");
     let json = eventually("it streams", || Some(status(&bed)).filter(|json| json["status"] == "fine"));
     assert!(json["summary"].as_str().unwrap().contains("a failover to 127.0.0.1"), "{json:#}");
     assert_eq!(json["standbys"][0]["fix"], found[0]["fix"]);
-    mend(&old.url("postgres"), &found, &["standby_slot"]);
-    until_it_is_kept(&mut bed);
+    apply_fixes(&old.url("postgres"), &found, &["standby_slot"]);
+    wait_for_slot_sync(&mut bed);
     worker.stop();
 }
 

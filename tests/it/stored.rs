@@ -208,7 +208,7 @@ fn lose_slot(bed: &mut Bed) {
 }
 
 /// Asserts that each key has the events 1 to `last`, in order.
-fn in_order(messages: &[Message], keys: std::ops::Range<i64>, last: i64) {
+fn assert_in_order(messages: &[Message], keys: std::ops::Range<i64>, last: i64) {
     for key in keys {
         let of_key = messages.iter().filter(|message| message.key() == key.to_string());
         let numbers: Vec<String> =
@@ -249,7 +249,7 @@ fn a_column_assigned_on_insert_orders_recovered_events() {
         write(&mut bed, 0..10, 1..9);
         lose_slot(&mut bed);
         bed.does(&["recover", "--wait", "100"]);
-        in_order(&bed.topic.read(), 0..10, 8);
+        assert_in_order(&bed.topic.read(), 0..10, 8);
     }
     // These give no order: a cached sequence, the transaction's start time, and a timestamp that is
     // too coarse.
@@ -281,7 +281,7 @@ fn commit_timestamps_order_recovered_events_until_an_event_is_updated() {
     write(&mut bed, 4..10, 9..10);
     lose_slot(&mut bed);
     bed.does(&["recover", "--wait", "100"]);
-    in_order(&bed.topic.read(), 0..10, 9);
+    assert_in_order(&bed.topic.read(), 0..10, 9);
     let extension = "SELECT count(*) FROM pg_extension WHERE extname = 'pageinspect'";
     assert_eq!(bed.value::<i64>(extension), 0);
 

@@ -14,7 +14,7 @@ use openssl::rsa::Rsa;
 use openssl::x509::extension::BasicConstraints;
 use openssl::x509::{X509, X509Name};
 
-use crate::mistakes::server_with_passwords;
+use crate::usage_errors::server_with_passwords;
 use crate::support::bed::{Bed, Rule};
 use crate::support::servers::{self, shared_kafka};
 use crate::support::{eventually, worker};
@@ -195,20 +195,20 @@ fn a_backlog_arrives_over_tls_and_the_worker_survives_a_server_crash() {
 }
 
 /// Starts a listener that responds to every connection with `response`, and returns its port.
-fn listener(says: Vec<u8>) -> u16 {
+fn listener(response: Vec<u8>) -> u16 {
     let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || {
         for connection in listener.incoming() {
             let mut connection = connection.unwrap();
             let _ = connection.read(&mut [0; 8192]);
-            let _ = connection.write_all(&says);
+            let _ = connection.write_all(&response);
         }
     });
     port
 }
 
-fn refusal(code: &str, message: &str) -> Vec<u8> {
+fn error_response(code: &str, message: &str) -> Vec<u8> {
     let fields = format!("SFATAL\0C{code}\0M{message}\0\0");
     [&b"E"[..], &u32::try_from(4 + fields.len()).unwrap().to_be_bytes(), fields.as_bytes()].concat()
 }
@@ -229,22 +229,22 @@ fn permanent_connection_failures_are_distinguished_from_transient_ones() {
         (ssh, "prefer", 2, "is not a PostgreSQL server: it responded with \"SSH-2.0"),
         // PgBouncer uses SQLSTATE 08P01 for every error.
         (
-            refusal("08P01", "unsupported startup parameter in options: search_path"),
+            error_response("08P01", "unsupported startup parameter in options: search_path"),
             "disable",
             2,
             "search_path",
         ),
-        (refusal("08P01", "no such database: shop"), "disable", 2, "no such database"),
+        (error_response("08P01", "no such database: shop"), "disable", 2, "no such database"),
         (
-            refusal("08P01", "server login has been failing, cached error: connect failed"),
+            error_response("08P01", "server login has been failing, cached error: connect failed"),
             "disable",
             4,
             "cached",
         ),
-        (refusal("08P01", "query_wait_timeout"), "disable", 4, "query_wait_timeout"),
-        (refusal("0A000", "unsupported frontend protocol"), "disable", 2, "protocol"),
-        (refusal("28000", "no pg_hba.conf entry for host"), "disable", 2, "pg_hba.conf"),
-        (refusal("57P03", "the database system is starting up"), "disable", 4, "starting up"),
+        (error_response("08P01", "query_wait_timeout"), "disable", 4, "query_wait_timeout"),
+        (error_response("0A000", "unsupported frontend protocol"), "disable", 2, "protocol"),
+        (error_response("28000", "no pg_hba.conf entry for host"), "disable", 2, "pg_hba.conf"),
+        (error_response("57P03", "the database system is starting up"), "disable", 4, "starting up"),
     ];
     for (says, mode, code, text) in cases {
         let ended = answered(says, mode);

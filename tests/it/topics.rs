@@ -15,7 +15,7 @@ use crate::support::servers::{self, Kafka};
 const TABLE: &str = "CREATE TABLE outbox (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, aggregatetype text, aggregateid text, payload text)";
 
 /// Returns a test environment whose topics are named `PREFIX.AGGREGATETYPE`, and the unique prefix.
-fn bed(kafka: &str) -> (Bed, String) {
+fn routed_env(kafka: &str) -> (Bed, String) {
     let mut bed = Bed::new();
     let prefix = unique();
     bed.sql(TABLE);
@@ -43,7 +43,7 @@ fn topic(bed: &Bed, name: &str, partitions: i32) -> Topic {
 
 #[apply(test)]
 fn events_are_routed_by_a_column_and_wait_for_a_missing_topic() {
-    let (mut bed, prefix) = bed("");
+    let (mut bed, prefix) = routed_env("");
     let name = |kind: &str| format!("{prefix}.{kind}");
     let mut orders = topic(&bed, &name("Order"), 3);
     let mut worker = bed.start();
@@ -56,8 +56,8 @@ fn events_are_routed_by_a_column_and_wait_for_a_missing_topic() {
     assert!(said.contains("of unconfirmed WAL"), "{said}");
     assert_eq!(orders.wait_for_count(20).len(), 20, "no event may overtake the one that waits");
     eventually("the readiness probe reports the wait", || {
-        let (code, told) = worker.get("/readyz");
-        (code == 503 && told.contains("an event has been waiting")).then_some(())
+        let (code, body) = worker.get("/readyz");
+        (code == 503 && body.contains("an event has been waiting")).then_some(())
     });
     let customers = topic(&bed, &name("customer"), 2);
     assert_eq!(customers.wait_for_count(5).len(), 5);
@@ -81,7 +81,7 @@ fn events_are_routed_by_a_column_and_wait_for_a_missing_topic() {
 
 #[apply(test)]
 fn check_suggests_a_grant_if_its_role_cannot_read_the_topic_column() {
-    let (mut bed, prefix) = bed("");
+    let (mut bed, prefix) = routed_env("");
     insert(&mut bed, "refund", 0..1);
     bed.log_in_as_tailer();
     let blind: Value = serde_json::from_str(&bed.run(&["check", "--json"]).stdout).unwrap();
@@ -97,14 +97,14 @@ fn check_suggests_a_grant_if_its_role_cannot_read_the_topic_column() {
 #[apply(test)]
 fn missing_topics_are_created_up_to_topics_max() {
     let (mut bed, prefix) =
-        bed("topics_max = 2\nnew_topics = { partitions = 4, settings = { 'retention.ms' = '3600000' } }");
+        routed_env("topics_max = 2\nnew_topics = { partitions = 4, settings = { 'retention.ms' = '3600000' } }");
     let mut worker = bed.start();
     worker.streams();
     insert(&mut bed, "a", 0..10);
     insert(&mut bed, "b", 0..10);
-    let made: Vec<Topic> =
+    let created: Vec<Topic> =
         ["a", "b"].map(|kind| Topic::at(&bed.topic.brokers, &format!("{prefix}.{kind}"), 4)).into();
-    for topic in &made {
+    for topic in &created {
         assert_eq!(topic.wait_for_count(10).len(), 10);
     }
     insert(&mut bed, "c", 0..1);
@@ -114,7 +114,7 @@ fn missing_topics_are_created_up_to_topics_max() {
         "{why}"
     );
     assert!(!Topic::at(&bed.topic.brokers, &format!("{prefix}.c"), 1).exists());
-    for topic in made {
+    for topic in created {
         topic.delete();
     }
 }
@@ -122,7 +122,7 @@ fn missing_topics_are_created_up_to_topics_max() {
 /// librdkafka keeps a batch for a partition that was ever paused, instead of failing it when the topic disappears.
 #[apply(test)]
 fn a_topic_that_is_deleted_under_the_worker_is_created_again() {
-    let (mut bed, prefix) = bed("new_topics = { partitions = 1 }");
+    let (mut bed, prefix) = routed_env("new_topics = { partitions = 1 }");
     let mut worker = bed.streaming();
     let topic = Topic::at(&bed.topic.brokers, &format!("{prefix}.a"), 1);
     insert(&mut bed, "a", 0..100);
@@ -145,17 +145,17 @@ fn init_creates_the_configured_topics_if_new_topics_is_set() {
     bed.settings.outbox = format!("[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{name}'\n");
     bed.exempt(EVENTS, "they are in a topic of their own");
     bed.write_config();
-    let made = Topic::at(&bed.topic.brokers, &name, 4);
+    let created = Topic::at(&bed.topic.brokers, &name, 4);
     let dry = bed.does(&["init", "--dry-run"]);
     assert!(dry.stdout.contains(&format!("-- create topic {name} in Kafka")), "{dry:#?}");
-    assert!(!made.exists());
+    assert!(!created.exists());
     let init = bed.does(&["init"]);
     assert!(init.stdout.contains(&format!("created topic {name}")), "{init:#?}");
     let mut worker = bed.start();
     bed.insert(1, 10);
-    assert_eq!(made.wait_for_count(10).len(), 10);
+    assert_eq!(created.wait_for_count(10).len(), 10);
     worker.stop();
-    made.delete();
+    created.delete();
 }
 
 #[apply(test)]
@@ -198,8 +198,8 @@ fn init_creates_no_topic_if_kafka_would_reject_one() {
     let fixes = found.iter().filter(|found| found["name"] == "topic_missing").map(|found| &found["fix"]);
     let fixes: Vec<_> = fixes.collect();
     assert!(fixes.len() == 2 && fixes.iter().all(|fix| fix.to_string().contains("`outbox-tailer init`")), "{fixes:?}");
-    let made = bed.does(&["init"]).stdout;
-    assert_eq!(made.lines().filter(|line| line.starts_with("created ") && line.contains("topic")).count(), 2, "{made}");
+    let stdout = bed.does(&["init"]).stdout;
+    assert_eq!(stdout.lines().filter(|line| line.starts_with("created ") && line.contains("topic")).count(), 2, "{stdout}");
     assert!(topics.iter().all(Topic::exists));
     topics[1].delete();
     eventually("it is gone", || (!topics[1].exists()).then_some(()));
@@ -211,7 +211,7 @@ fn init_creates_no_topic_if_kafka_would_reject_one() {
 
 #[apply(test)]
 fn a_worker_that_cannot_create_a_topic_waits_for_it_and_is_not_ready() {
-    let (mut bed, prefix) = bed("");
+    let (mut bed, prefix) = routed_env("");
     bed.settings.kafka = "new_topics = { replication_factor = 9 }".to_owned();
     bed.write_config();
     assert!(names(&findings(&bed, &[])).contains(&"new_topics"));
@@ -223,20 +223,20 @@ fn a_worker_that_cannot_create_a_topic_waits_for_it_and_is_not_ready() {
     let said = worker.says("an event has been waiting").to_string();
     assert!(said.contains(&format!("rejects the creation of topic {prefix}.a")), "{said}");
     eventually("the worker has retried", || {
-        let (code, told) = worker.get("/readyz");
-        let waited = told.split_once("waiting for this topic for ")?.1;
+        let (code, body) = worker.get("/readyz");
+        let waited = body.split_once("waiting for this topic for ")?.1;
         (code == 503 && !["0.", "1.", "2."].iter().any(|short| waited.starts_with(short))).then_some(())
     });
-    let made = topic(&bed, &format!("{prefix}.a"), 2);
-    assert_eq!(made.wait_for_count(10).len(), 10);
+    let created = topic(&bed, &format!("{prefix}.a"), 2);
+    assert_eq!(created.wait_for_count(10).len(), 10);
     assert_eq!(worker.logged("streaming").len(), 1, "{:?}", worker.log());
     worker.stop();
-    made.delete();
+    created.delete();
 }
 
 #[apply(test)]
 fn a_topic_that_is_deleted_while_streaming_is_reported_and_nothing_is_lost() {
-    let (mut bed, prefix) = bed("");
+    let (mut bed, prefix) = routed_env("");
     let name = format!("{prefix}.Order");
     let orders = topic(&bed, &name, 1);
     let mut worker = bed.start();
@@ -247,16 +247,16 @@ fn a_topic_that_is_deleted_while_streaming_is_reported_and_nothing_is_lost() {
     insert(&mut bed, "Order", 5..10);
     let said = worker.says("has not acknowledged the oldest event").to_string();
     assert!(said.contains(&format!("topic {name} no longer exists")), "{said}");
-    let anew = topic(&bed, &name, 1);
-    let keys: Vec<String> = anew.wait_for_count(5).iter().map(|message| message.key()).collect();
+    let recreated = topic(&bed, &name, 1);
+    let keys: Vec<String> = recreated.wait_for_count(5).iter().map(|message| message.key()).collect();
     assert_eq!(keys[keys.len() - 5..], ["5", "6", "7", "8", "9"]);
     worker.stop();
-    anew.delete();
+    recreated.delete();
 }
 
 #[apply(test)]
 fn topics_of_stored_rows_are_resolved_by_init_check_and_the_first_event() {
-    let (mut bed, prefix) = bed("");
+    let (mut bed, prefix) = routed_env("");
     let name = |kind: &str| format!("{prefix}.{kind}");
     let topics = ["a", "b"].map(|kind| topic(&bed, &name(kind), 2));
     for kind in ["a", "b", "c"] {
@@ -286,7 +286,7 @@ fn topics_of_stored_rows_are_resolved_by_init_check_and_the_first_event() {
 
 #[apply(test)]
 fn rows_deleted_in_the_same_transaction_are_published_and_check_reports_the_risk() {
-    let (mut bed, prefix) = bed("");
+    let (mut bed, prefix) = routed_env("");
     let orders = topic(&bed, &format!("{prefix}.Order"), 1);
     let mut worker = bed.streaming();
     for _ in 0..3 {
@@ -311,10 +311,10 @@ fn init_waits_until_the_broker_knows_the_created_topics() {
         "listeners=CONTROLLER://127.0.0.1:{port}",
         "broker.session.timeout.ms=60000",
     ]);
-    let wire = Proxy::start(controller.port);
+    let proxy = Proxy::start(controller.port);
     let broker = Kafka::start_in_cluster(&[
         "process.roles=broker",
-        &format!("controller.quorum.voters=2@127.0.0.1:{}", wire.port),
+        &format!("controller.quorum.voters=2@127.0.0.1:{}", proxy.port),
         "controller.quorum.fetch.timeout.ms=60000",
         "controller.quorum.request.timeout.ms=60000",
         "broker.session.timeout.ms=60000",
@@ -330,9 +330,9 @@ fn init_waits_until_the_broker_knows_the_created_topics() {
         let topic = Topic::at(&bed.topic.brokers, name, 1);
         topic.delete();
         eventually("it is gone", || (!topic.exists()).then_some(()));
-        wire.delay(Duration::from_millis(700));
+        proxy.delay(Duration::from_millis(700));
         bed.does(&["init"]);
         assert!(topic.exists(), "{name}");
-        wire.delay(Duration::ZERO);
+        proxy.delay(Duration::ZERO);
     }
 }

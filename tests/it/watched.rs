@@ -7,15 +7,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::kills::kafka_through_a_proxy;
-use crate::servers_fail::all_is_well;
+use crate::servers_fail::wait_until_confirmed;
 use crate::support::bed::{Bed, Load};
 use crate::support::eventually;
 use crate::support::servers::{self, Postgres};
 use crate::support::worker::Worker;
-use crate::wires::signal_all;
+use crate::network_faults::signal_all;
 
 /// Scrapes the metrics, keyed by name and labels without the `outbox_tailer_` prefix.
-pub fn figures(worker: &mut Worker) -> HashMap<String, f64> {
+pub fn scrape(worker: &mut Worker) -> HashMap<String, f64> {
     let (status, text) = worker.get("/metrics");
     assert_eq!(status, 200);
     let lines = text.lines().filter(|line| !line.starts_with('#') && !line.is_empty());
@@ -29,24 +29,24 @@ pub fn figures(worker: &mut Worker) -> HashMap<String, f64> {
 }
 
 /// Waits until a metric satisfies the predicate, and returns that scrape.
-pub fn shows(worker: &mut Worker, name: &str, right: impl Fn(f64) -> bool) -> HashMap<String, f64> {
+pub fn wait_for_metric(worker: &mut Worker, name: &str, right: impl Fn(f64) -> bool) -> HashMap<String, f64> {
     let mut last = None;
     eventually(name, || {
-        let all = figures(worker);
+        let all = scrape(worker);
         last = all.get(name).copied();
         last.is_some_and(&right).then_some(all)
     })
 }
 
 /// Waits until `/readyz` returns this status and a body that starts with `says`.
-pub fn is_ready(worker: &mut Worker, status: u16, says: &str) {
+pub fn wait_for_readyz(worker: &mut Worker, status: u16, says: &str) {
     eventually(says, || {
         let (found, text) = worker.get("/readyz");
         (found == status && text.starts_with(says)).then_some(())
     });
 }
 
-fn of_slot(bed: &mut Bed, what: &str) -> f64 {
+fn slot_value(bed: &mut Bed, what: &str) -> f64 {
     let slot = bed.slot.clone();
     bed.value(&format!("SELECT ({what})::float8 FROM pg_replication_slots WHERE slot_name = '{slot}'"))
 }
@@ -64,13 +64,13 @@ fn the_metrics_agree_with_those_of_the_servers() {
     bed.sql("UPDATE outbox_event SET event_type = 'OrderSeen' WHERE order_id = 1");
     bed.arrived();
     bed.confirmed();
-    let all = shows(&mut worker, "events_acknowledged_total", |n| n == 50.0);
+    let all = wait_for_metric(&mut worker, "events_acknowledged_total", |n| n == 50.0);
     assert_eq!(all["events_published_total"], 50.0);
     assert_eq!(all["commit_to_acknowledgement_seconds_count"], 50.0);
     assert_eq!((all["in_flight_events"], all["events_repeated_total"]), (0.0, 0.0));
     assert_eq!(all[&format!("topic_partitions{{topic=\"{}\"}}", bed.topic.name)], 6.0);
-    let confirmed = of_slot(&mut bed, "confirmed_flush_lsn - '0/0'");
-    shows(&mut worker, "position_lsn{position=\"confirmed\"}", |lsn| lsn >= confirmed);
+    let confirmed = slot_value(&mut bed, "confirmed_flush_lsn - '0/0'");
+    wait_for_metric(&mut worker, "position_lsn{position=\"confirmed\"}", |lsn| lsn >= confirmed);
 
     // Block Kafka under load, so that the slot stalls while the WAL grows.
     proxy.black_hole();
@@ -81,11 +81,11 @@ fn the_metrics_agree_with_those_of_the_servers() {
         ("slot_headroom_bytes", "10000000000 - (pg_current_wal_lsn() - restart_lsn)"),
     ];
     // Other tests write to the same server, so compare with a range.
-    let before = compared.map(|(_, sql)| of_slot(&mut bed, sql));
-    let sampled = figures(&mut worker)["slot_sampled_timestamp_seconds"];
-    let all = shows(&mut worker, "slot_sampled_timestamp_seconds", |at| at > sampled);
+    let before = compared.map(|(_, sql)| slot_value(&mut bed, sql));
+    let sampled = scrape(&mut worker)["slot_sampled_timestamp_seconds"];
+    let all = wait_for_metric(&mut worker, "slot_sampled_timestamp_seconds", |at| at > sampled);
     for ((figure, sql), before) in compared.into_iter().zip(before) {
-        let (reported, after) = (all[figure], of_slot(&mut bed, sql));
+        let (reported, after) = (all[figure], slot_value(&mut bed, sql));
         let (least, most) = (before.min(after) * 0.9, before.max(after) * 1.1);
         assert!((least..=most).contains(&reported), "{figure}: {reported}, the server says {before} to {after}");
     }
@@ -93,8 +93,8 @@ fn the_metrics_agree_with_those_of_the_servers() {
     assert_eq!(all["slot_active"], 1.0);
     assert!(all["in_flight_events"] > 0.0 && all["oldest_unacknowledged_seconds"] > 0.0);
     proxy.heal();
-    assert_eq!(all_is_well(&mut bed), 0);
-    let all = shows(&mut worker, "events_acknowledged_total", |n| n == 30_050.0);
+    assert_eq!(wait_until_confirmed(&mut bed), 0);
+    let all = wait_for_metric(&mut worker, "events_acknowledged_total", |n| n == 30_050.0);
     assert_eq!(all["oldest_unacknowledged_seconds"], 0.0);
     worker.stop();
 }
@@ -109,12 +109,12 @@ fn duplicates_and_latencies_agree_with_the_topic() {
     let mut worker = bed.streaming();
     let began = Instant::now();
     (1..=20).for_each(|key| bed.insert(key, 1));
-    let all = shows(&mut worker, "events_acknowledged_total", |n| n == 20.0);
+    let all = wait_for_metric(&mut worker, "events_acknowledged_total", |n| n == 20.0);
     let (sum, took) = (all["commit_to_acknowledgement_seconds_sum"], began.elapsed().as_secs_f64());
     assert!(sum > 0.0 && sum < 20.0 * took, "{sum} s for 20 events in {took} s");
     bed.terminate("walsender");
     worker.streams_again(2);
-    let all = shows(&mut worker, "events_acknowledged_total", |n| n >= 40.0);
+    let all = wait_for_metric(&mut worker, "events_acknowledged_total", |n| n >= 40.0);
     let (_, verdict) = bed.arrived();
     assert!(verdict.repeats > 0);
     assert_eq!(all["events_repeated_total"], verdict.repeats as f64);
@@ -128,29 +128,29 @@ fn limits_positions_and_partitions_agree_with_those_of_the_servers() {
     let mut bed = Bed::on(Arc::new(Postgres::start(&settings)), servers::shared_kafka());
     bed.init();
     let mut worker = bed.delivering(50);
-    let end = of_slot(&mut bed, "pg_current_wal_lsn() - '0/0'");
-    let all = shows(&mut worker, "slot_active", |active| active == 1.0); // the first sample may predate the stream
+    let end = slot_value(&mut bed, "pg_current_wal_lsn() - '0/0'");
+    let all = wait_for_metric(&mut worker, "slot_active", |active| active == 1.0); // the first sample may predate the stream
     for position in ["received", "published", "acknowledged", "confirmed"] {
         let reported = all[&format!("position_lsn{{position=\"{position}\"}}")];
         assert!(reported <= end + 1e6 && reported > 0.0, "{position}: {reported}, the WAL ends at {end}");
     }
     let close = |reported: f64, is: f64| assert!((reported - is).abs() <= is / 10.0, "{reported}, the server says {is}");
-    close(all["slot_safe_wal_bytes"], of_slot(&mut bed, "safe_wal_size"));
-    close(all["slot_headroom_bytes"], of_slot(&mut bed, "safe_wal_size"));
+    close(all["slot_safe_wal_bytes"], slot_value(&mut bed, "safe_wal_size"));
+    close(all["slot_headroom_bytes"], slot_value(&mut bed, "safe_wal_size"));
     assert_eq!(all["slot_seconds_until_idle_timeout"], f64::INFINITY, "a worker has the slot");
 
     bed.topic.grow(9);
     let topic = format!("{{topic=\"{}\"}}", bed.topic.name);
-    let all = shows(&mut worker, &format!("topic_partitions{topic}"), |n| n == 9.0);
+    let all = wait_for_metric(&mut worker, &format!("topic_partitions{topic}"), |n| n == 9.0);
     assert_eq!(all[&format!("topic_placed_partitions{topic}")], 6.0);
 
     bed.sql("ALTER TABLE outbox_tailer.position RENAME TO hidden");
     bed.terminate("walsender");
-    let all = shows(&mut worker, "slot_seconds_until_idle_timeout", f64::is_finite);
+    let all = wait_for_metric(&mut worker, "slot_seconds_until_idle_timeout", f64::is_finite);
     let left = "3600 - extract(epoch FROM now() - inactive_since)";
-    close(all["slot_seconds_until_idle_timeout"], of_slot(&mut bed, left));
+    close(all["slot_seconds_until_idle_timeout"], slot_value(&mut bed, left));
     bed.sql("ALTER TABLE outbox_tailer.hidden RENAME TO position");
-    is_ready(&mut worker, 200, "streaming");
+    wait_for_readyz(&mut worker, 200, "streaming");
     worker.stop();
 }
 
@@ -170,7 +170,7 @@ fn an_old_transaction_retains_wal_that_is_confirmed() {
     // The server moves restart_lsn only with a running-xacts record.
     let all = eventually("more is retained than unconfirmed", || {
         bed.sql("INSERT INTO noise SELECT repeat('x', 900) FROM generate_series(1, 2000)");
-        let all = figures(&mut worker);
+        let all = scrape(&mut worker);
         (all["slot_retained_bytes"] > 10e6 && all["slot_unconfirmed_bytes"] < 4e6).then_some(all)
     });
     assert_eq!(all["ready"], 1.0);
@@ -188,23 +188,23 @@ fn the_lag_grows_while_disconnected_but_not_with_the_wal_of_other_tables() {
     // not count as lag.
     bed.sql("CREATE TABLE noise (t text)");
     let before =
-        shows(&mut worker, "slot_sampled_timestamp_seconds", |at| at > 0.0)["slot_sampled_timestamp_seconds"];
+        wait_for_metric(&mut worker, "slot_sampled_timestamp_seconds", |at| at > 0.0)["slot_sampled_timestamp_seconds"];
     eventually("the WAL of others is sampled three times", || {
         bed.sql("INSERT INTO noise SELECT repeat('x', 900) FROM generate_series(1, 5000)");
-        let all = figures(&mut worker);
+        let all = scrape(&mut worker);
         (all["slot_sampled_timestamp_seconds"] > before + 10.0 && all["slot_lag_seconds"] < 9.0).then_some(())
     });
     // Hide the position table, so that the worker cannot stream while the WAL grows.
     bed.sql("ALTER TABLE outbox_tailer.position RENAME TO hidden");
     bed.terminate("walsender");
-    is_ready(&mut worker, 503, "disconnected: ");
+    wait_for_readyz(&mut worker, 503, "disconnected: ");
     bed.sql("INSERT INTO noise SELECT repeat('x', 900) FROM generate_series(1, 5000)");
-    let all = shows(&mut worker, "slot_lag_seconds", |lag| lag > 6.0);
+    let all = wait_for_metric(&mut worker, "slot_lag_seconds", |lag| lag > 6.0);
     assert_eq!((all["ready"], all["slot_active"]), (0.0, 0.0));
     bed.sql("ALTER TABLE outbox_tailer.hidden RENAME TO position");
-    is_ready(&mut worker, 200, "streaming");
-    shows(&mut worker, "slot_lag_seconds", |lag| lag < 6.0);
-    assert!(figures(&mut worker)["reconnects_total"] >= 1.0);
+    wait_for_readyz(&mut worker, 200, "streaming");
+    wait_for_metric(&mut worker, "slot_lag_seconds", |lag| lag < 6.0);
+    assert!(scrape(&mut worker)["reconnects_total"] >= 1.0);
     worker.stop();
 }
 
@@ -213,35 +213,35 @@ fn readiness_names_the_unreachable_server_and_recovers_automatically() {
     let (mut bed, proxy) = kafka_through_a_proxy();
     let load = Load::start(&bed, 1, Duration::from_millis(5));
     let mut worker = bed.streaming();
-    is_ready(&mut worker, 200, "streaming");
+    wait_for_readyz(&mut worker, 200, "streaming");
     assert_eq!(worker.get("/healthz"), (200, "alive\n".to_owned()));
     proxy.black_hole();
     // Depending on timing, either the unacknowledged event or the unresponsive brokers are reported
     // first.
-        is_ready(&mut worker, 503, "blocked: Kafka ");
+        wait_for_readyz(&mut worker, 503, "blocked: Kafka ");
     assert_eq!(worker.get("/healthz").0, 200, "a restart would not help");
     proxy.heal();
-    is_ready(&mut worker, 200, "streaming");
+    wait_for_readyz(&mut worker, 200, "streaming");
     load.stop();
     bed.arrived();
     bed.confirmed();
     // The outage is also detected while no event is in flight.
     proxy.black_hole();
-    is_ready(&mut worker, 503, "blocked: Kafka does not answer");
+    wait_for_readyz(&mut worker, 503, "blocked: Kafka does not answer");
     proxy.heal();
-    is_ready(&mut worker, 200, "streaming");
-    all_is_well(&mut bed);
+    wait_for_readyz(&mut worker, 200, "streaming");
+    wait_until_confirmed(&mut bed);
     worker.stop();
 
     let mut bed = Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     bed.init();
     let mut worker = bed.streaming();
     bed.postgres.stop("fast");
-    is_ready(&mut worker, 503, "disconnected: could not connect to PostgreSQL");
-    let failures = figures(&mut worker)["slot_sample_failures_total"];
-    shows(&mut worker, "slot_sample_failures_total", |n| n > failures);
+    wait_for_readyz(&mut worker, 503, "disconnected: could not connect to PostgreSQL");
+    let failures = scrape(&mut worker)["slot_sample_failures_total"];
+    wait_for_metric(&mut worker, "slot_sample_failures_total", |n| n > failures);
     bed.postgres.start_again();
-    is_ready(&mut worker, 200, "streaming");
+    wait_for_readyz(&mut worker, 200, "streaming");
     bed.client = bed.connect();
     worker.stop();
 }
@@ -252,15 +252,15 @@ fn a_suspended_postgresql_is_reported_before_the_stream_times_out() {
     let mut bed = Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     bed.init();
     let mut worker = bed.streaming();
-    shows(&mut worker, "slot_sampled_timestamp_seconds", |at| at > 0.0);
+    wait_for_metric(&mut worker, "slot_sampled_timestamp_seconds", |at| at > 0.0);
     signal_all(&bed.postgres, "STOP");
     let reported = std::panic::catch_unwind(AssertUnwindSafe(|| {
-        is_ready(&mut worker, 503, "disconnected: PostgreSQL has stopped responding");
+        wait_for_readyz(&mut worker, 503, "disconnected: PostgreSQL has stopped responding");
         worker.says("PostgreSQL has stopped responding: ")
     }));
     signal_all(&bed.postgres, "CONT"); // otherwise the server could not be shut down
     reported.unwrap();
-    is_ready(&mut worker, 200, "streaming");
+    wait_for_readyz(&mut worker, 200, "streaming");
     worker.says("PostgreSQL is responding again");
     assert_eq!(worker.logged("PostgreSQL has stopped responding: ").len(), 1);
     assert!(worker.logged("streaming").len() == 1, "one session");
@@ -274,7 +274,7 @@ fn a_deleted_topic_is_reported_within_seconds() {
     let mut worker = bed.delivering(1);
     bed.exempt(crate::support::bed::EVENTS, "the topic is deleted with what it held");
     bed.topic.delete();
-    is_ready(&mut worker, 503, "blocked: topic ");
+    wait_for_readyz(&mut worker, 503, "blocked: topic ");
     worker.kill();
 }
 
@@ -286,18 +286,18 @@ fn a_standby_worker_is_alive_and_names_the_active_worker() {
     bed.init();
     let mut active = bed.streaming();
     let mut standby = bed.start();
-    is_ready(&mut standby, 503, "standby: ");
+    wait_for_readyz(&mut standby, 503, "standby: ");
     let (ready, says) = standby.get("/readyz?standby=ok");
     let instance: String = bed.value("SELECT instance FROM outbox_tailer.position");
     assert!(ready == 200 && says.contains(&instance), "{says} does not name {instance}");
     assert_eq!(standby.get("/healthz").0, 200);
-    let all = shows(&mut standby, "slot_sampled_timestamp_seconds", |at| at > 0.0);
+    let all = wait_for_metric(&mut standby, "slot_sampled_timestamp_seconds", |at| at > 0.0);
     assert_eq!(all["state{state=\"standby\"}"], 1.0);
     // A standby worker reports NaN while little WAL is unconfirmed, because only the streaming
     // worker knows the lag then.
-    shows(&mut standby, "slot_lag_seconds", f64::is_nan);
+    wait_for_metric(&mut standby, "slot_lag_seconds", f64::is_nan);
     active.stop();
-    is_ready(&mut standby, 200, "streaming");
+    wait_for_readyz(&mut standby, 200, "streaming");
     standby.stop();
 }
 
@@ -355,9 +355,9 @@ fn a_listen_address_in_use_does_not_delay_events() {
     let mut worker = bed.streaming();
     worker.says("observe.listen is already in use");
     bed.insert(1, 5);
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     drop(taken);
-    is_ready(&mut worker, 200, "streaming");
+    wait_for_readyz(&mut worker, 200, "streaming");
     worker.stop();
     bed.settings.observe = "listen = '192.0.2.1:9464'".to_owned();
     bed.write_config();
@@ -383,8 +383,8 @@ fn http_clients_cannot_exhaust_the_workers_file_descriptors() {
     bed.terminate("walsender");
     worker.streams_again(2);
     bed.insert(1, 5);
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     drop(idle);
-    is_ready(&mut worker, 200, "streaming");
+    wait_for_readyz(&mut worker, 200, "streaming");
     worker.stop();
 }

@@ -4,8 +4,8 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::kills::{SQL, STREAM, insert_saying, kafka_through_a_proxy, postgres_through_a_proxy};
-use crate::servers_fail::{RSS_LIMIT, all_is_well, flows};
+use crate::kills::{SQL, STREAM, insert_with_payload, kafka_through_a_proxy, postgres_through_a_proxy};
+use crate::servers_fail::{RSS_LIMIT, wait_until_confirmed, wait_for_more_events};
 use crate::support::bed::{Bed, Load};
 use crate::support::number;
 use crate::support::proxy::Fault::{Corrupt, Cut, Hold};
@@ -29,7 +29,7 @@ fn high_latency_to_both_servers_only_slows_the_worker() {
     for key in 0..20 {
         bed.insert(key, 10);
     }
-    assert_eq!(all_is_well(&mut bed), 0);
+    assert_eq!(wait_until_confirmed(&mut bed), 0);
     worker.stop();
 }
 
@@ -43,10 +43,10 @@ fn a_slow_broker_delays_the_stream_without_ending_the_session() {
     bed.arrived();
     proxy.throttle(Some(100 << 10));
     bed.insert_in_transactions(1, 30_000, 100);
-    flows(&bed, 6000); // at about 300 bytes each, this takes longer than the timeout
+    wait_for_more_events(&bed, 6000); // at about 300 bytes each, this takes longer than the timeout
     assert!(bed.topic.count() < 30_000, "the broker was not slow");
     proxy.heal();
-    assert_eq!(all_is_well(&mut bed), 0);
+    assert_eq!(wait_until_confirmed(&mut bed), 0);
     assert_eq!(worker.logged("streaming").len(), 1, "{:#?}", worker.log());
     assert!(worker.peak_rss_bytes() < RSS_LIMIT);
     worker.stop();
@@ -59,12 +59,12 @@ fn an_acknowledgement_lost_after_the_append_causes_no_duplicates() {
     for round in 1..=5 {
         // Each round uses a new key, which also covers a producer's first records in a partition.
         proxy.when(ToServer, "a marked event", Cut(ToClient, 0));
-        insert_saying(&mut bed, round, "a marked event");
+        insert_with_payload(&mut bed, round, "a marked event");
         bed.insert(round, 10);
         proxy.happened(usize::try_from(round).unwrap());
         bed.arrived();
     }
-    assert_eq!(all_is_well(&mut bed), 0);
+    assert_eq!(wait_until_confirmed(&mut bed), 0);
     assert_eq!(worker.logged("streaming").len(), 1, "{:#?}", worker.log());
     worker.stop();
 }
@@ -83,13 +83,13 @@ fn connections_to_kafka_cut_at_random_bytes_cause_no_duplicates() {
     let load = Load::start(&bed, 3, Duration::from_millis(1));
     let cuts = number("OUTBOX_CUTS", 20);
     for cut in 1..=cuts {
-        flows(&bed, 20);
+        wait_for_more_events(&bed, 20);
         let way = if random.bool() { ToServer } else { ToClient };
         proxy.spoil("", Cut(way, random.u64(0..3000)));
         proxy.happened(usize::try_from(cut).unwrap());
     }
     load.stop();
-    assert_eq!(all_is_well(&mut bed), 0, "the producer is idempotent");
+    assert_eq!(wait_until_confirmed(&mut bed), 0, "the producer is idempotent");
     assert_eq!(worker.logged("streaming").len(), 1, "{:#?}", worker.log());
     worker.stop();
 }
@@ -105,7 +105,7 @@ fn connections_to_postgresql_cut_at_random_bytes_lose_nothing() {
     let load = Load::start(&bed, 3, Duration::from_millis(1));
     let cuts = usize::try_from(number("OUTBOX_CUTS", 20)).unwrap();
     for cut in 1..=cuts {
-        flows(&bed, 20);
+        wait_for_more_events(&bed, 20);
         let connection = if random.bool() { SQL } else { STREAM };
         let way = if random.bool() { ToServer } else { ToClient };
         proxy.spoil(connection, Cut(way, random.u64(0..1000)));
@@ -113,7 +113,7 @@ fn connections_to_postgresql_cut_at_random_bytes_lose_nothing() {
         worker.streams_again(cut + 1);
     }
     load.stop();
-    let repeats = all_is_well(&mut bed);
+    let repeats = wait_until_confirmed(&mut bed);
     eprintln!("cuts={cuts} events={} lost=0 inverted=0 repeats={repeats}", bed.committed().events.len());
     worker.stop();
 }
@@ -126,10 +126,10 @@ fn a_batch_corrupted_on_its_way_to_kafka_is_sent_again() {
     bed.insert(1, 10);
     bed.arrived();
     proxy.when(ToServer, "a marked event", Corrupt(ToServer, 0, 0xff));
-    insert_saying(&mut bed, 1, "a marked event");
+    insert_with_payload(&mut bed, 1, "a marked event");
     bed.insert(1, 10);
     proxy.happened(1);
-    assert_eq!(all_is_well(&mut bed), 0);
+    assert_eq!(wait_until_confirmed(&mut bed), 0);
     assert_eq!(worker.logged("streaming").len(), 1, "{:#?}", worker.log());
     worker.stop();
 }
@@ -144,11 +144,11 @@ fn a_producer_is_replaced_after_a_fatal_error() {
     // partition and its number, error code.
     let error = 4 + 4 + 1 + 1 + (1 + bed.topic.name.len()) + 1 + 4 + 1;
     proxy.when(ToServer, "a marked event", Corrupt(ToClient, error as u64, INVALID_REQUEST));
-    insert_saying(&mut bed, 1, "a marked event");
+    insert_with_payload(&mut bed, 1, "a marked event");
     proxy.happened(1);
     assert_eq!(worker.says("could not deliver an event to Kafka")["ready"], false);
     worker.streams_again(2);
-    assert_eq!(all_is_well(&mut bed), 1, "it was appended");
+    assert_eq!(wait_until_confirmed(&mut bed), 1, "it was appended");
     worker.stop();
 }
 
@@ -168,7 +168,7 @@ fn a_corrupted_replication_message_is_not_published() {
         proxy.happened(round + 1);
         worker.streams_again(round + 2);
     }
-    assert_eq!(all_is_well(&mut bed), 0);
+    assert_eq!(wait_until_confirmed(&mut bed), 0);
     assert!(worker.peak_rss_bytes() < RSS_LIMIT);
     assert!(worker.logged("panicked").is_empty());
     worker.stop();
@@ -191,7 +191,7 @@ fn a_silent_postgresql_connection_is_closed_and_reopened() {
     assert_eq!(worker.says(": timed out")["ready"], false);
     proxy.heal();
     worker.streams_again(2);
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     worker.stop();
 }
 
@@ -209,7 +209,7 @@ fn a_silent_sql_session_is_closed_even_while_the_stream_is_alive() {
     bed.arrived();
     assert_eq!(worker.says("the connection that updates the position row")["ready"], false);
     worker.streams_again(2);
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     worker.stop();
 }
 
@@ -229,7 +229,7 @@ fn a_worker_waits_for_a_slot_held_by_a_dead_connection() {
     next.says("in use by another worker");
     next.streams(); // wal_sender_timeout has ended the old session
     bed.insert(1, 10);
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     next.stop();
 }
 
@@ -260,7 +260,7 @@ fn the_worker_detects_and_survives_a_frozen_postgresql() {
     worker.streams_again(2);
     bed.client = bed.connect();
     bed.insert(1, 10);
-    all_is_well(&mut bed);
+    wait_until_confirmed(&mut bed);
     worker.stop();
 }
 
@@ -273,6 +273,6 @@ fn an_unresponsive_broker_is_reported_while_nothing_is_in_flight() {
     proxy.heal();
     assert_eq!(worker.says("Kafka is reachable again")["ready"], true);
     bed.insert(1, 10);
-    assert_eq!(all_is_well(&mut bed), 0);
+    assert_eq!(wait_until_confirmed(&mut bed), 0);
     worker.stop();
 }

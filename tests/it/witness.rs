@@ -9,7 +9,7 @@ use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres};
 
-fn bed(server: Postgres, witness: &str) -> Bed {
+fn new_env(server: Postgres, witness: &str) -> Bed {
     let mut bed = Bed::on(Arc::new(server), servers::shared_kafka());
     bed.exempt(EVENTS, "two histories share one topic");
     bed.exempt(POSITIONS, "there are two slots and two rows");
@@ -19,7 +19,7 @@ fn bed(server: Postgres, witness: &str) -> Bed {
 }
 
 /// Starts a worker, delivers `events` events, and stops it.
-fn delivers(bed: &mut Bed, events: i64) {
+fn deliver(bed: &mut Bed, events: i64) {
     let mut worker = bed.streaming();
     let before = bed.topic.count();
     bed.insert(1, events);
@@ -41,22 +41,22 @@ fn new_events_arrive(bed: &mut Bed) {
 
 /// Promotes a standby that has the slot but lacks the last ten published events.
 fn promote_a_lagging_standby(witness: &str) -> Bed {
-    let mut bed = bed(Postgres::start(&[]), witness);
+    let mut bed = new_env(Postgres::start(&[]), witness);
     bed.init();
     bed.sql("SELECT pg_create_physical_replication_slot('standby', true)");
     let settings = ["hot_standby_feedback=on", "primary_slot_name=standby", "sync_replication_slots=on"];
     let standby = Postgres::standby_of(&bed.postgres, &settings);
-    let mut there = standby.connect(&bed.database);
+    let mut standby_client = standby.connect(&bed.database);
     let mut worker = bed.streaming();
     bed.slot_is_on(&standby);
     worker.stop();
     let end: postgres::types::PgLsn = bed.value("SELECT pg_current_wal_flush_lsn()");
     eventually("the standby has replayed everything", || {
         let replayed = "SELECT pg_last_wal_replay_lsn() >= $1";
-        there.query_one(replayed, &[&end]).unwrap().get::<_, bool>(0).then_some(())
+        standby_client.query_one(replayed, &[&end]).unwrap().get::<_, bool>(0).then_some(())
     });
     standby.stop("fast");
-    delivers(&mut bed, 10);
+    deliver(&mut bed, 10);
     bed.postgres.stop("immediate");
     standby.start_again();
     standby.connect("postgres").batch_execute("SELECT pg_promote()").unwrap();
@@ -109,25 +109,25 @@ fn without_a_witness_a_lagging_promotion_goes_undetected() {
 
 /// Delivers ten events, copies the data directory, delivers ten more, and switches to the copy.
 pub fn restore_a_copy(witness: &str) -> Bed {
-    let mut bed = bed(Postgres::start(&[]), witness);
+    let mut bed = new_env(Postgres::start(&[]), witness);
     bed.init();
-    delivers(&mut bed, 10);
+    deliver(&mut bed, 10);
     bed.postgres.stop("fast");
     let copy = Postgres::copy_of(&bed.postgres);
     bed.postgres.start_again();
     bed.client = bed.connect();
-    delivers(&mut bed, 10);
+    deliver(&mut bed, 10);
     bed.postgres.stop("fast");
     copy.start_again();
     bed.move_to(Arc::new(copy));
     bed
 }
 
-fn is_refused(bed: &mut Bed, says: &str) {
+fn assert_halts_until_start_over(bed: &mut Bed, expected: &str) {
     let before = bed.topic.count();
     let mut worker = bed.start();
     let said = worker.refuses("identity");
-    assert!(said.contains(says), "{said}");
+    assert!(said.contains(expected), "{said}");
     worker.kill();
     assert_eq!(bed.topic.count(), before);
     bed.does(&["init", "--start-over", "--from-now", "--wait", "100"]);
@@ -138,7 +138,7 @@ fn is_refused(bed: &mut Bed, says: &str) {
 
 #[apply(test)]
 fn a_restored_copy_is_refused() {
-    is_refused(&mut restore_a_copy(""), "the database is a restored or older copy");
+    assert_halts_until_start_over(&mut restore_a_copy(""), "the database is a restored or older copy");
 }
 
 /// `pg_basebackup` omits replication slots, so only the witness record shows that this is a copy.
@@ -183,7 +183,7 @@ fn on_another_server_recover_warns_of_ids_that_a_sequence_issues_twice() {
 fn a_restored_copy_is_refused_by_a_witness_in_a_file() {
     let file = servers::folder("witness").join("witness.json");
     let mut bed = restore_a_copy(&format!("kind = 'file'\nfile = '{}'", file.display()));
-    is_refused(&mut bed, "the database is a restored or older copy");
+    assert_halts_until_start_over(&mut bed, "the database is a restored or older copy");
     assert!(std::fs::read_to_string(file).unwrap().contains(&bed.slot));
 }
 
@@ -197,7 +197,7 @@ fn an_unparsable_witness_halts_the_worker_and_start_over_rewrites_it() {
     bed.settings.witness = format!("kind = 'file'\nfile = '{}'", file.display());
     bed.write_config();
     bed.init();
-    delivers(&mut bed, 10);
+    deliver(&mut bed, 10);
     std::fs::write(&file, "").unwrap();
     let mut worker = bed.start();
     let said = worker.refuses("identity");
@@ -225,10 +225,10 @@ fn a_restored_copy_whose_wal_has_grown_past_the_witness_is_refused() {
     let mut bed = restore_a_copy("");
     bed.sql("CREATE TABLE noise AS SELECT repeat('x', 900) FROM generate_series(1, 20000)");
     bed.insert(2, 10);
-    is_refused(&mut bed, "the database is a restored or older copy");
+    assert_halts_until_start_over(&mut bed, "the database is a restored or older copy");
 }
 
-fn written(bed: &mut Bed) -> u64 {
+fn flush_lsn(bed: &mut Bed) -> u64 {
     bed.value::<postgres::types::PgLsn>("SELECT pg_current_wal_flush_lsn()").into()
 }
 
@@ -236,26 +236,26 @@ fn written(bed: &mut Bed) -> u64 {
 /// without the position row that was written before it.
 #[apply(test)]
 fn a_slot_that_reached_the_standby_before_its_position_row_is_taken_over() {
-    let mut bed = bed(Postgres::start(&[]), "");
+    let mut bed = new_env(Postgres::start(&[]), "");
     bed.settings.worker = "idle_interval_ms = 600000".to_owned(); // only events move the position
     bed.write_config();
     bed.init();
     bed.sql("SELECT pg_create_physical_replication_slot('standby', true)");
     let settings = ["hot_standby_feedback=on", "primary_slot_name=standby", "sync_replication_slots=on"];
     let standby = Postgres::standby_of(&bed.postgres, &settings);
-    let mut there = standby.connect(&bed.database);
+    let standby_client = standby.connect(&bed.database);
     let slot = bed.slot.clone();
     let mut synchronised = || {
         let confirmed =
             "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = $1 AND NOT temporary";
-        there.query_opt(confirmed, &[&slot]).unwrap().map(|row| row.get::<_, postgres::types::PgLsn>(0))
+        standby_client.query_opt(confirmed, &[&slot]).unwrap().map(|row| row.get::<_, postgres::types::PgLsn>(0))
     };
     let mut worker = bed.streaming();
     // The standby's slot starts out ahead, and does not move until the primary's slot has caught
     // up.
     let (mut first, mut end) = (None, 0);
     eventually("the slot is on the standby, and follows", || {
-        end = written(&mut bed);
+        end = flush_lsn(&mut bed);
         bed.insert(1, 1);
         bed.sql("CHECKPOINT");
         let confirmed = synchronised()?;
@@ -267,10 +267,10 @@ fn a_slot_that_reached_the_standby_before_its_position_row_is_taken_over() {
     let mut other = bed.connect();
     let mut lock = other.transaction().unwrap();
     lock.execute("SELECT FROM outbox_tailer.position FOR UPDATE", &[]).unwrap();
-    let (published, begin) = (bed.topic.count(), written(&mut bed));
+    let (published, begin) = (bed.topic.count(), flush_lsn(&mut bed));
     bed.insert(1, 1);
     eventually("the event arrives", || (bed.topic.count() > published).then_some(()));
-    let end = postgres::types::PgLsn::from(written(&mut bed));
+    let end = postgres::types::PgLsn::from(flush_lsn(&mut bed));
     let mut replayed = standby.connect("postgres");
     eventually("the standby has the event", || {
         let sql = "SELECT pg_last_wal_replay_lsn() >= $1";
@@ -310,9 +310,9 @@ fn a_slot_that_reached_the_standby_before_its_position_row_is_taken_over() {
 
 /// Returns an environment and a running clone of its server.
 fn clone() -> (Bed, Postgres) {
-    let mut bed = bed(Postgres::start(&[]), "");
+    let mut bed = new_env(Postgres::start(&[]), "");
     bed.init();
-    delivers(&mut bed, 10);
+    deliver(&mut bed, 10);
     bed.postgres.stop("fast");
     let copy = Postgres::copy_of(&bed.postgres);
     bed.postgres.start_again();
@@ -329,16 +329,16 @@ fn a_clone_that_streams_first_locks_the_original_out() {
     bed.move_to(Arc::new(copy));
     bed.streaming().stop(); // this is indistinguishable from a server that was moved
     bed.move_to(original);
-    is_refused(&mut bed, "copy");
+    assert_halts_until_start_over(&mut bed, "copy");
 }
 
 #[apply(test)]
 fn a_clone_of_a_streaming_original_is_refused() {
     let (mut bed, copy) = clone();
-    delivers(&mut bed, 10);
+    deliver(&mut bed, 10);
     let mut worker = bed.streaming();
     bed.move_to(Arc::new(copy));
-    is_refused(&mut bed, "the database is a restored or older copy");
+    assert_halts_until_start_over(&mut bed, "the database is a restored or older copy");
     // The clone was refused only until `--start-over` gave it the slot's witness record.
     bed.insert(5, 1);
     worker.kill();

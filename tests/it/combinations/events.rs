@@ -13,7 +13,7 @@ pub const TYPES: [&str; 2] = ["a", "b"];
 const KEYS: usize = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum EventKind {
     Ordinary,
     /// The record is so close to the size limit that it might be accepted or rejected.
     NearLimit,
@@ -24,15 +24,15 @@ pub enum Kind {
     NotUtf8,
 }
 
-impl Kind {
+impl EventKind {
     pub fn is_never_publishable(self) -> bool {
-        matches!(self, Kind::NullKey | Kind::NotUtf8)
+        matches!(self, EventKind::NullKey | EventKind::NotUtf8)
     }
 }
 
 pub struct Event {
     pub id: String,
-    pub kind: Kind,
+    pub kind: EventKind,
     pub key: Option<String>,
     pub event_type: &'static str,
     revision: usize,
@@ -40,10 +40,10 @@ pub struct Event {
 }
 
 impl Event {
-    pub fn draw(revision: usize, kind: Kind, options: &Options, rng: &mut Rng) -> Self {
+    pub fn draw(revision: usize, kind: EventKind, options: &Options, rng: &mut Rng) -> Self {
         let bytes = match kind {
-            Kind::NearLimit => options.limit_bytes - rng.usize(100..200),
-            Kind::TooLarge => options.limit_bytes * 3 / 2,
+            EventKind::NearLimit => options.limit_bytes - rng.usize(100..200),
+            EventKind::TooLarge => options.limit_bytes * 3 / 2,
             _ => rng.usize(..500),
         };
         let note: String = (0..bytes).map(|_| rng.alphanumeric()).collect();
@@ -51,7 +51,7 @@ impl Event {
         Event {
             id: format!("e{revision}"),
             kind,
-            key: (kind != Kind::NullKey).then(|| format!("ké{key}")),
+            key: (kind != EventKind::NullKey).then(|| format!("ké{key}")),
             event_type: TYPES[key % TYPES.len()],
             revision,
             payload: format!(r#"{{"n":{revision},"note":"é{note}"}}"#),
@@ -62,7 +62,7 @@ impl Event {
         let Event { id, revision, event_type, .. } = self;
         let key = self.key.as_ref().map_or("NULL".to_owned(), |key| format!("'{key}'"));
         let payload = match self.kind {
-            Kind::NotUtf8 => r"convert_from('\x6381', 'WIN1252')".to_owned(),
+            EventKind::NotUtf8 => r"convert_from('\x6381', 'WIN1252')".to_owned(),
             _ => format!("'{}'", self.payload),
         };
         format!("INSERT INTO outbox_event VALUES ('{id}', {key}, {revision}, '{event_type}', {payload});")
@@ -84,9 +84,9 @@ impl Event {
 
     pub fn assert_is_dead_letter(&self, record: &Message) {
         let id = &self.id;
-        assert_ne!(self.kind, Kind::Ordinary, "{id} is a dead letter: {:?}", record.headers);
+        assert_ne!(self.kind, EventKind::Ordinary, "{id} is a dead letter: {:?}", record.headers);
         assert!(record.header("dead_letter_reason").is_some(), "{id}");
-        let row = if self.kind == Kind::NotUtf8 { b"c\x81" } else { self.payload.as_bytes() };
+        let row = if self.kind == EventKind::NotUtf8 { b"c\x81" } else { self.payload.as_bytes() };
         let value = record.header("dead_letter_kept_in").is_none().then_some(row);
         assert!(record.value.as_deref() == value, "the dead letter of {id} was altered");
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use serde_json::Value;
 
-use super::events::{Event, Kind, TABLE, TYPES};
+use super::events::{Event, EventKind, TABLE, TYPES};
 use super::options::Options;
 use crate::support::bed::Bed;
 use crate::support::oracle::{self, Committed, Message, Reader, Topic};
@@ -120,11 +120,11 @@ impl Scenario {
     /// Commits some transactions with ordinary events and one unusual event.
     fn write(&mut self) {
         let mut unusual =
-            vec![Kind::NearLimit, Kind::NearLimit, Kind::TooLarge, Kind::TooLarge, Kind::NullKey];
+            vec![EventKind::NearLimit, EventKind::NearLimit, EventKind::TooLarge, EventKind::TooLarge, EventKind::NullKey];
         if self.options.encoding == "WIN1252" {
-            unusual.push(Kind::NotUtf8);
+            unusual.push(EventKind::NotUtf8);
         }
-        let mut kinds = vec![Kind::Ordinary; self.rng.usize(4..16)];
+        let mut kinds = vec![EventKind::Ordinary; self.rng.usize(4..16)];
         let at = self.rng.usize(..kinds.len());
         kinds[at] = self.rng.choice(unusual).unwrap();
         self.history.push(format!("e{} is {:?}", self.events.len() + at + 1, kinds[at]));
@@ -193,7 +193,7 @@ impl Scenario {
         let digits = |rest: &str| rest.chars().take_while(char::is_ascii_digit).collect::<String>();
         let number = text.split("skip e").skip(1).map(digits).filter(|number| !number.is_empty()).last()?;
         let id = format!("e{number}");
-        assert_ne!(self.event(&id).kind, Kind::Ordinary, "{text}");
+        assert_ne!(self.event(&id).kind, EventKind::Ordinary, "{text}");
         assert_eq!(self.options.on_poison, "stop", "{text}");
         Some(id)
     }
@@ -241,7 +241,7 @@ impl Scenario {
         let blockers = listed.filter(|event| event["why"].is_string());
         let id = |event: Value| {
             let id = event["event_id"].as_str().unwrap();
-            assert_ne!(self.event(id).kind, Kind::Ordinary, "{event}");
+            assert_ne!(self.event(id).kind, EventKind::Ordinary, "{event}");
             id.to_owned()
         };
         blockers.map(id).collect()
@@ -278,7 +278,7 @@ impl Scenario {
         let ended = self.bed.is_answered(&["backfill", "--key", &key]);
         // The header that a backfill adds can take an event above the limit.
         let is_near_limit =
-            |id: &String| self.event(id).kind == Kind::NearLimit && ended.stderr.contains(&format!("{id} "));
+            |id: &String| self.event(id).kind == EventKind::NearLimit && ended.stderr.contains(&format!("{id} "));
         if ended.code == Some(3) && !self.is_limit_raised && ids.iter().any(is_near_limit) {
             return;
         }

@@ -34,7 +34,7 @@ pub fn record(bed: &Bed) -> String {
 }
 
 /// Returns the name of each placeholder, with its value on the test's servers.
-fn names(bed: &mut Bed) -> Vec<(String, String)> {
+fn placeholders(bed: &mut Bed) -> Vec<(String, String)> {
     let oids = "SELECT 'OID of ' || oid::regclass, oid::text FROM pg_class
                 WHERE relkind IN ('r', 'p') AND relnamespace = 'public'::regnamespace
                 UNION ALL SELECT 'OID of the publication', oid::text FROM pg_publication
@@ -100,7 +100,7 @@ const ROWS: &str = "rows.sql";
 const WITNESS: &str = "witness.json";
 pub const FILES: [&str; 3] = [DATABASE, ROWS, WITNESS];
 /// The prefix of the line that records the position.
-const PLACE: &str = "-- position ";
+const POSITION_PREFIX: &str = "-- position ";
 
 /// Returns the path of one of a fixture's [`FILES`].
 type Fixture = fn(&str) -> PathBuf;
@@ -108,7 +108,7 @@ type Fixture = fn(&str) -> PathBuf;
 fn save(bed: &mut Bed, file: Fixture, name: &str, text: String) {
     let replace =
         |text: String, (written, value): (String, String)| text.replace(&value, &format!("{{{written}}}"));
-    std::fs::write(file(name), names(bed).into_iter().fold(text, replace)).unwrap();
+    std::fs::write(file(name), placeholders(bed).into_iter().fold(text, replace)).unwrap();
 }
 
 /// Saves the database without the worker's own rows. Call it when all events are delivered.
@@ -121,7 +121,7 @@ pub fn save_database(bed: &mut Bed, file: Fixture) {
 pub fn save_rows(bed: &mut Bed, file: Fixture) {
     let rows = without_transactions(&dump(bed, &["--inserts", "--data-only", "--schema=outbox_tailer"]));
     let (_, position) = bed.positions();
-    save(bed, file, ROWS, format!("{PLACE}{}\n{rows}", PgLsn::from(position)));
+    save(bed, file, ROWS, format!("{POSITION_PREFIX}{}\n{rows}", PgLsn::from(position)));
     let record = record(bed);
     save(bed, file, WITNESS, record);
 }
@@ -138,12 +138,12 @@ pub fn restore(bed: &mut Bed, file: Fixture, since: impl Fn(&mut Bed)) {
         bed.slot
     );
     let begins: PgLsn = bed.value(&slot);
-    let mut names = names(bed);
+    let mut names = placeholders(bed);
     names.push(("transaction".to_owned(), bed.value("SELECT xmin::text FROM pg_publication")));
     names.push(("snapshot".to_owned(), bed.value("SELECT pg_current_snapshot()::text")));
 
     let rows = read(ROWS);
-    let place = rows.lines().find_map(|line| line.strip_prefix(PLACE)).expect("a position");
+    let place = rows.lines().find_map(|line| line.strip_prefix(POSITION_PREFIX)).expect("a position");
     let moved = u64::from(begins).wrapping_sub(place.parse::<PgLsn>().unwrap().into());
     let here = |text: String| {
         let text =

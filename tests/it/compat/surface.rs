@@ -56,7 +56,7 @@ pub fn expect_at_least(name: &str, lines: &BTreeSet<String>) {
 }
 
 #[derive(Default)]
-pub struct Seen {
+pub struct Observations {
     /// Exit code and arguments of each command.
     pub codes: Vec<String>,
     /// Status code of each route.
@@ -66,8 +66,8 @@ pub struct Seen {
     pub metrics: BTreeSet<String>,
 }
 
-impl Seen {
-    pub fn runs(&mut self, bed: &Bed, arguments: &[&str]) {
+impl Observations {
+    pub fn run_command(&mut self, bed: &Bed, arguments: &[&str]) {
         let ended = bed.run(arguments);
         self.codes.push(format!("{} {}", ended.code.expect("an exit code"), arguments.join(" ")));
         let mut found = BTreeSet::new();
@@ -81,7 +81,7 @@ impl Seen {
         self.documents.extend(found.iter().map(|line| line.replace(&bed.topic.name, "{name}")));
     }
 
-    pub fn asks(&mut self, worker: &mut Worker, state: &str) {
+    pub fn query_endpoints(&mut self, worker: &mut Worker, state: &str) {
         for path in
             ["/", "/healthz", "/readyz", "/readyz?standby=ok", "/metrics", "/status.json", "/elsewhere"]
         {

@@ -29,11 +29,11 @@ pub struct Connector {
     pub settings: BTreeMap<String, String>,
     pub tables: Vec<Table>,
     /// The format of the connector's configuration file.
-    kept: Kept,
+    kept: FileFormat,
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Kept {
+enum FileFormat {
     Json,
     Request,
     Properties,
@@ -137,18 +137,18 @@ pub fn connectors(random: &mut Rng, run: &str, port: u16) -> Vec<Connector> {
         ],
     );
     let decimals = deal(random, &[None, None, Some("string"), Some("double"), Some("precise")]);
-    let kept = deal(random, &[Kept::Json, Kept::Request, Kept::Properties]);
+    let kept = deal(random, &[FileFormat::Json, FileFormat::Request, FileFormat::Properties]);
     let rare = |random: &mut Rng| deal(random, &[true, false, false, false]);
     let twice =
         deal(random, &[true, false, false, false, false, false, false, false, false, false, false, false]);
     let [envelopes, partitions, missing, tombstones, several, renamed, constants] =
         [(); 7].map(|()| rare(random));
-    let mut others = Others::new(random);
+    let mut others = ExtraColumnTypes::new(random);
     (0..COUNT)
         .map(|at| {
             let name = format!("{run}x{at:02}");
             let (value, expanded) = values[at];
-            let mut new = Making { random, name: &name, settings: BTreeMap::new(), columns: Vec::new() };
+            let mut new = ConnectorBuilder { random, name: &name, settings: BTreeMap::new(), columns: Vec::new() };
             new.basics(port);
             new.value(value, expanded, tombstones[at]);
             new.columns(renamed[at], value, keys[at], key_kinds[at]);
@@ -190,7 +190,7 @@ pub fn connectors(random: &mut Rng, run: &str, port: u16) -> Vec<Connector> {
 }
 
 /// Cycles through all types for the additional columns.
-struct Others {
+struct ExtraColumnTypes {
     kinds: Vec<&'static str>,
     at: usize,
 }
@@ -231,11 +231,11 @@ const KINDS: &[&str] = &[
 pub const DOMAINS: &str =
     "CREATE DOMAIN note AS text DEFAULT 'none'; CREATE DOMAIN amount AS numeric(12,2) DEFAULT 7";
 
-impl Others {
+impl ExtraColumnTypes {
     fn new(random: &mut Rng) -> Self {
         let mut kinds = KINDS.to_vec();
         random.shuffle(&mut kinds);
-        Others { kinds, at: 0 }
+        ExtraColumnTypes { kinds, at: 0 }
     }
 
     fn next(&mut self, in_java: bool) -> &'static str {
@@ -249,14 +249,14 @@ impl Others {
     }
 }
 
-struct Making<'a> {
+struct ConnectorBuilder<'a> {
     random: &'a mut Rng,
     name: &'a str,
     settings: BTreeMap<String, String>,
     columns: Vec<Column>,
 }
 
-impl Making<'_> {
+impl ConnectorBuilder<'_> {
     fn set(&mut self, name: &str, value: &str) {
         self.settings.insert(name.to_owned(), value.to_owned());
     }
@@ -467,14 +467,14 @@ impl Making<'_> {
         }
     }
 
-    fn tables(mut self, kept: Kept, several: bool) -> Connector {
+    fn tables(mut self, kept: FileFormat, several: bool) -> Connector {
         let names: &[&str] = if several { &["outbox", "returns"] } else { &["outbox"] };
         if several && self.random.bool() {
             self.second_router();
         }
         let list: Vec<String> = names.iter().map(|name| format!("public.{name}")).collect();
         self.set("table.include.list", &list.join(","));
-        let Making { name, settings, columns, .. } = self;
+        let ConnectorBuilder { name, settings, columns, .. } = self;
         let again = |column: &Column| Column { name: column.name.clone(), ..*column };
         let table =
             |name: &&str| Table { name: (*name).to_owned(), columns: columns.iter().map(again).collect() };
@@ -487,14 +487,14 @@ impl Connector {
     pub fn file(&self) -> (String, &'static str) {
         let mut settings = self.settings.clone();
         match self.kept {
-            Kept::Request => {
+            FileFormat::Request => {
                 (serde_json::json!({ "name": self.name, "config": settings }).to_string(), "json")
             }
-            Kept::Json => {
+            FileFormat::Json => {
                 settings.insert("name".to_owned(), self.name.clone());
                 (serde_json::to_string_pretty(&settings).unwrap(), "json")
             }
-            Kept::Properties => {
+            FileFormat::Properties => {
                 let mut text = format!("# kept with the service\nname={}\n", self.name);
                 for (name, value) in &settings {
                     writeln!(text, "{name}={}", value.replace('\\', "\\\\")).unwrap();

@@ -167,13 +167,13 @@ impl fmt::Display for Record {
 }
 
 /// The records of one connector, indexed by event id.
-pub struct Found<'a> {
+pub struct RecordIndex<'a> {
     records: HashMap<String, &'a Record>,
     /// The ids in each partition, in the order of their first occurrence.
     order: BTreeMap<(&'a str, i32), Vec<String>>,
 }
 
-impl<'a> Found<'a> {
+impl<'a> RecordIndex<'a> {
     pub fn new(connector: &Connector, all: &'a [Record]) -> Self {
         let (mut records, mut order) = (HashMap::new(), BTreeMap::<_, Vec<String>>::new());
         for record in all.iter().filter(|record| record.topic.contains(&connector.name)) {
@@ -182,7 +182,7 @@ impl<'a> Found<'a> {
                 order.entry((record.topic.as_str(), record.message.partition)).or_default().push(id);
             }
         }
-        Found { records, order }
+        RecordIndex { records, order }
     }
 
     pub fn get(&self, id: &str) -> Option<&'a Record> {
@@ -190,7 +190,7 @@ impl<'a> Found<'a> {
     }
 
     /// Returns a partition in which the records common to both indexes are in a different order.
-    pub fn other_order(&self, other: &Found<'_>) -> Option<String> {
+    pub fn other_order(&self, other: &RecordIndex<'_>) -> Option<String> {
         let both: HashSet<&String> =
             self.records.keys().filter(|id| other.records.contains_key(*id)).collect();
         let common = |ids: &[String]| ids.iter().filter(|id| both.contains(id)).cloned().collect::<Vec<_>>();

@@ -5,7 +5,7 @@ use crate::support::{servers, worker};
 
 /// Runs a command that must fail with a configuration error, and returns its stderr. `postgres` and
 /// `rest` are extra lines of TOML. The configured servers do not exist.
-fn refusal(postgres: &str, rest: &str, arguments: &[&str]) -> String {
+fn config_error(postgres: &str, rest: &str, arguments: &[&str]) -> String {
     let file = servers::folder("config").join("outbox-tailer.toml");
     let text = format!(
         "[postgres]\nurl = 'postgres://u@127.0.0.1:1/d'\n{postgres}\n[kafka]\nbrokers = '127.0.0.1:1'\n{rest}\n"
@@ -36,9 +36,9 @@ fn every_file_has_a_size_limit() {
         for keys in
             ["password_file = 'F'", "tls_ca_file = 'F'", "tls_certificate_file = 'F'\ntls_key_file = 'F'"]
         {
-            errors.push(refusal(&keys.replace('F', file), outbox, &["init"]));
+            errors.push(config_error(&keys.replace('F', file), outbox, &["init"]));
         }
-        errors.push(refusal(
+        errors.push(config_error(
             "",
             &format!("[kafka.properties]\n'ssl.ca.location' = '{file}'\n{outbox}"),
             &["init"],
@@ -59,7 +59,7 @@ fn a_topic_template_that_no_event_can_complete_is_rejected_at_start() {
         ("topic = '{kind}'\ntopic_regex = '(.*)'\ntopic_replacement = 'a/$1'", "topic_replacement: \"a/$1\""),
         (&long, "longer than the 249"),
     ] {
-        let error = refusal("", &format!("[[outbox]]\ntable = 'o'\n{topic}"), &["init"]);
+        let error = config_error("", &format!("[[outbox]]\ntable = 'o'\n{topic}"), &["init"]);
         assert!(error.contains(says), "{topic}: {error}");
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-use crate::mistakes::server_with_passwords;
+use crate::usage_errors::server_with_passwords;
 use crate::support::bed::Bed;
 use crate::support::users::Guarded;
 use crate::support::{eventually, servers};

@@ -2,7 +2,7 @@
 
 /// A heading or a fenced block.
 #[derive(Debug)]
-pub enum Part {
+pub enum PagePart {
     Heading(String),
     /// Commands and their expected output.
     Console(Vec<Step>),
@@ -10,7 +10,7 @@ pub enum Part {
     /// A file name, taken from the preceding text, and the configuration to write to it.
     Toml(String, String),
     /// Shell commands that the test does not run.
-    Elsewhere(Vec<String>),
+    NotRun(Vec<String>),
 }
 
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub struct Step {
 /// The configuration file to write if the page names none.
 const CONFIGURATION: &str = "outbox-tailer.toml";
 
-pub fn parts(page: &str) -> Vec<Part> {
+pub fn parts(page: &str) -> Vec<PagePart> {
     let mut parts = Vec::new();
     let mut text = String::new();
     let mut lines = page.lines();
@@ -31,16 +31,16 @@ pub fn parts(page: &str) -> Vec<Part> {
             let block: Vec<String> =
                 lines.by_ref().take_while(|line| *line != "```").map(str::to_owned).collect();
             parts.push(match language {
-                "console" => Part::Console(steps(&block)),
-                "sql" => Part::Sql(block.join("\n")),
-                "toml" => Part::Toml(file_named(&text), block.join("\n")),
-                "sh" => Part::Elsewhere(block),
+                "console" => PagePart::Console(steps(&block)),
+                "sql" => PagePart::Sql(block.join("\n")),
+                "toml" => PagePart::Toml(file_named(&text), block.join("\n")),
+                "sh" => PagePart::NotRun(block),
                 "text" | "mermaid" => continue,
                 other => panic!("a block of {other:?}, which this test does not know: {block:#?}"),
             });
             text.clear();
         } else if line.starts_with('#') {
-            parts.push(Part::Heading(line.trim_start_matches('#').trim().to_owned()));
+            parts.push(PagePart::Heading(line.trim_start_matches('#').trim().to_owned()));
             text.clear();
         } else {
             text.push_str(line);

@@ -16,26 +16,26 @@ static VARIES: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
     all.into_iter().map(|(pattern, name)| (Regex::new(pattern).unwrap(), name)).collect()
 });
 
-fn without_what_varies(line: &str) -> String {
+fn normalize(line: &str) -> String {
     let line = line.trim_end().to_owned();
     VARIES.iter().fold(line, |line, (pattern, name)| pattern.replace_all(&line, *name).into_owned())
 }
 
 /// Returns whether `printed` matches `shown`, in which `...` matches any text or, on its own line,
 /// any number of lines. If `more` is set, extra lines may follow.
-pub fn agrees(shown: &[String], printed: &[&str], more: bool) -> bool {
+pub fn output_matches(shown: &[String], printed: &[&str], more: bool) -> bool {
     let Some((first, rest)) = shown.split_first() else { return more || printed.is_empty() };
     if first == "..." {
-        return (0..=printed.len()).any(|skipped| agrees(rest, &printed[skipped..], more));
+        return (0..=printed.len()).any(|skipped| output_matches(rest, &printed[skipped..], more));
     }
     let Some((line, others)) = printed.split_first() else { return false };
-    is_line(first, line) && agrees(rest, others, more)
+    line_matches(first, line) && output_matches(rest, others, more)
 }
 
-fn is_line(shown: &str, printed: &str) -> bool {
+fn line_matches(shown: &str, printed: &str) -> bool {
     let parts: Vec<String> =
-        shown.split("...").map(|part| regex::escape(&without_what_varies(part))).collect();
+        shown.split("...").map(|part| regex::escape(&normalize(part))).collect();
     // Normalizing trimmed the trailing whitespace of each part.
     let pattern = Regex::new(&format!("^{}$", parts.join(r"\s*.*"))).unwrap();
-    pattern.is_match(&without_what_varies(printed))
+    pattern.is_match(&normalize(printed))
 }

@@ -8,8 +8,8 @@ use std::process::{Child, Command, Stdio};
 
 use postgres::Client;
 
-use super::blocks::{Part, Step, parts};
-use super::compare::agrees;
+use super::blocks::{PagePart, Step, parts};
+use super::compare::output_matches;
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres, ROOT, free_port};
@@ -21,9 +21,9 @@ pub const TABLE: &str =
     type text NOT NULL, payload jsonb NOT NULL); ALTER TABLE outbox OWNER TO shop_owner";
 
 /// An action to run once a command's output contains the given text.
-pub type Cue<'a> = (&'static str, &'a mut dyn FnMut(&mut Client));
+pub type OutputTrigger<'a> = (&'static str, &'a mut dyn FnMut(&mut Client));
 
-pub struct Stage {
+pub struct ManualEnv {
     pub postgres: Postgres,
     kafka: Guarded,
     folder: PathBuf,
@@ -36,7 +36,7 @@ pub struct Stage {
     pub mismatches: Vec<String>,
 }
 
-impl Stage {
+impl ManualEnv {
     pub fn new() -> Self {
         let (postgres, kafka) = (Postgres::start(&[]), Guarded::start(&["tailer"], &[]));
         let folder = servers::folder("manual");
@@ -61,7 +61,7 @@ impl Stage {
         }
         std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_outbox-tailer"), folder.join("bin/outbox-tailer"))
             .unwrap();
-        Stage { postgres, kafka, folder, names, exported: Vec::new(), workers: Vec::new(), mismatches: Vec::new() }
+        ManualEnv { postgres, kafka, folder, names, exported: Vec::new(), workers: Vec::new(), mismatches: Vec::new() }
     }
 
     pub fn connect(&self) -> Client {
@@ -74,7 +74,7 @@ impl Stage {
 
     /// Recreates the database with these tables, and removes the slots and topics of earlier
     /// sections.
-    pub fn set(&mut self, tables: &str) {
+    pub fn reset(&mut self, tables: &str) {
         self.stop();
         self.exported.clear();
         let mut server = self.postgres.connect("postgres");
@@ -95,7 +95,7 @@ impl Stage {
         self.sql(tables);
         let readme = fs::read_to_string(format!("{ROOT}/README.md")).unwrap();
         for part in parts(&readme) {
-            if let Part::Toml(file, text) = part {
+            if let PagePart::Toml(file, text) = part {
                 self.write(&file, &text);
             }
         }
@@ -107,7 +107,7 @@ impl Stage {
 
     /// Resets the environment, creates the topic and runs `init`.
     pub fn set_up(&mut self, tables: &str) {
-        self.set(tables);
+        self.reset(tables);
         self.topic();
         self.run("outbox-tailer init");
     }
@@ -121,19 +121,19 @@ impl Stage {
     }
 
     /// Waits until the worker has halted.
-    pub fn refuses(&self) {
-        self.holds("EXISTS (SELECT FROM outbox_tailer.position WHERE refusal IS NOT NULL)");
+    pub fn wait_for_refusal(&self) {
+        self.wait_until("EXISTS (SELECT FROM outbox_tailer.position WHERE refusal IS NOT NULL)");
     }
 
     /// Waits until the worker has parked this many events.
-    pub fn parks(&self, events: u32) {
-        self.holds(&format!("(SELECT count(*) = {events} FROM outbox_tailer.set_aside)"));
+    pub fn wait_for_parked(&self, events: u32) {
+        self.wait_until(&format!("(SELECT count(*) = {events} FROM outbox_tailer.set_aside)"));
     }
 
     /// Backdates the watermarks, so that the published events count as more than a week old.
-    pub fn a_week_passes(&self) {
+    pub fn backdate_watermarks(&self) {
         self.sql("SELECT pg_logical_emit_message(false, 'manual', repeat(' ', 100000))"); // without more WAL, the watermark takes half a minute
-        self.holds(
+        self.wait_until(
             "EXISTS (SELECT FROM outbox_tailer.watermark w JOIN pg_replication_slots ON slot_name = slot
              WHERE lsn <= confirmed_flush_lsn AND pg_snapshot_xmin(snapshot)::text::bigint > (SELECT max(xmin::text::bigint) FROM outbox))",
         );
@@ -141,11 +141,11 @@ impl Stage {
     }
 
     /// Waits until the position has passed the cutover LSN.
-    pub fn passes_the_pollers(&self) {
-        self.holds("(SELECT bool_and(confirmed_lsn >= fence_lsn) FROM outbox_tailer.position, outbox_tailer.ownership)");
+    pub fn wait_past_cutover(&self) {
+        self.wait_until("(SELECT bool_and(confirmed_lsn >= fence_lsn) FROM outbox_tailer.position, outbox_tailer.ownership)");
     }
 
-    fn holds(&self, condition: &str) {
+    fn wait_until(&self, condition: &str) {
         let mut client = self.connect();
         eventually(condition, || {
             client.query_one(&format!("SELECT {condition}"), &[]).unwrap().get::<_, bool>(0).then_some(())
@@ -160,14 +160,14 @@ impl Stage {
 
     /// Writes a file in the commands' working directory.
     pub fn write(&self, file: &str, text: &str) {
-        fs::write(self.folder.join(file), self.here(text)).unwrap();
+        fs::write(self.folder.join(file), self.localize(text)).unwrap();
     }
 
     pub fn remove(&self, file: &str) {
         fs::remove_file(self.folder.join(file)).unwrap();
     }
 
-    fn here(&self, text: &str) -> String {
+    fn localize(&self, text: &str) -> String {
         self.names.iter().fold(text.to_owned(), |text, (shown, here)| text.replace(shown, here))
     }
 
@@ -177,7 +177,7 @@ impl Stage {
 
     fn command(&self, line: &str, output: &str) -> Command {
         let output = File::create(self.folder.join(output)).unwrap();
-        let line = self.here(line);
+        let line = self.localize(line);
         let programs = Postgres::programs();
         let mut command = Command::new("bash");
         command.args(["-c", &format!("exec {line}")]).current_dir(&self.folder).env_clear();
@@ -190,9 +190,9 @@ impl Stage {
             command.env(format!("OUTBOX_TAILER_WORKER_{name}_INTERVAL_MS"), ms.to_string());
         }
         if !line.contains("outbox_") {
-            command.env("OUTBOX_TAILER_OBSERVE_LISTEN", self.here("127.0.0.1:9464"));
+            command.env("OUTBOX_TAILER_OBSERVE_LISTEN", self.localize("127.0.0.1:9464"));
         }
-        command.envs(self.exported.iter().map(|(name, value)| (name, self.here(value))));
+        command.envs(self.exported.iter().map(|(name, value)| (name, self.localize(value))));
         command.stdin(Stdio::null()).stderr(output.try_clone().unwrap()).stdout(output);
         command
     }
@@ -213,7 +213,7 @@ impl Stage {
     }
 
     /// Runs a command from a page, and compares its output with the page.
-    pub fn play(&mut self, step: &Step, cues: &mut [Cue<'_>]) {
+    pub fn run_and_compare(&mut self, step: &Step, cues: &mut [OutputTrigger<'_>]) {
         let line = &step.command;
         if let Some((name, value)) = line.strip_prefix("export ").and_then(|set| set.split_once('=')) {
             return self.exported.push((name.to_owned(), value.to_owned()));
@@ -236,7 +236,7 @@ impl Stage {
         });
         let printed = self.printed("output");
         let lines: Vec<&str> = printed.trim_end().lines().collect();
-        if !agrees(&step.prints, &lines, false) {
+        if !output_matches(&step.prints, &lines, false) {
             self.mismatches.push(format!("{line} is shown with {:#?}\nand prints\n{printed}", step.prints));
         }
         // `check` and `status` report their findings through the exit code.
@@ -250,11 +250,11 @@ impl Stage {
         self.workers.push(self.command(&step.command, &output).spawn().unwrap());
         eventually(&format!("{} prints {:#?}", step.command, step.prints), || {
             let printed = self.printed(&output);
-            agrees(&step.prints, &printed.lines().collect::<Vec<_>>(), true).then_some(())
+            output_matches(&step.prints, &printed.lines().collect::<Vec<_>>(), true).then_some(())
         });
     }
 
-    pub fn work(&mut self) {
+    pub fn start_worker(&mut self) {
         let prints = ["...".to_owned(), "TIME  INFO streaming ...".to_owned()].to_vec();
         self.start(&Step { command: "outbox-tailer run".to_owned(), prints });
     }
@@ -274,7 +274,7 @@ impl Stage {
     }
 }
 
-impl Drop for Stage {
+impl Drop for ManualEnv {
     fn drop(&mut self) {
         for worker in &mut self.workers {
             let _ = worker.kill();

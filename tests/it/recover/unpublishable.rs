@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{drop_slot, recovers, stored};
 use crate::refusals::small_limit;
-use crate::set_aside::sets_aside;
+use crate::quarantine::configure_on_poison;
 use crate::support::bed::{Bed, EVENTS, POSITIONS};
 use crate::support::kafka_proxy::{Action, KafkaProxy};
 use crate::support::oracle::{self, Topic};
@@ -22,7 +22,7 @@ const INVALID_RECORD: i16 = 87;
 fn environment(on_poison: &str, properties: &str, kafka: &str) -> (Bed, Vec<String>) {
     let mut bed = small_limit(properties);
     kafka.clone_into(&mut bed.settings.kafka);
-    sets_aside(&mut bed, on_poison);
+    configure_on_poison(&mut bed, on_poison);
     bed.exempt(EVENTS, "some are never published");
     bed.exempt(POSITIONS, "recover creates a slot, and then writes the position");
     bed.init();
@@ -52,7 +52,7 @@ fn check_topic(bed: &mut Bed, absent: &[String]) -> usize {
     oracle::check(&committed, &bed.topic.wait_for(committed.ids())).repeats
 }
 
-fn set_aside(bed: &mut Bed) -> Vec<String> {
+fn quarantined_ids(bed: &mut Bed) -> Vec<String> {
     bed.value("SELECT ARRAY(SELECT event_id FROM outbox_tailer.set_aside ORDER BY id)")
 }
 
@@ -63,7 +63,7 @@ fn check_dead_letters(properties: &str, kafka: &str) {
     assert!(duplicates == 0 || kafka != EXACTLY_ONCE);
     let letters = Topic::at(&bed.brokers, &format!("{}.dead", bed.topic.name), 1).wait_for_count(3);
     assert_eq!(letters.iter().map(oracle::Message::id).collect::<Vec<_>>(), large);
-    assert_eq!(set_aside(&mut bed), large);
+    assert_eq!(quarantined_ids(&mut bed), large);
     drop_slot(&mut bed);
     assert_eq!(report(&bed), [0; 4]);
 }
@@ -86,7 +86,7 @@ fn events_that_only_the_broker_rejects_are_parked_with_their_keys() {
     let waiting: Vec<String> = bed.value(
         "SELECT ARRAY(SELECT event_id::text FROM outbox_event WHERE order_id IN (2, 4) AND revision > 2 ORDER BY order_id, revision)",
     );
-    assert_eq!(set_aside(&mut bed), waiting);
+    assert_eq!(quarantined_ids(&mut bed), waiting);
     check_topic(&mut bed, &waiting);
 }
 
@@ -113,7 +113,7 @@ fn the_limit_on_parked_events_holds() {
     bed.write_config();
     let ended = bed.is_answered(&["recover", "--wait", "100"]);
     assert!(ended.code == Some(3) && ended.stderr.contains("worker.set_aside_max_events is 5"), "{ended:#?}");
-    assert!(set_aside(&mut bed).is_empty());
+    assert!(quarantined_ids(&mut bed).is_empty());
 }
 
 #[apply(test)]
